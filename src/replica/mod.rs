@@ -72,7 +72,7 @@ use kvstore_core::types::account::Account;
 use kvstore_core::types::{BootNumber, LogIndex, Term};
 use kvstore_core::wire::client::{Command, Request, ResponseBody};
 use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload};
+use kvstore_core::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload, PublicKey};
 use kvstore_core::wire::peer::{JoinRequest, PeerMessage};
 use kvstore_storage::{self as storage, Disk, Recovered, Storage, WriteError};
 use leases::LeaseKeeper;
@@ -406,6 +406,11 @@ impl<D: Disk> Replica<D> {
     /// forwarded to the leader, in this turn of the event loop.
     pub fn on_join_request(&mut self, now: Instant, join_request: JoinRequest) {
         self.membership.on_join_request(now, join_request);
+    }
+
+    /// Sets the keys that members have proven and that the configuration lacks. As the leader, this node records them.
+    pub fn set_unrecorded_keys(&mut self, now: Instant, keys: Vec<(Member, PublicKey)>) {
+        self.membership.set_unrecorded_keys(now, keys);
     }
 
     /// Handles a notification that the configuration at `index` does not contain this node.

@@ -126,7 +126,8 @@ fn new_node_advertising_a_members_address_logs_it_and_breaks_no_link() -> Result
     wrong.args(["--advertise", &cluster.endpoint(2)]);
     cluster.start_as(0, wrong)?;
     let reported = format!("both advertise {}", cluster.endpoint(2));
-    cluster.wait_for_line(0, since, |line| line.contains(&reported) && line.contains("--advertise"))?;
+    cluster
+        .wait_for_line(0, since, |line| line.contains(&reported) && line.contains("advertised address"))?;
     // Restart node 3, so that the other two members have to reconnect.
     kill(&mut cluster, 2)?;
     cluster.start(2)?;

@@ -153,7 +153,7 @@ fn node_waits_for_an_unresolvable_peer_and_logs_a_hint() -> Result<()> {
     cluster.start_as(0, another("1", port, &nowhere, data))?;
     for words in [
         ["cannot resolve", "check the host name"],
-        ["no cluster yet", "start the missing nodes, or correct --peers"],
+        ["no cluster yet", "start the missing nodes, or correct the peer list"],
     ] {
         cluster.wait_for_line(0, since, |line| {
             line.contains(&nowhere) && words.iter().all(|word| line.contains(word))
@@ -183,7 +183,7 @@ fn peers_list_that_contradicts_the_log_is_logged_and_harmless() -> Result<()> {
     let since = Instant::now();
     cluster.start_as(2, command)?;
     cluster.wait_for_line(2, since, |line| {
-        line.contains("--peers names node 9") && line.contains("members of this cluster are 1, 2, 3")
+        line.contains("the peer list names node 9") && line.contains("members of this cluster are 1, 2, 3")
     })?;
     check_unharmed(&cluster)
 }
@@ -256,7 +256,7 @@ fn uninvited_node_is_rejected_and_both_sides_log_it() -> Result<()> {
     check_intruder(
         &mut cluster,
         outsider,
-        &["rejected this node", "node 4 is not invited", "member add 4"],
+        &["rejected this node", "node 4 is not invited", "add it as a member"],
         &["rejected", "node 4"],
     )
 }
@@ -320,7 +320,7 @@ fn bootstrap_with_a_duplicate_id_is_logged_on_both_sides() -> Result<()> {
     cluster.start_as(1, double)?;
     for node in [0, 1] {
         cluster.wait_for_line(node, since, |line| {
-            line.contains("id 1 is already used by this node") && line.contains("--id")
+            line.contains("id 1 is already used by this node") && line.contains("a different id")
         })?;
     }
     Ok(())

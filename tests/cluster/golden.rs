@@ -13,7 +13,7 @@ use kvstore::kv::SessionLimits;
 use kvstore::replica::whole_state;
 use kvstore_core::wire::client::{FollowStage, FollowStep, Operation, Request, Response, ResponseBody};
 use kvstore_core::wire::frame::{self, Frame, FrameKind};
-use kvstore_core::wire::hello::{ClientHello, Confirmation, DialBack, PeerHello, Reject, ServerHello};
+use kvstore_core::wire::hello::{ClientHello, Confirmation, DialBack, PeerHello, Proof, Reject, ServerHello};
 use kvstore_core::wire::peer::PeerMessage;
 use kvstore_core::wire::{MAX_PEER_FRAME_BYTES, Reader, Writer};
 use kvstore_storage::{FileDisk, inspect};
@@ -133,6 +133,7 @@ fn decode_and_encode(frame: &Frame) -> Result<(String, Writer)> {
         FrameKind::Request => describe!(Request::decode(payload).map_err(|rejected| rejected.error)?),
         FrameKind::Response => describe!(Response::decode(payload)?),
         FrameKind::PeerHello => describe!(PeerHello::decode(reader)?),
+        FrameKind::Proof => describe!(Proof::decode(reader)?),
         FrameKind::DialBack => describe!(DialBack::decode(reader)?),
         FrameKind::Confirmation => describe!(Confirmation::decode(reader)?),
         FrameKind::Survey | FrameKind::SurveyResponse => {

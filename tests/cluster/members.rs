@@ -64,8 +64,8 @@ fn node_that_waits_for_its_invitation_gets_all_data_and_its_vote_under_load() ->
     load.wait_for(50)?;
     let since = Instant::now();
     cluster.start(3)?;
-    let reported = cluster.wait_for_line(3, since, |line| line.contains("member add 4"))?;
-    ensure!(reported.text.contains(&format!("--port {}", cluster.port(0))), "{}", reported.text);
+    let reported = cluster.wait_for_line(3, since, |line| line.contains("node 4 is not invited"))?;
+    ensure!(reported.text.contains("add it as a member"), "{}", reported.text);
     change(&cluster, 1, "add 4 --wait")?;
     ensure!(voters(&cluster, 2)? == [1, 2, 3, 4]);
     let written = load.stop();
@@ -108,7 +108,7 @@ fn lost_machine_is_replaced_by_one_command_and_one_start_line() -> Result<()> {
     // mounted.
     let since = Instant::now();
     cluster.start(2)?;
-    cluster.wait_for_line(2, since, |line| line.contains("member replace 3"))?;
+    cluster.wait_for_line(2, since, |line| line.contains("id 3 belongs to another data directory"))?;
     change(&cluster, 0, "replace 3 --wait")?;
     let repeated = change(&cluster, 0, "replace 3 --wait")?;
     ensure!(repeated.text().contains("Node 3 responds from its new directory"), "{repeated:?}");
@@ -359,7 +359,7 @@ fn new_node_without_disk_space_is_reported_and_votes_once_it_has_space() -> Resu
     let since = Instant::now();
     change(&cluster, 0, "remove 2 --wait")?;
     cluster
-        .wait_for_line(1, since, |line| line.contains("no cluster yet") && line.contains("member add 2"))?;
+        .wait_for_line(1, since, |line| line.contains("no cluster yet") && line.contains("as a member"))?;
     disk.remount("size=72m")?;
     change(&cluster, 0, "add 2 --wait")?;
     ensure!(voters(&cluster, 0)? == [1, 2]);

@@ -203,7 +203,7 @@ fn peer_listed_twice_is_logged_with_both_addresses() -> Result<()> {
     cluster.start(1)?;
     let both = format!("as localhost:{} and 127.0.0.1:{}", cluster.port(1), cluster.port(1));
     cluster.wait_for_line(0, since, |line| {
-        line.contains("node 2 is in --peers more than once") && line.contains(&both)
+        line.contains("node 2 is in the peer list more than once") && line.contains(&both)
     })?;
     Ok(())
 }
@@ -218,7 +218,7 @@ fn peer_listed_with_a_wrong_id_is_logged_with_its_real_id() -> Result<()> {
     cluster.start(0)?;
     cluster.start(1)?;
     let truth = format!(
-        "no cluster yet: node 2 responds at 127.0.0.1:{}, but --peers gives a different id",
+        "no cluster yet: node 2 responds at 127.0.0.1:{}, but the peer list gives a different id",
         cluster.port(1)
     );
     cluster.wait_for_line(0, since, |line| line.contains(&truth))?;
@@ -236,7 +236,7 @@ fn cluster_of_one_that_is_given_peers_says_that_it_serves_alone() -> Result<()> 
     command.arg(cluster.data(0));
     cluster.start_as(0, command)?;
     cluster.wait_for_line(0, since, |line| {
-        line.contains("--peers does not add members") && line.contains("member add")
+        line.contains("the peer list does not add members") && line.contains("add it as a member")
     })?;
     ensure!(cluster.wait_until_whole()? == 0);
     Ok(())

@@ -91,7 +91,7 @@ fn node_with_join_does_not_bootstrap_although_no_cluster_dials_it() -> Result<()
     let mut cluster = Cluster::new(program(), 1, |_, _| vec!["--join".to_owned()])?;
     let since = Instant::now();
     cluster.start(0)?;
-    check_waits(&mut cluster, 0, since, "--join forbids a bootstrap")
+    check_waits(&mut cluster, 0, since, "was started to join an existing cluster")
 }
 
 /// Runs `kv_client` with all three nodes as its endpoints, node 1 first.

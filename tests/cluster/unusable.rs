@@ -17,8 +17,9 @@ use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;
 
 /// One example of each kind of file name that a node uses.
-const NAMES: [&str; 9] = [
+const NAMES: [&str; 10] = [
     "lock",
+    "key",
     "0000000001.wal",
     "0000000009.wal",
     "spare.wal",

@@ -16,8 +16,6 @@ const SHARED: &str = "src/kv src/replica src/server crates/core/src crates/net/s
 /// The files in those folders that belong to one program, or whose flags are in responses to `kv_client` only.
 const OF_ONE_PROGRAM: &str = "src/server/startup/config.rs crates/gateway/src/config.rs crates/gateway/src/main.rs \
      src/replica/membership/goals.rs crates/storage/src/backup.rs";
-/// The files and folders whose messages are still being rewritten.
-const NOT_YET: &[&str] = &["src/server/peers/", "crates/gateway/src/service/mod.rs"];
 /// The flags that mean the same in each program that can print them.
 const COMMON_FLAGS: &str = "--data-dir --cert-file --key-file --trusted-ca-file --client-cert-auth --client-crl-file \
                             --cacert --cert --key --root-password-file --reset-root-password --bcrypt-cost";
@@ -62,9 +60,7 @@ fn is_specific(message: &str) -> bool {
 fn shared_code_names_no_flag_or_command_of_one_program() {
     let mut wrong = Vec::new();
     for (path, text) in SHARED.split(' ').flat_map(|folder| sources(Path::new(folder))) {
-        if OF_ONE_PROGRAM.split(' ').any(|file| file == path)
-            || NOT_YET.iter().any(|start| path.starts_with(start))
-        {
+        if OF_ONE_PROGRAM.split(' ').any(|file| file == path) {
             continue;
         }
         let messages = literals(text.parse().expect("valid Rust tokens"));

@@ -11,7 +11,7 @@ use kvstore::server::conn::Limits;
 use kvstore::server::message_bus::{Encryption, MessageBus};
 use kvstore::server::node::{Node, membership};
 use kvstore::server::peers::PeerEntry;
-use kvstore::server::peers::{LocalIdentity, Peers};
+use kvstore::server::peers::{LocalIdentity, NodeKey, Peers};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::client::Response;
 use kvstore_core::wire::cluster_version::VersionRange;
@@ -77,6 +77,7 @@ pub(crate) struct Surroundings<'a> {
     pub(crate) limits: Limits,
     pub(crate) heartbeat: Duration,
     pub(crate) recovered: &'a Recovered,
+    pub(crate) key: NodeKey,
     pub(crate) seed: u64,
 }
 
@@ -88,11 +89,12 @@ impl ByteNode {
         pipes: Pipes,
         surroundings: Surroundings<'_>,
     ) -> Self {
-        let Surroundings { site, advertise, peers, versions, limits, heartbeat, recovered, seed } =
+        let Surroundings { site, advertise, peers, versions, limits, heartbeat, recovered, key, seed } =
             surroundings;
         let identity = LocalIdentity {
             node: recovered.node,
             incarnation: recovered.incarnation,
+            key,
             boot: recovered.boot,
             last_index: replica.durable_index(),
             advertise: advertise.clone(),

@@ -42,9 +42,9 @@ use kvstore_support::terminal::allocator::Allocator;
 use pipe_plan::Mode;
 use plan::{Fault, Plan};
 use settings::{modes, number};
-use world::behind;
 use world::narrow::{self, Outcome};
 use world::wide::{Measurements, Wide};
+use world::{behind, missed_move};
 
 /// The simulator makes many small allocations, for which the node's allocator is faster than the system's.
 #[global_allocator]
@@ -158,6 +158,12 @@ fn a_few_seeds_with_embedded_nodes_violate_no_rule() {
         let (_, failures) = runner::run_many(mode, seeds.take(count as usize), Duration::MAX);
         assert!(failures.is_empty(), "{} runs failed; see the output above", failures.len());
     }
+}
+
+#[test]
+fn majority_serves_although_one_of_it_has_missed_the_move_of_the_other() {
+    let refusals = [0, 1, 2].map(|moved| missed_move::run(moved as u64 + 1, moved));
+    assert!(refusals.contains(&true) && refusals.contains(&false), "one kind of old address was not tried");
 }
 
 /// Runs seeds in which the users change during faults. `SIM_USERS=n` runs n of them in each mode.

@@ -45,6 +45,7 @@ pub(crate) struct MemberCounts {
     pub(crate) moves: u64,
     /// Clones that ran beside their originals.
     pub(crate) clones: u64,
+    pub(crate) forgers: u64,
     /// Restarts from an older image of a directory.
     pub(crate) rollbacks: u64,
     /// Restarts of the nodes that bootstrapped the cluster with empty directories.
@@ -195,6 +196,7 @@ impl MemberCounts {
         self.removals_learnt += other.removals_learnt;
         self.moves += other.moves;
         self.clones += other.clones;
+        self.forgers += other.forgers;
         self.rollbacks += other.rollbacks;
         self.empty_starts += other.empty_starts;
         self.bootstraps_prevented += other.bootstraps_prevented;
@@ -221,6 +223,7 @@ impl MemberCounts {
         let of_bytes = [
             (self.moves, "move"),
             (self.clones, "clone"),
+            (self.forgers, "forger"),
             (self.rollbacks, "rollback"),
             (self.empty_starts, "empty start"),
             (self.changes_by_impostors, "member change by an impostor"),

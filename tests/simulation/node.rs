@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvstore::replica::{Contact, ContactOf, Replica, ReplicaOptions, SnapshotOptions};
 use kvstore::server::conn::Limits;
+use kvstore::server::peers::NodeKey;
 use kvstore_core::raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, Incarnation, LogIndex, NodeId};
@@ -27,6 +28,7 @@ use super::clock::LocalClock;
 use super::message_node::MessageNode;
 use super::pipes::Pipes;
 use super::plan::{NodeLimits, Timing};
+use super::rng::Rng;
 use super::slowness::SyncDelay;
 use super::users;
 
@@ -220,6 +222,12 @@ impl SimNode {
         }
     }
 
+    /// Deletes the directory's key, so that the next process creates another. Clears the faults of the disk.
+    pub(crate) fn lose_key(&self) {
+        self.disk.set_capacity(u64::MAX);
+        storage::Disk::remove(&mut self.disk.clone(), "key").expect("a node has run on the disk");
+    }
+
     /// Returns another machine with this node's id and program, and a new directory on `disk`.
     pub(crate) fn with_new_directory(&mut self, disk: SimDisk) -> Self {
         self.directories += 1;
@@ -280,6 +288,10 @@ impl SimNode {
             self.disk.end_process(End::Kill);
             return Ok(with_omitted_entries(recovered, &self.disk));
         }
+        // Message mode has no handshakes, so its nodes need no key.
+        let mut rng = Rng::new(start.seed, 9);
+        let random = std::array::from_fn(|_| rng.u64() as u8);
+        let key = start.pipes.is_some().then(|| storage.private_key(random)).transpose()?;
         let wake: Wake = Arc::new(|| {}); // the world schedules job completions itself
         storage.start_workers(&wake).expect("threads are not simulated");
         let Timing { heartbeat, election_min, election_max } = start.timing;
@@ -313,9 +325,9 @@ impl SimNode {
         }
         let replica = Replica::new(options, storage, in_memory, || local).unwrap();
         let (listed, peers) = self.peers.iter().cloned().unzip();
-        let engine = match start.pipes {
+        let engine = match start.pipes.zip(key) {
             None => Engine::Messages(Box::new(MessageNode::new(replica, listed))),
-            Some((pipes, limits)) => {
+            Some(((pipes, limits), key)) => {
                 let Start { site, advertise, seed, .. } = start;
                 let surroundings = Surroundings {
                     site,
@@ -325,6 +337,7 @@ impl SimNode {
                     limits,
                     heartbeat,
                     recovered: &recovered,
+                    key: NodeKey::new(key),
                     seed,
                 };
                 Engine::Bytes(Box::new(ByteNode::start(local, replica, pipes, surroundings)))

@@ -11,7 +11,7 @@ use super::plan::Fault;
 use super::transfers::SnapshotCounts;
 use super::world::gateway::GatewayCounts;
 
-/// The number of peer message types that runs must exercise. The later types need pinned addresses or users.
+/// The number of peer message types that runs must exercise. The later types need byte mode or users.
 const MESSAGE_TYPES: usize = 19;
 /// The type of `JoinRequest`, which occurs only in runs with member changes. The next two types, for relaying, also
 /// need a long run.

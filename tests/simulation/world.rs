@@ -18,6 +18,7 @@ mod leaders;
 mod links;
 mod liveness;
 mod members;
+pub(crate) mod missed_move;
 mod moves;
 pub(crate) mod narrow;
 mod pipes;

@@ -8,6 +8,7 @@ use kvstore_core::types::{ClusterId, Incarnation, LogIndex, NodeId, Term};
 use kvstore_core::wire::entry::SnapshotId;
 
 use super::disk::Disk;
+use super::key::KEY;
 use super::recovery::{self, Segment, Survey};
 use super::segment::{RecordKind, torn_tail};
 use super::snapshot_file::is_snapshot_name;
@@ -70,6 +71,8 @@ pub struct FileReport {
 pub enum FileUse {
     /// The file is loaded as the snapshot that precedes the log.
     Snapshot,
+    /// The file is loaded as the node's private key.
+    Key,
     /// The file is a preallocated blank file, and is kept to become a future log segment.
     Spare,
     /// The file is a log segment that is no longer needed, and is kept to be reused for a future segment.
@@ -208,6 +211,7 @@ fn files<D: Disk>(
             // A node that fails to start removes nothing, so even an obsolete file would stay.
             _ if is_useless && !would_start => FileUse::Ignored,
             _ if is_useless => FileUse::Removed,
+            KEY => FileUse::Key,
             SPARE => FileUse::Spare,
             name if is_recycled_name(name) => FileUse::Recycled,
             name if is_snapshot_name(name) => FileUse::Snapshot,

@@ -44,6 +44,7 @@ mod error;
 mod evidence;
 mod inspect;
 mod jobs;
+mod key;
 mod loading;
 mod reading;
 mod recovery;
@@ -200,6 +201,7 @@ impl Batch<'_> {
 /// Returns whether `name` is a file name that the storage layer uses.
 pub fn is_node_file_name(name: &str) -> bool {
     recovery::UNFINISHED.contains(&name)
+        || name == key::KEY
         || name == spares::SPARE
         || spares::is_recycled_name(name)
         || wal::segment_number(name).is_some()

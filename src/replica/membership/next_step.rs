@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use kvstore_core::types::NodeId;
-use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
+use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole, PublicKey};
 use kvstore_core::wire::peer::JoinRequest;
 
 use super::upgrade::{Program, Upgrade, note_versions, raise_cluster_version};
@@ -239,15 +239,14 @@ fn newcomers_are_filled_in(
         let JoinRequest { member, address } = facts.join_requests.get(&record.id)?;
         let takes_it = (record.directory.is_none() || is_lost) && record.member() != Some(*member);
         // The invitation's address may have changed since the request was checked against it.
-        if is_pinned(record) && record.address != *address {
+        if record.invited_at().is_some_and(|invited_at| invited_at != address) {
             return None;
         }
-        // If another member has the new node's address, record an empty address until the new node has been
-        // reached there.
-        let is_free = now.records().iter().all(|other| other.id == record.id || other.address != *address);
+        // Another member may have the same address until the new node is linked, and shown to be the one there.
         let come = with_record(now, record.id, |record| {
             record.directory = Some(member.incarnation);
-            record.address = if is_free { address.clone() } else { String::new() };
+            record.key = None;
+            record.address.clone_from(address);
             if is_lost {
                 record.goal = None;
                 record.role =
@@ -256,12 +255,6 @@ fn newcomers_are_filled_in(
         });
         come.filter(|_| takes_it).map(MembershipStep::Change)
     })
-}
-
-/// Returns whether only an administrator may change the member's address. This holds for a member with metadata, which
-/// can refer to that address and which the leader could not keep consistent with it.
-fn is_pinned(record: &MemberRecord) -> bool {
-    !record.metadata.is_empty()
 }
 
 /// Returns the step that cancels all pending removals.
@@ -277,6 +270,21 @@ pub(super) fn stay(record: &mut MemberRecord) {
     record.goal = record.goal.filter(|goal| *goal != Goal::Leave);
 }
 
+/// Returns the configuration `now` with the members' `keys`, or `None` if that changes nothing.
+pub(super) fn with_keys(now: &Configuration, keys: &[(Member, PublicKey)]) -> Option<Configuration> {
+    if keys.is_empty() {
+        return None;
+    }
+    let next = with_records(now, |records| {
+        for record in records {
+            if let Some((_, key)) = keys.iter().find(|(member, _)| record.member() == Some(*member)) {
+                record.key = Some(*key);
+            }
+        }
+    });
+    next.filter(|next| next != now)
+}
+
 /// Returns a step that updates all changed member addresses. It uses a single entry, because members may have
 /// swapped addresses.
 fn addresses_are_noted(now: &Configuration, facts: &ClusterFacts) -> Option<MembershipStep> {
@@ -284,20 +292,19 @@ fn addresses_are_noted(now: &Configuration, facts: &ClusterFacts) -> Option<Memb
         local if local == facts.local => facts.local_address.clone(),
         other => facts.members.get(&other)?.address.clone(),
     };
-    let allowed =
-        |record| found(record).filter(|address| !is_pinned(record) || *address == record.next_address);
-    let found = now.records().iter().filter_map(|record| Some((record.id, allowed(record)?))).collect();
+    let found = now.records().iter().filter_map(|record| Some((record.id, found(record)?))).collect();
     let next = with_addresses(now, &found)?;
     (next != *now).then_some(MembershipStep::Change(next))
 }
 
 /// Returns the configuration `now` with the member addresses in `found`. If another member had one of those
-/// addresses, its address is cleared.
+/// addresses, its address is cleared. An invitation keeps its address, without which it would admit any process.
 pub(super) fn with_addresses(now: &Configuration, found: &BTreeMap<NodeId, String>) -> Option<Configuration> {
     with_records(now, |records| {
         for record in records {
             match found.get(&record.id) {
                 Some(address) => record.address.clone_from(address),
+                None if record.invited_at().is_some() => {}
                 None if found.values().any(|address| *address == record.address) => record.address.clear(),
                 None => {}
             }

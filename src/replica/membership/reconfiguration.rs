@@ -11,13 +11,13 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::client::{MemberChange, RequestError};
 use kvstore_core::wire::cluster_version::{Release, VersionRange, after};
-use kvstore_core::wire::entry::{Goal, Member, MemberRecord};
+use kvstore_core::wire::entry::{Goal, Member, MemberRecord, PublicKey};
 use kvstore_core::wire::peer::{JoinRequest, PeerMessage, SpaceLevel};
 
 use super::goals::{ChangePlan, is_finished_replacement, plan};
 use super::member_list::{describe_next_steps, describe_no_change};
 use super::members::Members;
-use super::next_step::{ClusterFacts, MemberFacts, MembershipStep, cancel_removals, next_step};
+use super::next_step::{ClusterFacts, MemberFacts, MembershipStep, cancel_removals, next_step, with_keys};
 use super::upgrade::{Program, Upgrade};
 use crate::replica::space::Space;
 use crate::replica::transport::{ClientConnection, Transport, Waiter};
@@ -43,6 +43,8 @@ pub(super) struct Reconfiguration {
     upgrade_after: Duration,
     /// The pending join requests, with the time at which each was last received.
     join_requests: BTreeMap<NodeId, (JoinRequest, Instant)>,
+    /// The keys that members have proven, and that the configuration lacked when they were reported.
+    unrecorded_keys: Vec<(Member, PublicKey)>,
     /// When this node became leader, or `None` if it is not the leader.
     leads_since: Option<Instant>,
     /// Since when this leader has had a committed removal to complete.
@@ -65,6 +67,7 @@ impl Reconfiguration {
             versions,
             upgrade_after,
             join_requests: BTreeMap::new(),
+            unrecorded_keys: Vec::new(),
             leads_since: None,
             removing_since: None,
             look_at: Instant::ZERO,
@@ -135,6 +138,11 @@ impl Reconfiguration {
         self.join_requests.insert(join_request.member.id, (join_request, now));
     }
 
+    pub(super) fn set_unrecorded_keys(&mut self, now: Instant, keys: Vec<(Member, PublicKey)>) {
+        self.look_at = now;
+        self.unrecorded_keys = keys;
+    }
+
     pub(super) fn forward_join_requests(&mut self, raft: &Raft, transport: &mut impl Transport) {
         if let Some(leader) = raft.leader().filter(|leader| *leader != raft.member()) {
             for (join_request, _) in std::mem::take(&mut self.join_requests).into_values() {
@@ -162,6 +170,12 @@ impl Reconfiguration {
         }
         self.join_requests.retain(|_, (_, at)| now.since(*at) < JOIN_REQUEST_TTL);
         let Some(configuration) = raft.configuration() else { return };
+        // A member cannot move until its key is recorded, so this comes first, and needs no facts about the members.
+        if let Some(next) = with_keys(configuration, &self.unrecorded_keys) {
+            // This fails only while an earlier change is uncommitted, and is repeated after a heartbeat interval.
+            _ = raft.change_configuration(now, next);
+            return;
+        }
         let facts = self.facts(now, raft, members, space);
         let is_removing = !raft.log().has_uncommitted_configuration()
             && configuration.records().iter().any(|record| record.goal == Some(Goal::Leave));
@@ -251,11 +265,14 @@ impl Reconfiguration {
             self.join_requests.iter().map(|(id, (join_request, _))| (*id, join_request.clone()));
         let join_requests: BTreeMap<NodeId, JoinRequest> = join_requests.collect();
         // Trust this node's advertised address if a peer has reached this node there. Also trust it if no
-        // peer is responsive, because a wrong address then misleads no running peer.
+        // peer is responsive, because a wrong address then misleads no running peer. Metadata can name the
+        // recorded address, so a member that has any does not replace that address on its own word.
         let (local, address) = (raft.member(), members.found_address(raft.member()));
         let is_found =
             join_requests.get(&local.id).is_some_and(|join_request| Some(&join_request.address) == address);
-        let is_alone = others.values().all(|fact| !fact.is_responsive);
+        let record = raft.configuration().and_then(|configuration| configuration.record(local.id));
+        let is_alone = others.values().all(|fact| !fact.is_responsive)
+            && record.is_some_and(|record| record.metadata.is_empty());
         let local_address = address.filter(|_| is_found || is_alone).cloned();
         ClusterFacts { local, local_address, members: others, join_requests, upgrade }
     }

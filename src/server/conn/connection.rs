@@ -4,8 +4,9 @@ use std::io;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::timer_wheel::TimerKey;
+use kvstore_core::wire::entry::PublicKey;
 use kvstore_core::wire::frame::FrameError;
-use kvstore_core::wire::hello::Reject;
+use kvstore_core::wire::hello::{PeerHello, Reject};
 use kvstore_net::tls::TlsError;
 use kvstore_net::{self as net, ConnectionId, Socket, Stream};
 use thiserror::Error;
@@ -77,6 +78,19 @@ pub(crate) struct ConnectionSlot<S> {
     pub(super) is_ready: bool,
     /// Whether the connection is already queued for a flush, so that it is not queued twice.
     pub(super) is_dirty: bool,
+    /// The progress of the proofs on a connection between nodes. `None` on other connections.
+    pub(crate) key_exchange: Option<Box<KeyExchange>>,
+}
+
+/// How far two nodes have come in proving their keys to each other.
+#[derive(Debug)]
+pub(crate) enum KeyExchange {
+    /// This node has dialled, and has sent this hello.
+    HelloSent(PeerHello),
+    /// This node has received this hello, and has sent its proof with this nonce.
+    Challenged(PeerHello, u128),
+    /// The remote node has proven this key.
+    Proven(PublicKey),
 }
 
 impl<S: Socket> ConnectionSlot<S> {
@@ -95,6 +109,7 @@ impl<S: Socket> ConnectionSlot<S> {
             timer: None,
             is_ready: false,
             is_dirty: false,
+            key_exchange: None,
         }
     }
 

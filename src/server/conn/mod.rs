@@ -15,7 +15,7 @@ mod decode;
 pub(super) mod handshakes;
 mod listener;
 
-pub(super) use self::connection::{CloseCause, ConnectionKind, ConnectionSlot, Priority};
+pub(super) use self::connection::{CloseCause, ConnectionKind, ConnectionSlot, KeyExchange, Priority};
 pub use self::connection_limits::Limits;
 pub(super) use self::connection_map::ConnectionMap;
 #[cfg(test)]

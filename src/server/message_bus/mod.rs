@@ -570,6 +570,9 @@ impl<S: Socket> MessageBus<S> {
             (ConnectionKind::Dialled(entry), FrameKind::PeerHello) => {
                 links.on_hello(connections, id, Some(entry), payload)?
             }
+            (ConnectionKind::Unknown | ConnectionKind::Dialled(_), FrameKind::Proof) => {
+                links.on_proof(connections, id, payload)?
+            }
             // A node that is still loading its data directory is a new process, so the previous process at
             // this address has exited. Report that as "connection refused", which proves the same.
             (ConnectionKind::Dialled(_) | ConnectionKind::DialBack(_), FrameKind::Reject)

@@ -26,7 +26,7 @@ use super::*;
 use crate::replica::Budget;
 use crate::server::peers::LocalIdentity;
 use crate::server::peers::PeerEntry;
-use crate::server::peers::tests::{member, membership_of};
+use crate::server::peers::tests::{key_of, member, membership_of, voter};
 
 mod clients;
 mod forged;
@@ -52,8 +52,8 @@ fn address(id: u64) -> SocketAddr {
 }
 
 fn cluster_of(ids: &[u64]) -> Configuration {
-    Configuration::bootstrap(ClusterId(9), 1, ids.iter().map(|id| (member(*id), address(*id).to_string())))
-        .unwrap()
+    let records = ids.iter().map(|id| voter(*id, &address(*id).to_string()));
+    Configuration::new(ClusterId(9), VersionRange::SUPPORTED.highest, records.collect()).unwrap()
 }
 
 /// A set of message buses without replicas that share an in-memory network and a simulated clock.
@@ -136,6 +136,7 @@ impl World {
         let identity = LocalIdentity {
             node: NodeId(id),
             incarnation: member(id).incarnation,
+            key: key_of(id),
             boot: BootNumber(boot),
             last_index: LogIndex(u64::from(configuration.is_some())),
             advertise: address(place).to_string(),

@@ -1,13 +1,13 @@
 //! The addresses of other nodes, and the rules for when a member is trusted at a new address.
 //!
-//! A clone of a member's data directory has the same ID, incarnation and boot number, and two processes that
+//! A clone of a member's data directory has the same ID, incarnation and key, and two processes that
 //! act as one member could elect two leaders. Only the address distinguishes them. A member is therefore
 //! trusted at another address only once its address in the log **refuses connections or leads to a different
 //! node**.
 //!
-//! If the address in the log does not respond at all, the network may be partitioned. In that case the
-//! addresses in `--peers` are trusted while no leader is known, because nothing else helps after all nodes
-//! have moved together. Otherwise the operator must run `kv_client member move`.
+//! If the address in the log does not respond at all, the network may be partitioned, so an operator must have approved
+//! the move. While a leader is known, that approval arrives in the log. A node without a leader may have missed it, and
+//! trusts the addresses in `--peers`, and an address that the member's own, newer log records.
 //!
 //! When a connection arrives from a new address, the member's address in the log is resolved and checked
 //! again. An earlier check is not enough: the member may have been stopped for cloning, and restarted since.
@@ -19,14 +19,15 @@
 //! An address is not reserved for the member that the log lists there. A member that has moved may be at the
 //! address of another member, which may itself have moved or failed.
 //!
-//! An embedded node follows no member to a new address: see `pinning.rs`.
+//! A node whose key is unknown could be any process, so it is trusted only at its address in the log. The one exception
+//! is the last resort of a node that is [cut off](AddressBook::is_cut_off).
 
 use std::ops::{Index, IndexMut, Range};
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::MAX_MEMBERS;
-use kvstore_core::wire::entry::{Configuration, Member, MemberRecord};
+use kvstore_core::wire::entry::{Configuration, Member};
 use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Reject, RejectReason};
 use kvstore_net::ConnectionId;
 use rand::rngs::StdRng;
@@ -118,13 +119,8 @@ impl AddressBook {
     }
 
     /// Returns the entry for the address that `hello` advertises, adding it if needed. Returns `None` if the
-    /// book is full. If addresses are pinned, returns the entry for the node's address in the configuration.
-    pub(super) fn entry_of_claimed(&mut self, view: &ClusterView, hello: &PeerHello) -> Option<usize> {
-        if view.is_pinned {
-            let record = view.membership().record(hello.node)?;
-            return self
-                .find(record.addresses().find(|at| *at == hello.advertise).unwrap_or(&record.address));
-        }
+    /// book is full.
+    pub(super) fn entry_of_claimed(&mut self, hello: &PeerHello) -> Option<usize> {
         self.find(&hello.advertise).or_else(|| {
             let claimed = self.iter().filter(|dialler| !dialler.is_of_cluster()).count();
             let dialler = Dialler::unlisted(hello.node, hello.advertise.clone(), Vec::new());
@@ -132,21 +128,15 @@ impl AddressBook {
         })
     }
 
-    /// Adds the addresses of the members in the log and in `introduced`, and dials the new ones. Returns the
+    /// Adds the addresses of the members in the trusted records, and dials the new ones. Returns the
     /// existing entries that have just been assigned a member and are waiting to be dialled.
     pub(super) fn place_members(
         &mut self,
         now: Instant,
         view: &ClusterView,
-        introduced: &[MemberRecord],
         effects: &mut Vec<Effect>,
     ) -> Vec<usize> {
-        // After a restart, `all` reaches back to the last snapshot. Only the last configuration can be uncommitted, so
-        // an address that is in neither of the last two has been given up, and any process may have it now.
-        let all = &view.membership().configurations;
-        let superseded = if view.is_pinned { all.len().saturating_sub(2) } else { 0 };
-        let records = all[superseded..].iter().flat_map(Configuration::records);
-        let others = records.chain(introduced).filter(|record| record.id != view.local_id());
+        let others = view.trusted_records().filter(|record| record.id != view.local_id());
         let places = Vec::from_iter(others.flat_map(|record| record.addresses().map(|at| (record.id, at))));
         let noted_at =
             |address: &str| places.iter().filter(|(_, at)| *at == address).map(|(id, _)| *id).collect();
@@ -324,10 +314,15 @@ impl AddressBook {
         let is_confirmed = |number: &DialNumber| {
             let entry =
                 self.iter().position(|dialler| dialler.dial().is_some_and(|dial| dial.number == *number));
-            // With pinned addresses, confirm only a dial to an address where the asking node is expected. A process at a
-            // former member's address could otherwise forward this node's hello, and be accepted as this node.
-            let entry =
-                entry.filter(|entry| !view.is_pinned || self.is_expected(view, *entry, dial_back.node));
+            // Confirm only a dial to an address where the asking node may be. Without TLS, a process at a former member's
+            // address could otherwise relay this node's handshake, and be accepted as this node.
+            let entry = entry.filter(|entry| {
+                let dialler = &self[*entry];
+                self.is_expected(view, *entry, dial_back.node)
+                    || dialler.address() == dial_back.advertise
+                    || dialler.dial().is_some_and(|dial| dial_back.advertise.parse() == Ok(dial.address))
+                    || self.vacated(view, dial_back.node) != AlternateAddresses::No
+            });
             entry.is_some_and(|entry| self.may_lead_to(view, entry, dial_back.node, &dial_back.advertise))
         };
         let identity = view.identity();
@@ -342,20 +337,44 @@ impl AddressBook {
 
 // Deciding at which addresses a member is trusted.
 impl AddressBook {
-    /// Returns where member `id` may be trusted in addition to its address in the log.
-    pub(super) fn elsewhere(&self, view: &ClusterView, id: NodeId) -> AlternateAddresses {
-        if view.is_pinned {
-            return AlternateAddresses::No;
-        }
+    /// Returns where `member` may be trusted in addition to its address in the log.
+    pub(super) fn elsewhere(&self, view: &ClusterView, member: Member) -> AlternateAddresses {
+        let at_most = match view.key_of(member) {
+            Some(_) => AlternateAddresses::Anywhere,
+            None if self.is_cut_off(view) => AlternateAddresses::Listed,
+            None => AlternateAddresses::No,
+        };
+        self.vacated(view, member.id).min(at_most)
+    }
+
+    /// Returns where else node `id` may be, judging only by what was seen at its addresses in the log.
+    pub(super) fn vacated(&self, view: &ClusterView, id: NodeId) -> AlternateAddresses {
         let all = self.noted_for(id).map(|dialler| elsewhere_by(view, id, dialler.seen()));
         all.min().unwrap_or(AlternateAddresses::Anywhere)
     }
 
+    /// Returns whether the sender of `hello`, which has passed the check of its key, may be trusted at the address that
+    /// it advertises although the log has another.
+    pub(super) fn may_follow(&self, view: &ClusterView, hello: &PeerHello) -> bool {
+        let vacated = self.vacated(view, hello.node);
+        view.key_of(hello.member()).is_some()
+            && (vacated == AlternateAddresses::Anywhere
+                || vacated == AlternateAddresses::Listed && is_missed_move(view, hello))
+    }
+
+    /// Returns whether this node has no leader, and finds most of the other voters gone from their addresses. They may
+    /// all have been replaced, so that no known member is left to introduce the current ones.
+    pub(super) fn is_cut_off(&self, view: &ClusterView) -> bool {
+        let voters = view.membership().configurations.last().into_iter().flat_map(Configuration::voters);
+        let others = voters.filter(|voter| *voter != view.local_member());
+        let (there, gone): (Vec<_>, Vec<_>) =
+            others.partition(|voter| self.vacated(view, voter.id) == AlternateAddresses::No);
+        !view.has_leader && gone.len() > there.len()
+    }
+
     /// Returns whether node `id` is trusted at `entry` without any sign that it has moved.
     fn is_expected(&self, view: &ClusterView, entry: usize, id: NodeId) -> bool {
-        !view.is_member()
-            || self[entry].is_noted(id)
-            || self.noted_for(id).next().is_none() && self.may_have_unknown_member(view, entry)
+        !view.is_member() || self[entry].is_noted(id)
     }
 
     /// Rejects a member that responded at `entry` if the log has a different address for it and the member
@@ -367,7 +386,7 @@ impl AddressBook {
         member: Member,
     ) -> Result<(), Reject> {
         let id = member.id;
-        if self.is_expected(view, entry, id) || self.elsewhere(view, id) != AlternateAddresses::No {
+        if self.is_expected(view, entry, id) || self.elsewhere(view, member) != AlternateAddresses::No {
             return Ok(());
         }
         self[entry].on_member_at_other_address(member);
@@ -376,12 +395,22 @@ impl AddressBook {
         Err(Reject::new(RejectReason::Early, message))
     }
 
-    /// Returns whether node `id` was found to have left every address that the log has for it. Only
-    /// dial-backs made since `since` count.
-    pub(super) fn has_left(&self, view: &ClusterView, id: NodeId, since: Instant) -> bool {
-        self.noted_for(id).all(|dialler| {
+    /// Returns whether the sender of `hello` was found to have left every address that the log has for it, now that it has
+    /// responded at `entry`. Only dial-backs made since `since` count, unless a leader has recorded `entry`: a
+    /// dial-back to a silent address can take longer than a connection may wait.
+    pub(super) fn has_left(
+        &self,
+        view: &ClusterView,
+        entry: usize,
+        hello: &PeerHello,
+        since: Instant,
+    ) -> bool {
+        if self[entry].address() == hello.advertise && is_missed_move(view, hello) {
+            return self.may_follow(view, hello);
+        }
+        self.noted_for(hello.node).all(|dialler| {
             let seen = dialler.dial_back_queue.found_since(since);
-            seen.is_some_and(|seen| elsewhere_by(view, id, seen) == AlternateAddresses::Anywhere)
+            seen.is_some_and(|seen| elsewhere_by(view, hello.node, seen) == AlternateAddresses::Anywhere)
         })
     }
 
@@ -417,6 +446,15 @@ impl AddressBook {
     fn noted_for(&self, id: NodeId) -> impl Iterator<Item = &Dialler> {
         self.iter().filter(move |dialler| dialler.is_noted(id))
     }
+}
+
+/// Returns whether the sender's log lists it at its advertised address, and reaches beyond this node's latest
+/// configuration. A leader has then recorded that address later. A clone cannot record its own address unless it is the
+/// only voter.
+fn is_missed_move(view: &ClusterView, hello: &PeerHello) -> bool {
+    !hello.has_moved
+        && hello.last_index > view.membership().configured_at()
+        && hello.committed_voters.as_ref().is_some_and(|committed| committed.voters != [hello.member()])
 }
 
 /// Returns where else member `id` may be trusted, given what was seen at one of its addresses in the log.

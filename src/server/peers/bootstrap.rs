@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 
 use kvstore_core::types::{ClusterId, NodeId, in_words};
 use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::entry::{Member, PublicKey};
 use thiserror::Error;
 
 use super::dialler::DialError;
@@ -39,6 +39,8 @@ pub(super) struct PeerReport {
     pub met: Vec<Member>,
     /// The cluster versions that the node supports.
     pub versions: VersionRange,
+    /// The key that the node has proven, if any.
+    pub key: Option<PublicKey>,
 }
 
 /// The local node, as input to the bootstrap decision.
@@ -89,15 +91,15 @@ pub enum Veto {
     Delay(u32),
     /// The given node has dialled this node as a member of the given cluster, so a cluster already exists.
     #[error(
-        "this node will not bootstrap because node {0} of cluster {1} has dialled it. \
-         Check that --data-dir is mounted, or name a member in --peers; to create a new \
-         cluster, stop the existing one and restart this node"
+        "this node will not bootstrap because node {0} of cluster {1} has dialled it. Check that --data-dir is \
+         mounted, or replace the member if its data is lost; to create a new cluster, stop the existing one and \
+         restart this node"
     )]
     Dialled(NodeId, ClusterId),
     /// The node was started with `--join`.
     #[error(
-        "the data directory is empty and --join forbids a bootstrap. Check that --data-dir is mounted, or \
-         name a member in --peers; for a new cluster, start without --join"
+        "the data directory is empty, and this node was started to join an existing cluster. Check that --data-dir is \
+         mounted, and that the peer list names a member"
     )]
     Join,
 }
@@ -106,24 +108,24 @@ pub enum Veto {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum WaitReason {
     /// These addresses in `--peers` have not responded yet.
-    #[error("no link yet to {at}; start the missing nodes, or correct --peers", at = .0.join(", "))]
+    #[error("no link yet to {at}; start the missing nodes, or correct the peer list", at = .0.join(", "))]
     Missing(Vec<String>),
     /// A node responded, but one side rejected the other. Holds the log line.
     #[error("{0}")]
     Rejected(String),
     /// The nodes at these addresses have the same ID. One of them may be this node.
-    #[error("id {0} is used twice, at {at}; give each node a different --id", at = in_words(.1))]
+    #[error("id {0} is used twice, at {at}; give each node a different id", at = in_words(.1))]
     SameId(NodeId, Vec<String>),
     /// Several addresses in `--peers` lead to the same node.
     #[error(
-        "node {0} is in --peers more than once, as {at}; remove the duplicate, or correct it \
+        "node {0} is in the peer list more than once, as {at}; remove the duplicate, or correct it \
          if you meant another node",
         at = in_words(.1)
     )]
     SameNode(NodeId, Vec<String>),
     /// Every address in `--peers` leads back to this node.
     #[error(
-        "{at} in --peers is this node itself; correct the address if you meant another node, \
+        "{at} in the peer list is this node itself; correct the address if you meant another node, \
          or remove it for a single-node cluster",
         at = in_words(.0)
     )]
@@ -131,29 +133,20 @@ pub enum WaitReason {
     /// A node in `--peers` already has a cluster, which may invite this node.
     #[error(
         "node {0} at {1} already belongs to cluster {2}; this node joins once \
-         it is invited with kv_client member add"
+         it is added as a member"
     )]
     InCluster(NodeId, String, ClusterId),
     /// A node in `--peers` has reached a different set of nodes than this node has. Either it has not reached
     /// all of them yet, or its `--peers` differs.
     #[error(
         "node {0} at {1} has reached {met} so far; check that each node lists all \
-         the others in --peers, then check that node's log",
+         the others in the peer list, then check that node's log",
         met = list_nodes(.2)
     )]
     OtherSet(NodeId, String, Vec<NodeId>),
     /// This node has been accepted into a cluster, but has not received any log entry yet.
     #[error("this node has joined the cluster and is waiting for data from the leader")]
     Joined,
-    /// An existing cluster has dialled this embedded node, which was started as a member of a new one.
-    #[error(
-        "the data directory is empty, but an existing cluster has dialled this member. Mount the directory or, if it \
-         is lost, remove the member and add it again"
-    )]
-    Wiped,
-    /// This embedded node expects to join a cluster.
-    #[error("waiting for the other members to accept this one")]
-    NotAccepted,
     /// This node takes no part in a bootstrap, for the given reason.
     #[error("{0}")]
     Veto(Veto),
@@ -207,7 +200,7 @@ fn last_error(entry: &PeerListEntry<'_>) -> Option<WaitReason> {
             Some(WaitReason::SameNode(*id, vec![entry.address.to_owned(), other.clone()]))
         }
         DialError::Other(id) => Some(WaitReason::Rejected(format!(
-            "node {id} responds at {}, but --peers gives a different id for that address; correct \
+            "node {id} responds at {}, but the peer list gives a different id for that address; correct \
              the id or the address",
             entry.address
         ))),
@@ -267,6 +260,7 @@ mod tests {
         Some(PeerReport {
             member: member(id),
             address: String::new(),
+            key: None,
             cluster: None,
             met,
             versions: VersionRange::SUPPORTED,
@@ -351,7 +345,7 @@ mod tests {
     fn node_listed_twice_blocks_bootstrap_and_both_addresses_are_named() {
         let waiting = waiting(1, &[report(2, &[1, 2]), report(2, &[1, 2])]);
         assert_eq!(waiting, WaitReason::SameNode(NodeId(2), vec!["b:2".to_owned(), "c:3".to_owned()]));
-        assert!(waiting.to_string().starts_with("node 2 is in --peers more than once, as b:2 and c:3"));
+        assert!(waiting.to_string().starts_with("node 2 is in the peer list more than once, as b:2 and c:3"));
     }
 
     #[test]
@@ -368,7 +362,7 @@ mod tests {
         };
         assert_eq!(said([None, Some(&rejection)]), "b:2 rejected this node: id 1 is taken");
         let missing = "no link yet to b:2, c:3 (Name or service not known); start the missing nodes, or correct \
-             --peers";
+             the peer list";
         assert_eq!(said([None, Some(&no_address)]), missing);
     }
 

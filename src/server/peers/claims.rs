@@ -1,6 +1,6 @@
 //! Verifies that an incoming connection comes from the node that its hello names.
 //!
-//! Nodes share no secret, so any process can replay a node's hello. But only the real node listens at its
+//! A clone of a node has that node's key, and a new node's key is not known yet. But only the real node listens at its
 //! known address, so this node connects there to ask. Every dial carries a random number in its hello, and a
 //! **dial-back** asks the node at the known address which of these numbers belong to its dials.
 //!
@@ -46,18 +46,18 @@ impl Peers {
     ) -> Result<Vec<usize>, Reject> {
         let is_shown = self.links.hellos().chain(self.claimants()).any(|other| other.dial == hello.dial);
         if hello.dial == DialNumber::NONE || is_shown {
-            let why = "its hello has a missing or reused dial number; run the same version of kvstore on both \
+            let why = "its hello has a missing or reused dial number; run the same release on both \
                  nodes";
             return Err(not_confirmed(&self.view, hello.node, why));
         }
-        if self.view.is_member()
-            && self.book.elsewhere(&self.view, hello.node) == AlternateAddresses::Anywhere
-        {
-            self.book.entry_of_claimed(&self.view, &hello);
+        if self.view.is_member() && self.book.may_follow(&self.view, &hello) {
+            self.book.entry_of_claimed(&hello);
         }
-        let (id, is_of_cluster) = (hello.node, hello.cluster.is_some());
+        let claimed = hello.member();
+        let is_of_cluster = hello.cluster.is_some();
         self.claims.insert(connection, Claim { hello, since: now });
-        let entries: Vec<usize> = self.book.entries().filter(|entry| self.may_respond(*entry, id)).collect();
+        let entries: Vec<usize> =
+            self.book.entries().filter(|entry| self.may_respond(*entry, claimed)).collect();
         if !entries.is_empty() {
             return Ok(entries);
         }
@@ -65,24 +65,13 @@ impl Peers {
         if is_of_cluster && !self.view.is_member() {
             return Err(rejection_before_join(&self.view));
         }
-        if self.view.is_pinned {
-            return Err(not_confirmed(
-                &self.view,
-                id,
-                "it is not a known member; if it was removed, stop it",
-            ));
-        }
-        let local = self.view.local_id();
-        let why = format!(
-            "node {local} has no address for it; add {id}=HOST:PORT to --peers of node {local} and \
-             restart that node"
-        );
-        Err(not_confirmed(&self.view, id, &why))
+        let why = "no address is known for it; if it is a member, add its address to the peer list";
+        Err(not_confirmed(&self.view, claimed.id, why))
     }
 
     /// Returns the dial numbers of the unverified connections that a dial-back to `entry` could confirm.
     pub(super) fn claimed_at(&self, entry: usize) -> impl Iterator<Item = DialNumber> {
-        let claims = self.claimants().filter(move |hello| self.may_respond(entry, hello.node));
+        let claims = self.claimants().filter(move |hello| self.may_respond(entry, hello.member()));
         claims.map(|hello| hello.dial)
     }
 
@@ -102,28 +91,36 @@ impl Peers {
         let is_decided = |Claim { hello, since }: &Claim| {
             hello.member() == member
                 && asked.contains(&hello.dial)
-                && self.may_respond(entry, member.id)
-                && (is_expected || self.book.has_left(&self.view, member.id, *since))
+                && self.may_respond(entry, member)
+                && (is_expected || self.book.has_left(&self.view, entry, hello, *since))
         };
         self.claims.iter().filter(|(_, claim)| is_decided(claim)).map(|(connection, _)| *connection).collect()
     }
 
-    /// Returns whether connections that claim to be `node` should be verified at `entry`. Normally only the
+    /// Returns whether connections that claim to be `member` should be verified at `entry`. Normally only the
     /// node's known address qualifies. If the node has no known address or has left it, any address at which
     /// the node could be qualifies.
-    fn may_respond(&self, entry: usize, node: NodeId) -> bool {
+    fn may_respond(&self, entry: usize, member: Member) -> bool {
+        let node = member.id;
         let Self { view, book, links, .. } = self;
         let dialler = &book[entry];
         if view.is_member() {
             if dialler.is_noted(node) {
                 return true;
             }
-            match book.elsewhere(view, node) {
-                AlternateAddresses::No => return false,
-                AlternateAddresses::Listed if !dialler.is_listed() => return false,
-                AlternateAddresses::Listed | AlternateAddresses::Anywhere => {}
+            let says_so =
+                |hello: &PeerHello| hello.member() == member && hello.advertise == dialler.address();
+            let is_allowed = match book.elsewhere(view, member) {
+                AlternateAddresses::No => false,
+                AlternateAddresses::Listed => {
+                    dialler.is_listed()
+                        || self.claimants().any(|hello| says_so(hello) && book.may_follow(view, hello))
+                }
+                AlternateAddresses::Anywhere => true,
+            };
+            if !is_allowed {
+                return false;
             }
-            let says_so = |hello: &PeerHello| hello.node == node && hello.advertise == dialler.address();
             if self.claimants().any(says_so) && !dialler.is_local() {
                 return true;
             }
@@ -151,7 +148,7 @@ impl Peers {
             // not a configuration error.
             return Some(rejection_before_join(view));
         }
-        let mut asked = book.entries().filter(|entry| self.may_respond(*entry, id));
+        let mut asked = book.entries().filter(|entry| self.may_respond(*entry, hello.member()));
         let first = asked.next().map_or("any address", |entry| book[entry].address());
         let others = match asked.count() {
             0 => String::new(),
@@ -159,12 +156,10 @@ impl Peers {
         };
         let moved_to = &hello.advertise;
         let noted = view.membership().record(id).map(|record| &record.address);
-        let why = if view.is_pinned {
-            format!("it does not respond at {first}; if it has moved, update the member's address")
-        } else if noted.is_some_and(|noted| !noted.is_empty() && noted != moved_to) {
+        let why = if noted.is_some_and(|noted| !noted.is_empty() && noted != moved_to) {
             let hint = match view.has_leader {
-                true => format!("run kv_client --port {} member move {id} {moved_to}", view.local_port()),
-                false => format!("restart nodes {local} and {id} with the new addresses in --peers"),
+                true => format!("update its address to {moved_to} through another member"),
+                false => format!("restart nodes {local} and {id} with the new addresses in their peer lists"),
             };
             format!(
                 "it advertises {moved_to}, but its recorded address {first} does not respond; if it \
@@ -177,7 +172,7 @@ impl Peers {
             )
         } else {
             format!(
-                "node {id} does not respond at {first}{others} in --peers of node {local}; make sure \
+                "node {id} does not respond at {first}{others} in the peer list of node {local}; make sure \
                  that node {local} can reach it, or correct the address and restart node {local}"
             )
         };
@@ -190,18 +185,16 @@ impl Peers {
 pub(super) fn denial(view: &ClusterView, dialler: &Dialler, hello: &PeerHello) -> Reject {
     let (id, local, at) = (hello.node, view.local_id(), dialler.address());
     let advertise = &hello.advertise;
-    let why = if view.is_pinned {
-        format!("the member at {at} does not confirm it; if this persists, check the members' addresses")
-    } else if dialler.has_logged_member() && advertise != at {
+    let why = if dialler.has_logged_member() && advertise != at {
         format!(
             "node {id} is already running at {at} with the same data directory, so the process at \
              {advertise} is a clone. Stop the clone; to add a node, start it with an empty directory \
-             and a new --id"
+             and a new id"
         )
     } else {
         format!(
             "node {id} at {at} did not open this connection; check the address of node {id} in \
-             --peers of node {local}, and the address of node {local} ({}) in --peers of node {id}, \
+             the peer list of node {local}, and the address of node {local} ({}) in the peer list of node {id}, \
              then restart the node that you corrected",
             view.local_address()
         )

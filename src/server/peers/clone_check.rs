@@ -102,7 +102,7 @@ impl CloneCheck {
                 "node {node} is already running at {address} with the same data directory, so one of \
                  the two is a clone and this one may lack recent writes. To move node {node} here, \
                  stop it there and copy its directory again; to add a node, start it with an empty \
-                 directory and a new --id"
+                 directory and a new id"
             )
         })
     }

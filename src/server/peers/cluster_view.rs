@@ -4,18 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::types::{BootNumber, Incarnation, LogIndex, NodeId};
 use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::entry::{HighWaterMark, Member, RollbackEvidence};
+use kvstore_core::wire::entry::{
+    Configuration, HighWaterMark, Member, MemberRecord, PublicKey, RollbackEvidence,
+};
 use kvstore_core::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
 
 use super::membership::MembershipView;
+use super::proof::NodeKey;
 
 /// The facts about this node that it sends to other nodes in its hello.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub struct LocalIdentity {
     /// The node's ID, from `--id`.
     pub node: NodeId,
     /// The random number that identifies the node's data directory.
     pub incarnation: Incarnation,
+    /// The key pair of the node's data directory.
+    pub key: NodeKey,
     /// The boot number, which increases each time the node starts on this data directory.
     pub boot: BootNumber,
     /// The index of the last log entry on disk.
@@ -34,8 +39,8 @@ pub(super) struct ClusterView {
     membership: MembershipView,
     /// Whether this node knows of a current leader.
     pub(super) has_leader: bool,
-    /// Whether members are trusted only at their addresses in the configuration (see `pinning.rs`).
-    pub(super) is_pinned: bool,
+    /// The records from other members' configurations that this node relies on (see [`Self::set_introduced`]).
+    introduced: Vec<MemberRecord>,
     /// The highest boot number and log index observed for each member.
     pub(super) high_water_mark: BTreeMap<Member, HighWaterMark>,
 }
@@ -50,7 +55,7 @@ impl ClusterView {
             identity,
             membership,
             has_leader: false,
-            is_pinned: false,
+            introduced: Vec::new(),
             high_water_mark: high_water_mark.iter().copied().collect(),
         }
     }
@@ -72,12 +77,6 @@ impl ClusterView {
         &self.identity.advertise
     }
 
-    /// Returns this node's address in the form that `kv_client --port` expects, for use in hints.
-    pub(super) fn local_port(&self) -> &str {
-        let advertise = self.identity.advertise.as_str();
-        advertise.strip_prefix("127.0.0.1:").unwrap_or(advertise)
-    }
-
     pub(super) fn membership(&self) -> &MembershipView {
         &self.membership
     }
@@ -95,6 +94,38 @@ impl ClusterView {
     /// Returns whether this node is the only voter of the latest configuration.
     pub(super) fn is_only_voter(&self) -> bool {
         self.membership.is_only_voter(self.local_member())
+    }
+
+    /// Takes over the records in the latest configurations of linked members.
+    ///
+    /// Such a member may itself lag, and list members that were removed. A record therefore counts only while there is
+    /// no leader to ask, and while some member reports a link to that node.
+    pub(super) fn set_introduced<'a>(&mut self, introductions: impl Iterator<Item = &'a Configuration>) {
+        let is_trusted = |record: &&MemberRecord| {
+            !self.has_leader
+                && record.member().is_some_and(|member| self.membership.vouched.contains(&member))
+        };
+        self.introduced =
+            introductions.flat_map(Configuration::records).filter(is_trusted).cloned().collect();
+    }
+
+    /// Returns the records whose addresses and keys are trusted. A member may have several.
+    ///
+    /// After a restart, the membership reaches back to the last snapshot. Only the last configuration can be
+    /// uncommitted, so an address that is in neither of the last two has been given up, and any process may have it now.
+    pub(super) fn trusted_records(&self) -> impl Iterator<Item = &MemberRecord> {
+        let last_two = self.membership.configurations.iter().rev().take(2);
+        last_two.flat_map(Configuration::records).chain(&self.introduced)
+    }
+
+    /// Returns whether a trusted record lists `member`.
+    pub(super) fn knows(&self, member: Member) -> bool {
+        self.trusted_records().any(|record| record.member() == Some(member))
+    }
+
+    /// Returns the key that `member` must prove, or `None` if no trusted record has one.
+    pub(super) fn key_of(&self, member: Member) -> Option<PublicKey> {
+        self.trusted_records().filter(|record| record.member() == Some(member)).find_map(|record| record.key)
     }
 
     /// Replaces the membership and returns the previous one.
@@ -123,7 +154,9 @@ impl ClusterView {
     /// that it has reached before a bootstrap.
     pub(super) fn hello(&self, dial: DialNumber, met: BTreeSet<Member>) -> PeerHello {
         let join_record = self.membership.join_record;
-        let noted = self.membership.record(self.identity.node).map(|record| &record.address);
+        let record = self.membership.record(self.identity.node);
+        let is_noted =
+            record.is_some_and(|record| record.addresses().any(|at| at == self.identity.advertise));
         PeerHello {
             cluster: join_record.map(|join_record| join_record.cluster),
             node: self.identity.node,
@@ -134,10 +167,24 @@ impl ClusterView {
             advertise: self.identity.advertise.clone(),
             met: met.into_iter().collect(),
             joined: join_record.map_or(LogIndex::ZERO, |join_record| join_record.index),
-            has_moved: join_record.is_some() && noted != Some(&self.identity.advertise),
+            has_moved: join_record.is_some() && !is_noted,
             committed_voters: self.membership.committed_voters().cloned(),
             versions: self.identity.versions,
+            key: None,
         }
+    }
+
+    /// Rejects a node that has not proven the key that is recorded for the member that it claims to be.
+    pub(super) fn check_key(&self, hello: &PeerHello) -> Result<(), Reject> {
+        if self.key_of(hello.member()).is_none_or(|key| hello.key == Some(key)) {
+            return Ok(());
+        }
+        let message = format!(
+            "node {} does not have the key that the cluster has recorded for it. If the file `key` in its data \
+             directory was lost, restore that file or replace the member",
+            hello.node
+        );
+        Err(Reject::new(RejectReason::NotConfirmed, message))
     }
 
     /// Rejects a node whose boot number or log is behind what was observed earlier, which means that its data
@@ -156,13 +203,9 @@ impl ClusterView {
                 (RejectReason::StaleDirectory, "lacks log entries that it had before")
             }
         };
-        let replace = match self.is_pinned {
-            true => "remove the member, then add it again".to_owned(),
-            false => format!("run kv_client --port {} member replace {node}", self.local_port()),
-        };
         let message = format!(
             "node {node} {what}, so its data directory is an old copy. If node {node} also runs \
-             elsewhere, stop the copy; otherwise move the directory aside and {replace}"
+             elsewhere, stop the copy; otherwise move the directory aside and replace the member"
         );
         Err(Reject::new(reason, message))
     }

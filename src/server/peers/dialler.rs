@@ -253,12 +253,6 @@ impl Dialler {
         }
         has_new
     }
-
-    /// Returns whether `advertise` equals this entry's address, or the socket address at which the node
-    /// responded.
-    pub(super) fn is_at(&self, advertise: &str, answered: Option<SocketAddr>) -> bool {
-        self.entry.address == advertise || answered.is_some_and(|address| advertise.parse() == Ok(address))
-    }
 }
 
 // Tracking which node responds at this entry's address.
@@ -320,8 +314,9 @@ impl Dialler {
     }
 
     pub(super) fn set_report(&mut self, hello: &PeerHello) {
-        let PeerHello { cluster, met, advertise, versions, .. } = hello.clone();
-        self.report = Some(PeerReport { member: hello.member(), address: advertise, cluster, met, versions });
+        let PeerHello { cluster, met, advertise, versions, key, .. } = hello.clone();
+        self.report =
+            Some(PeerReport { member: hello.member(), address: advertise, cluster, met, versions, key });
     }
 
     /// Updates the stored bootstrap report from `hello`, if both come from the same node.

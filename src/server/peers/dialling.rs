@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
-use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::entry::{Member, MemberRecord};
 use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello};
 use kvstore_core::wire::peer::JoinRequest;
 use kvstore_net::ConnectionId;
@@ -125,11 +125,11 @@ impl Peers {
         let is_sought = |member: Member| {
             member != self.view.local_member()
                 && !self.links.is_linked(member)
-                && self.book.elsewhere(&self.view, member.id) > AlternateAddresses::No
+                && self.book.elsewhere(&self.view, member) > AlternateAddresses::No
         };
         let needs_list = self.clone_check.is_in_doubt()
             || self.view.membership().members().any(is_sought)
-            || self.book.may_have_unknown_member(&self.view, entry);
+            || self.book.is_cut_off(&self.view);
         !self.is_member() || dialler.has_logged_member() || dialler.is_listed() && needs_list
     }
 
@@ -153,13 +153,12 @@ impl Peers {
 
     /// Searches for member `id` at other addresses, if it may have left its address in the log.
     pub(super) fn look_elsewhere(&mut self, now: Instant, id: NodeId) {
-        let elsewhere = self.book.elsewhere(&self.view, id);
-        if !self.is_member() || elsewhere == AlternateAddresses::No {
+        if !self.is_member() || self.book.vacated(&self.view, id) == AlternateAddresses::No {
             return;
         }
-        if elsewhere == AlternateAddresses::Anywhere {
-            for hello in self.claims.values().map(|claim| &claim.hello).filter(|hello| hello.node == id) {
-                self.book.entry_of_claimed(&self.view, hello);
+        for hello in self.claims.values().map(|claim| &claim.hello) {
+            if hello.node == id && self.book.may_follow(&self.view, hello) {
+                self.book.entry_of_claimed(hello);
             }
         }
         for entry in self.book.entries() {
@@ -207,23 +206,27 @@ impl Peers {
     pub(super) fn check_new_addresses(&mut self, now: Instant) {
         let moved: Vec<PeerHello> = self.links.with_new_address(self.view.membership()).cloned().collect();
         for hello in moved {
-            if let Some(entry) = self.book.entry_of_claimed(&self.view, &hello) {
+            if let Some(entry) = self.book.entry_of_claimed(&hello) {
                 self.request_dial_back(now, entry);
             }
         }
     }
 
     /// Dials back a node that is invited to join and has sent a hello. Its join request is passed on only
-    /// once it responds at its advertised address. Otherwise an unreachable node could use up the invitation,
+    /// once it responds at the invitation's address, or at its advertised one if the invitation has none. Otherwise an unreachable node could use up the invitation,
     /// or replace a member whose data directory may still come back.
     pub(super) fn note_join_request(&mut self, now: Instant, hello: &PeerHello) {
         let member = hello.member();
         let may_come =
             self.is_member() && hello.cluster.is_none() && self.view.check_cluster_version(hello).is_ok();
-        if may_come
-            && self.view.membership().awaits(member)
-            && let Some(entry) = self.book.entry_of_claimed(&self.view, hello)
-        {
+        if !may_come || !self.view.membership().awaits(member) {
+            return;
+        }
+        let entry = match self.view.membership().record(member.id).and_then(MemberRecord::invited_at) {
+            Some(address) => self.book.find(address),
+            None => self.book.entry_of_claimed(hello),
+        };
+        if let Some(entry) = entry {
             self.book[entry].dial_back_queue.invited = Some(member);
             self.request_dial_back(now, entry);
         }
@@ -266,7 +269,9 @@ impl Peers {
         let dial_back_queue = &mut self.book[entry].dial_back_queue;
         let tried = dial_back_queue.last_tried();
         let Some(asked) = dial_back_queue.on_response(member) else { return };
-        if let Some(invited) = dial_back_queue.invited.as_mut().filter(|_| self.view.is_pinned) {
+        if let Some(invited) = &mut dial_back_queue.invited
+            && self.view.membership().record(invited.id).and_then(MemberRecord::invited_at).is_some()
+        {
             // The address decides which directory joins. Otherwise forged hellos could keep the invited node out.
             invited.incarnation = member.incarnation;
         }

@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use kvstore_core::types::{ClusterId, LogIndex};
-use kvstore_core::wire::entry::{Configuration, Member};
+use kvstore_core::wire::cluster_version::MEMBER_KEYS;
+use kvstore_core::wire::entry::{Configuration, Member, MemberRecord, MemberRole};
 use kvstore_core::wire::hello::PeerHello;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -110,10 +111,11 @@ impl Discovery {
         }
         let Decision::Bootstrap(members) = self.decision(view, book) else { return None };
         self.has_bootstrapped = true;
-        let voters = members.into_iter().map(|member| (member, advertised_by(view, book, member)));
         let cluster = self.cluster.unwrap_or_else(|| ClusterId(random.random()));
-        let configuration = Configuration::bootstrap(cluster, common_cluster_version(view, book), voters);
-        Some(configuration.expect("the length of --peers is limited, and the ids of its nodes differ"))
+        let version = common_cluster_version(view, book);
+        let voters = members.into_iter().map(|member| first_record(view, book, member, version)).collect();
+        let configuration = Configuration::new(cluster, version, voters);
+        Some(configuration.expect("the length of the peer list is limited, and the ids of its nodes differ"))
     }
 
     /// Returns why this node has no cluster yet, or `None` if it has one or is about to bootstrap one.
@@ -125,11 +127,6 @@ impl Discovery {
             return Some(WaitReason::Joined);
         }
         match self.decision(view, book) {
-            // The usual advice names options and commands that an embedded node does not have.
-            Decision::Wait(WaitReason::Veto(Veto::Dialled(..))) if view.is_pinned => Some(WaitReason::Wiped),
-            Decision::Wait(WaitReason::Veto(Veto::Join) | WaitReason::InCluster(..)) if view.is_pinned => {
-                Some(WaitReason::NotAccepted)
-            }
             Decision::Wait(waiting) => Some(waiting),
             Decision::Bootstrap(_) => None,
         }
@@ -178,8 +175,21 @@ fn common_cluster_version(view: &ClusterView, book: &AddressBook) -> u32 {
     book.reports().map(|report| report.versions.highest).fold(view.identity().versions.highest, u32::min)
 }
 
-/// Returns the address that `member` advertises. `member` is this node or one that it has met.
-fn advertised_by(view: &ClusterView, book: &AddressBook, member: Member) -> String {
-    let report = book.reports().find(|report| report.member == member);
-    report.map_or(view.local_address(), |report| &report.address).to_owned()
+/// Returns the record of `member` in the first configuration. `member` is this node or one that it has met.
+fn first_record(
+    view: &ClusterView,
+    book: &AddressBook,
+    member: Member,
+    cluster_version: u32,
+) -> MemberRecord {
+    let (address, key) = match book.reports().find(|report| report.member == member) {
+        Some(report) => (report.address.clone(), report.key),
+        None => (view.local_address().to_owned(), Some(view.identity().key.public())),
+    };
+    MemberRecord {
+        directory: Some(member.incarnation),
+        cluster_version,
+        key: if cluster_version >= MEMBER_KEYS { key } else { None },
+        ..MemberRecord::invited(member.id, MemberRole::Voter, address)
+    }
 }

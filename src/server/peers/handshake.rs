@@ -1,6 +1,8 @@
 //! How [`Peers`] handles the hellos on a connection to another node, and the rejection or closing of that
 //! connection.
 
+use std::net::SocketAddr;
+
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::Member;
@@ -62,7 +64,7 @@ impl Peers {
         if dial.is_some_and(|dial| dial.is_outdated) {
             self.effects.push(Effect::Hello(connection));
         }
-        let is_address_verified = self.book[entry].is_at(&hello.advertise, dial.map(|dial| dial.address));
+        let is_address_verified = self.is_at(entry, &hello.advertise, dial.map(|dial| dial.address));
         self.accept(
             now,
             connection,
@@ -103,14 +105,21 @@ impl Peers {
         }
         self.effects.push(Effect::Hello(connection));
         self.book.learn_again(&hello);
-        let dialler = &self.book[entry];
-        let is_address_verified = dialler.is_at(&hello.advertise, dialler.dial_back_queue.last_tried());
+        let is_address_verified =
+            self.is_at(entry, &hello.advertise, self.book[entry].dial_back_queue.last_tried());
         self.accept(now, connection, EstablishedConnection::new(hello, None, is_address_verified, now));
         // Only nodes that this node has dialled count towards a bootstrap, so dial now instead of waiting for
         // the timer.
         if !self.is_member() && self.book[entry].is_waiting() {
             self.book.dial(now, entry, &mut self.effects);
         }
+    }
+
+    /// Returns whether a node that has responded at `entry` has thereby responded at `advertise`. In a cluster, the
+    /// socket address `answered` does not count: the node's certificate may be valid only for the host name.
+    fn is_at(&self, entry: usize, advertise: &str, answered: Option<SocketAddr>) -> bool {
+        self.address(entry) == advertise
+            || !self.is_member() && answered.is_some_and(|address| advertise.parse() == Ok(address))
     }
 
     fn on_hello_again(&mut self, connection: ConnectionId, hello: &PeerHello) -> Result<(), Reject> {
@@ -143,8 +152,7 @@ impl Peers {
         };
         if dial != DialNumber::NONE {
             let address = self.address(entry);
-            let message =
-                format!("{address} is not a kvstore node: it only echoes its input; correct --peers");
+            let message = format!("{address} is not a node: it only echoes its input; correct the peer list");
             return Err(Reject::new(RejectReason::Contradiction, message));
         }
         // A stale DNS record can lead to this node if it has taken over another node's IP address. That node
@@ -169,7 +177,8 @@ impl Peers {
         let node = handshaken.member();
         self.links.insert(connection, handshaken);
         self.choose_link(node);
-        self.introduce(self.links.link(node));
+        self.introduce([node]);
+        self.report_keys();
         self.check_new_addresses(now);
         self.send_join_accepts();
         self.announce();
@@ -213,7 +222,7 @@ impl Peers {
     }
 
     /// Handles a rejection that arrived on a link, or in response to a dial of `entry`. The caller has
-    /// checked its sender against the connection's certificate. If the rejection proves that this node was
+    /// filled in its sender's key. If the rejection proves that this node was
     /// removed, returns the index of the configuration that removed it.
     pub fn on_rejection(
         &mut self,

@@ -2,7 +2,7 @@
 //! not.
 
 use kvstore_core::types::{LogIndex, NodeId};
-use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::entry::{Member, MemberRecord};
 use kvstore_core::wire::hello::{PeerHello, Reject, RejectReason};
 
 use super::Peers;
@@ -17,19 +17,17 @@ impl Peers {
         let Self { view, book, clone_check, .. } = self;
         if hello.node == view.local_id() {
             let message =
-                format!("id {} is already used by this node; give each node a different --id", hello.node);
+                format!("id {} is already used by this node; give each node a different id", hello.node);
             return Err(Reject::new(RejectReason::DuplicateId, message));
         }
         if clone_check.is_confirmed() {
             return Err(rejection_as_stale(view));
         }
-        belongs(view, book, hello, entry)?;
-        // Accept an unknown node only while there is no leader. The node could be a removed one that is still in
-        // `--peers` and falsely claims to have joined recently. With a leader, the risk is unnecessary:
-        // replication will show who the members are.
-        let (member, membership) = (hello.member(), view.membership());
-        let is_known = membership.has(member) || membership.vouched.contains(&member);
-        if view.is_member() && view.has_leader && !is_known {
+        belongs(view, book, hello)?;
+        // A node that no trusted record lists could be any process. While a leader or a known member can still show who
+        // the members are, the risk is unnecessary.
+        let member = hello.member();
+        if view.is_member() && !view.knows(member) && !(entry.is_some() && book.is_cut_off(view)) {
             return Err(not_known_yet(member));
         }
         view.check_no_rollback(hello)?;
@@ -37,37 +35,27 @@ impl Peers {
     }
 }
 
-/// Checks that the sender of `hello` belongs to this node's cluster, if there is one, and supports the
-/// cluster version. `entry` is the address book entry that this node dialled, if any.
-pub(super) fn belongs(
-    view: &ClusterView,
-    book: &AddressBook,
-    hello: &PeerHello,
-    entry: Option<usize>,
-) -> Result<(), Reject> {
+/// Checks that the sender of `hello` may belong to this node's cluster, if there is one, supports the
+/// cluster version, and has the right key.
+pub(super) fn belongs(view: &ClusterView, book: &AddressBook, hello: &PeerHello) -> Result<(), Reject> {
     if hello.cluster.is_none() {
         // Check a new node's version first, so that the operator is not advised to invite a node that cannot
         // take part.
         view.check_cluster_version(hello)?;
     }
-    is_member_of_cluster(view, book, hello, entry)?;
-    view.check_cluster_version(hello)
+    is_member_of_cluster(view, book, hello)?;
+    view.check_cluster_version(hello)?;
+    view.check_key(hello)
 }
 
-fn is_member_of_cluster(
-    view: &ClusterView,
-    book: &AddressBook,
-    hello: &PeerHello,
-    entry: Option<usize>,
-) -> Result<(), Reject> {
+fn is_member_of_cluster(view: &ClusterView, book: &AddressBook, hello: &PeerHello) -> Result<(), Reject> {
     let Some(join_record) = view.membership().join_record else { return Ok(()) };
     let (cluster, member) = (join_record.cluster, hello.member());
     if let Some(theirs) = hello.cluster.filter(|theirs| *theirs != cluster) {
-        let advice = match view.is_pinned {
-            true => "one side was wiped or restored without the other, so stop the side with the wrong data",
-            false => "correct --peers or --data-dir",
-        };
-        let message = format!("node {member} is in cluster {theirs}, not in cluster {cluster}; {advice}");
+        let message = format!(
+            "node {member} is in cluster {theirs}, not in cluster {cluster}; correct the peer list or --data-dir. If \
+             one side was wiped or restored without the other, stop the side with the wrong data"
+        );
         return Err(Reject::new(RejectReason::WrongCluster, message));
     }
     // Check for diverged logs first: a node whose log has diverged must neither replicate entries to the
@@ -84,18 +72,8 @@ fn is_member_of_cluster(
             Err(rejection_of_forgotten(view, member))
         }
         // The remote node joined after the local commit index, so the local log cannot confirm its
-        // membership. This node may still need it to catch up, because all known members may have left. Trust
-        // the remote node if it was dialled through `--peers`, or if another member reports a link to it. A
-        // report cannot distinguish the node from a clone, so it counts only if the remote node is still at
-        // the address in its log.
-        Some(_) if hello.joined > view.membership().committed => {
-            let is_listed = entry
-                .is_some_and(|entry| book[entry].is_listed() || book.may_have_unknown_member(view, entry));
-            match is_listed || view.membership().vouched.contains(&member) && !hello.has_moved {
-                true => Ok(()),
-                false => Err(not_known_yet(member)),
-            }
-        }
+        // membership. This node may still need it to catch up, so `may_link` decides.
+        Some(_) if hello.joined > view.membership().committed => Ok(()),
         Some(_) => Err(removal_of(view, member)),
         None => Err(rejection_of_newcomer(view, book, member, &hello.advertise)),
     }
@@ -112,8 +90,9 @@ pub(super) fn check_listed_id(view: &ClusterView, dialler: &Dialler, id: NodeId)
         return Ok(());
     };
     let address = dialler.address();
-    let message =
-        format!("--peers says {expected}={address}, but node {id} responds at that address; correct --peers");
+    let message = format!(
+        "the peer list says {expected}={address}, but node {id} responds at that address; correct the peer list"
+    );
     Err(Reject::new(RejectReason::Contradiction, message))
 }
 
@@ -132,7 +111,7 @@ fn check_dialled(
         .find(|(_, report)| report.member.id == member.id && report.member.incarnation != member.incarnation);
     if let Some((twin, _)) = twin {
         let message = format!(
-            "id {} is used at {address} and at {}; give each node a different --id",
+            "id {} is used at {address} and at {}; give each node a different id",
             member.id,
             twin.address()
         );
@@ -143,10 +122,10 @@ fn check_dialled(
         let message = match book[entry].found().filter(|found| found.id != id) {
             Some(found) => format!(
                 "node {id} responds at {address}, where node {found} responded before; if addresses \
-                 have changed, correct --peers of node {local} and restart it"
+                 have changed, correct the peer list of node {local} and restart it"
             ),
             None => format!(
-                "node {id} is in --peers more than once, as {address} and {advertise}; remove \
+                "node {id} is in the peer list more than once, as {address} and {advertise}; remove \
                  {address}, or correct it if you meant another node"
             ),
         };
@@ -179,16 +158,14 @@ fn removal_of(view: &ClusterView, member: Member) -> Reject {
 }
 
 /// Returns the rejection for a node with an empty data directory. The message explains how the node can join.
-fn rejection_of_newcomer(view: &ClusterView, book: &AddressBook, member: Member, address: &str) -> Reject {
+fn rejection_of_newcomer(view: &ClusterView, book: &AddressBook, member: Member, advertise: &str) -> Reject {
     let id = member.id;
-    let command = format!("kv_client --port {} member", view.local_port());
+    let record = view.membership().record(id);
+    let address = record.and_then(MemberRecord::invited_at).unwrap_or(advertise);
     if view.membership().awaits(member) && book.is_missing_at(address, member) {
-        let advice = match view.is_pinned {
-            true => "make it listen there, or update the member's address",
-            false => "restart it with a --host and --advertise that all members can reach",
-        };
         let message = format!(
-            "node {id} is invited, but node {} cannot reach it at {address}; {advice}",
+            "node {id} is invited, but node {} cannot reach it at {address}; make it listen there, or give it an \
+             address that all members can reach",
             view.local_id()
         );
         // Use the transient reason `Early`, because the address may have been checked before the invited node
@@ -199,13 +176,13 @@ fn rejection_of_newcomer(view: &ClusterView, book: &AddressBook, member: Member,
         let message = format!("node {id} will join as soon as a majority of the members agrees");
         return Reject::new(RejectReason::Early, message);
     }
-    let message = match view.membership().record(id) {
+    let message = match record {
         Some(record) => format!(
             "id {id} belongs to another data directory{}. Start node {id} with that directory or, if \
-             it is lost, run {command} replace {id}",
+             it is lost, replace the member",
             if record.address.is_empty() { String::new() } else { format!(", at {}", record.address) }
         ),
-        None => format!("node {id} is not invited into this cluster; to invite it, run {command} add {id}"),
+        None => format!("node {id} is not invited into this cluster; add it as a member first"),
     };
     // Include the index of any removal, because the node may have been accepted and then removed before it
     // received its first log entry.

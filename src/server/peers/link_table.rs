@@ -51,7 +51,7 @@ impl EstablishedConnection {
 
     /// Checks that the node at the other end belongs to this node's cluster.
     pub(super) fn belongs(&self, view: &ClusterView, book: &AddressBook) -> Result<(), Reject> {
-        link_rules::belongs(view, book, &self.hello, self.entry)
+        link_rules::belongs(view, book, &self.hello)
     }
 }
 
@@ -132,8 +132,8 @@ impl LinkTable {
     /// Rejects a node that advertises this node's address or the verified address of another node, since it
     /// cannot be reached there.
     pub(super) fn check_advertise(&self, view: &ClusterView, hello: &PeerHello) -> Result<(), Reject> {
-        if view.is_pinned && (view.is_member() || hello.cluster.is_some()) {
-            // Once there is a configuration, advertised addresses are not used, so they may be outdated.
+        if hello.cluster.is_some() {
+            // A member is still found at its address in the log, so a wrong advertised address must not lock it out.
             return Ok(());
         }
         let PeerHello { node, advertise, .. } = hello;
@@ -143,7 +143,7 @@ impl LinkTable {
         let mut there = found.map(|link| link.hello.node).chain(local);
         let Some(other) = there.find(|other| other != node) else { return Ok(()) };
         let message = format!(
-            "nodes {other} and {node} both advertise {advertise}; correct --advertise on the node \
+            "nodes {other} and {node} both advertise {advertise}; correct the advertised address of the node \
              that is not at that address"
         );
         Err(Reject::new(RejectReason::Contradiction, message))

@@ -10,20 +10,23 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::timer_wheel::TimerKey;
 use kvstore_core::types::Term;
 use kvstore_core::wire::DecodeError;
-use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::cluster_version::MEMBER_KEYS;
+use kvstore_core::wire::entry::{Member, PublicKey};
 use kvstore_core::wire::frame::FrameKind;
-use kvstore_core::wire::hello::{Confirmation, DialBack, PeerHello, Reject};
+use kvstore_core::wire::hello::{Confirmation, DialBack, PeerHello, Proof, Reject};
 use kvstore_core::wire::peer::PeerMessage;
+use kvstore_net::tls::Tls;
 use kvstore_net::{ConnectionId, Socket};
 use log::{debug, info};
+use rand::RngExt;
 
 use super::dialler::{DIAL_TIMEOUT, DialFailure, MAX_PAUSE};
 use super::plain_fallback::PlainFallback;
 use super::{Effect, MembershipView, Peers};
 use crate::replica::check_commands;
 use crate::server::conn::{
-    CloseCause, ConnectionKind, ConnectionTimer, Connections, HANDSHAKE_TIMEOUT, Priority, decode_all,
-    malformed,
+    CloseCause, ConnectionKind, ConnectionTimer, Connections, HANDSHAKE_TIMEOUT, KeyExchange, Priority,
+    decode_all, malformed,
 };
 use crate::server::inbound::{Inbound, Inbox};
 use crate::server::metrics::{Direction, ElectionSteps, PeerTraffic, StepKind};
@@ -127,7 +130,10 @@ impl Links {
             Effect::Dial(entry) => self.dial(connections, entry),
             Effect::DialAfter(entry, pause) => self.dial_after(connections, entry, pause),
             Effect::LookUp(address) => self.look_ups.push(address),
-            Effect::Hello(id) => self.queue_hello(connections, id),
+            Effect::Hello(id) => {
+                let hello = self.peers.hello(id);
+                connections.queue(id, FrameKind::PeerHello, |out| hello.encode(out));
+            }
             Effect::DialBack(entry) => self.start_dial_back(connections, entry),
             Effect::DialBackAfter(entry, pause) => {
                 connections.schedule(connections.now() + pause, ConnectionTimer::DialBack(entry));
@@ -148,6 +154,7 @@ impl Links {
                 connections.queue(id, FrameKind::Message, |out| message.encode(out));
             }
             Effect::JoinRequest(join_request) => inbox.push_back(Inbound::JoinRequest(join_request)),
+            Effect::UnrecordedKeys(keys) => inbox.push_back(Inbound::UnrecordedKeys(keys)),
             Effect::Up(node, boot, address, versions) => {
                 debug!("established a link to node {node}, boot {boot}");
                 inbox.push_back(Inbound::LinkUp(node, boot, address, versions));
@@ -193,11 +200,11 @@ impl Links {
             let line = format!("no link to {address}: {error}");
             self.peers.on_rejected(entry, &line);
             connections.warn(line);
-        } else if let Some(advice) = self.peers.hint_if_unresponsive()
+        } else if !self.peers.expects_failed_dials()
             && let CloseCause::Io(error) = cause
             && error.kind() != ErrorKind::UnexpectedEof
         {
-            connections.warn(format!("no link to {address}: {error}; {advice}"));
+            connections.warn(format!("no link to {address}: {error}; retrying"));
         }
         self.plain_fallback.on_dial_failed(entry, failure(cause));
         self.peers.on_dial_failed(now, entry, id, failure(cause));
@@ -304,16 +311,13 @@ impl Links {
             let dial_back = self.peers.dial_back(entry);
             connections.queue(id, FrameKind::DialBack, |out| dial_back.encode(out));
         } else {
-            self.queue_hello(connections, id);
+            let hello = self.peers.hello(id);
+            connections.queue(id, FrameKind::PeerHello, |out| hello.encode(out));
+            set_key_exchange(connections, id, KeyExchange::HelloSent(hello));
         }
         connections.set_timer(id, connections.now() + HANDSHAKE_TIMEOUT);
         connections.enlist(id);
         Ok(())
-    }
-
-    fn queue_hello<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
-        let hello = self.peers.hello(id);
-        connections.queue(id, FrameKind::PeerHello, |out| hello.encode(out));
     }
 
     /// Handles a peer hello frame. `entry` is the address book entry that this node dialled, or `None` for an
@@ -327,6 +331,58 @@ impl Links {
     ) -> Result<(), Reject> {
         let hello = decode_all("peer hello", payload, PeerHello::decode)?;
         connections.identify_node(id, Some(&hello.advertise))?;
+        match connections.get(id).and_then(|connection| connection.key_exchange.as_deref()) {
+            Some(KeyExchange::Challenged(..)) => {
+                Err(malformed("expected a proof after the hello".to_owned()))
+            }
+            None if hello.versions.highest >= MEMBER_KEYS && !self.peers.is_handshaken(id) => {
+                let nonce = self.peers.random.random();
+                let binding = connections.tls(id).and_then(Tls::channel_binding);
+                let challenge = self.peers.view.identity().key.challenge(&hello, nonce, binding);
+                connections.queue(id, FrameKind::Proof, |out| challenge.encode(out));
+                set_key_exchange(connections, id, KeyExchange::Challenged(hello, nonce));
+                Ok(())
+            }
+            _ => self.judge_hello(connections, id, entry, hello),
+        }
+    }
+
+    /// Handles the other node's proof of its key. `proof.rs` describes the exchange.
+    pub(crate) fn on_proof<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+        payload: Bytes,
+    ) -> Result<(), Reject> {
+        let proof = decode_all("proof", payload, Proof::decode)?;
+        let key = &self.peers.view.identity().key;
+        let binding = connections.tls(id).and_then(Tls::channel_binding);
+        let state = connections.get_mut(id).and_then(|connection| connection.key_exchange.take());
+        match state.map(|state| *state) {
+            Some(KeyExchange::HelloSent(hello)) => {
+                let response = key.respond(&hello, &proof, binding)?;
+                connections.queue(id, FrameKind::Proof, |out| response.encode(out));
+                set_key_exchange(connections, id, KeyExchange::Proven(proof.key));
+                Ok(())
+            }
+            Some(KeyExchange::Challenged(hello, nonce)) => {
+                key.check_response(&hello, nonce, &proof, binding)?;
+                set_key_exchange(connections, id, KeyExchange::Proven(proof.key));
+                self.judge_hello(connections, id, None, hello)
+            }
+            _ => Err(malformed("unexpected proof on this connection".to_owned())),
+        }
+    }
+
+    /// Passes a hello to [`Peers`], together with the key that its sender has proven.
+    fn judge_hello<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+        entry: Option<usize>,
+        hello: PeerHello,
+    ) -> Result<(), Reject> {
+        let hello = PeerHello { key: proven_key(connections, id), ..hello };
         let result = self.peers.on_hello(connections.now(), id, entry, hello);
         result.map_err(|rejection| self.peers.with_sender(id, rejection))?;
         // If the connection is neither verified nor awaiting verification, it is a duplicate or leads back to
@@ -389,7 +445,10 @@ impl Links {
             _ => None,
         };
         let (reason, message) = match decode_all("rejection", payload, Reject::decode) {
-            Ok(rejection) => {
+            Ok(mut rejection) => {
+                if let Some(sender) = &mut rejection.sender {
+                    sender.key = proven_key(connections, id);
+                }
                 if connections.identify_node(id, None).is_ok() {
                     let removal = self.peers.on_rejection(connections.now(), id, entry, &rejection);
                     inbox.extend(removal.map(Inbound::Removed));
@@ -534,6 +593,19 @@ fn connect<S: Socket>(
     let id = connections.dial(address, kind)?;
     connections.set_timer(id, connections.now() + DIAL_TIMEOUT);
     Ok(())
+}
+
+fn set_key_exchange<S: Socket>(connections: &mut Connections<S>, id: ConnectionId, state: KeyExchange) {
+    if let Some(connection) = connections.get_mut(id) {
+        connection.key_exchange = Some(Box::new(state));
+    }
+}
+
+fn proven_key<S: Socket>(connections: &Connections<S>, id: ConnectionId) -> Option<PublicKey> {
+    match connections.get(id)?.key_exchange.as_deref()? {
+        KeyExchange::Proven(key) => Some(*key),
+        KeyExchange::HelloSent(_) | KeyExchange::Challenged(..) => None,
+    }
 }
 
 fn become_peer<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) {

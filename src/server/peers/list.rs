@@ -22,16 +22,16 @@ pub fn warn_of_list(entries: &[PeerEntry], configuration: Option<&Configuration>
     let ids = ids.join(", ");
     if configuration.records().len() == 1 && !entries.is_empty() {
         warn!(
-            "--peers does not add members: this data directory belongs to a cluster whose only \
-             member is node {ids}. To add a node, run kv_client member add ID"
+            "the peer list does not add members: this data directory belongs to a cluster whose only \
+             member is node {ids}. To add a node, add it as a member"
         );
     }
     for entry in entries {
         if let Some(node) = entry.node.filter(|node| configuration.record(*node).is_none()) {
             let address = &entry.address;
             warn!(
-                "--peers names node {node} at {address}, but the members of this cluster are {ids}; \
-                 correct --peers"
+                "the peer list names node {node} at {address}, but the members of this cluster are {ids}; \
+                 correct the peer list"
             );
         }
     }

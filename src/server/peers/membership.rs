@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::types::{LogIndex, NodeId};
-use kvstore_core::wire::entry::{Configuration, JoinRecord, Member, MemberRecord};
+use kvstore_core::wire::cluster_version::MEMBER_KEYS;
+use kvstore_core::wire::entry::{Configuration, JoinRecord, Member, MemberRecord, PublicKey};
 use kvstore_core::wire::hello::VotersAt;
 
 /// The members of the cluster according to this node's log.
@@ -51,6 +52,17 @@ impl MembershipView {
     /// `configurations` after a restart, because the commit index is not stored on disk.
     pub(super) fn current_record(&self, member: Member) -> Option<&MemberRecord> {
         self.record(member.id).filter(|record| record.member() == Some(member))
+    }
+
+    /// Returns whether the latest configuration lists `member`, and could hold `key` for it but does not.
+    pub(super) fn lacks_key(&self, member: Member, key: PublicKey) -> bool {
+        self.configurations.last().is_some_and(|latest| latest.cluster_version >= MEMBER_KEYS)
+            && self.current_record(member).is_some_and(|record| record.key != Some(key))
+    }
+
+    /// Returns the log index of the latest configuration in the log, or a later index if that entry was compacted.
+    pub(super) fn configured_at(&self) -> LogIndex {
+        self.voter_history.last().map_or(self.since, |latest| latest.index)
     }
 
     /// Returns whether `member` is the only voter in the latest configuration.

@@ -1,10 +1,15 @@
 //! Discovers and verifies the other nodes, and keeps one link to each.
 //!
 //! A node is identified by its hello, never by a connection's source address, because there may be proxies in
-//! between. A node that responds to a dial of an address in `--peers` is trusted. A node that dials in is
-//! trusted once a **dial-back** to its address confirms the connection (see `claims.rs`). Once this node
-//! belongs to a cluster, the configuration in the log decides: it lists each member's ID, incarnation and
-//! address, and `--peers` only supplies extra addresses to try.
+//! between. The configuration in the log lists each member's ID, incarnation, key and address. One rule decides whether
+//! the sender of a hello is that member:
+//!
+//! 1. It must **prove the member's key** (`proof.rs`). That excludes every process without the member's data directory.
+//! 2. It must **respond at the member's address**, to a dial or to a *dial-back* (`claims.rs`). That excludes clones of
+//!    the directory. Another address counts once the member has evidently left its old one (`address_book.rs`).
+//!
+//! Until the configuration has a member's key, only the address identifies the member, so it cannot move by itself. A
+//! node without a cluster trusts the addresses in `--peers`.
 //!
 //! Every node dials every other, so each pair starts with two connections. Both ends choose the same one as
 //! their **link**:
@@ -36,16 +41,16 @@ mod link_table;
 mod links;
 mod list;
 mod membership;
-mod pinning;
 mod plain_fallback;
+mod proof;
 mod rejections;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, ClusterId, LogIndex, NodeId};
-use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member};
+use kvstore_core::wire::cluster_version::{MEMBER_KEYS, VersionRange};
+use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member, PublicKey};
 use kvstore_core::wire::hello::{DialNumber, PeerHello, Reject};
 use kvstore_core::wire::peer::{JoinAccept, JoinRequest};
 use kvstore_net::ConnectionId;
@@ -65,6 +70,7 @@ use self::link_table::LinkTable;
 pub(super) use self::links::Links;
 pub use self::list::{PeerEntry, warn_of_list};
 pub use self::membership::MembershipView;
+pub use self::proof::NodeKey;
 
 /// An action that [`Peers`] asks its caller to perform, or an event for the replica. Effects must be handled
 /// in order.
@@ -94,6 +100,8 @@ pub enum Effect {
     Introduce(ConnectionId, Configuration),
     /// A node that the operator has invited with `member add` asks to join the cluster.
     JoinRequest(JoinRequest),
+    /// The proven keys that the configuration lacks have changed to these.
+    UnrecordedKeys(Vec<(Member, PublicKey)>),
     /// A link (the verified connection to a member) was established or replaced. Carries the member's boot
     /// number, its advertised address (empty unless verified), and the cluster versions that it supports.
     Up(Member, BootNumber, String, VersionRange),
@@ -127,6 +135,8 @@ pub struct Peers {
     /// The unverified incoming connections. Each waits for a dial-back: this node connects to the claimed sender
     /// and asks whether that sender opened the connection.
     claims: BTreeMap<ConnectionId, Claim>,
+    /// The keys in the last [`Effect::UnrecordedKeys`].
+    unrecorded_keys: Vec<(Member, PublicKey)>,
     random: StdRng,
     effects: Vec<Effect>,
 }
@@ -150,6 +160,7 @@ impl Peers {
             discovery: Discovery::new(),
             links: LinkTable::default(),
             claims: BTreeMap::new(),
+            unrecorded_keys: Vec::new(),
             random: StdRng::from_seed(seed),
             effects: Vec::new(),
         }
@@ -162,6 +173,7 @@ impl Peers {
         self.book.entries().for_each(|entry| self.book.dial(now, entry, &mut self.effects));
         // This also dials the members whose addresses are not in `--peers`.
         self.place_members(now);
+        self.report_keys();
         self.bootstrap_if_ready();
     }
 
@@ -242,16 +254,10 @@ impl Peers {
         self.clone_check.may_be_clone(now, &self.book)
     }
 
-    /// Returns the hint to log when a dial gets no response. Returns `None` while failed dials are expected:
-    /// before this node has a cluster, and while it checks whether it is a clone.
-    pub fn hint_if_unresponsive(&self) -> Option<&'static str> {
-        match self.view.has_leader || self.view.is_pinned {
-            _ if !self.is_member() || self.clone_check.is_in_doubt() => None,
-            true => Some("retrying"),
-            false => {
-                Some("retrying (if addresses have changed, restart the nodes with the new ones in --peers)")
-            }
-        }
+    /// Returns whether failed dials are expected: before this node has a cluster, and while it checks whether it is a
+    /// clone.
+    pub fn expects_failed_dials(&self) -> bool {
+        !self.is_member() || self.clone_check.is_in_doubt()
     }
 }
 
@@ -284,10 +290,11 @@ impl Peers {
             self.links.resend_configuration(|_| true);
         }
         if previous.configurations.last() != self.view.membership().configurations.last() {
-            self.introduce(Vec::from_iter(self.links.links().map(|(_, link)| link)));
+            self.introduce(Vec::from_iter(self.links.links().map(|(node, _)| node)));
         }
         self.check_new_addresses(now);
         self.send_join_accepts();
+        self.report_keys();
     }
 
     /// Sets the index of the last log entry on disk, which this node reports in its hello.
@@ -328,7 +335,8 @@ impl Peers {
     /// Adds the members' addresses to the address book. Returns the existing entries that have just been
     /// assigned a member and are waiting to be dialled.
     fn place_members(&mut self, now: Instant) -> Vec<usize> {
-        let expected = self.book.place_members(now, &self.view, &self.introduced(), &mut self.effects);
+        self.view.set_introduced(self.links.introductions());
+        let expected = self.book.place_members(now, &self.view, &mut self.effects);
         // An incoming connection may have arrived before its node's address was known, and can be verified
         // now.
         self.book.entries().for_each(|entry| self.request_dial_back(now, entry));
@@ -346,6 +354,51 @@ impl Peers {
                 Ok(()) => self.choose_link(node),
                 Err(rejection) => self.drop_link(connection, node, rejection),
             }
+        }
+    }
+}
+
+// Keys and introductions.
+impl Peers {
+    /// Handles the latest configuration of the member whose link is `connection`.
+    pub fn on_introduction(&mut self, now: Instant, connection: ConnectionId, configuration: Configuration) {
+        self.links.set_introduction(connection, configuration);
+        self.place_introduced(now);
+    }
+
+    /// Updates the address book after a change to the introduced members, and dials the new addresses.
+    fn place_introduced(&mut self, now: Instant) {
+        for entry in self.place_members(now) {
+            self.on_dial_timer(now, entry);
+        }
+    }
+
+    /// Sends the latest configuration to `nodes`, which may need members that their logs lack. A `JoinAccept` is not
+    /// enough: after a restart, this node does not know what is committed until an election, which may need their votes.
+    fn introduce(&mut self, nodes: impl IntoIterator<Item = Member>) {
+        let membership = self.view.membership();
+        // Entry 1 is the same in every log of a cluster.
+        let has_changed = membership.configured_at() > LogIndex(1);
+        let Some(latest) = membership.configurations.last().filter(|_| has_changed) else { return };
+        for node in nodes {
+            if let Some((link, hello)) = self.links.link(node).zip(self.links.hello_of(node))
+                && hello.versions.highest >= MEMBER_KEYS
+            {
+                self.effects.push(Effect::Introduce(link, latest.clone()));
+            }
+        }
+    }
+
+    /// Reports the keys of this node and of its linked members that the configuration lacks, so that a leader can record
+    /// them. A linked member without a recorded key was verified by its address.
+    fn report_keys(&mut self) {
+        let linked = self.links.links().filter_map(|(node, _)| Some((node, self.links.hello_of(node)?.key?)));
+        let mut keys: Vec<_> =
+            linked.chain([(self.view.local_member(), self.view.identity().key.public())]).collect();
+        keys.retain(|(member, key)| self.view.membership().lacks_key(*member, *key));
+        if keys != self.unrecorded_keys {
+            self.unrecorded_keys.clone_from(&keys);
+            self.effects.push(Effect::UnrecordedKeys(keys));
         }
     }
 }

@@ -4,7 +4,7 @@
 //! so.** A rejection can arrive before the handshake is complete, from any process that listens at the
 //! dialled address, so it is normally just logged and the dial is repeated. A node acts on only two
 //! rejections: "you were removed" and "your data directory is outdated". The sender must be in this node's
-//! latest configuration, and must either have a link to this node or have been dialled at its address in that
+//! latest configuration, must have proven its key, and must either have a link to this node or have been dialled at its address in that
 //! configuration.
 //!
 //! A member whose data directory was rolled back can pass these checks, although its log may have diverged.
@@ -34,12 +34,13 @@ pub(super) fn sender<'a>(view: &ClusterView, rejection: &'a Reject) -> Option<&'
     rejection.sender.as_deref().filter(|sender| sender.cluster == Some(cluster))
 }
 
-/// Returns whether `sender` is another current member, the log records it at `address`, and its data
+/// Returns whether `sender` is another current member with its key, the log records it at `address`, and its data
 /// directory was not rolled back.
 pub(super) fn is_current_member_at(view: &ClusterView, address: &str, sender: &PeerHello) -> bool {
     let record = view.membership().current_record(sender.member());
     sender.node != view.local_id()
         && record.is_some_and(|record| record.addresses().any(|at| at == address))
+        && view.check_key(sender).is_ok()
         && view.check_no_rollback(sender).is_ok()
 }
 

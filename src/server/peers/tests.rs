@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use kvstore_core::types::{ClusterId, Incarnation};
-use kvstore_core::wire::entry::JoinRecord;
+use kvstore_core::wire::entry::{JoinRecord, MemberRecord, MemberRole};
 use kvstore_core::wire::hello::{Confirmation, DialBack, RejectReason};
 
 use super::dialler::DialFailure;
@@ -10,7 +10,7 @@ use super::*;
 
 mod bootstrap;
 mod invited;
-mod pinning;
+mod keys;
 mod trust;
 mod verification;
 
@@ -41,9 +41,22 @@ pub(in crate::server) fn member(id: u64) -> Member {
     Member { id: NodeId(id), incarnation: Incarnation(id * 100) }
 }
 
+pub(in crate::server) fn key_of(id: u64) -> NodeKey {
+    NodeKey::new([id as u8; 32])
+}
+
+/// Returns the record of a voter with its key.
+pub(in crate::server) fn voter(id: u64, address: &str) -> MemberRecord {
+    MemberRecord {
+        directory: Some(member(id).incarnation),
+        key: Some(key_of(id).public()),
+        ..MemberRecord::invited(NodeId(id), MemberRole::Voter, address.to_owned())
+    }
+}
+
 fn cluster_of(ids: &[u64]) -> Configuration {
-    Configuration::bootstrap(ClusterId(9), 1, ids.iter().map(|id| (member(*id), format!("10.0.0.{id}:9"))))
-        .unwrap()
+    let records = ids.iter().map(|id| voter(*id, &format!("10.0.0.{id}:9")));
+    Configuration::new(ClusterId(9), MEMBER_KEYS, records.collect()).unwrap()
 }
 
 /// Returns one node of a three-node cluster. Its `--peers` lists proxies instead of the members' advertised
@@ -75,6 +88,7 @@ fn just_started(local: u64, others: Vec<String>, configuration: Option<Configura
     let identity = LocalIdentity {
         node: NodeId(local),
         incarnation: member(local).incarnation,
+        key: key_of(local),
         boot: BootNumber(1),
         last_index: LogIndex(0),
         advertise: format!("10.0.0.{local}:9"),
@@ -96,7 +110,7 @@ fn bootstrapped(local: u64) -> Peers {
     peers(local, &others, Some(cluster_of(&[1, 2, 3])))
 }
 
-fn hello(id: u64, boot: u64) -> PeerHello {
+pub(super) fn hello(id: u64, boot: u64) -> PeerHello {
     PeerHello {
         cluster: Some(ClusterId(9)),
         node: NodeId(id),
@@ -110,6 +124,7 @@ fn hello(id: u64, boot: u64) -> PeerHello {
         has_moved: false,
         committed_voters: None,
         versions: VersionRange::SUPPORTED,
+        key: Some(key_of(id).public()),
     }
 }
 
@@ -254,6 +269,7 @@ fn boot_number_below_the_high_water_mark_is_rejected() {
     let identity = LocalIdentity {
         node: NodeId(1),
         incarnation: member(1).incarnation,
+        key: key_of(1),
         boot: BootNumber(1),
         last_index: LogIndex(0),
         advertise: String::new(),
@@ -285,7 +301,7 @@ fn node_missing_entries_of_an_earlier_boot_is_rejected_at_any_boot_number() {
     assert_eq!(again, Ok(()), "the same boot may have advanced since it sent this hello");
     let clone = connect_and_confirm(&mut peers, at(2), 3, comes_with(4, 89)).unwrap_err();
     assert_eq!(clone.reason, RejectReason::StaleDirectory);
-    assert!(clone.message.contains("member replace 2"), "{}", clone.message);
+    assert!(clone.message.contains("replace the member"), "{}", clone.message);
     assert_eq!(connect_and_confirm(&mut peers, at(3), 4, comes_with(4, 90)), Ok(()));
 }
 
@@ -330,8 +346,8 @@ fn unsupported_cluster_version_is_rejected_with_an_upgrade_hint() {
     let with = |lowest, highest| PeerHello { versions: VersionRange { lowest, highest }, ..hello(2, 1) };
     let mut rejected = |hello| connect_and_confirm(&mut peers, at(0), 1, hello).unwrap_err();
     for (hello, hint) in [
-        (with(0, 0), "install kvstore 0.1 or later"),
-        (with(2, 3), "install kvstore 0.2 on every node first"),
+        (with(0, 0), "install kvstore 0.2 or later"),
+        (with(3, 4), "install kvstore 0.3 on every node first"),
     ] {
         let rejection = rejected(hello);
         assert_eq!(rejection.reason, RejectReason::ClusterVersion);
@@ -358,14 +374,6 @@ fn dropped_member_is_redialled_when_the_configuration_lists_it_again() {
     peers.take_effects();
     peers.set_membership(at(3), membership_of(&cluster_of(&[1, 2, 3])));
     assert!(peers.take_effects().contains(&Effect::Dial(0)));
-}
-
-#[test]
-fn newly_joined_member_is_trusted_at_an_address_in_peers() {
-    let later = PeerHello { joined: LogIndex(9), ..hello(4, 1) };
-    let mut peers = peers(1, &[4], Some(cluster_of(&[1, 2, 3])));
-    peers.on_hello(at(0), connection(1000), Some(0), later).unwrap();
-    assert_eq!(peers.link(member(4)), Some(connection(1000)));
 }
 
 #[test]
@@ -506,6 +514,7 @@ fn lowest_id_bootstraps_once_all_nodes_report_the_same_set() {
     let effects = peers.take_effects();
     let [Effect::Bootstrap(configuration)] = &effects[..] else { panic!("{effects:?}") };
     assert!(configuration.members().eq([1, 2, 3].map(member)));
+    assert!(configuration.records().iter().all(|record| record.key == Some(key_of(record.id.0).public())));
 
     peers.set_membership(at(1), membership_of(configuration));
     let reported =

@@ -14,23 +14,24 @@ use super::config::{self, ServerConfig};
 use super::error::StartError;
 use super::listen_address::Ports;
 use crate::replica::{self, Budget, Replica};
-use crate::server::conn::{Limits, ListenerRole};
+use crate::server::conn::Limits;
 use crate::server::message_bus::MessageBus;
 use crate::server::metrics::ElectionSteps;
 use crate::server::node::{self, Node};
-use crate::server::peers::{self, LocalIdentity, Peers};
+use crate::server::peers::{self, LocalIdentity, NodeKey, Peers};
 
 /// Loads the replica, and creates the message bus that takes over `ports` and registers them with `registry`.
 pub(in crate::server) fn create_node<D: Disk>(
     config: &ServerConfig,
     ports: Ports,
-    storage: Storage<D>,
+    mut storage: Storage<D>,
     recovered: Recovered,
     seed: [u8; 32],
     clock: &Clock,
     registry: &Registry,
 ) -> Result<Node<D, NodeSocket>, StartError> {
     let mut random = StdRng::from_seed(seed);
+    let key = NodeKey::new(storage.private_key(random.random())?);
     let high_water_mark = recovered.peers.clone();
     let (node, incarnation, boot) = (recovered.node, recovered.incarnation, recovered.boot);
     // Raise the limit on open files before listening, because the listener needs a higher file descriptor than
@@ -58,8 +59,15 @@ pub(in crate::server) fn create_node<D: Disk>(
         .within(Budget::for_memory(config.memory_bytes), config.tls.cert_file.is_some());
     let last_index = replica.durable_index();
     let advertise = config.advertise.clone();
-    let identity =
-        LocalIdentity { node, incarnation, boot, last_index, advertise, versions: VersionRange::SUPPORTED };
+    let identity = LocalIdentity {
+        node,
+        incarnation,
+        key,
+        boot,
+        last_index,
+        advertise,
+        versions: VersionRange::SUPPORTED,
+    };
     let mut peers = Peers::new(
         identity,
         config.timing.heartbeat,
@@ -68,9 +76,6 @@ pub(in crate::server) fn create_node<D: Disk>(
         &high_water_mark,
         random.random(),
     );
-    if config.role == ListenerRole::Peers {
-        peers.pin_addresses();
-    }
     if config.new_cluster.is_some() {
         peers.plan_bootstrap(config.new_cluster);
     }

@@ -19,6 +19,9 @@ pub enum StartError {
          the cluster has that version"
     )]
     RootPasswordTooEarly,
+    /// The data directory's key cannot be read or created.
+    #[error(transparent)]
+    Key(#[from] kvstore_storage::OpenError),
     /// The host name to listen on cannot be resolved.
     #[error("cannot resolve the listen address {address}: {cause}")]
     Resolve {

@@ -8,6 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use kvstore::server::peers::NodeKey;
 use kvstore_core::raft::{
     AppendEntries, Message, PreVote, PreVoteResponse, RequestVote, RequestVoteResponse, TimeoutNow,
 };
@@ -15,7 +16,7 @@ use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, 
 use kvstore_core::wire::Reader;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::frame::FrameKind;
-use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Reject, RejectReason};
+use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Proof, Reject, RejectReason};
 use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{client_of, eventually, stop};
@@ -41,13 +42,26 @@ fn hello(cluster: Option<ClusterId>, node: u64, incarnation: u64, boot: u64) -> 
         has_moved: false,
         committed_voters: None,
         versions: VersionRange::SUPPORTED,
+        key: None,
     }
 }
 
-fn introduce(port: u16, hello: &PeerHello) -> Result<Raw> {
+/// Sends `hello`, and proves `key` if the hello is valid.
+fn introduce(port: u16, hello: &PeerHello, key: &NodeKey) -> Result<Raw> {
     let mut raw = Raw::connect(port)?;
     raw.send(&frame(FrameKind::PeerHello, |out| hello.encode(out)))?;
+    if hello.node >= NodeId::MIN {
+        let challenge = raw.next()?.filter(|frame| frame.kind == FrameKind::Proof).context("no proof")?;
+        let response = key.respond(hello, &Proof::decode(&mut Reader::new(challenge.payload))?, None)?;
+        raw.send(&frame(FrameKind::Proof, |out| response.encode(out)))?;
+    }
     Ok(raw)
+}
+
+/// Returns the key of `who`, which a clone of its data directory has too. Only the dial-back can then expose a forger.
+fn stolen_key(cluster: &Cluster, who: &Confirmation) -> Result<NodeKey> {
+    let file = std::fs::read(cluster.data(who.node.0 as usize - 1).join("key"))?;
+    Ok(NodeKey::new(file.as_slice().try_into()?))
 }
 
 fn message(message: &Message) -> Vec<u8> {
@@ -118,7 +132,7 @@ fn forged_peer_hellos_are_rejected() -> Result<()> {
             (2, None, RejectReason::Removed),
             (0, ours, RejectReason::Malformed),
         ] {
-            let mut raw = introduce(target.port(), &hello(cluster, node, 99, 1))?;
+            let mut raw = introduce(target.port(), &hello(cluster, node, 99, 1), &NodeKey::new([6; 32]))?;
             // The node must ignore everything after the rejected hello.
             absurd().iter().try_for_each(|absurd| raw.send(&message(absurd)))?;
             sent.push((raw, node, cluster, reason));
@@ -167,7 +181,7 @@ fn identity(cluster: &Cluster, node: usize) -> Result<Confirmation> {
 fn forge(target: &Target, who: &Confirmation, boot: u64) -> Result<Raw> {
     let (_, server_hello) = Raw::client(target.port())?;
     let forged = hello(server_hello.cluster, who.node.0, who.incarnation.0, boot);
-    let mut raw = introduce(target.port(), &forged)?;
+    let mut raw = introduce(target.port(), &forged, &stolen_key(&target.cluster, who)?)?;
     absurd().iter().try_for_each(|absurd| raw.send(&message(absurd)))?;
     Ok(raw)
 }
@@ -260,7 +274,7 @@ fn dial_relayed_from_a_dead_members_port_is_not_trusted() -> Result<()> {
         // dialled node 1.
         let (dial, kept_open) = next_dial(&listener, 3)?;
         let forged = PeerHello { dial, ..hello(cluster, 3, who.incarnation.0, boot) };
-        let mut raw = introduce(target.port(), &forged)?;
+        let mut raw = introduce(target.port(), &forged, &stolen_key(&target.cluster, &who)?)?;
         absurd().iter().try_for_each(|absurd| raw.send(&message(absurd)))?;
         is_not_trusted(raw).with_context(|| format!("boot {boot}"))?;
         drop(kept_open);

@@ -286,6 +286,7 @@ fn peer_hello_before_the_bootstrap() {
         has_moved: false,
         committed_voters: None,
         versions: VersionRange { lowest: 2, highest: 0x1_0000 },
+        key: None,
     };
     assert_bytes(
         &hello,
@@ -436,6 +437,29 @@ fn request_vote_of_a_transfer() {
          06 00 00 00 00 00 00 00  last log index: 6
          03 00 00 00 00 00 00 00  last log term: 3
          01  leadership transfer",
+    );
+}
+
+#[test]
+fn configuration_with_a_key() {
+    let bootstrap = Configuration::bootstrap(ClusterId(0xFF), 2, [(member(1, 10), "a:1".to_owned())]);
+    let mut records = bootstrap.expect("one member").records().to_vec();
+    records[0].key = Some(kvstore_core::wire::entry::PublicKey([0xAB; 32]));
+    assert_bytes(
+        &Configuration::new(ClusterId(0xFF), 2, records).expect("one member"),
+        "FF 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00  cluster
+         02 00 00 00  cluster version: 2
+         00 00 00 00  an empty list announces keys
+         01 00 00 00  members: one
+         01 00 00 00 00 00 00 00  id: 1
+         01 0A 00 00 00 00 00 00 00  incarnation: 10
+         03 00 00 00 61 3A 31  address: a:1
+         03 00  voter, no goal
+         02 00 00 00  its cluster version: 2
+         00 00 00 00  no next address
+         00 00 00 00  no metadata
+         01 AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB  key
+         AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB  the rest of the key",
     );
 }
 

@@ -112,6 +112,7 @@ fn server_hello(members: usize) -> ServerHello {
 fn hello(met: usize) -> PeerHello {
     let member = |id| Member { id: NodeId(id), incarnation: Incarnation(id) };
     PeerHello {
+        key: None,
         cluster: Some(ClusterId(1)),
         node: NodeId(1),
         incarnation: Incarnation(1),

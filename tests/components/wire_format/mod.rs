@@ -13,7 +13,7 @@ use bytes::Bytes;
 use kvstore_core::types::{ClusterTime, LogIndex, Term};
 use kvstore_core::wire::client::{Command, Outcome, Request, Response};
 use kvstore_core::wire::entry::{Configuration, ENTRY_HEADER_BYTES, Entry, HardState};
-use kvstore_core::wire::hello::{ClientHello, Confirmation, DialBack, PeerHello, Reject, ServerHello};
+use kvstore_core::wire::hello::{ClientHello, Confirmation, DialBack, PeerHello, Proof, Reject, ServerHello};
 use kvstore_core::wire::peer::PeerMessage;
 use kvstore_core::wire::survey::SurveyResponse;
 use kvstore_core::wire::{DecodeError, Reader, Writer};
@@ -81,7 +81,7 @@ macro_rules! part {
 }
 
 whole!(SurveyResponse, PeerMessage, Response, Command);
-part!(PeerHello, DialBack, Confirmation, ServerHello: true, Reject, Configuration, HardState, Outcome);
+part!(PeerHello, Proof, DialBack, Confirmation, ServerHello: true, Reject, Configuration, HardState, Outcome);
 
 impl Format for Request {
     fn write(&self, out: &mut Writer) {
@@ -209,6 +209,7 @@ promises! {
     command: Command = values::command();
     outcome: Outcome = values::outcome();
     peer_hello: PeerHello = values::peer_hello();
+    proof: Proof = values::proof();
     dial_back: DialBack = values::dial_back();
     confirmation: Confirmation = values::confirmation();
     client_hello: ClientHello = Just(ClientHello);

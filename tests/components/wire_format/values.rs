@@ -13,9 +13,11 @@ use kvstore_core::types::{
 };
 use kvstore_core::wire::client::*;
 use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload, SnapshotId};
+use kvstore_core::wire::entry::{
+    Configuration, Entry, HighWaterMark, Member, Payload, PublicKey, SnapshotId,
+};
 use kvstore_core::wire::hello::{
-    Confirmation, DialBack, DialNumber, MemberAddress, PeerHello, Reject, RejectReason, ServerHello,
+    Confirmation, DialBack, DialNumber, MemberAddress, PeerHello, Proof, Reject, RejectReason, ServerHello,
 };
 use kvstore_core::wire::peer::*;
 use proptest::collection::vec;
@@ -460,8 +462,17 @@ pub(super) fn peer_hello() -> impl Strategy<Value = PeerHello> {
                 has_moved,
                 committed_voters,
                 versions: VersionRange { lowest, highest },
+                key: None,
             },
         )
+}
+
+pub(super) fn proof() -> impl Strategy<Value = Proof> {
+    any::<([u8; 32], u128, u8)>().prop_map(|(key, nonce, byte)| Proof {
+        key: PublicKey(key),
+        nonce,
+        signature: [byte; 64],
+    })
 }
 
 pub(super) fn dial_back() -> impl Strategy<Value = DialBack> {

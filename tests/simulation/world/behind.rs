@@ -56,7 +56,8 @@ pub(crate) fn run(seed: u64, mode: Mode, slow_disk: Duration) -> Outcome {
     }
 }
 
-fn plan(seed: u64, mode: Mode) -> Plan {
+/// Returns the plan of a cluster of three without faults, whose nodes do not restart by themselves.
+pub(super) fn plan(seed: u64, mode: Mode) -> Plan {
     let mut plan = Plan::draw(seed, mode);
     (plan.nodes, plan.spares) = (3, 0);
     let ms = Duration::from_millis;

@@ -1,6 +1,6 @@
 //! Byte mode: impostors, which are processes that run under a node's id without its current data directory.
 //!
-//! An impostor is a clone beside its original, a node that was rolled back to an older image of its
+//! An impostor is a clone beside its original, a forger that has all of a node's files except its key, a node that was rolled back to an older image of its
 //! directory, or a node that starts with an empty directory and the command line that bootstrapped the
 //! cluster. It runs the real server code, but the checker keeps no record of it. The members stay under all
 //! rules, so any effect that an impostor has on their logs, votes or lives is a violation.
@@ -60,6 +60,7 @@ struct Impostor {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Clone,
+    Forger,
     RolledBack,
     Empty,
 }
@@ -81,7 +82,7 @@ impl Impostors {
 
     /// Returns whether an impostor runs in the place of a node.
     fn displace_any(&self) -> bool {
-        self.running.values().any(|impostor| impostor.kind != Kind::Clone)
+        self.running.values().any(|impostor| matches!(impostor.kind, Kind::RolledBack | Kind::Empty))
     }
 }
 
@@ -107,7 +108,7 @@ impl World {
     }
 
     /// Starts a clone of a node's directory, or of an image of it, in place of the previous clone. The clone
-    /// advertises either its own address or the original's.
+    /// advertises either its own address or the original's. One in three is a forger, which outlives the original.
     pub(super) fn start_clone(&mut self, node: usize) {
         let site = self.site_of_clone();
         self.end_impostor(site, End::Kill);
@@ -122,6 +123,11 @@ impl World {
         let clone = self.streams.faults.pick(&sources).fork(self.streams.disks.u64());
         let advertised = self.streams.faults.pick(&[site, node]);
         let start = Start { site, advertise: self.advertise(advertised), ..self.draw_start(node) };
+        if self.streams.faults.chance(333_000) {
+            clone.lose_key();
+            self.checker.membership.counts.forgers += 1;
+            return self.start_impostor(Kind::Forger, clone, start);
+        }
         self.checker.membership.counts.clones += 1;
         self.start_impostor(Kind::Clone, clone, start);
     }
@@ -129,7 +135,12 @@ impl World {
     /// Stops the clone of `node`. Without its original, a clone is the node itself at a new address.
     pub(super) fn end_clone_of(&mut self, node: usize) {
         let site = self.site_of_clone();
-        if self.impostors.running.get(&site).is_some_and(|clone| clone.machine.index == node) {
+        if self
+            .impostors
+            .running
+            .get(&site)
+            .is_some_and(|clone| clone.kind == Kind::Clone && clone.machine.index == node)
+        {
             self.end_impostor(site, End::Kill);
         }
     }
@@ -379,6 +390,9 @@ impl World {
         match kind {
             Kind::Clone => sends.next().is_none_or(|(to, message)| {
                 violated!("a clone is rejected", "the clone of node {member} sends {message:?} to node {to}")
+            }),
+            Kind::Forger => sends.next().is_none_or(|(to, message)| {
+                violated!("a forger is rejected", "a forger of node {member} sends {message:?} to node {to}")
             }),
             Kind::Empty => sends.all(|(to, _)| self.impostors.occupy(index_of(to.id))),
             Kind::RolledBack => sends.all(|(to, _)| {

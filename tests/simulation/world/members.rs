@@ -10,7 +10,7 @@ use testkit::sim_disk::{End, SimDisk};
 
 use super::{Phase, SimEvent, World};
 use crate::checker::violated;
-use crate::node::{Purpose, SimNode, id_of, index_of};
+use crate::node::{Engine, Process, Purpose, SimNode, id_of, index_of};
 
 /// How long after a process exits its messages may still arrive and make it look alive.
 const LATEST_WORDS: Duration = Duration::from_secs(2);
@@ -299,6 +299,8 @@ impl World {
                 record.member() == Some(machine.member()) && known == self.checker.membership.configuration();
             is_here
                 && record.address == self.advertise(machine.index)
+                && record.key.is_some()
+                    == matches!(machine.process, Some(Process { engine: Engine::Bytes(_), .. }))
                 && record.goal.is_none()
                 && record.role != MemberRole::Joining
         };

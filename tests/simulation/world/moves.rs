@@ -95,15 +95,15 @@ impl World {
         self.queue.add(until, SimEvent::Relief(FaultEnd::Names));
     }
 
-    /// Acts as the operator where nodes cannot detect a move: when the old address does not respond, or when
-    /// there is no leader to record the new one.
+    /// Acts as the operator where nodes cannot detect a move: when the old address does not respond, when the
+    /// member's key is not recorded yet, or when there is no leader to record the new address.
     pub(super) fn look_after_moves(&mut self, now: &Configuration, led_at: Instant) {
         if !self.plan.has(Fault::Move) {
             return;
         }
         for record in now.records().iter().filter(|record| record.directory.is_some()) {
             let node = index_of(record.id);
-            if self.has_left_silence(record) {
+            if self.needs_move(record) {
                 self.ask_leader(MemberChange::Move { id: record.id, address: self.advertise(node) });
             }
         }
@@ -112,9 +112,12 @@ impl World {
         }
     }
 
-    fn has_left_silence(&self, record: &MemberRecord) -> bool {
+    fn needs_move(&self, record: &MemberRecord) -> bool {
         let book = self.network.pipes.book();
         let is_unresponsive = |old| book.is_vacant(old) && !refuses_when_vacant(old);
+        if record.key.is_none() {
+            return record.address != book.advertise(index_of(record.id));
+        }
         let is_wrong = !record.address.is_empty() && record.address != book.advertise(index_of(record.id));
         is_wrong && (book.resolve(&record.address).is_none_or(is_unresponsive) || self.phase == Phase::Faults)
     }

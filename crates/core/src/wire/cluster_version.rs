@@ -40,6 +40,9 @@ pub const LEASE_GRACE: u32 = 2;
 /// The cluster version from which a configuration holds each member's metadata and next address.
 pub const MEMBER_METADATA: u32 = 2;
 
+/// The cluster version from which nodes prove their keys, a configuration holds those, and members send introductions.
+pub const MEMBER_KEYS: u32 = 2;
+
 /// The cluster version from which a cluster can have users.
 pub const USERS: u32 = 2;
 

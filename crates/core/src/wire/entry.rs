@@ -5,6 +5,8 @@
 //!   type 0  no-op          leader u64
 //!   type 1  configuration  cluster u128 | cluster version u32 | list of members, sorted by id
 //!                          since cluster version 0.2, for each member: next address string | metadata bytes
+//!                          if any member has a key: an empty list before the list of members, and at the end,
+//!                          for each member: option key (32 bytes)
 //!   type 2  command        the rest of the entry, opaque here (see client::Command)
 //! member: id u64 | option incarnation u64 | address string | role u8 | goal u8 | cluster version u32
 //!   role 1 joining, 2 reader, 3 voter; goal 0 none, 1 leave, 2 replaced by (id u64 follows)
@@ -17,7 +19,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::cluster_version::{ClusterVersionError, MEMBER_METADATA, VersionRange};
+use super::cluster_version::{ClusterVersionError, MEMBER_KEYS, MEMBER_METADATA, VersionRange};
 use super::codec::{DecodeError, Reader, Writer};
 pub use super::high_water_mark::{HighWaterMark, RollbackEvidence};
 use super::layout::{Field, Omitted, formats, layout, put, take};
@@ -66,6 +68,10 @@ impl fmt::Display for Member {
         self.id.fmt(f)
     }
 }
+
+/// The Ed25519 public key of a data directory. A node proves on each connection that it has the private key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PublicKey(pub [u8; 32]);
 
 /// A member's role in the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,13 +146,24 @@ pub struct MemberRecord {
     pub next_address: String,
     /// At most [`MAX_METADATA_BYTES`] that describe the member to the program that runs it. Nodes do not interpret them.
     pub metadata: Bytes,
+    /// The key of the data directory, or `None` until a leader has recorded it. Reset it whenever `directory` changes.
+    pub key: Option<PublicKey>,
 }
 
 impl MemberRecord {
     /// Creates the record of a node that has not joined yet. If `address` is empty, it may join from any address.
     pub fn invited(id: NodeId, role: MemberRole, address: String) -> Self {
-        let (next_address, metadata) = Default::default();
-        Self { id, directory: None, address, role, goal: None, cluster_version: 0, next_address, metadata }
+        Self {
+            id,
+            directory: None,
+            address,
+            role,
+            goal: None,
+            cluster_version: 0,
+            next_address: String::new(),
+            metadata: Bytes::new(),
+            key: None,
+        }
     }
 
     /// Returns the addresses at which the node is expected: its current one and its next one, if it has them.
@@ -159,6 +176,11 @@ impl MemberRecord {
         Some(Member { id: self.id, incarnation: self.directory? })
     }
 
+    /// Returns the only address from which the node may join, if it was invited at one and has not joined yet.
+    pub fn invited_at(&self) -> Option<&str> {
+        (self.directory.is_none() && !self.address.is_empty()).then_some(&self.address)
+    }
+
     /// Returns whether a new data directory may join under this id.
     pub fn is_awaited(&self) -> bool {
         self.directory.is_none() || self.goal == Some(Goal::ReplacedBy(self.id))
@@ -167,14 +189,16 @@ impl MemberRecord {
 
 // Clients of version 0.1.0 read this layout in the member list, so only a `Configuration` encodes the newer fields.
 layout! {
-    struct MemberRecord { id, directory, address, role, goal: Goal, cluster_version, next_address: Omitted, metadata: Omitted }
+    struct MemberRecord {
+        id, directory, address, role, goal: Goal, cluster_version, next_address: Omitted, metadata: Omitted, key: Omitted
+    }
 }
 
 /// The cluster's membership. Entry 1 of every log is a configuration.
 ///
 /// Invariants: there are 1 to [`MAX_MEMBERS`] members with distinct ids in ascending order. At least one is a
 /// voter, and every voter has a data directory. Metadata is within its limit. Below the cluster version
-/// [`MEMBER_METADATA`], no member has metadata or a next address.
+/// [`MEMBER_METADATA`], no member has metadata or a next address. Below [`MEMBER_KEYS`], none has a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Configuration {
     /// The cluster that these members form.
@@ -196,7 +220,8 @@ impl Configuration {
             true => record.metadata.len() <= MAX_METADATA_BYTES,
             false => record.metadata.is_empty() && record.next_address.is_empty(),
         });
-        (is_distinct && has_voters && have_come && is_encodable && records.len() <= MAX_MEMBERS)
+        let keys_fit = cluster_version >= MEMBER_KEYS || records.iter().all(|record| record.key.is_none());
+        (is_distinct && has_voters && have_come && is_encodable && keys_fit && records.len() <= MAX_MEMBERS)
             .then_some(Self { cluster, cluster_version, records })
     }
 
@@ -246,13 +271,23 @@ formats! { part Configuration }
 
 impl Field for Configuration {
     fn put(Self { cluster, cluster_version, records }: &Self, out: &mut Writer) {
+        let has_keys = records.iter().any(|record| record.key.is_some());
         put(cluster, out);
         put(cluster_version, out);
+        if has_keys {
+            // The first builds of 0.2 wrote no keys. An empty list of members, which they never wrote, announces them.
+            out.u32(0);
+        }
         put(records, out);
         if *cluster_version >= MEMBER_METADATA {
             for record in records {
                 put(&record.next_address, out);
                 out.byte_string(&record.metadata);
+            }
+        }
+        if has_keys {
+            for record in records {
+                put(&record.key, out);
             }
         }
     }
@@ -265,11 +300,23 @@ impl Field for Configuration {
             return Err(ClusterVersionError { cluster_version, versions: VersionRange::SUPPORTED }.into());
         }
         let mut records: Vec<MemberRecord> = take(bytes, "members")?;
+        let has_keys = records.is_empty();
+        if has_keys {
+            records = take(bytes, "members")?;
+        }
         if cluster_version >= MEMBER_METADATA {
             for record in &mut records {
                 record.next_address = take(bytes, "next address")?;
                 // A slice would keep the whole input buffer allocated for as long as the member exists.
                 record.metadata = Bytes::copy_from_slice(&bytes.byte_string("metadata", MAX_METADATA_BYTES)?);
+            }
+        }
+        if has_keys {
+            for record in &mut records {
+                record.key = take(bytes, "key")?;
+            }
+            if records.iter().all(|record| record.key.is_none()) {
+                return Err(DecodeError::Invalid("configuration"));
             }
         }
         let is_ascending = records.windows(2).all(|pair| pair[0].id < pair[1].id);

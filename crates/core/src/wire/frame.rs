@@ -57,6 +57,8 @@ pub enum FrameKind {
     Survey = 10,
     /// A [`super::survey::SurveyResponse`], after which the sender closes the connection.
     SurveyResponse = 11,
+    /// A [`super::hello::Proof`], which each node sends once, after the dialling node's hello.
+    Proof = 12,
 }
 
 impl FrameKind {
@@ -66,7 +68,10 @@ impl FrameKind {
         };
         let kinds =
             [PeerHello, ClientHello, ServerHello, Reject, Message, Request, Response, DialBack, Confirmation];
-        kinds.into_iter().chain([Self::Survey, Self::SurveyResponse]).find(|kind| *kind as u8 == byte)
+        kinds
+            .into_iter()
+            .chain([Self::Survey, Self::SurveyResponse, Self::Proof])
+            .find(|kind| *kind as u8 == byte)
     }
 }
 

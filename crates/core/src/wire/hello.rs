@@ -6,6 +6,7 @@
 //!              | index at which it was a member u64 | has moved bool
 //!              | committed voters: option of (index u64, list of (id u64, incarnation u64))
 //!              | lowest cluster version u32 | highest cluster version u32
+//! Proof        key (32 bytes) | nonce u128 | signature (64 bytes)
 //! DialBack     node u64 | advertise string | list of dial u64
 //! Confirmation node u64 | incarnation u64 | boot u64 | list of dial u64
 //! ClientHello  empty
@@ -23,8 +24,8 @@ use thiserror::Error;
 use super::MAX_MEMBERS;
 use super::cluster_version::VersionRange;
 use super::codec::{DecodeError, Reader, Writer};
-use super::entry::Member;
-use super::layout::{UpTo, formats, layout, put, take};
+use super::entry::{Member, PublicKey};
+use super::layout::{Omitted, UpTo, formats, layout, put, take};
 use crate::types::{BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision, Term};
 
 /// An unguessable random number that identifies one outgoing connection of a node.
@@ -72,7 +73,7 @@ pub struct PeerHello {
     pub met: Vec<Member>,
     /// A log index at which the sender was a member, or zero if it has not joined yet.
     pub joined: LogIndex,
-    /// Whether the sender is a member whose log lists it at a different address than `advertise`. If so, the
+    /// Whether the sender is a member whose log does not list it at `advertise`. If so, the
     /// node has either moved or was started from a copy of the member's data directory.
     pub has_moved: bool,
     /// The latest set of voters that the sender knows to be committed, if any. The receiver checks that its
@@ -80,6 +81,9 @@ pub struct PeerHello {
     pub committed_voters: Option<VotersAt>,
     /// The range of cluster versions that the sender supports.
     pub versions: VersionRange,
+    /// The key of the [`Proof`] that the sender has given on this connection, if any. It is not encoded: the receiver
+    /// fills it in.
+    pub key: Option<PublicKey>,
 }
 
 impl PeerHello {
@@ -96,11 +100,28 @@ impl PeerHello {
 layout! {
     struct PeerHello {
         cluster, node, incarnation, boot, last_index, dial, advertise, met: UpTo<MAX_MEMBERS>, joined, has_moved,
-        committed_voters, versions
+        committed_voters, versions, key: Omitted
     }
     if PeerHello::has_id, "node id"
 }
 formats! { part PeerHello }
+
+/// Proves that the sender has the private key of a data directory. The accepting node sends its proof in response to
+/// the first hello, and the dialling node responds with its own. Nodes of release 0.1 neither send nor receive one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Proof {
+    /// The sender's key.
+    pub key: PublicKey,
+    /// A random number that the accepting node chooses, so that the dialling node's proof cannot be replayed. The
+    /// dialling node repeats it.
+    pub nonce: u128,
+    /// The Ed25519 signature of the sender's side, the first hello, the accepting node's key, the nonce and the TLS
+    /// session.
+    pub signature: [u8; 64],
+}
+
+layout! { struct Proof { key, nonce, signature } }
+formats! { part Proof }
 
 /// A request that verifies who opened incoming connections. Each connection's hello carries a random dial
 /// number. A node connects back to the peer's known address and asks which of these numbers the peer sent.

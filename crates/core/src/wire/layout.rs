@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::codec::{DecodeError, Reader, Writer};
+use super::entry::PublicKey;
 use super::hello::{DialNumber, Reject};
 use super::{MAX_ADDRESS_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crate::types::account::Account;
@@ -195,6 +196,7 @@ fields! {
     ClusterTime: |time, out| out.u64(time.0), |bytes, _name| bytes.u64().map(Self);
     Account: |account, out| out.u64(account.0), |bytes, _name| bytes.u64().map(Self);
     DialNumber: |dial, out| out.u64(dial.0), |bytes, _name| bytes.u64().map(Self);
+    PublicKey: |key, out| put(&key.0, out), |bytes, name| take(bytes, name).map(Self);
     ClusterId: |cluster, out| out.u128(cluster.0), |bytes, _name| bytes.u128().map(Self);
     // Strings are printed to terminals, so control characters are rejected.
     String: |text, out| out.byte_string(text.as_bytes()), |bytes, name| {
@@ -205,6 +207,18 @@ fields! {
         let name = bytes.byte_string("client id", Self::MAX_BYTES)?;
         Self::new(&name).ok_or(DecodeError::Invalid("client id: it must have 1 to 64 bytes"))
     };
+}
+
+impl<const N: usize> Field for [u8; N] {
+    fn put(value: &Self, out: &mut Writer) {
+        out.put(value);
+    }
+
+    fn take(bytes: &mut Reader, _: &'static str) -> Result<Self, DecodeError> {
+        let mut value = [0; N];
+        value.copy_from_slice(&bytes.take(N)?);
+        Ok(value)
+    }
 }
 
 impl<T, F: Field<T>> Field<Option<T>> for Option<F> {

@@ -122,13 +122,6 @@ impl Start<'_> {
         if let Some(plan) = &plan {
             (local.report.address, local.report.note.lineage) = (plan.address(), plan.lineage.clone());
         }
-        if local.report.records().len() > 1 && !local.report.has_member(&local.report) {
-            log::warn!(
-                "the log does not list this member at {}, so the others may take it for a copy. If it has moved, its peer \
-                 URL in the member list must equal --initial-advertise-peer-urls",
-                local.report.address
-            );
-        }
         let is_forceable = local.report.records().len() > 1 || local.defect.is_some();
         local.report.note.is_forcing =
             self.settings.force_new_cluster && is_forceable && local.report.configuration.is_some();

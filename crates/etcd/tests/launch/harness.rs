@@ -91,6 +91,18 @@ impl Member {
         format!("{}://127.0.0.1:{}", self.peer_scheme, self.peer_port.number())
     }
 
+    /// Gives the member another peer port. Returns the old one, which refuses connections and stays reserved.
+    pub(crate) fn change_peer_port(&mut self) -> Result<Arc<Port>> {
+        let old_url = self.peer_url();
+        let old = std::mem::replace(&mut self.peer_port, free_ports(1)?.remove(0).into());
+        let new_url = self.peer_url();
+        for option in &mut self.options {
+            *option = option.replace(&old_url, &new_url);
+        }
+        RETIRED_PORTS.lock().unwrap().push_front(Arc::clone(&old));
+        Ok(old)
+    }
+
     /// Returns the command that [`spawn`](Self::spawn) runs.
     pub(crate) fn command(&self) -> Command {
         let (client, peer) = (self.client_url(), self.peer_url());

@@ -7,6 +7,7 @@ mod harness;
 mod listeners;
 mod members;
 mod messages;
+mod moves;
 mod native;
 mod native_tls;
 mod peer_port;

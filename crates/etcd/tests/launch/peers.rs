@@ -1,18 +1,19 @@
 //! Tests TLS between members, and attacks the peer port.
 
 use std::fs;
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::time::Instant;
 
 use anyhow::{Context, Result};
 use kv_gateway::api::{
     MemberAddRequest, MemberRemoveRequest, MoveLeaderRequest, RangeRequest, StatusRequest,
 };
+use kvstore::server::peers::NodeKey;
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId};
 use kvstore_core::wire::Reader;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::frame::{Frame, FrameKind};
-use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello};
+use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Proof};
 use kvstore_net::tls::RELOAD_PERIOD;
 use rcgen::{
     CertificateParams, CertificateRevocationListParams, Issuer, KeyIdMethod, KeyPair, RevokedCertParams,
@@ -28,10 +29,21 @@ fn dial_back(member: &Member) -> Result<Frame> {
     ask(member, FrameKind::DialBack, |out| request.encode(out))
 }
 
+/// Sends `hello` to `member` and proves `key`. The next frame is the member's verdict.
+fn introduce(member: &Member, hello: &PeerHello, key: &NodeKey) -> Result<TcpStream> {
+    let mut stream = TcpStream::connect(("127.0.0.1", member.peer_port.number()))?;
+    send(&mut stream, FrameKind::PeerHello, |out| hello.encode(out))?;
+    let challenge = Proof::decode(&mut Reader::new(receive(&mut stream)?.payload))?;
+    let response = key.respond(hello, &challenge, None)?;
+    send(&mut stream, FrameKind::Proof, |out| response.encode(out))?;
+    Ok(stream)
+}
+
 /// An attacker that poses as a member, and confirms every dial-back that reaches its port.
 struct Impostor {
     listener: TcpListener,
     hello: PeerHello,
+    key: NodeKey,
     was_dialled: bool,
 }
 
@@ -53,15 +65,16 @@ impl Impostor {
             has_moved: false,
             committed_voters: None,
             versions: VersionRange::SUPPORTED,
+            key: None,
         };
-        Ok(Self { listener, hello, was_dialled: false })
+        Ok(Self { listener, hello, key: NodeKey::new([6; 32]), was_dialled: false })
     }
 
     /// Dials `target`, and returns whether it accepts the connection as a link.
     fn gets_link(&mut self, target: &Member) -> Result<bool> {
-        let hello = self.hello.clone();
+        let mut stream = introduce(target, &self.hello, &self.key)?;
         std::thread::scope(|scope| {
-            let dial = scope.spawn(|| ask(target, FrameKind::PeerHello, |out| hello.encode(out)));
+            let dial = scope.spawn(|| receive(&mut stream));
             eventually("a response to the hello", || {
                 self.confirm_dial_backs();
                 dial.is_finished().then_some(())
@@ -111,7 +124,7 @@ fn assert_replicates(members: &[Member]) -> Result<()> {
 }
 
 #[test]
-fn impostor_cannot_replace_a_dead_member_from_another_address() -> Result<()> {
+fn impostor_cannot_replace_a_dead_member_from_any_address() -> Result<()> {
     let mut members = running(3)?;
     let victim = Confirmation::decode(&mut Reader::new(dial_back(&members[2])?.payload))?;
     members[2].kill()?;
@@ -123,8 +136,12 @@ fn impostor_cannot_replace_a_dead_member_from_another_address() -> Result<()> {
     assert!(!impostor.gets_link(&members[0])?);
     assert!(!impostor.was_dialled);
 
-    // The same attack succeeds at the member's address, so nothing else has stopped it.
     let mut control = Impostor::listen(members[2].peer_port.number(), victim.node, victim.incarnation)?;
+    assert!(!control.gets_link(&members[0])?);
+
+    // The same attack succeeds with the member's key, so nothing else has stopped it.
+    let key = fs::read(members[2].data_dir().join("member/kvstore/key"))?;
+    control.key = NodeKey::new(key.as_slice().try_into()?);
     eventually("a link from the member's address", || control.gets_link(&members[0]).ok()?.then_some(()))
 }
 
@@ -146,7 +163,8 @@ fn forged_hellos_do_not_stop_a_member() -> Result<()> {
     let members = running(1)?;
     let local = Confirmation::decode(&mut Reader::new(dial_back(&members[0])?.payload))?;
     let own = Impostor::listen(0, local.node, local.incarnation)?.hello;
-    let response = ask(&members[0], FrameKind::PeerHello, |out| own.encode(out))?;
+    let key = NodeKey::new([6; 32]);
+    let response = receive(&mut introduce(&members[0], &own, &key)?)?;
     let cluster = PeerHello::decode(&mut Reader::new(response.payload))?.cluster;
     for cluster in [cluster, None, Some(ClusterId(1))] {
         for node in [local.node, NodeId(1)] {
@@ -157,10 +175,7 @@ fn forged_hellos_do_not_stop_a_member() -> Result<()> {
                 joined: LogIndex(999),
                 ..own.clone()
             };
-            assert_eq!(
-                ask(&members[0], FrameKind::PeerHello, |out| hello.encode(out))?.kind,
-                FrameKind::Reject
-            );
+            assert_eq!(receive(&mut introduce(&members[0], &hello, &key)?)?.kind, FrameKind::Reject);
         }
     }
     assert_replicates(&members)

@@ -41,7 +41,8 @@ use super::wal::{
 use super::{Batch, OpenError, RecoveredSnapshot, StorageOptions, WriteError, segment, snapshot_file};
 
 /// The names of temporary files. The log never depends on them, so recovery removes them.
-pub(super) const UNFINISHED: [&str; 3] = [UNFINISHED_SPARE, UNFINISHED_SNAPSHOT, UNFINISHED_SEGMENT];
+pub(super) const UNFINISHED: [&str; 4] =
+    [super::key::UNFINISHED_KEY, UNFINISHED_SPARE, UNFINISHED_SNAPSHOT, UNFINISHED_SEGMENT];
 
 /// The state that has been replayed from a data directory so far.
 #[derive(Debug)]

@@ -133,6 +133,6 @@ fn used_files(inspection: &Inspection) -> impl Iterator<Item = &str> {
         let files = inspection.files.iter().filter(move |file| file.used_as == use_of);
         files.map(|file| file.name.as_str())
     };
-    let uses = [FileUse::Snapshot, FileUse::Spare, FileUse::Recycled];
+    let uses = [FileUse::Snapshot, FileUse::Spare, FileUse::Recycled, FileUse::Key];
     segments.chain(uses.into_iter().flat_map(of_use))
 }

@@ -305,6 +305,7 @@ fn segment_json<E: ToString>(segment: &Result<SegmentReport, E>) -> Value {
 fn word(used_as: FileUse) -> &'static str {
     match used_as {
         FileUse::Snapshot => "snapshot",
+        FileUse::Key => "key",
         FileUse::Spare => "spare",
         FileUse::Recycled => "recycled",
         FileUse::Removed => "to be removed",

@@ -6,8 +6,8 @@ use kvstore_core::wire::cluster_version::VersionRange;
 use super::*;
 use crate::replica::membership::goals::{ChangePlan, plan};
 
+mod addresses;
 mod advice;
-mod pinned;
 
 fn member(id: u64) -> Member {
     Member { id: NodeId(id), incarnation: Incarnation(id) }
@@ -244,7 +244,7 @@ fn new_node_takes_the_address_of_a_member_only_once_it_is_verified() {
         panic!("the new node was not accepted")
     };
     let addresses = |all: &Configuration| [3, 4].map(|id| all.record(NodeId(id)).unwrap().address.clone());
-    assert_eq!(addresses(&filled), ["db3:9001", ""]);
+    assert_eq!(addresses(&filled), ["db3:9001", "db3:9001"], "without a key, it needs an address");
     let mut known = facts(&filled, &[2]);
     let found =
         MemberFacts { is_responsive: true, address: Some("db3:9001".to_owned()), ..MemberFacts::default() };

@@ -1,8 +1,10 @@
 //! Tests for forged and replayed peer hellos.
 
+use kvstore_core::wire::hello::Proof;
+
 use super::*;
 
-fn hello_of(node: u64, boot: u64, dial: u64) -> PeerHello {
+pub(super) fn hello_of(node: u64, boot: u64, dial: u64) -> PeerHello {
     PeerHello {
         cluster: Some(ClusterId(9)),
         node: NodeId(node),
@@ -16,14 +18,26 @@ fn hello_of(node: u64, boot: u64, dial: u64) -> PeerHello {
         has_moved: false,
         committed_voters: None,
         versions: VersionRange::SUPPORTED,
+        key: None,
     }
 }
 
 impl World {
+    /// Connects to node 1 with a forged hello, and proves the key of the node that it names, as a clone could.
+    fn clone_of(&mut self, hello: &PeerHello) -> TestClient {
+        let mut clone = self.client(1);
+        clone.send(FrameKind::PeerHello, |out| hello.encode(out));
+        self.settle();
+        let challenge =
+            Proof::decode(&mut kvstore_core::wire::Reader::new(clone.receive().remove(0).payload)).unwrap();
+        let response = key_of(hello.node.0).respond(hello, &challenge, None).unwrap();
+        clone.send(FrameKind::Proof, |out| response.encode(out));
+        clone
+    }
+
     /// Connects to node 1 with a forged hello and immediately sends a heartbeat in the name of that node.
     fn forger(&mut self, hello: &PeerHello) -> TestClient {
-        let mut forger = self.client(1);
-        forger.send(FrameKind::PeerHello, |out| hello.encode(out));
+        let mut forger = self.clone_of(hello);
         forger.send(FrameKind::Message, |out| heartbeat(666).encode(out));
         forger
     }
@@ -104,8 +118,8 @@ fn flood_of_forged_hellos_neither_breaks_nor_blocks_links() {
 #[test]
 fn hello_with_the_local_identity_gets_one_response_and_is_closed() {
     let mut world = World::bootstrapped(1);
-    let mut forger = world.client(1);
-    for _ in 0..3 {
+    let mut forger = world.clone_of(&hello_of(1, 1, 7));
+    for _ in 0..2 {
         forger.send(FrameKind::PeerHello, |out| hello_of(1, 1, 7).encode(out));
     }
     world.settle();
@@ -124,5 +138,30 @@ fn node_that_cannot_be_dialled_back_receives_a_rejection() {
     let mut lonely = world.forger(&hello_of(2, 1, 7));
     world.pass(1_001);
     assert_eq!(lonely.rejection(), RejectReason::NotConfirmed);
+    assert_eq!(world.inbound(1), []);
+}
+
+#[test]
+fn hello_must_be_followed_by_a_valid_proof() {
+    let mut world = World::bootstrapped(2);
+    let hello = hello_of(2, 1, 7);
+    let proof = Proof { key: key_of(2).public(), nonce: 0, signature: [0; 64] };
+    for (kinds, reason) in [
+        (&[FrameKind::PeerHello, FrameKind::Proof][..], RejectReason::NotConfirmed),
+        (&[FrameKind::PeerHello, FrameKind::PeerHello], RejectReason::Malformed),
+        (&[FrameKind::Proof], RejectReason::Malformed),
+    ] {
+        let mut forger = world.client(1);
+        for kind in kinds {
+            forger.send(*kind, |out| match kind {
+                FrameKind::Proof => proof.encode(out),
+                _ => hello.encode(out),
+            });
+        }
+        world.settle();
+        let last = forger.receive().pop().unwrap();
+        assert_eq!(last.kind, FrameKind::Reject, "{kinds:?}");
+        assert_eq!(last.payload[0], reason as u8, "{kinds:?}");
+    }
     assert_eq!(world.inbound(1), []);
 }

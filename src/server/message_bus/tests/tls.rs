@@ -2,6 +2,7 @@
 
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::frame::FrameError;
+use kvstore_core::wire::hello::Proof;
 use kvstore_net::Stream;
 use kvstore_net::tls::{CredentialFiles, Policy, Role};
 use tempfile::TempDir;
@@ -270,6 +271,7 @@ fn peer_hello_with_the_certificate_of_a_client_or_of_another_host_is_rejected() 
                 has_moved: false,
                 committed_voters: None,
                 versions: VersionRange::SUPPORTED,
+                key: None,
             };
             hello.encode(out);
         });
@@ -277,6 +279,35 @@ fn peer_hello_with_the_certificate_of_a_client_or_of_another_host_is_rejected() 
         let rejection = client.rejection();
         assert_eq!(rejection.reason, RejectReason::Certificate);
         assert!(rejection.message.contains(why), "{}", rejection.message);
+    }
+}
+
+/// The attacker's certificate is valid for the host that it advertises, like that of a gateway.
+#[test]
+fn certificate_for_its_own_host_does_not_let_a_process_replace_a_member_that_is_down() {
+    let mut world = secured(false).bootstrap(2);
+    world.kill(2);
+    world.pass(100);
+    world.inbound(1);
+    let credential = world.ca().node("10.0.0.6");
+    let hello = PeerHello { advertise: address(6).to_string(), ..super::forged::hello_of(2, 2, 7) };
+    // With the member's key, only the dial-back is missing.
+    for (key, why) in [(key_of(66), "does not have the key"), (key_of(2), "cannot verify a connection")] {
+        let mut attacker = world.begin_tls(1, &credential);
+        attacker.send(FrameKind::PeerHello, |out| hello.encode(out));
+        world.talk(&mut attacker);
+        let challenge = attacker.next_frame().unwrap().expect("a proof has arrived");
+        let challenge = Proof::decode(&mut Reader::new(challenge.payload)).unwrap();
+        assert!(key.respond(&hello, &challenge, None).is_err(), "the proof is bound to the TLS session");
+        let response =
+            key.respond(&hello, &challenge, attacker.stream.tls().unwrap().channel_binding()).unwrap();
+        attacker.send(FrameKind::Proof, |out| response.encode(out));
+        world.talk(&mut attacker);
+        world.pass(1_001);
+        world.talk(&mut attacker);
+        let rejection = attacker.rejection();
+        assert!(rejection.message.contains(why), "{}", rejection.message);
+        assert_eq!(world.inbound(1), []);
     }
 }
 

@@ -1,8 +1,6 @@
 //! Tests that an invited node's join request is passed on only after the node has responded at its advertised
 //! address.
 
-use kvstore_core::wire::entry::{MemberRecord, MemberRole};
-
 use super::*;
 
 /// The address book entry for the address that node 2 advertises.
@@ -13,7 +11,7 @@ fn inviting() -> Peers {
     let (directory, address, role) = (None, String::new(), MemberRole::Joining);
     let mut records = cluster_of(&[1]).records().to_vec();
     records.push(MemberRecord { directory, ..MemberRecord::invited(NodeId(2), role, address) });
-    peers(1, &[], Configuration::new(ClusterId(9), 1, records))
+    peers(1, &[], Configuration::new(ClusterId(9), MEMBER_KEYS, records))
 }
 
 /// Delivers node 2's hello, and returns the message with which it is rejected.

@@ -1,5 +1,7 @@
 //! Tests for dial-backs, which verify that an incoming connection comes from the node that it names.
 
+use kvstore_core::wire::hello::VotersAt;
+
 use super::*;
 use crate::server::peers::address_book::AlternateAddresses;
 
@@ -28,9 +30,12 @@ fn forged_boot_number_is_rejected_and_the_real_node_links_afterwards() {
     let effects = peers.take_effects();
     let [Effect::Reject(id, rejection)] = &effects[..] else { panic!("{effects:?}") };
     assert_eq!(*id, connection(2));
-    for word in
-        ["from node 2", "at 10.0.0.2:9", "--peers of node 1", "node 1 (10.0.0.1:9) in --peers of node 2"]
-    {
+    for word in [
+        "from node 2",
+        "at 10.0.0.2:9",
+        "the peer list of node 1",
+        "node 1 (10.0.0.1:9) in the peer list of node 2",
+    ] {
         assert!(rejection.message.contains(word), "{word}: {}", rejection.message);
     }
     peers.on_dial_back_ended(at(6), 0, false);
@@ -163,12 +168,23 @@ fn node_confirms_only_its_open_dials() {
     assert_eq!(peers.confirmation(&dial_back).dials, []);
 }
 
+/// Makes every address in the log refuse connections, so that the members may be at the addresses in `--peers`.
+fn refuse_logged_addresses(peers: &mut Peers) {
+    for entry in peers.book.entries() {
+        if peers.book[entry].has_logged_member() {
+            peers.on_dial(entry, connection(entry as u32));
+            peers.on_dial_failed(at(1), entry, connection(entry as u32), DialFailure::ConnectionRefused);
+        }
+    }
+}
+
 #[test]
 fn dial_forwarded_to_a_different_member_is_not_confirmed() {
     // Node 1 was seen at entry 0. An attacker then takes over that address and forwards the redial to node 3.
     let mut peers = bootstrapped_behind_proxies(2);
     peers.on_hello(at(0), connection(1000), Some(0), hello(1, 1)).unwrap_err();
     peers.on_dial_failed(at(1), 0, connection(1000), DialFailure::Rejected);
+    refuse_logged_addresses(&mut peers);
     peers.on_dial(0, connection(1002));
     let number = peers.hello(connection(1002)).dial;
     assert_eq!(peers.confirmation(&dial_back_of(3, "else:3", &[number])).dials, []);
@@ -201,6 +217,7 @@ fn joining_node_links_to_a_member_at_another_members_address() {
 fn dial_forwarded_to_a_member_listed_at_another_entry_is_not_confirmed() {
     // This node has just started and has not reached any other node yet.
     let mut peers = bootstrapped_behind_proxies(2);
+    refuse_logged_addresses(&mut peers);
     let (to_first, third) = (peers.hello(connection(1000)).dial, peers.address(1).to_owned());
     assert_eq!(peers.confirmation(&dial_back_of(3, &third, &[to_first])).dials, []);
     let to_third = peers.hello(connection(1001)).dial;
@@ -280,11 +297,14 @@ fn unresponsive_members_are_trusted_at_listed_addresses_only_without_a_leader() 
 }
 
 #[test]
-fn unknown_node_is_rejected_until_a_member_vouches_for_it() {
+fn unknown_node_is_rejected_until_a_member_introduces_it_and_vouches_for_it() {
     let mut peers = bootstrapped(1);
     let outsider = PeerHello { joined: LogIndex(u64::MAX), ..dialling(1, hello(9, 1)) };
     assert_eq!(reason(peers.on_hello(at(0), connection(1), None, outsider.clone())), RejectReason::Early);
     assert_eq!(peers.take_effects(), []);
+    peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1)).unwrap();
+    peers.on_introduction(at(0), connection(1000), cluster_of(&[1, 2, 3, 9]));
+    assert_eq!(reason(peers.on_hello(at(0), connection(1), None, outsider.clone())), RejectReason::Early);
     let vouched = [member(9)].into();
     peers.set_membership(at(1), MembershipView { vouched, ..membership_of(&cluster_of(&[1, 2, 3])) });
     peers.take_effects();
@@ -366,9 +386,11 @@ fn with_node_2_elsewhere(listed: &str, leads_to: &str) -> (Peers, usize) {
 }
 
 #[test]
-fn moved_member_found_by_host_name_is_reported_at_its_new_address() {
+fn moved_member_found_by_host_name_is_reported_at_its_new_address_after_a_dial_back() {
     let (mut peers, by_name) = with_node_2_elsewhere("db2:9", "10.0.9.2:9");
     peers.on_hello(at(1), connection(7), Some(by_name), moved(2, 0)).unwrap();
+    assert_eq!(found_at(&mut peers), [""], "its certificate may be valid only for the name");
+    respond_at(&mut peers, at(2), "10.0.9.2:9", Some(confirmation(2, 1, &[])));
     assert_eq!(found_at(&mut peers), ["10.0.9.2:9"]);
 }
 
@@ -391,22 +413,56 @@ fn advertised_address_is_reported_once_any_connection_verifies_it() {
 }
 
 #[test]
-fn node_advertising_another_nodes_address_is_rejected_with_a_hint() {
-    for configuration in [None, Some(cluster_of(&[1, 2, 3]))] {
-        let mut peers = peers(1, &[2, 3], configuration.clone());
-        let cluster = configuration.map(|all| all.cluster);
-        let hello =
-            |id, place: u64| PeerHello { cluster, advertise: format!("10.0.0.{place}:9"), ..hello(id, 1) };
-        peers.on_hello(at(0), connection(1000), Some(0), hello(2, 2)).unwrap();
-        for (place, other) in [(1, 1), (2, 2)] {
-            let rejection = peers.on_hello(at(1), connection(1001), Some(1), hello(3, place)).unwrap_err();
-            let expected = format!("nodes {other} and 3 both advertise 10.0.0.{place}:9");
-            assert!(
-                rejection.message.contains(&expected) && rejection.message.contains("--advertise"),
-                "{rejection:?}"
-            );
+fn new_node_advertising_another_nodes_address_is_rejected_with_a_hint() {
+    let mut peers = peers(1, &[2, 3], None);
+    let hello =
+        |id, place: u64| PeerHello { cluster: None, advertise: format!("10.0.0.{place}:9"), ..hello(id, 1) };
+    peers.on_hello(at(0), connection(1000), Some(0), hello(2, 2)).unwrap();
+    for (place, other) in [(1, 1), (2, 2)] {
+        let rejection = peers.on_hello(at(1), connection(1001), Some(1), hello(3, place)).unwrap_err();
+        let expected = format!("nodes {other} and 3 both advertise 10.0.0.{place}:9");
+        assert!(rejection.message.contains(&expected), "{rejection:?}");
+    }
+    peers.on_hello(at(2), connection(1001), Some(1), hello(3, 3)).unwrap();
+}
+
+#[test]
+fn member_follows_a_move_from_a_silent_address_only_if_a_newer_log_records_it_and_there_is_no_leader() {
+    let voters = |ids: &[u64]| {
+        Some(VotersAt { index: LogIndex(5), voters: ids.iter().map(|id| member(*id)).collect() })
+    };
+    let recorded = PeerHello {
+        has_moved: false,
+        last_index: LogIndex(9),
+        committed_voters: voters(&[1, 2, 3]),
+        ..moved(2, 1)
+    };
+    for (case, hello, has_leader, is_linked) in [
+        ("a missed move", recorded.clone(), false, true),
+        ("the leader will send it", recorded.clone(), true, false),
+        ("a clone", PeerHello { has_moved: true, ..recorded.clone() }, false, false),
+        (
+            "an image from before a move",
+            PeerHello { last_index: LogIndex(1), ..recorded.clone() },
+            false,
+            false,
+        ),
+        (
+            "a clone that has led alone",
+            PeerHello { committed_voters: voters(&[2]), ..recorded.clone() },
+            false,
+            false,
+        ),
+    ] {
+        let mut peers = bootstrapped(1);
+        peers.set_has_leader(at(0), has_leader);
+        peers.on_dial_failed(at(50), 0, connection(1000), DialFailure::Other);
+        // The dial-back to the old address is still in flight when the new one responds.
+        peers.on_hello(at(100), connection(1), None, hello).unwrap();
+        if peers.book.find("10.0.9.2:9").is_some() {
+            respond_at(&mut peers, at(401), "10.0.9.2:9", Some(confirmation(2, 1, &[1])));
         }
-        peers.on_hello(at(2), connection(1001), Some(1), hello(3, 3)).unwrap();
+        assert_eq!(peers.link(member(2)).is_some(), is_linked, "{case}");
     }
 }
 
@@ -467,8 +523,8 @@ fn clone_waits_for_a_fresh_check_of_the_originals_address() {
 
 #[test]
 fn clone_waits_for_a_fresh_lookup_of_the_originals_name() {
-    let records = [(member(1), "10.0.0.1:9".to_owned()), (member(2), "two:9".to_owned())];
-    let mut peers = peers_at(1, Vec::new(), Configuration::bootstrap(ClusterId(9), 1, records));
+    let records = vec![voter(1, "10.0.0.1:9"), voter(2, "two:9")];
+    let mut peers = peers_at(1, Vec::new(), Configuration::new(ClusterId(9), MEMBER_KEYS, records));
     let found = Ok(vec!["10.0.0.2:9".parse().unwrap()]);
     peers.on_looked_up(at(0), "two:9", &found);
     peers.on_hello(at(600), connection(1), None, moved(2, 1)).unwrap();
@@ -488,7 +544,8 @@ fn vouching_does_not_cover_a_node_that_has_moved() {
     let clone = PeerHello { joined: LogIndex(50), has_moved: true, ..moved(9, 1) };
     assert_eq!(reason(peers.on_hello(at(1), connection(1), None, clone)), RejectReason::Early);
     assert!(!peers.hello(connection(2)).has_moved);
-    let identity = LocalIdentity { advertise: "10.0.9.1:9".to_owned(), ..peers.view.identity().clone() };
+    let identity =
+        LocalIdentity { advertise: "10.0.9.1:9".to_owned(), key: key_of(1), ..*peers.view.identity() };
     peers.view = ClusterView::new(identity, peers.view.membership().clone(), &[]);
     assert!(peers.hello(connection(2)).has_moved);
 }
@@ -499,13 +556,13 @@ fn rejection_at_a_members_address_triggers_a_dial_back() {
     peers.on_dial_failed(at(0), 0, connection(1000), DialFailure::Rejected);
     assert_eq!(asked(&mut peers), ["10.0.0.2:9"]);
     respond_at(&mut peers, at(1), "10.0.0.2:9", Some(confirmation(7, 1, &[])));
-    assert_eq!(peers.book.elsewhere(&peers.view, NodeId(2)), AlternateAddresses::Anywhere);
+    assert_eq!(peers.book.elsewhere(&peers.view, member(2)), AlternateAddresses::Anywhere);
 }
 
 #[test]
 fn dial_back_after_a_rejection_tries_every_address_of_the_name() {
-    let records = [(member(1), "10.0.0.1:9".to_owned()), (member(2), "two:9".to_owned())];
-    let mut peers = peers_at(1, Vec::new(), Configuration::bootstrap(ClusterId(9), 1, records));
+    let records = vec![voter(1, "10.0.0.1:9"), voter(2, "two:9")];
+    let mut peers = peers_at(1, Vec::new(), Configuration::new(ClusterId(9), MEMBER_KEYS, records));
     let found: Vec<SocketAddr> = ["[::2]:9", "10.0.0.2:9"].map(|address| address.parse().unwrap()).into();
     peers.on_looked_up(at(0), "two:9", &Ok(found.clone()));
     let entry = entry_at(&peers, "two:9");

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use kvstore::server::conn::Limits;
 use kvstore::server::message_bus::{Encryption, Inbound, MessageBus};
 use kvstore::server::peers::PeerEntry;
-use kvstore::server::peers::{LocalIdentity, MembershipView, Peers};
+use kvstore::server::peers::{LocalIdentity, MembershipView, NodeKey, Peers};
 use kvstore_core::raft::{Heartbeat, Message};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Term};
@@ -19,7 +19,7 @@ use kvstore_core::wire::client::{Request, RequestBody};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member};
 use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_core::wire::hello::{Confirmation, DialNumber, PeerHello};
+use kvstore_core::wire::hello::{Confirmation, DialNumber, PeerHello, Proof};
 use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket, SocketIo};
 
 use super::source::Source;
@@ -106,6 +106,7 @@ fn bus(outside: Outside, is_bootstrapped: bool) -> MessageBus<Scripted> {
     let identity = LocalIdentity {
         node: NodeId(LOCAL),
         incarnation: member(LOCAL).incarnation,
+        key: NodeKey::new([2; 32]),
         boot: BootNumber(1),
         last_index: LogIndex(1),
         advertise: address(LOCAL).to_string(),
@@ -187,6 +188,11 @@ fn next_move(source: &mut Source<'_>) -> Move {
             let hello = hello(source);
             frame::encode(FrameKind::PeerHello, &mut out, |out| hello.encode(out));
         }
+        6 if source.byte() > 200 => {
+            let proof =
+                Proof { key: NodeKey::new([1; 32]).public(), nonce: 0, signature: [source.byte(); 64] };
+            frame::encode(FrameKind::Proof, &mut out, |out| proof.encode(out));
+        }
         6 => {
             let heartbeat = Heartbeat { term: Term(1), commit: LogIndex(1), round: source.u64() };
             frame::encode(FrameKind::Message, &mut out, |out| Message::Heartbeat(heartbeat).encode(out));
@@ -219,7 +225,10 @@ fn hello(source: &mut Source<'_>) -> PeerHello {
     let last_index = LogIndex(source.number(4));
     let dial = DialNumber(u64::from(source.byte()));
     let joined = LogIndex(source.number(4));
-    let (node, versions) = (NodeId(node), VersionRange::SUPPORTED);
+    let node = NodeId(node);
+    // A script cannot sign the node's challenge, so only a hello of release 0.1 reaches the rules for links.
+    let versions =
+        if dial.0 % 8 == 5 { VersionRange::SUPPORTED } else { VersionRange { lowest: 1, highest: 1 } };
     let has_moved = dial.0 % 4 == 3;
     PeerHello {
         cluster,
@@ -234,6 +243,7 @@ fn hello(source: &mut Source<'_>) -> PeerHello {
         has_moved,
         committed_voters: None,
         versions,
+        key: None,
     }
 }
 
@@ -260,6 +270,7 @@ impl Heard {
                 assert!(!is_known || boot >= BootNumber(3), "boot {boot} was seen before");
                 self.linked.insert(node, true);
             }
+            Inbound::UnrecordedKeys(_) => panic!("a cluster of version 0.1 records no keys"),
             Inbound::JoinRequest(_) => assert!(is_bootstrapped, "only a member receives join requests"),
             Inbound::Removed(_) | Inbound::Unfit(_) => {
                 assert!(is_bootstrapped, "only members can stop a node")

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use bytes::Bytes;
 use kvstore_core::wire::client::{Command, Outcome, Request, Response};
 use kvstore_core::wire::entry::{Configuration, Entry, HardState, SnapshotId};
-use kvstore_core::wire::hello::{PeerHello, Reject, ServerHello};
+use kvstore_core::wire::hello::{PeerHello, Proof, Reject, ServerHello};
 use kvstore_core::wire::peer::PeerMessage;
 use kvstore_core::wire::{Reader, Writer};
 
@@ -22,7 +22,10 @@ pub fn messages(data: &[u8]) {
         2 => whole(&bytes, Response::decode, Response::encode),
         3 => whole(&bytes, Command::decode, Command::encode),
         4 => whole(&bytes, Entry::decode, |entry, out| out.put(entry.encoded())),
-        5 => prefix(&bytes, PeerHello::decode, PeerHello::encode),
+        5 => {
+            prefix(&bytes, PeerHello::decode, PeerHello::encode);
+            prefix(&bytes, Proof::decode, Proof::encode);
+        }
         6 => server_hello(&bytes),
         7 => prefix(&bytes, Reject::decode, Reject::encode),
         8 => prefix(&bytes, HardState::decode, HardState::encode),

@@ -7,7 +7,7 @@
 //! | JoinRequest | a member | its leader | - |
 //! | PeerStatus | every member | every other member | - |
 //! | DigestReport | every member | every other member | - |
-//! | Introduction | every member with pinned addresses | every other member | - |
+//! | Introduction | every member | every other member | - |
 //! | Users | follower | leader | - |
 //! | RelayRequest | follower | leader | RelayResponse, when a client would get its response |
 
@@ -45,7 +45,7 @@ pub enum PeerMessage {
     /// Reports digests of the sender's state. It is sent from cluster version 0.2 on.
     DigestReport(DigestReport),
     /// The sender's latest configuration, committed or not, from which a lagging member learns the addresses of
-    /// the others. Only embedded nodes send it, and version 0.1.0 has none.
+    /// the others, and their keys. It is sent to nodes that support cluster version 0.2.
     Introduction(Configuration),
     /// Asks the leader to propose a command. It is sent from cluster version 0.2 on.
     Users(UserCommand),

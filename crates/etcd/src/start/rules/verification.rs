@@ -56,7 +56,11 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     {
         let renew = |record: &MemberRecord| {
             let voter = voters.iter().find(|voter| voter.note.sender.id == record.id);
-            MemberRecord { directory: voter.and_then(|voter| voter.note.unverified), ..record.clone() }
+            MemberRecord {
+                directory: voter.and_then(|voter| voter.note.unverified),
+                key: None,
+                ..record.clone()
+            }
         };
         return after_dials(local, Decision::Recover(cluster.newest.records().iter().map(renew).collect()));
     }

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use kv_gateway::api::{MemberAddRequest, MemberListRequest, MemberRemoveRequest};
+use kv_gateway::api::{MemberAddRequest, MemberListRequest, MemberRemoveRequest, MemberUpdateRequest};
 use kvstore_support::local_cluster::TIMEOUT;
 use rustix::process::Signal;
 use testkit::grpc_client::GrpcClient;
@@ -69,6 +69,8 @@ impl Operator {
             Action::Bootstrap => self.bootstrap(&step.machines),
             Action::Add => each.try_for_each(|machine| self.add(machine)),
             Action::Remove => each.try_for_each(|machine| self.remove(machine)),
+            Action::Move => each.try_for_each(|machine| self.change_address(machine, true)),
+            Action::MoveUnannounced => each.try_for_each(|machine| self.change_address(machine, false)),
             Action::Start => each.try_for_each(|machine| self.start(machine, &[])),
             Action::Stop => each.try_for_each(|machine| self.end(machine, Signal::TERM)),
             Action::Kill => each.try_for_each(|machine| self.end(machine, Signal::KILL)),
@@ -159,6 +161,29 @@ impl Operator {
                 self.note(format!("  {status}"));
             }
             Err(status) => return Err(status).context("cannot remove a member"),
+        }
+        Ok(())
+    }
+
+    /// Gives a serving member another peer URL. Updates the member list before its restart if `is_announced`, and
+    /// otherwise afterwards.
+    fn change_address(&mut self, machine: usize, is_announced: bool) -> Result<()> {
+        let running = self.running()?;
+        if self.healthy_view()?.is_none() || !self.oracle.quorum(&running).contains(&machine) {
+            return Ok(());
+        }
+        let id = self.machines[machine].member.id()?;
+        self.machines[machine].member.change_peer_port()?;
+        let request = MemberUpdateRequest { id, peer_urls: vec![self.machines[machine].member.peer_url()] };
+        if is_announced {
+            self.machines[machine].connect(TIMEOUT)?.call(&request)?;
+        }
+        self.end(machine, Signal::TERM)?;
+        self.start(machine, &[])?;
+        self.oracle.on_move();
+        self.machines[machine].wait_until_ready()?;
+        if !is_announced {
+            self.machines[machine].connect(TIMEOUT)?.call(&request)?;
         }
         Ok(())
     }

@@ -145,6 +145,11 @@ impl Oracle {
         self.era += 1;
     }
 
+    /// Records that a member has another address, which earlier copies lack.
+    pub(super) fn on_move(&mut self) {
+        self.era += 1;
+    }
+
     pub(super) fn on_remove(&mut self, machine: usize) {
         self.members.remove(&machine);
         self.directories[machine].role = Role::Foreign;

@@ -1,7 +1,7 @@
 //! The steps of a careless operator, as text such as `bootstrap 0 1 2, repair, kill 1 2, force 0`.
 //!
 //! A generated plan builds a cluster, and then has two *incidents*. Each is a procedure that operators really use, with
-//! random mistakes in it, and ends with a repair. The seed determines the steps, but not the timing of the processes.
+//! random mistakes in it, and ends with a repair. Half of the plans then change addresses. The seed determines the steps, but not the timing of the processes.
 
 use std::fmt::{self, Display};
 use std::str::FromStr;
@@ -33,6 +33,10 @@ pub(super) enum Action {
     Add,
     /// Removes the member, and leaves its directory in place.
     Remove,
+    /// Runs `etcdctl member update`, and restarts the member at the new peer URL. The other members keep their flags.
+    Move,
+    /// Restarts the member at a new peer URL, and only then runs `etcdctl member update`, through that member.
+    MoveUnannounced,
     Start,
     /// Sends SIGTERM.
     Stop,
@@ -87,6 +91,9 @@ impl Plan {
         });
         generator.is_converting = false;
         generator.incident(Generator::any_procedure);
+        if generator.random.random_bool(0.5) {
+            generator.moves();
+        }
         Self(generator.steps)
     }
 }
@@ -161,6 +168,21 @@ impl Generator {
         let action = self.choose(&actions);
         self.on_one(action);
         self.maybe_write();
+    }
+
+    /// Changes addresses while other members are down, and then lets different majorities run.
+    fn moves(&mut self) {
+        for _ in 0..self.choose(&[1, 2, 3]) {
+            let absent = &self.shuffled()[..(self.size - 1) / 2];
+            let action = self.choose(&[Stop, Kill]);
+            self.push(action, absent);
+            let action = self.choose(&[Move, MoveUnannounced]);
+            self.on_some(action);
+            self.on_one(Kill);
+            self.push(Start, absent);
+            self.push(Write, &[]);
+            self.push(Repair, &[]);
+        }
     }
 
     fn conversion(&mut self) {

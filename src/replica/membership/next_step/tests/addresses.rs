@@ -1,4 +1,4 @@
-//! Tests members with metadata, whose addresses only an administrator changes.
+//! Tests the addresses that an administrator gives to members, and the keys that a leader records.
 
 use kvstore_core::wire::cluster_version::MEMBER_METADATA;
 
@@ -36,7 +36,7 @@ fn responsive_member_keeps_its_address_until_it_is_reached_at_the_next_one() {
         let known = ClusterFacts { local_address: Some(address.to_owned()), ..facts(&corrected, &[2, 3]) };
         addresses_are_noted(&corrected, &known)
     };
-    assert_eq!(found_at("typo:1"), None);
+    assert_eq!(found_at("db1:9001"), None);
     let Some(MembershipStep::Change(moved)) = found_at("new:1") else { panic!("the member has not moved") };
     assert_eq!(addresses(&moved, 1), ["new:1"]);
 }
@@ -83,4 +83,28 @@ fn member_that_a_majority_needs_keeps_its_address_while_it_pauses() {
 fn invitation_to_a_full_cluster_names_the_limit() {
     let grown = (4..=32).try_fold(three(), |now, id| wish(&now, &[2, 3], &invite(id, &format!("new:{id}"))));
     assert_eq!(grown.unwrap_err(), "a cluster has at most 31 members: remove one first");
+}
+
+#[test]
+fn invitation_keeps_its_address_when_a_member_is_found_there() {
+    let now = wish(&three(), &[2, 3], &invite(4, "new:1")).unwrap();
+    let next = with_addresses(&now, &[(NodeId(2), "new:1".to_owned())].into()).unwrap();
+    assert_eq!(addresses(&next, 4), ["new:1"]);
+}
+
+#[test]
+fn key_is_recorded_once_and_does_not_pass_to_a_replacement() {
+    let keys = [(member(3), PublicKey([3; 32]))];
+    let now = with_keys(&three(), &keys).unwrap();
+    assert_eq!(now.record(NodeId(3)).unwrap().key, Some(keys[0].1));
+    assert_eq!(with_keys(&now, &keys), None);
+
+    let lost =
+        with_record(&now, NodeId(3), |record| record.goal = Some(Goal::ReplacedBy(record.id))).unwrap();
+    let Some(MembershipStep::Change(replaced)) = newcomers_are_filled_in(&lost, &come(&lost, &[2])).next()
+    else {
+        panic!("the replacement has not joined")
+    };
+    assert_eq!(replaced.record(NodeId(3)).unwrap().key, None);
+    assert_eq!(with_keys(&replaced, &keys), None);
 }

@@ -1,0 +1,33 @@
+//! The private key with which a node proves that it runs on this data directory.
+
+use super::{Disk, OpenError, Storage, disk, recovery, wal};
+
+/// The name of the file, which holds only the 32 bytes of the key.
+pub(super) const KEY: &str = "key";
+/// The name of the file until it is durable.
+pub(super) const UNFINISHED_KEY: &str = "key.tmp";
+
+impl<D: Disk> Storage<D> {
+    /// Returns the directory's private key. A directory that has none adopts `random`, which must be secret and
+    /// unguessable. On return, the key is durable.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or written.
+    pub fn private_key(&mut self, random: [u8; 32]) -> Result<[u8; 32], OpenError> {
+        let options = self.wal.options();
+        let disk = &mut self.disk;
+        if !recovery::list(disk)?.iter().any(|name| name == KEY) {
+            let file = wal::create(disk, UNFINISHED_KEY)?;
+            wal::write(disk, UNFINISHED_KEY, &file, 0, &random)?;
+            wal::sync(disk, options, UNFINISHED_KEY, &file)?;
+            wal::rename(disk, options, UNFINISHED_KEY, KEY)?;
+            return Ok(random);
+        }
+        let mut key = [0; 32];
+        recovery::read(disk, KEY, |disk| {
+            let file = disk.open(KEY)?;
+            disk::read_exact(disk, &file, 0, &mut key)
+        })?;
+        Ok(key)
+    }
+}

@@ -1,0 +1,130 @@
+//! The exchange in which both ends of a connection prove that they have the private key of their data directory.
+//!
+//! ```text
+//! dialling node                 accepting node
+//!     PeerHello   ---------->
+//!                 <----------   Proof
+//!     Proof       ---------->
+//!                 <----------   PeerHello or Reject
+//! ```
+//!
+//! Both nodes sign the same transcript, each with the name of its side. The dial number in the hello and the accepting
+//! node's nonce make the transcript unique, so a signature cannot be replayed. With TLS it also covers the session, so a
+//! process between two nodes cannot pass their signatures on.
+//!
+//! The exchange only shows which key is at the other end. `link_rules.rs` compares that key with the configuration.
+
+use kvstore_core::wire::entry::PublicKey;
+use kvstore_core::wire::hello::{PeerHello, Proof, Reject, RejectReason};
+use kvstore_core::wire::layout::to_bytes;
+use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
+
+/// The prefixes of the signed bytes. They differ, so that a node's signature cannot be reflected back to it.
+const ACCEPTING: &[u8] = b"kvstore/accepting";
+const DIALLING: &[u8] = b"kvstore/dialling/";
+
+/// The value that both ends derive from their TLS session, or `None` in plain text.
+type ChannelBinding = Option<[u8; 32]>;
+
+/// The key pair of a data directory.
+#[derive(Debug)]
+pub struct NodeKey(Ed25519KeyPair);
+
+impl NodeKey {
+    /// Derives the pair from a [private key](kvstore_storage::Storage::private_key).
+    pub fn new(private_key: [u8; 32]) -> Self {
+        Self(Ed25519KeyPair::from_seed_unchecked(&private_key).expect("any 32 bytes are a private key"))
+    }
+
+    /// Returns the key by which the configuration knows the directory.
+    pub fn public(&self) -> PublicKey {
+        PublicKey(self.0.public_key().as_ref().try_into().expect("a public key has 32 bytes"))
+    }
+
+    /// Returns the accepting node's proof for a connection that began with `hello`. `nonce` must be random.
+    pub fn challenge(&self, hello: &PeerHello, nonce: u128, binding: ChannelBinding) -> Proof {
+        self.sign(&transcript(ACCEPTING, hello, self.public(), nonce, binding), nonce)
+    }
+
+    /// Verifies the accepting node's proof for the `hello` that this node has sent, and returns this node's proof.
+    ///
+    /// # Errors
+    /// Fails if the signature is invalid.
+    pub fn respond(
+        &self,
+        hello: &PeerHello,
+        challenge: &Proof,
+        binding: ChannelBinding,
+    ) -> Result<Proof, Reject> {
+        verify(&transcript(ACCEPTING, hello, challenge.key, challenge.nonce, binding), challenge)?;
+        Ok(self.sign(&transcript(DIALLING, hello, challenge.key, challenge.nonce, binding), challenge.nonce))
+    }
+
+    /// Verifies the dialling node's response to the [challenge](Self::challenge) with `nonce`.
+    pub(super) fn check_response(
+        &self,
+        hello: &PeerHello,
+        nonce: u128,
+        response: &Proof,
+        binding: ChannelBinding,
+    ) -> Result<(), Reject> {
+        verify(&transcript(DIALLING, hello, self.public(), nonce, binding), response)
+    }
+
+    fn sign(&self, transcript: &[u8], nonce: u128) -> Proof {
+        let signature = self.0.sign(transcript).as_ref().try_into().expect("a signature has 64 bytes");
+        Proof { key: self.public(), nonce, signature }
+    }
+}
+
+fn transcript(
+    side: &[u8],
+    hello: &PeerHello,
+    acceptor: PublicKey,
+    nonce: u128,
+    binding: ChannelBinding,
+) -> Vec<u8> {
+    [side, &to_bytes(hello), &acceptor.0, &nonce.to_le_bytes(), &to_bytes(&binding)].concat()
+}
+
+fn verify(transcript: &[u8], proof: &Proof) -> Result<(), Reject> {
+    UnparsedPublicKey::new(&ED25519, proof.key.0).verify(transcript, &proof.signature).map_err(|_| {
+        let message =
+            "the signature of the handshake is invalid; a proxy between members must not terminate TLS";
+        Reject::new(RejectReason::NotConfirmed, message)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use kvstore_core::wire::hello::DialNumber;
+
+    use super::*;
+    use crate::server::peers::tests::{hello, key_of};
+
+    const SESSION: ChannelBinding = Some([1; 32]);
+
+    #[test]
+    fn proofs_hold_only_for_their_own_hello_nonce_acceptor_and_tls_session() {
+        let [dialler, acceptor, third] = [1, 2, 3].map(key_of);
+        let sent = hello(1, 1);
+        let challenge = acceptor.challenge(&sent, 7, SESSION);
+        let response = dialler.respond(&sent, &challenge, SESSION).unwrap();
+        assert_eq!(response.key, dialler.public());
+        assert_eq!(acceptor.check_response(&sent, 7, &response, SESSION), Ok(()));
+
+        let later = PeerHello { dial: DialNumber(5), ..sent.clone() };
+        let redirected = PeerHello { advertise: "192.0.2.66:9".to_owned(), ..sent.clone() };
+        for (seen, session) in
+            [(&later, SESSION), (&redirected, SESSION), (&sent, Some([2; 32])), (&sent, None)]
+        {
+            assert!(dialler.respond(seen, &challenge, session).is_err());
+            assert!(acceptor.check_response(seen, 7, &response, session).is_err());
+        }
+        assert!(acceptor.check_response(&sent, 8, &response, SESSION).is_err(), "a replay");
+        assert!(third.check_response(&sent, 7, &response, SESSION).is_err(), "meant for another node");
+        assert!(acceptor.check_response(&sent, 7, &challenge, SESSION).is_err(), "a reflection");
+        let stolen = Proof { key: third.public(), ..response };
+        assert!(acceptor.check_response(&sent, 7, &stolen, SESSION).is_err());
+    }
+}

@@ -1,0 +1,49 @@
+//! Scenario: a member is down while another moves, and the two are then the only majority. No operator corrects the
+//! `--peers` of any node.
+
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::wire::client::MemberChange;
+use testkit::sim_disk::End;
+
+use super::{SimEvent, World, behind};
+use crate::addresses::refuses_when_vacant;
+use crate::node::id_of;
+use crate::pipe_plan::Mode;
+
+/// The time allowed for each step.
+const STEP: Duration = Duration::from_secs(3);
+
+/// Moves the node with the index `moved`, and panics unless the last majority commits an entry. Returns whether the old
+/// address refuses connections. Otherwise it is silent.
+pub(crate) fn run(seed: u64, moved: usize) -> bool {
+    let mut plan = behind::plan(seed, Mode::Bytes);
+    plan.clients.asking = 0;
+    let mut world = World::new(seed, plan, false);
+    world.run_until(Instant::ZERO + STEP);
+    let is_refusing = refuses_when_vacant(world.network.pipes.book().address(moved));
+    let new = world.network.pipes.book().unused();
+
+    let lagging = (moved + 1) % 3;
+    world.end_process(lagging, End::Kill);
+    world.run_until(world.now + STEP);
+    // The running process keeps its links and its advertised address.
+    world.network.pipes.book().rename(moved, new.to_string(), new);
+    let address = Some(new.to_string());
+    world.ask_leader(MemberChange::Describe { id: id_of(moved), address, metadata: "m".into() });
+    world.run_until(world.now + STEP);
+    world.end_process(moved, End::Kill);
+    world.queue.add(world.now, SimEvent::Start { node: moved });
+    world.run_until(world.now + STEP);
+
+    world.end_process((moved + 2) % 3, End::Kill);
+    world.run_until(world.now + STEP);
+    let committed = world.checker.committed_index();
+    world.queue.add(world.now, SimEvent::Start { node: lagging });
+    world.run_until(world.now + STEP);
+    assert!(
+        world.checker.committed_index() > committed,
+        "seed {seed}: no commit after node {} moved",
+        moved + 1
+    );
+    is_refusing
+}
