@@ -1,6 +1,6 @@
 # Shortcuts for cargo commands. `make` builds kvstore, kv_client, kv_gateway and kv_etcd in build/.
 
-.PHONY: all deb dist test test-all planted mutants demo soak careless fuzz compare capacity conversion slow conformance machines ci clean
+.PHONY: all deb dist test test-all planted mutants demo soak careless fuzz compare capacity conversion slow churn conformance machines ci clean
 
 # The duration of each part of `make soak`: the three simulator modes, then real processes (see docs/internals/testing.md).
 SOAK_SECONDS ?= 600
@@ -86,6 +86,12 @@ conversion:
 slow:
 	cargo build --release --bin kv_gateway --bench system
 	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- slow $(OPTIONS)
+
+# Checks for two hours that the memory of kv_etcd stops growing under a churn of connections, watches and leases.
+# `make churn OPTIONS=--help` lists the options. See docs/performance.md.
+churn:
+	cargo build --release --bin kv_etcd --bench system
+	cargo bench --bench system -- churn $(OPTIONS)
 
 # Runs the test suites of Kubernetes' storage layer, etcd's Go client and the crate etcd-client against kv_gateway,
 # and etcd's end-to-end tests against kv_etcd. Without NAME, it then moves 100,000 keys from etcd and back.

@@ -4,6 +4,7 @@
 //! a name, all of them run. `--quick` shortens each to a check that it still works.
 
 mod capacity;
+mod churn;
 mod conversion;
 mod etcd;
 mod failover;
@@ -19,12 +20,13 @@ use anyhow::{Result, bail};
 /// Runs one benchmark with the arguments that follow its name.
 type Bench = fn(&[String]) -> Result<()>;
 
-const BENCHES: [(&str, Bench); 5] = [
+const BENCHES: [(&str, Bench); 6] = [
     ("failover", failover::run),
     ("gateway", gateway::run),
     ("capacity", capacity::run),
     ("conversion", conversion::run),
     ("slow", slow::run),
+    ("churn", churn::run),
 ];
 
 fn main() -> Result<()> {
