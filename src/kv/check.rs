@@ -40,9 +40,8 @@ pub fn check_write(write: &Write) -> Result<(), RequestError> {
         None => {}
     }
     match &write.operation {
-        Operation::Put { value, .. } => check_size("value", value.len(), MAX_VALUE_BYTES),
-        Operation::CompareAndSet { expected, new, .. } => {
-            check_size("value", new.len().max(expected.as_ref().map_or(0, Bytes::len)), MAX_VALUE_BYTES)
+        Operation::Put { .. } | Operation::CompareAndSet { .. } => {
+            check_write_size(&write.operation, MAX_VALUE_BYTES)
         }
         Operation::Txn(txn) => check_txn(txn),
         Operation::CloseSession { client: local @ ClientId::Named(_) } if *local == write.client => {
@@ -61,6 +60,21 @@ pub fn check_write(write: &Write) -> Result<(), RequestError> {
         | Operation::SetHistoryLimit { .. }
         | Operation::SetHistoryAge { .. }
         | Operation::SetLeaseLimit { .. } => Ok(()),
+    }
+}
+
+/// Checks that no value of `operation`, or its whole transaction, has more than `limit` bytes.
+///
+/// # Errors
+/// [`RequestError::TooLarge`] if one has.
+pub fn check_write_size(operation: &Operation, limit: usize) -> Result<(), RequestError> {
+    match operation {
+        Operation::Put { value, .. } => check_size("value", value.len(), limit),
+        Operation::CompareAndSet { expected, new, .. } => {
+            check_size("value", new.len().max(expected.as_ref().map_or(0, Bytes::len)), limit)
+        }
+        Operation::Txn(txn) => check_size("transaction", txn.payload_bytes(), limit),
+        _ => Ok(()),
     }
 }
 

@@ -55,7 +55,7 @@ use std::fmt;
 use apply::Unfinished;
 pub use builder::{BuildError, StateBuilder};
 use bytes::Bytes;
-pub use check::{check_txn, check_write};
+pub use check::{check_txn, check_write, check_write_size};
 pub use etcd_snapshot::{
     ETCD_MAGIC_END, EtcdSnapshot, EtcdSnapshotError, EtcdSnapshotWriter, is_etcd_snapshot,
 };

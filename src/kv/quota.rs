@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 
 use kvstore_core::types::LeaseId;
-use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
+use kvstore_core::wire::USUAL_FRAME_BYTES;
 use kvstore_core::wire::client::{FollowStep, StorageLimits, StoreError, quota};
 
 use super::StateMachine;
@@ -52,9 +52,9 @@ impl StateMachine {
         self.live_bytes() + self.changes().bytes()
     }
 
-    /// Returns whether the quota has no space for the largest write. Smaller writes may still fit.
+    /// Returns whether the quota has no space for the largest usual write. Smaller writes may still fit.
     pub fn is_full(&self) -> bool {
-        self.free_quota_bytes() < u64::from(MAX_CLIENT_FRAME_BYTES).min(self.quota_bytes() / FULL_DIVISOR)
+        self.free_quota_bytes() < (USUAL_FRAME_BYTES as u64).min(self.quota_bytes() / FULL_DIVISOR)
     }
 
     fn free_quota_bytes(&self) -> u64 {

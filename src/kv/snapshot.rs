@@ -58,10 +58,10 @@ use super::{History, LeaseRecord, StateMachine};
 
 /// The version of the snapshot's state format.
 const VERSION: u32 = 6;
-/// The maximum size of one item in a snapshot: a session that keeps the maximum number of the largest results.
-const MAX_ITEM_BYTES: usize = SESSION_WINDOW * (MAX_TRACE_BYTES + 64) + (1 << 10);
-// A change with two of the largest key-value pairs is smaller.
-const _: () = assert!(2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + (1 << 10) <= MAX_ITEM_BYTES);
+/// The maximum size of one item in a snapshot: a change with two of the largest key-value pairs.
+const MAX_ITEM_BYTES: usize = 2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + (1 << 10);
+// A session that keeps the maximum number of the largest results is smaller.
+const _: () = assert!(SESSION_WINDOW * (MAX_TRACE_BYTES + 64) + (1 << 10) <= MAX_ITEM_BYTES);
 
 const HEADER: u8 = 1;
 const PAIR: u8 = 2;
@@ -104,7 +104,10 @@ pub struct SnapshotWriter {
     /// The sum of all items' hashes according to the state's digests, minus the hashes of the items written so far.
     /// Each item is hashed after it is copied, so a bit that flips before the copy cannot go unnoticed.
     unwritten: Wrapping<u64>,
-    /// Bytes that have been encoded but not yet returned.
+    /// Bytes that have been encoded but not yet returned. They are moved to `pending` only when less than a slice is
+    /// left, so that a large value is not copied for each of its slices.
+    rest: Bytes,
+    /// The bytes that the next slices are being encoded into. They follow `rest`.
     pending: Writer,
     is_ended: bool,
 }
@@ -169,6 +172,7 @@ impl SnapshotWriter {
             sessions,
             written,
             unwritten: sums.into_iter().map(Wrapping).sum(),
+            rest: Bytes::new(),
             pending,
             is_ended: false,
         }
@@ -181,16 +185,14 @@ impl SnapshotWriter {
     /// If `slice_bytes` is 0.
     pub fn next_slice(&mut self, slice_bytes: usize) -> Option<Bytes> {
         assert!(slice_bytes > 0, "slice_bytes must be positive");
-        while self.pending.len() < slice_bytes && !self.is_ended {
-            self.encode_leaf();
+        if self.rest.len() < slice_bytes {
+            self.pending.put(&std::mem::take(&mut self.rest));
+            while self.pending.len() < slice_bytes && !self.is_ended {
+                self.encode_leaf();
+            }
+            self.rest = std::mem::take(&mut self.pending).into_bytes();
         }
-        if self.pending.is_empty() {
-            return None;
-        }
-        let mut slice = std::mem::take(&mut self.pending).into_bytes();
-        let rest = slice.split_off(slice_bytes.min(slice.len()));
-        self.pending.put(&rest);
-        Some(slice)
+        (!self.rest.is_empty()).then(|| self.rest.split_to(slice_bytes.min(self.rest.len())))
     }
 
     /// Returns whether the state's contents contradict its digest, in which case the slices must be discarded. This is
@@ -403,7 +405,8 @@ impl SnapshotReader {
                 _ => self.take_item(&mut Reader::new(Bytes::copy_from_slice(item)))?,
             }
         }
-        self.partial = rest.to_vec();
+        // A large item spans many slices, and must not be copied for each of them.
+        self.partial = if rest.len() == bytes.len() { bytes } else { rest.to_vec() };
         Ok(())
     }
 

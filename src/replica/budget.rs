@@ -4,7 +4,7 @@
 //! `docs/reference/bounds.md` repeats them. Sessions are replicated, so their share comes from the quota instead.
 
 /// A node with less memory gets the limits for this many bytes, because smaller ones could not hold the largest
-/// request or response.
+/// usual request or response.
 const MIN_MEMORY_BYTES: u64 = 256 << 20;
 /// Shares are counted in parts of the memory: 1 MiB each at `MIN_MEMORY_BYTES`.
 const PARTS: u64 = 256;
@@ -93,7 +93,7 @@ const fn at_most(share: u64, max: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
+    use kvstore_core::wire::USUAL_FRAME_BYTES;
 
     use super::*;
     use crate::kv::SessionLimits;
@@ -136,12 +136,12 @@ mod tests {
     }
 
     #[test]
-    fn smallest_budget_holds_the_largest_frame() {
+    fn smallest_budget_holds_the_largest_usual_frame() {
         let Budget { input_bytes, output_bytes, withheld_bytes, .. } = Budget::for_memory(0);
         // Turns begin at a third of the input, and waiting connections may add a quarter. Large responses get three
         // quarters of the output.
         for bytes in [input_bytes / 12 * 5, output_bytes / 4 * 3, withheld_bytes] {
-            assert!(bytes > MAX_CLIENT_FRAME_BYTES as usize, "{bytes}");
+            assert!(bytes > USUAL_FRAME_BYTES, "{bytes}");
         }
     }
 }

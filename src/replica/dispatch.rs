@@ -9,16 +9,17 @@ use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::TimerKey;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClientId, LeaseId, LogIndex, Revision};
-use kvstore_core::wire::MAX_RESPONSE_BYTES;
 use kvstore_core::wire::client::properties::{Flag, Properties, Route, Timing};
 use kvstore_core::wire::client::users::{AuthError, Author};
 use kvstore_core::wire::client::{
     Command, ExportStep, ITEM_BYTES, Operation, Range, RangeResult, RequestBody, RequestError, ResponseBody,
     StoreError, Txn, UnresponsiveLeader, Write,
 };
+use kvstore_core::wire::cluster_version::LARGE_REQUESTS;
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::layout::to_bytes;
 use kvstore_core::wire::peer::RelayRequest;
+use kvstore_core::wire::{MAX_RESPONSE_BYTES, USUAL_REQUEST_BYTES};
 use kvstore_storage::Disk;
 
 use super::membership::is_joining;
@@ -322,6 +323,9 @@ impl<D: Disk> Replica<D> {
         has_turn: bool,
     ) -> Result<(), RequestError> {
         kv::check_write(&write)?;
+        if self.configuration().is_some_and(|configuration| configuration.cluster_version < LARGE_REQUESTS) {
+            kv::check_write_size(&write.operation, USUAL_REQUEST_BYTES)?;
+        }
         // The check above also runs on old log entries, so it must accept this operation.
         if matches!(write.operation, Operation::Follow { .. }) {
             return Err(RequestError::Store(StoreError::OutOfStep));

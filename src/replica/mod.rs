@@ -317,8 +317,8 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Notifies Raft that data from the leader, or from a peer that may be the leader, has arrived but is not
-    /// read yet. This delays an election, because the data may contain a heartbeat.
+    /// Notifies Raft that data from a member, or with `None` from a peer that may be the leader, has arrived but is not
+    /// read yet. This delays an election, because the data may contain a heartbeat or a response to one.
     pub fn on_unread(&mut self, now: Instant, from: Option<Member>) {
         self.raft.on_unread(now, from);
     }

@@ -160,7 +160,20 @@ impl<D: Disk, S: Socket> Node<D, S> {
             self.replica.on_unread(now, leader);
         }
         if self.replica.next_wake().is_some_and(|wake| wake <= now) {
+            self.note_arriving_messages(now);
             self.replica.tick(now);
+        }
+    }
+
+    /// Reports to a leader the members whose heartbeat responses may be queued behind a large relayed request.
+    fn note_arriving_messages(&mut self, now: Instant) {
+        if !self.replica.raft().is_leader() {
+            return;
+        }
+        let records = self.replica.raft().configuration().into_iter().flat_map(|latest| latest.records());
+        let members = records.filter_map(|record| record.member());
+        for member in Vec::from_iter(members.filter(|member| self.bus.has_unread(*member))) {
+            self.replica.on_unread(now, Some(member));
         }
     }
 

@@ -127,7 +127,9 @@ fn largest_value_reaches_a_slow_node_and_larger_ones_are_not_sent() {
         errors.iter().all(|error| matches!(error, Error::Rejected { reason: Rejection::TooLarge, .. })),
         "{errors:?}"
     );
-    assert_eq!(node.requests.try_iter().count(), 1, "what is too large is not sent");
+    // While the large write is on its way, the client may also ask for the node's status.
+    let requests = node.requests.try_iter().filter(|request| request.body != RequestBody::Status);
+    assert_eq!(requests.count(), 1, "what is too large is not sent");
 }
 
 #[test]

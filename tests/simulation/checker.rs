@@ -539,7 +539,7 @@ impl Checker {
 
 fn check_log_limit(node: Member, raft: &Raft) {
     // The leader accepts an entry whenever it is below the limit, so it may exceed the limit by one entry.
-    let slack = kvstore_core::wire::entry::MAX_ENTRY_BYTES;
+    let slack = kvstore_core::wire::USUAL_FRAME_BYTES + (64 << 10);
     let used = raft.log().uncommitted_bytes();
     // After a restart it may also inherit any number of entries that it does not yet know to be committed. It must
     // then accept no write, but still appends lease renewals and expiries.

@@ -8,8 +8,8 @@ use anyhow::{Context, ensure};
 use clap::{Args, value_parser};
 use http::Uri;
 use jiff::SignedDuration;
-use kvstore_core::wire::address;
 use kvstore_core::wire::client::MAX_TXN_ITEMS;
+use kvstore_core::wire::{MAX_REQUEST_BYTES, address};
 use kvstore_net::tls::{Credential, CredentialError, Role};
 use kvstore_net::{self as net, ListenerKind};
 use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
@@ -62,6 +62,9 @@ pub struct Flags {
     /// The most compares in a transaction, and operations in each of its branches, from 2 to 4096 [default: 128]
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(2..=MAX_TXN_ITEMS as i64 / 3))]
     max_txn_ops: Option<u16>,
+    /// The most bytes of keys and values in a write, up to 10485760 [default: 1572864]
+    #[arg(long, value_name = "BYTES", value_parser = value_parser!(u32).range(1..=MAX_REQUEST_BYTES as i64))]
+    max_request_bytes: Option<u32>,
     /// Log calls that take at least this many milliseconds, at most one per second. 0 logs none
     #[arg(long, value_name = "MS", default_value_t = DEFAULT_SLOW_CALL_MS)]
     slow_call_ms: u32,
@@ -149,7 +152,7 @@ impl Flags {
         let default = Tuning::default();
         let tuning = Tuning {
             max_txn_ops: self.max_txn_ops.map_or(default.max_txn_ops, usize::from),
-            max_write_bytes: None,
+            max_write_bytes: self.max_request_bytes.map_or(default.max_write_bytes, |bytes| bytes as usize),
             progress_interval: self.watch_progress_notify_interval.unwrap_or(default.progress_interval),
             slow_call: Duration::from_millis(self.slow_call_ms.into()),
         };

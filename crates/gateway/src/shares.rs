@@ -91,11 +91,15 @@ impl Limits {
     }
 
     /// Returns the limits of a gateway that shares `memory_bytes` with a node. The limits in bytes shrink in proportion
-    /// below 6 GiB, but not below an eighth, so that they still hold the largest request.
-    pub fn for_memory(memory_bytes: u64) -> Self {
+    /// below 6 GiB, but not below an eighth. They still hold several writes of `max_write_bytes`.
+    pub fn for_memory(memory_bytes: u64, max_write_bytes: usize) -> Self {
         let eighths = (memory_bytes / (768 << 20)).clamp(1, 8) as usize;
         let limits = [Limit::RequestBytes, Limit::ResultBytes, Limit::EventBytes, Limit::BufferBytes];
-        Self(limits.map(|limit| (limit, limit.default_value() / 8 * eighths)).into())
+        Self(
+            limits
+                .map(|limit| (limit, (limit.default_value() / 8 * eighths).max(4 * max_write_bytes)))
+                .into(),
+        )
     }
 
     /// Returns the value of `limit`.

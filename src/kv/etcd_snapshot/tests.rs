@@ -184,7 +184,7 @@ fn only_the_latest_change_of_a_key_counts() {
 #[test]
 fn pair_that_does_not_fit_is_named() {
     let with = |key: &[u8], value: &[u8]| database(vec![put(2, key, value, 0)], Vec::new(), Vec::new());
-    let message = "key \"big\\n\" cannot be stored: the value has 1572865 bytes";
+    let message = "key \"big\\n\" cannot be stored: the value has 10485761 bytes";
     assert_rejected(&with(b"big\n", &vec![0; MAX_VALUE_BYTES + 1]), message);
     assert_rejected(&with(&vec![b'k'; 70_000], b""), "kk\"... cannot be stored: the key has 70000 bytes");
 }

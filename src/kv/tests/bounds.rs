@@ -7,7 +7,7 @@ use kvstore_core::wire::client::{
     Operation, Outcome, Put, Range, RangeResult, Relation, ResponseBody, SortTarget, StoreError, Txn,
     TxnResult,
 };
-use kvstore_core::wire::{MAX_KEY_BYTES, MAX_RESPONSE_BYTES, MAX_VALUE_BYTES};
+use kvstore_core::wire::{MAX_KEY_BYTES, MAX_RESPONSE_BYTES, MAX_VALUE_BYTES, USUAL_REQUEST_BYTES};
 
 use super::driver::{Driver, everything, get};
 use crate::kv::{Applied, DEFAULT_HISTORY_AGE_MS, MAX_EXAMINED};
@@ -61,7 +61,7 @@ fn retry_of_a_large_delete_deletes_nothing() {
     let mut driver = filled();
     let write = driver.next_write(delete_all());
     driver.apply(&write);
-    ["a", "b", "c", "d"].into_iter().for_each(|key| _ = driver.put(key, vec![0; MAX_VALUE_BYTES]));
+    ["a", "b", "c", "d"].into_iter().for_each(|key| _ = driver.put(key, vec![0; USUAL_REQUEST_BYTES]));
     assert!(matches!(driver.begin(&write), Applied::Written { cached: true, .. }));
     assert_eq!((driver.state.is_busy(), driver.state.key_count()), (false, 4));
 }
@@ -106,7 +106,7 @@ fn page_is_full_at_the_byte_limit_but_never_empty() {
 fn results_that_exceed_a_response_are_never_partial() {
     let mut driver = Driver::new();
     for key in ["a", "b", "c"] {
-        driver.put(key, vec![0; MAX_VALUE_BYTES]);
+        driver.put(key, vec![0; USUAL_REQUEST_BYTES]);
     }
     assert!(matches!(
         driver.state.read(&Txn::default().then(get("a")).then(get("b"))),
@@ -145,7 +145,7 @@ fn retry_of_a_transaction_with_thousands_of_operations_gets_its_results() {
 #[test]
 fn pages_of_the_previous_pairs_of_a_large_delete_do_not_undo_it() {
     let mut driver = filled();
-    driver.put("large", vec![0; MAX_VALUE_BYTES]);
+    driver.put("large", vec![0; USUAL_REQUEST_BYTES]);
     let revision = driver.state.revision();
     let delete = DeleteRange { keys: KeyRange::prefix(""), previous: true };
     driver.run(Operation::SetHistoryLimit { max_bytes: 0 });
@@ -398,7 +398,7 @@ fn counts_do_not_examine_the_whole_range() {
 #[test]
 fn limited_read_stops_once_its_result_is_too_large() {
     let mut driver = filled();
-    driver.put("large", vec![0; MAX_VALUE_BYTES]);
+    driver.put("large", vec![0; USUAL_REQUEST_BYTES]);
     let mut work_bytes = 0;
     let body = driver.state.read_counted(&Txn::default().then(get("large")), 1024, &mut work_bytes);
     assert!(matches!(body, Ok(ResponseBody::Outline(_))));

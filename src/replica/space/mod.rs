@@ -19,7 +19,7 @@ mod quota;
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{NodeId, mebibytes};
-use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
+use kvstore_core::wire::USUAL_FRAME_BYTES;
 use kvstore_core::wire::client::properties::Effect;
 use kvstore_core::wire::client::{DiskStatus, Operation, RequestError};
 use kvstore_core::wire::entry::Member;
@@ -192,7 +192,7 @@ impl Space {
     /// measured again.
     fn burst_bytes(&self, level: SpaceLevel) -> u64 {
         match level {
-            SpaceLevel::Enough => self.segment_bytes.max(MAX_CLIENT_FRAME_BYTES.into()),
+            SpaceLevel::Enough => self.segment_bytes.max(USUAL_FRAME_BYTES as u64),
             SpaceLevel::Low => self.log_margin_bytes() / 2,
             SpaceLevel::LeasesOnly => self.log_margin_bytes() / LEASE_MARGIN_DIVISOR / 2,
             SpaceLevel::None => 0,

@@ -15,6 +15,9 @@
 //! While the memory for input is scarce, large frames are received one at a time. Otherwise many
 //! clients could each get half of a frame in, and be disconnected before any of them finishes.
 //!
+//! These limits are sized for usual frames. One frame with a larger value may exceed each of them, so that every
+//! node can take and serve the largest value.
+//!
 //! The frames of watches are never withheld, and do not count as responses to requests. The replica produces
 //! them only while the connection's `stream_window` is open, and half of the memory for output is free.
 
@@ -38,7 +41,7 @@ use kvstore_core::wire::client::{
 use kvstore_core::wire::frame::{self, FrameKind, HEADER_BYTES};
 use kvstore_core::wire::hello::{ClientHello, Reject};
 use kvstore_core::wire::layout::to_bytes;
-use kvstore_core::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES, MAX_RESPONSE_BYTES};
+use kvstore_core::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES, MAX_RESPONSE_BYTES, USUAL_FRAME_BYTES};
 use kvstore_net::tls::MAX_RECORD_BYTES;
 use kvstore_net::{ConnectionId, Socket, Stream};
 use kvstore_support::slow_log::describe_caller;
@@ -148,7 +151,7 @@ impl ClientState {
         stream: &mut Stream<S>,
         output: &mut AccountShares,
     ) {
-        let bytes = held_bytes(response).min(MAX_RESPONSE_BYTES);
+        let bytes = held_bytes(response);
         if bytes <= LARGE_RESPONSE_BYTES {
             return frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
         }
@@ -301,7 +304,7 @@ impl Clients {
         {
             return usize::MAX;
         }
-        // The waiting clients share a quarter of the memory, which leaves enough for the largest frame.
+        // The waiting clients share a quarter of the memory, which leaves enough for a usual frame.
         let share = WAITING_INPUT_BYTES.min(self.budget.input_bytes / 4 / connections.client_count().max(1));
         self.clients.get(id).map_or(0, |client| share.saturating_sub(client.input_bytes))
     }
@@ -457,7 +460,7 @@ impl Clients {
             self.slowest.insert((client.account, since, id));
         }
         self.input.update(client.account, id, &mut client.input_bytes, bytes);
-        while self.input.sum() > self.budget.input_bytes
+        while exceeds(&self.input, self.budget.input_bytes)
             && let Some((account, _)) = self.input.largest_holder()
             && let Some(&(_, _, slowest)) = self.slowest.range((account, Instant::ZERO, FIRST_ID)..).next()
         {
@@ -610,7 +613,7 @@ impl Clients {
                 self.postpone(connections, id);
             }
         }
-        while self.output.sum() > self.budget.output_bytes
+        while exceeds(&self.output, self.budget.output_bytes)
             && let Some((_, slowest)) = self.output.largest_holder()
         {
             self.give_up(
@@ -719,6 +722,11 @@ impl Clients {
             ("all_clients_output_bytes", self.output.sum(), self.budget.output_bytes),
         ]
     }
+}
+
+/// Returns whether `shares` are above `limit`, if the largest connection counts as at most one usual frame.
+fn exceeds(shares: &AccountShares, limit: usize) -> bool {
+    shares.sum() - shares.largest_share().saturating_sub(USUAL_FRAME_BYTES) > limit
 }
 
 /// Returns whether `response` belongs to a read, which the client can safely retry.

@@ -17,6 +17,9 @@ use super::Adopted;
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time that the node waits for a leader's partly received frame, in heartbeat intervals.
 const MAX_FRAME_HEARTBEATS: u32 = 32;
+/// Both of those times start again whenever this many more bytes of a frame have arrived. They thus demand a rate, and
+/// a large frame needs no faster link than a small one.
+pub(super) const PROGRESS_BYTES: usize = 512 << 10;
 
 /// What is at the remote end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,8 +69,11 @@ pub(crate) struct ConnectionSlot<S> {
     /// Whether the input buffer may hold frames that the last turn did not process. The poll reports no event
     /// for buffered input.
     pub(crate) has_more: bool,
-    /// When the incomplete frame or request in the input buffer began to arrive.
+    /// When the incomplete frame or request in the input buffer began to arrive, or reached a multiple of
+    /// [`PROGRESS_BYTES`].
     pub(super) input_since: Option<Instant>,
+    /// The number of those multiples that it has reached.
+    pub(super) input_steps: usize,
     /// When bytes last arrived.
     pub(super) heard_at: Instant,
     /// The interval within which input is expected, if the remote end is sending regularly.
@@ -103,6 +109,7 @@ impl<S: Socket> ConnectionSlot<S> {
             rank: Priority::First,
             has_more: false,
             input_since: None,
+            input_steps: 0,
             heard_at: now,
             due_within: None,
             output_since: None,
@@ -122,7 +129,7 @@ impl<S: Socket> ConnectionSlot<S> {
         matches!(self.adopted, Some(Adopted::Pipe | Adopted::HandedOver { is_confined: true, .. }))
     }
 
-    /// Returns when the incomplete frame or request in the input began to arrive.
+    /// Returns when the incomplete frame or request in the input began to arrive, or last made progress.
     pub(crate) fn input_since(&self) -> Option<Instant> {
         self.input_since
     }
@@ -170,9 +177,9 @@ impl<S: Socket> ConnectionSlot<S> {
 
     /// Returns whether a partly received frame is worth waiting for before starting an election.
     ///
-    /// It is if bytes arrived within the last heartbeat interval, and the frame began less than
-    /// `MAX_FRAME_HEARTBEATS` intervals ago. That time is enough for 1 MiB at 10 Mbit/s, but a leader that
-    /// trickles bytes cannot delay an election indefinitely.
+    /// It is if bytes arrived within the last heartbeat interval, and the frame began or made progress less than
+    /// `MAX_FRAME_HEARTBEATS` intervals ago. With the default interval, a link of 5 Mbit/s is fast enough, but a leader
+    /// that trickles bytes cannot delay an election indefinitely.
     pub(crate) fn may_end_soon(&self, now: Instant, heartbeat: Duration) -> bool {
         let is_young = |since| now.since(since) < heartbeat * MAX_FRAME_HEARTBEATS;
         self.input_since.is_some_and(is_young) && now.since(self.heard_at) < heartbeat

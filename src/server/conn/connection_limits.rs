@@ -47,11 +47,12 @@ const MAX_VIEWERS: u64 = 16;
 /// The maximum number of connections accepted in one turn of the event loop.
 const ACCEPTS_PER_TURN: usize = 64;
 
-/// A client connection is closed if it has more than this many bytes of unsent output.
-const CLIENT_OUTPUT_BYTES: usize = 8 << 20;
+/// A client connection is closed if it has more than this many bytes of unsent output. That allows
+/// the largest response and the largest event of a watch, each behind the output at which further ones wait.
+const CLIENT_OUTPUT_BYTES: usize = 42 << 20;
 /// A connection to another node is closed if it has more than this many bytes of unsent output. Raft resends
-/// the messages that are lost.
-const PEER_OUTPUT_BYTES: usize = 16 << 20;
+/// the messages that are lost. The limit allows the largest entry, the largest relayed message and a full window.
+const PEER_OUTPUT_BYTES: usize = 50 << 20;
 
 /// Limits on the number of connections and on the unsent output of each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

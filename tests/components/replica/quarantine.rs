@@ -313,6 +313,26 @@ fn cluster_with_a_member_down_saves_snapshots_and_backups_at_either_version() {
 }
 
 #[test]
+fn value_that_release_0_1_cannot_read_waits_for_the_cluster_version() {
+    for cluster_version in [1, 2] {
+        let free = vec![Free::default(), Free::default(), Free::default()];
+        let mut world = World::linked(TempDir::new().unwrap(), free, SnapshotOptions::default());
+        // The version is not raised while a member is down.
+        world.kill(2);
+        let mut configuration = cluster_of(3);
+        configuration.cluster_version = cluster_version;
+        let now = world.now;
+        world.node(0).bootstrap(now, configuration.clone());
+        world.node(1).on_message(now, member(1), join_accept(configuration));
+        world.settle();
+        let value = "v".repeat(kvstore_core::wire::USUAL_REQUEST_BYTES + 1);
+        world.ask(0, 3, put(1, "key", &value));
+        world.settle();
+        assert_eq!(world.has_failed(3), cluster_version == 1);
+    }
+}
+
+#[test]
 fn quarantined_leader_sends_entries_from_its_disk_to_the_only_possible_successor() {
     let mut world = World::with_value(cluster_of(3));
     world.kill(2);

@@ -192,7 +192,7 @@ pub struct ConnectFailure {
 pub enum Rejection {
     /// The arguments are invalid.
     Invalid,
-    /// The request or its result exceeds a size limit, such as 4 KiB for a key or 1.5 MiB for a value.
+    /// The request or its result exceeds a size limit, such as 4 KiB for a key or 10 MiB for a value.
     TooLarge,
     /// The nodes that responded have not bootstrapped or joined a cluster yet.
     NoCluster,

@@ -134,7 +134,7 @@ const LONG_WAIT: Duration = Duration::from_secs(1);
 /// The client opens a session with its first write, so that retried writes are applied only once. Dropping
 /// the last clone closes its sessions if that is safe.
 ///
-/// A key is 1 byte to 4 KiB long, and a value at most 1.5 MiB. An empty key fails with [`Error::Store`],
+/// A key is 1 byte to 4 KiB long, and a value at most 10 MiB. An empty key fails with [`Error::Store`],
 /// and an oversized key or value with [`TooLarge`](crate::Rejection::TooLarge). Any write can fail with
 /// [`Error::Unknown`], which means that it may have been applied.
 ///
@@ -245,7 +245,7 @@ impl AsyncClient {
         self.error_callback = Some(Arc::new(ErrorCallback(Box::new(callback))));
     }
 
-    /// Sets `key` (1 byte to 4 KiB) to `value` (at most 1.5 MiB). The write is applied at most once, even if
+    /// Sets `key` (1 byte to 4 KiB) to `value` (at most 10 MiB). The write is applied at most once, even if
     /// it is retried.
     ///
     /// # Errors

@@ -26,6 +26,8 @@ pub(super) struct Follower {
     /// When this node last accepted a message from the leader or, if it never has, when it started waiting
     /// for one.
     heard_at: Instant,
+    /// When this node last [reassured](Self::reassure_leader) the leader.
+    reassured_at: Instant,
     /// How long this process has been stalled since `heard_at`.
     stalled: Duration,
     /// When to start a pre-vote.
@@ -53,6 +55,7 @@ impl Follower {
         Self {
             leader: None,
             heard_at,
+            reassured_at: heard_at,
             stalled: Duration::ZERO,
             election_deadline: now + core.election_timeout(),
             cause: Cause::Timeout,
@@ -155,6 +158,21 @@ impl Follower {
     pub(super) fn on_unread(&mut self, now: Instant, from: Option<Member>, config: &Config) {
         if self.leader == from {
             self.election_deadline = self.election_deadline.max(now + config.heartbeat);
+        }
+    }
+
+    /// Sends a heartbeat response of round 0 in each heartbeat interval in which no message from the leader `from` was
+    /// complete. The leader's heartbeats are then stuck behind a large entry, and without responses it would step down.
+    /// Also restarts the election timer, as the heartbeat would have done, so that a lost packet causes no election.
+    pub(super) fn reassure_leader(&mut self, core: &mut Core, now: Instant, from: Option<Member>) {
+        if let Some(leader) = self.leader
+            && from == Some(leader)
+            && now.since(self.heard_at.max(self.reassured_at)) >= core.config.heartbeat
+        {
+            self.reassured_at = now;
+            self.election_deadline = self.election_deadline.max(now + core.election_timeout());
+            let response = HeartbeatResponse { term: core.term(), round: 0 };
+            core.outbox.send(leader, Message::HeartbeatResponse(response));
         }
     }
 

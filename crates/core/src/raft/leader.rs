@@ -163,6 +163,15 @@ impl Leader {
         }
     }
 
+    /// Records a sign of life from a follower. Like [`note_response`](Self::note_response), it only affects when the
+    /// leader steps down.
+    pub(super) fn note_contact(&mut self, now: Instant, from: Member) {
+        if let Some(progress) = self.progress.get_mut(&from) {
+            progress.heard_at = progress.heard_at.max(now);
+            progress.seen_at = now;
+        }
+    }
+
     /// Queues the leader's outgoing messages: heartbeats if they are due or reads are waiting for
     /// confirmation, then new entries and commit indexes.
     pub(super) fn fill_messages(&mut self, core: &mut Core, now: Instant) {
@@ -395,7 +404,8 @@ impl Leader {
         message: HeartbeatResponse,
     ) {
         if message.round == 0 {
-            return; // Round 0 marks a response to a heartbeat from an earlier term.
+            // The follower is alive, but has not received a heartbeat of this term since its last response.
+            return self.note_contact(now, from);
         }
         if message.round > self.rounds.current() {
             core.violation(from, "a response to a heartbeat round that was never started");

@@ -223,7 +223,7 @@ impl Raft {
         let core = &mut self.core;
         match (&mut self.role, message) {
             (Role::Follower(_) | Role::Candidate(_), Message::HeartbeatResponse(response)) => {
-                // Round 0 rejects a heartbeat of an earlier term. Any other round means that this node led the current
+                // Round 0 responds to no heartbeat of this term. Any other round means that this node led the current
                 // term, and stepped down before this response arrived.
                 if response.round != 0
                     && let Some(began) = core.timeouts.contact_at.take()

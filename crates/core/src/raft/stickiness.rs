@@ -69,11 +69,17 @@ impl Raft {
         }
     }
 
-    /// Reports that bytes from the leader `from` are waiting to be read, which postpones an election. If no
+    /// Reports that bytes from `from` are waiting to be read, or that its message is still arriving. Heartbeats or their
+    /// responses may be queued behind them, so a follower postpones its election and a leader does not step down. If no
     /// leader is known, pass `None` for bytes from a peer that might be the leader.
     pub fn on_unread(&mut self, now: Instant, from: Option<Member>) {
-        if let Role::Follower(follower) = &mut self.role {
-            follower.on_unread(now, from, &self.core.config);
+        match (&mut self.role, from) {
+            (Role::Follower(follower), _) => {
+                follower.on_unread(now, from, &self.core.config);
+                follower.reassure_leader(&mut self.core, now, from);
+            }
+            (Role::Leader(leader), Some(from)) => leader.note_contact(now, from),
+            _ => {}
         }
     }
 

@@ -46,6 +46,9 @@ pub const MEMBER_KEYS: u32 = 2;
 /// The cluster version from which a cluster can have users.
 pub const USERS: u32 = 2;
 
+/// The cluster version from which a transaction or value may exceed [`USUAL_REQUEST_BYTES`](super::USUAL_REQUEST_BYTES).
+pub const LARGE_REQUESTS: u32 = 2;
+
 /// The range of cluster versions that a build supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VersionRange {

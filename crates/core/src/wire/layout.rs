@@ -317,7 +317,7 @@ impl Field<Bytes> for Key {
     }
 }
 
-/// The codec for a value, which may have up to 1.5 MiB.
+/// The codec for a value, which may have up to 10 MiB.
 pub(super) struct Value;
 
 impl Field<Bytes> for Value {

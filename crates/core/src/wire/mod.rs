@@ -29,8 +29,11 @@ pub use codec::{DecodeError, Reader, Writer};
 
 /// The maximum length of a key, in bytes. Keys must not be empty.
 pub const MAX_KEY_BYTES: usize = 4 << 10;
-/// The maximum total size of the keys and values in a transaction, in bytes: 1.5 MiB, as in etcd.
-pub const MAX_REQUEST_BYTES: usize = 3 << 19;
+/// The maximum total size of the keys and values in a transaction, in bytes.
+pub const MAX_REQUEST_BYTES: usize = 10 << 20;
+/// The size of a transaction or value, in bytes, for which a node reserves memory and disk space: 1.5 MiB, which is
+/// etcd's default limit. It is also the limit before [`cluster_version::LARGE_REQUESTS`].
+pub const USUAL_REQUEST_BYTES: usize = 3 << 19;
 /// The maximum length of a value, in bytes. Values may be empty.
 pub const MAX_VALUE_BYTES: usize = MAX_REQUEST_BYTES;
 /// The maximum frame payload during the handshake, in bytes. It fits a server hello with [`MAX_MEMBERS`]
@@ -39,9 +42,11 @@ pub const MAX_HELLO_BYTES: u32 = 16 << 10;
 /// The maximum frame payload to or from a client, in bytes. It fits two keys and two values of the maximum
 /// size, which a compare-and-set or an event with its previous value needs, and every valid transaction.
 pub const MAX_CLIENT_FRAME_BYTES: u32 = (2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + (4 << 10)) as u32;
-/// The maximum [`payload_bytes`](client::ResponseBody::payload_bytes) of a response. A response within this
-/// limit fits a frame.
-pub const MAX_RESPONSE_BYTES: usize = MAX_CLIENT_FRAME_BYTES as usize - (1 << 10);
+/// The same limit while no transaction or value exceeds [`USUAL_REQUEST_BYTES`].
+pub const USUAL_FRAME_BYTES: usize = 2 * (MAX_KEY_BYTES + USUAL_REQUEST_BYTES) + (4 << 10);
+/// The maximum [`payload_bytes`](client::ResponseBody::payload_bytes) of a response. Only a value above
+/// [`USUAL_REQUEST_BYTES`] can make one larger, because a pair or an event is never split.
+pub const MAX_RESPONSE_BYTES: usize = USUAL_FRAME_BYTES - (1 << 10);
 /// The maximum total size of the entries in one AppendEntries message. A single entry may be larger.
 pub const MAX_APPEND_BYTES: usize = 1 << 20;
 /// The maximum number of snapshot bytes in one message.

@@ -168,7 +168,7 @@ pub struct HeartbeatResponse {
     pub term: Term,
     /// The `round` number of the heartbeat that this responds to, or 0 if that heartbeat was from an earlier
     /// term. The numbers restart in each term, so a re-elected leader could mistake an old one for a response
-    /// to a new heartbeat.
+    /// to a new heartbeat. A follower also sends 0 unasked while a large message from its leader is arriving.
     pub round: u64,
 }
 

@@ -57,7 +57,7 @@ pub(super) fn gateway(values: &mut Values) -> Result<Tuning> {
     let progress = progress.unwrap_or(default.progress_interval);
     Ok(Tuning {
         max_txn_ops: max_txn_ops.map_or(Ok(default.max_txn_ops), usize::try_from)?.max(2),
-        max_write_bytes: max_write_bytes.map(usize::try_from).transpose()?,
+        max_write_bytes: max_write_bytes.map_or(Ok(default.max_write_bytes), usize::try_from)?,
         progress_interval: progress.clamp(Duration::from_millis(100), Duration::from_hours(24)),
         slow_call: values
             .duration("warning-unary-request-duration", NANOSECOND)?

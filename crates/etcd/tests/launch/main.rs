@@ -4,6 +4,7 @@ mod alerts;
 mod careless;
 mod conversion;
 mod harness;
+mod large_values;
 mod listeners;
 mod members;
 mod messages;

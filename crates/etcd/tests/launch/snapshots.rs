@@ -10,13 +10,13 @@ use testkit::setup::{eventually, program};
 use crate::harness::{KV_ETCD, Member, initial_cluster, output_of, running};
 
 /// Saves a snapshot of `member`, and returns its path.
-fn save(member: &Member) -> Result<String> {
+pub(crate) fn save(member: &Member) -> Result<String> {
     let path = member.directory.path().join("snapshot").display().to_string();
     member.etcdctl(&["snapshot", "save", &path]).map(|_| path)
 }
 
 /// Replaces the data of a stopped member by `snapshot`, and starts it as a cluster of one.
-fn start_from(member: &mut Member, snapshot: &str, options: &[&str]) -> Result<()> {
+pub(crate) fn start_from(member: &mut Member, snapshot: &str, options: &[&str]) -> Result<()> {
     _ = fs::remove_dir_all(member.data_dir());
     let mut command = Command::new("etcdutl");
     command

@@ -8,6 +8,30 @@
 
 use std::time::Duration;
 
+use kvstore_core::wire::USUAL_REQUEST_BYTES;
+
+/// The limit on the request of a unary call. It follows from this limit on the keys and values of a write, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct RequestLimit(pub usize);
+
+impl RequestLimit {
+    /// Returns the largest protobuf request, in bytes. etcd has the same limit.
+    pub fn protobuf_bytes(self) -> usize {
+        self.0 + (512 << 10)
+    }
+
+    /// Returns the largest JSON request, in bytes. It can hold the largest protobuf request in base64.
+    pub fn json_bytes(self) -> usize {
+        self.protobuf_bytes() / 2 * 3
+    }
+}
+
+impl Default for RequestLimit {
+    fn default() -> Self {
+        Self(USUAL_REQUEST_BYTES)
+    }
+}
+
 /// The most connections on a TLS listener that have not sent their first bytes, or lack a required certificate.
 /// Beyond it, or beyond half of all connections, the oldest of them is closed.
 pub const MAX_UNAUTHENTICATED: usize = 1_024;
@@ -27,10 +51,6 @@ pub const MAX_RESETS_PER_SECOND: u32 = 10_000;
 pub const MAX_HEAD_BYTES: usize = kvstore_support::http1::MAX_HEAD_BYTES;
 /// The largest size of the HTTP/2 frames that carry one header section, in bytes. Above it, the connection is closed.
 pub const MAX_HEADER_BLOCK_BYTES: usize = 4 * MAX_HEAD_BYTES;
-/// The largest protobuf request of a unary call, in bytes. It equals etcd's default.
-pub const MAX_MESSAGE_BYTES: usize = 2 << 20;
-/// The largest JSON request of a unary call, in bytes. It can hold [`MAX_MESSAGE_BYTES`] in base64.
-pub const MAX_JSON_BYTES: usize = 3 << 20;
 /// The largest request of a streaming call or a health check, in bytes. It can hold two keys in base64.
 pub const MAX_STREAM_MESSAGE_BYTES: usize = 16 << 10;
 /// The most comparisons and operations that are decoded for one transaction, including nested ones. An empty

@@ -40,7 +40,7 @@ use signal_hook_mio::v1_0::Signals;
 
 use self::connections::{Connections, TurnOutput};
 use self::hand_over::HandOvers;
-use self::limits::{REMOVAL_TIMEOUT, SHUTDOWN_TIMEOUT};
+use self::limits::{REMOVAL_TIMEOUT, RequestLimit, SHUTDOWN_TIMEOUT};
 use self::listener::Listener;
 pub use self::listener::{Endpoint, Security};
 pub use self::metrics::CallMetrics;
@@ -139,6 +139,7 @@ impl Server {
             hosts: config.hosts,
             no_unrequested_progress: config.no_unrequested_progress,
             max_streams: config.max_streams,
+            request_limit: RequestLimit(config.service.tuning.max_write_bytes),
             is_starting: config.node.is_some().into(),
             hand_overs: config.node.as_ref().map(|node| HandOvers::new(max_connections, node.max_clients())),
             ..Shared::default()

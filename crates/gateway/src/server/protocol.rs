@@ -12,6 +12,7 @@ use kvstore_support::http1;
 use super::grpc::GrpcProtocol;
 use super::hand_over::HandOvers;
 use super::json::JsonProtocol;
+use super::limits::RequestLimit;
 use super::metrics::CallMetrics;
 use super::pages::Page;
 use crate::api::{Method, Response, Status};
@@ -29,6 +30,8 @@ pub struct Shared {
     pub no_unrequested_progress: bool,
     /// See [`Config::max_streams`](crate::config::Config::max_streams).
     pub max_streams: Option<u32>,
+    /// The limit on the request of a unary call.
+    pub request_limit: RequestLimit,
     /// Each JSON call that counts against `max_streams` holds a clone, so the reference count gives their number.
     pub json_slots: Rc<()>,
     /// Whether the node in this process cannot serve yet. HTTP/2 connections then get no `SETTINGS` frame, without

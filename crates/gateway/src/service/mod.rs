@@ -41,6 +41,7 @@ use std::time::Duration;
 use kvstore_client::nonblocking::{DEFAULT_TIMEOUT, Driver, Instant, Registration, TOKENS_PER_DRIVER};
 use kvstore_client::{Credential, Error, NodeId};
 use kvstore_core::types::account::Caller;
+use kvstore_core::wire::USUAL_REQUEST_BYTES;
 use kvstore_core::wire::client::WarningKind;
 use kvstore_net::Readiness;
 use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
@@ -91,8 +92,8 @@ pub struct ServiceConfig {
 pub struct Tuning {
     /// The most compares in a transaction, and operations in each of its branches.
     pub max_txn_ops: usize,
-    /// The most bytes of keys and values in a write, or `None` to apply only the nodes' limit.
-    pub max_write_bytes: Option<usize>,
+    /// The most bytes of keys and values in a write, up to the nodes' limit.
+    pub max_write_bytes: usize,
     /// How often an idle watch with `progress_notify` is sent its progress. It must not be zero.
     pub progress_interval: Duration,
     /// The duration from which a unary call is logged as slow, or zero to log none.
@@ -102,7 +103,12 @@ pub struct Tuning {
 impl Default for Tuning {
     fn default() -> Self {
         let slow_call = Duration::from_millis(DEFAULT_SLOW_CALL_MS.into());
-        Self { max_txn_ops: 128, max_write_bytes: None, progress_interval: Duration::from_secs(5), slow_call }
+        Self {
+            max_txn_ops: 128,
+            max_write_bytes: USUAL_REQUEST_BYTES,
+            progress_interval: Duration::from_secs(5),
+            slow_call,
+        }
     }
 }
 

@@ -193,7 +193,7 @@ pub(super) struct UnaryCalls {
     request_quota: Quota,
     result_quota: Quota,
     max_txn_ops: usize,
-    max_write_bytes: Option<usize>,
+    max_write_bytes: usize,
     slow_log: SlowLog,
     member: Option<LocalMember>,
 }
@@ -270,7 +270,7 @@ impl UnaryCalls {
         let (cost, key_prefix) = (Cost::of(&request), KeyPrefix::of(first_key(&request).unwrap_or_default()));
         let handler = Handler::new(request, head.caller, self.max_txn_ops)?;
         if let Handler::Write { operation, .. } = &handler
-            && self.max_write_bytes.is_some_and(|limit| operation.payload_bytes() > limit)
+            && operation.payload_bytes() > self.max_write_bytes
         {
             return Err(Status::REQUEST_TOO_LARGE);
         }

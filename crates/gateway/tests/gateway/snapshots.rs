@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kv_gateway::api::*;
 use kvstore_client::unstable::Admin;
-use kvstore_core::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use kvstore_core::wire::{MAX_KEY_BYTES, USUAL_REQUEST_BYTES};
 use kvstore_support::local_cluster::Cluster;
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -151,8 +151,8 @@ fn pairs_and_leases_are_equal_after_a_move_from_etcd_and_back() -> Result<()> {
     let mut client = gateway.client()?;
     assert!(Contents::read(&mut client)? == original);
 
-    // Add what etcd cannot have: its limit on a value is lower, and its revisions are small.
-    cluster.client()?.put("l", vec![1; MAX_VALUE_BYTES - 1])?;
+    // Add what etcd cannot have: its default limit on a value is lower, and its revisions are small.
+    cluster.client()?.put("l", vec![1; USUAL_REQUEST_BYTES - 1])?;
     client.call(&put("last", "", 0))?;
     let last_revision = revision(client.call(&delete("last", ""))?.header);
     let changed = Contents::read(&mut client)?;

@@ -127,7 +127,7 @@ pub(crate) enum ClientCommand {
         /// The key, 1 byte to 4 KiB
         #[arg(allow_negative_numbers = true)]
         key: OsString,
-        /// The value, up to 1.5 MiB; `-` reads it from standard input
+        /// The value, up to 10 MiB; `-` reads it from standard input
         #[arg(allow_negative_numbers = true)]
         value: OsString,
         #[command(flatten)]

@@ -22,7 +22,7 @@ use slab::Slab;
 #[cfg(test)]
 pub(crate) use self::certificates::EVICTIONS_PER_TURN;
 pub(crate) use self::lifecycle::HANDSHAKE_TIMEOUT;
-use super::connection::{CloseCause, ConnectionKind, ConnectionSlot, Priority};
+use super::connection::{CloseCause, ConnectionKind, ConnectionSlot, PROGRESS_BYTES, Priority};
 use super::connection_limits::{ConnectionLimits, Limits};
 use super::listener::ListenerRole;
 use crate::server::encryption::Encryption;
@@ -232,7 +232,9 @@ impl<S: Socket> Connections<S> {
         let now = self.now;
         let Some(connection) = self.get_mut(id) else { return };
         connection.stream.compact();
-        let since = connection.input_since.filter(|_| !has_taken).unwrap_or(now);
+        let steps = connection.stream.arriving() / PROGRESS_BYTES;
+        let has_progressed = std::mem::replace(&mut connection.input_steps, steps) < steps || has_taken;
+        let since = if has_progressed { now } else { connection.input_since.unwrap_or(now) };
         connection.input_since = (connection.stream.arriving() > 0).then_some(since);
         self.enlist(id);
         self.note_output(id); // Reading can make TLS produce output.

@@ -620,6 +620,15 @@ fn link_has_a_higher_output_limit_than_a_client() {
     assert_ne!(world.node(1).bus.link(member(2)), Some(link), "a link's output is limited too");
 }
 
+/// Pretends that other connections of `account` have buffered `bytes` of input, in frames of a usual size.
+fn use_input_elsewhere(world: &mut World, account: Account, bytes: usize) {
+    const FRAME_BYTES: usize = 1 << 20;
+    for (generation, used) in (0..).zip((0..bytes).step_by(FRAME_BYTES)) {
+        let id = ConnectionId { generation, ..ELSEWHERE };
+        world.node(1).bus.clients.input_pool().update(account, id, &mut 0, FRAME_BYTES.min(bytes - used));
+    }
+}
+
 #[test]
 fn client_with_the_oldest_partial_frame_is_evicted_when_the_input_pool_is_full() {
     let mut world = World::bootstrapped(1);
@@ -629,13 +638,7 @@ fn client_with_the_oldest_partial_frame_is_evicted_when_the_input_pool_is_full()
     world.pass(1);
     quick.send_bytes(b"K");
     world.settle();
-    // Pretend that other clients use the rest of the memory that all clients share for input.
-    world.node(1).bus.clients.input_pool().update(
-        Account::ANONYMOUS,
-        ELSEWHERE,
-        &mut 0,
-        LIMITS.budget.input_bytes - 3,
-    );
+    use_input_elsewhere(&mut world, Account::ANONYMOUS, LIMITS.budget.input_bytes - 3);
     world.settle();
     assert_eq!(world.inbound(1), [], "the input pool is exactly full");
     quick.send_bytes(b"V");
@@ -805,7 +808,7 @@ fn identity_that_holds_most_input_loses_a_connection_although_another_is_slower(
     };
     let (mut alice, ..) = connect("alice", b"K");
     let (_mallory, name, account) = connect("mallory", b"K");
-    world.node(1).bus.clients.input_pool().update(account, ELSEWHERE, &mut 0, LIMITS.budget.input_bytes - 2);
+    use_input_elsewhere(&mut world, account, LIMITS.budget.input_bytes - 2);
     alice.stream.output().put(b"V");
     world.talk(&mut alice);
     assert_eq!(world.inbound(1), [Inbound::ClientGone(name)]);

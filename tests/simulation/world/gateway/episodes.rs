@@ -4,7 +4,7 @@
 //! period* between two episodes, in which nothing is written for about the lifetime of a session.
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::wire::MAX_VALUE_BYTES;
+use kvstore_core::wire::USUAL_REQUEST_BYTES;
 use testkit::sim_disk::End;
 
 use super::callers::{Activity, Greedy, TTL};
@@ -146,7 +146,7 @@ impl Run<'_> {
         let bytes_per_second = self.slow_down(gateway);
         let time_for = |bytes: u64| Duration::from_nanos(bytes * 1_000_000_000 / bytes_per_second);
         let timeout = Duration::from_millis(self.draws.pick(&[20, 300, 5_000]));
-        let greedy = Greedy { gateway, interval: time_for(MAX_VALUE_BYTES as u64) / OVERLOAD, timeout };
+        let greedy = Greedy { gateway, interval: time_for(USUAL_REQUEST_BYTES as u64) / OVERLOAD, timeout };
         self.trace(|| format!("{greedy:?}"));
         self.count(Counter::GreedyCallers);
         self.greedy = Some(greedy);

@@ -234,6 +234,7 @@ scripts! {
     held_pre_vote_is_rejected_when_the_leader_sends_a_message
     held_pre_vote_gets_a_response_when_the_voter_campaigns
     unread_bytes_from_the_leader_postpone_the_election
+    unread_bytes_keep_a_leader_whose_heartbeats_are_behind_a_large_entry
     unread_bytes_from_the_leader_never_shorten_the_timeout
     unread_messages_lost_with_a_replaced_link_postpone_the_election
     members_learner_gets_only_committed_entries_and_is_in_no_quorum

@@ -51,7 +51,7 @@ pub enum Operation {
     Put {
         /// The key to set, 1 byte to 4 KiB.
         key: Bytes,
-        /// The new value, at most 1.5 MiB.
+        /// The new value, at most 10 MiB.
         value: Bytes,
     },
     /// Removes a key and its value.

@@ -187,8 +187,9 @@ impl Calls {
         let is_next = |queue: &BTreeSet<u64>| queue.first().is_none_or(|first| number < *first);
         let may_start = self.may_start_call() && is_next(&self.waiting);
         let may_upload = self.may_start_upload() && is_next(&self.uploads);
+        let limit = self.shared.request_limit;
         let call = self.call(number);
-        let length = wire::message_length(call.method, &call.inbox)?;
+        let length = wire::message_length(call.method, &call.inbox, limit)?;
         if let Some(length) = length.filter(|length| *length <= call.inbox.len()) {
             call.request_deadline = None;
             if !may_start {
@@ -239,9 +240,10 @@ impl Calls {
             self.call(number).request_deadline = None;
             return Ok(None);
         }
+        let limit = self.shared.request_limit;
         let call = self.call(number);
         if !call.is_paused && !call.is_delivered {
-            match wire::message_length(call.method, &call.inbox)? {
+            match wire::message_length(call.method, &call.inbox, limit)? {
                 Some(length) if length <= call.inbox.len() => {
                     let request = wire::decode(call.method, call.take_message(length));
                     self.inbox_bytes -= length;

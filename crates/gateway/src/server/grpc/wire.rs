@@ -15,7 +15,7 @@ use prost::encoding::message;
 
 use crate::api::{Code, Method, Request, Response, Status};
 use crate::call::{CallHead, Encoding, SharedResponse};
-use crate::server::limits::{MAX_MESSAGE_BYTES, MAX_STREAM_MESSAGE_BYTES, MAX_TXN_ELEMENTS};
+use crate::server::limits::{MAX_STREAM_MESSAGE_BYTES, MAX_TXN_ELEMENTS, RequestLimit};
 use crate::server::pieces::Pieces;
 use crate::server::routes;
 
@@ -207,14 +207,18 @@ fn put_prefix(length: usize, bytes: &mut Vec<u8>) {
 
 /// Returns the length, with its prefix, of the message at the start of `bytes`, or `None` if the prefix is
 /// incomplete. Fails if the prefix shows that the message is not acceptable.
-pub(super) fn message_length(method: Method, bytes: &[u8]) -> Result<Option<usize>, Status> {
+pub(super) fn message_length(
+    method: Method,
+    bytes: &[u8],
+    limit: RequestLimit,
+) -> Result<Option<usize>, Status> {
     let Some(&[flag, ref length @ ..]) = bytes.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
     let length = u32::from_be_bytes(*length);
     // A caller without credentials must not be able to fill the memory budget.
     let limit = if method.is_streaming() || method.is_auth() || method.is_probe() {
         MAX_STREAM_MESSAGE_BYTES
     } else {
-        MAX_MESSAGE_BYTES
+        limit.protobuf_bytes()
     };
     match flag {
         _ if length as usize > limit => Err(routes::too_large(length.into(), limit)),

@@ -14,9 +14,7 @@ use kvstore_support::http1::{self, Body, Head, Responder};
 
 use self::splitter::Splitter;
 use super::hand_over;
-use super::limits::{
-    CALL_OVERHEAD_BYTES, CALL_UNSENT_BYTES, MAX_HEAD_BYTES, MAX_JSON_BYTES, REQUEST_TIMEOUT,
-};
+use super::limits::{CALL_OVERHEAD_BYTES, CALL_UNSENT_BYTES, MAX_HEAD_BYTES, REQUEST_TIMEOUT, RequestLimit};
 use super::metrics::{CANCELLED, CallTimer};
 use super::pages::Page;
 use super::pieces::Pieces;
@@ -143,7 +141,8 @@ impl JsonProtocol {
             }),
             _ => None,
         };
-        let is_too_large = matches!(head.body, Body::Length(length) if length > MAX_JSON_BYTES as u64);
+        let limit = self.shared.request_limit.json_bytes() as u64;
+        let is_too_large = matches!(head.body, Body::Length(length) if length > limit);
         if head.expects_continue && !is_too_large {
             self.output.extend_from_slice(http1::CONTINUE);
         }
@@ -239,7 +238,7 @@ impl JsonProtocol {
             }
             return Ok(input.map(|input| Event::Call(number, input)));
         }
-        if !exchange.read_whole_body(&mut self.input)? {
+        if !exchange.read_whole_body(&mut self.input, self.shared.request_limit)? {
             return self.await_rest(now).map(|()| None);
         }
         (exchange.is_delivered, self.deadline) = (true, Instant::MAX);
@@ -321,13 +320,13 @@ impl Exchange {
     }
 
     /// Reads a body that is not a stream, and returns whether it is complete.
-    fn read_whole_body(&mut self, input: &mut BytesMut) -> Result<bool, Status> {
+    fn read_whole_body(&mut self, input: &mut BytesMut, limit: RequestLimit) -> Result<bool, Status> {
         self.read_body(input)?;
         let announced = if let Body::Length(left) | Body::Chunk(left) = self.body { left } else { 0 };
         let length = announced.saturating_add(self.splitter.content.len() as u64);
         // A caller without credentials must not be able to fill the memory budget.
         let limit = match self.target {
-            Target::Call(method) if !method.is_auth() => MAX_JSON_BYTES,
+            Target::Call(method) if !method.is_auth() => limit.json_bytes(),
             _ => MAX_HEAD_BYTES,
         };
         if length > limit as u64 {

@@ -3,7 +3,7 @@
 use bytes::{Buf, BytesMut};
 
 use crate::api::{Code, Method, Request, Status};
-use crate::server::limits::{MAX_JSON_BYTES, MAX_JSON_ELEMENTS, MAX_STREAM_MESSAGE_BYTES};
+use crate::server::limits::{MAX_JSON_ELEMENTS, MAX_STREAM_MESSAGE_BYTES};
 use crate::server::routes;
 
 /// Finds the end of each object in a body that arrives in pieces. It looks at each byte once, and checks an
@@ -33,9 +33,9 @@ impl Splitter {
             }
         }
         let is_complete = self.scan();
-        let limit = if method.is_streaming() { MAX_STREAM_MESSAGE_BYTES } else { MAX_JSON_BYTES };
-        if self.scanned > limit {
-            return Err(routes::too_large(self.scanned as u64, limit));
+        // The body of any other call has been checked as a whole.
+        if method.is_streaming() && self.scanned > MAX_STREAM_MESSAGE_BYTES {
+            return Err(routes::too_large(self.scanned as u64, MAX_STREAM_MESSAGE_BYTES));
         }
         if self.elements > MAX_JSON_ELEMENTS {
             return Err(if method == Method::Txn {
