@@ -1,4 +1,4 @@
-//! Divides a sixth of a node's memory among the buffers and queues that clients can fill.
+//! Divides a fifth of a node's memory among the buffers and queues that clients can fill.
 //!
 //! Each limit is a fixed share of the memory, up to a maximum. [`Budget::for_memory`] has the shares, and
 //! `docs/reference/bounds.md` repeats them. Sessions are replicated, so their share comes from the quota instead.
@@ -10,8 +10,9 @@ const MIN_MEMORY_BYTES: u64 = 256 << 20;
 const PARTS: u64 = 256;
 /// The memory of a waiting request without its keys and values. Each of the six queues gets half a part for that.
 const REQUEST_BYTES: u64 = 256;
-/// The memory of a watch, with keys of the average size that `watch_key_bytes` allows.
-const WATCH_BYTES: u64 = 1200;
+/// The memory of a watch, with keys of the average size that `watch_key_bytes` allows. One with a key of 64 bytes was
+/// measured at 810 bytes.
+const WATCH_BYTES: u64 = 1 << 10;
 /// The memory of an idle connection.
 const PLAIN_CONNECTION_BYTES: u64 = 2 << 10;
 const TLS_CONNECTION_BYTES: u64 = 12 << 10;
@@ -72,7 +73,7 @@ impl Budget {
             withheld_bytes: at_most(4 * part, 256 << 20),
             plain_clients: at_most(3 * part / PLAIN_CONNECTION_BYTES, 1 << 16),
             tls_clients: at_most(3 * part / TLS_CONNECTION_BYTES, 1 << 16),
-            watches: at_most(2 * part / WATCH_BYTES, 1 << 16),
+            watches: at_most(12 * part / WATCH_BYTES, 1 << 16),
             waiting_writes: at_most(requests, 1 << 16),
             reads: QueueLimit { requests: at_most(requests, 1 << 16), bytes: at_most(part, 32 << 20) },
             parked: QueueLimit { requests: at_most(requests, 4096), bytes: at_most(part, 32 << 20) },
@@ -102,7 +103,7 @@ mod tests {
     const SESSION_BYTES: u64 = 280;
 
     #[test]
-    fn all_limits_together_fit_in_a_sixth_of_the_memory() {
+    fn all_limits_together_fit_in_a_fifth_of_the_memory() {
         for mebibytes in [256, 300, 512, 1 << 10, 4 << 10, 16 << 10, 1 << 20] {
             let memory_bytes: u64 = mebibytes << 20;
             let Budget {
@@ -131,7 +132,7 @@ mod tests {
                 + ((reads.requests + parked.requests + paced.requests) * QueueLimit::SMALL_BYTES) as u64
                 + (ephemeral.sessions + named.sessions) as u64 * SESSION_BYTES
                 + (ephemeral.kept_bytes + named.kept_bytes);
-            assert!(sum <= memory_bytes / 6, "{sum} bytes with {mebibytes} MiB");
+            assert!(sum <= memory_bytes / 5, "{sum} bytes with {mebibytes} MiB");
         }
     }
 

@@ -3,14 +3,13 @@
 //! Each node runs in a cgroup of its own. Where none can be created, the test compares each node's peak memory with
 //! the limit instead. `QUOTA_MEMORY_MIB=512` sets another limit, and also runs each kind of write on its own.
 
-use std::path::PathBuf;
-use std::process::Command;
 use std::time::{Duration, Instant};
-use std::{env, fs, thread};
+use std::{env, thread};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Error, LeaseId, Put, Rejection, StoreError, Txn};
 use kvstore_support::local_cluster::Cluster;
+use testkit::cgroup::Cgroup;
 use testkit::footprint::Footprint;
 use testkit::setup::{CALM, client_of, kv, kv_client, prepared_with};
 
@@ -30,45 +29,6 @@ enum Writer {
 }
 
 const WRITERS: [Writer; 4] = [Writer::LargeValues, Writer::TinyKeys, Writer::Overwrites, Writer::Leases];
-
-/// A cgroup with a memory limit, below the one of this process.
-struct Cgroup(PathBuf);
-
-impl Cgroup {
-    fn create(node: usize, bytes: u64) -> Option<Self> {
-        let memberships = fs::read_to_string("/proc/self/cgroup").ok()?;
-        let of = |controllers| memberships.lines().find_map(|line| Some(line.split_once(controllers)?.1));
-        let (parent, limit) = match of(":memory:/") {
-            Some(group) => (format!("/sys/fs/cgroup/memory/{group}"), "memory.limit_in_bytes"),
-            None => (format!("/sys/fs/cgroup/{}", of("::/")?), "memory.max"),
-        };
-        let group = Self(PathBuf::from(parent).join(format!("kvstore-{}-{node}", std::process::id())));
-        fs::create_dir(&group.0).ok()?;
-        // In a directory that is not a cgroup, the write would create the file.
-        fs::exists(group.0.join(limit)).ok()?.then_some(())?;
-        fs::write(group.0.join(limit), bytes.to_string()).ok()?;
-        Some(group)
-    }
-
-    fn wrap(&self, node: &Command) -> Command {
-        let mut command = Command::new("sh");
-        command.args(["-c", r#"echo $$ > "$0/cgroup.procs" && exec "$@""#]).arg(&self.0);
-        command.arg(node.get_program()).args(node.get_args());
-        for (name, value) in node.get_envs() {
-            match value {
-                Some(value) => command.env(name, value),
-                None => command.env_remove(name),
-            };
-        }
-        command
-    }
-}
-
-impl Drop for Cgroup {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir(&self.0);
-    }
-}
 
 /// Writes until the quota has rejected many writes and, for large values, `bytes` have been sent.
 fn write_without_pause(client: &Client, writer: Writer, bytes: usize) -> Result<()> {

@@ -102,6 +102,17 @@ impl Limits {
         )
     }
 
+    /// Lowers the limits on watches and their keys to below those of a node that allows `node_watches`. The node sees the
+    /// gateway as one client, so only the gateway can share its watches among the callers.
+    #[must_use]
+    pub fn within_watches(mut self, node_watches: usize) -> Self {
+        // The rest is for the watches that the gateway opens for itself.
+        let watches = (node_watches / 16 * 15).min(self.get(Limit::Watches));
+        let key_bytes = self.get(Limit::WatchKeyBytes) / self.get(Limit::Watches) * watches;
+        self.0.extend([(Limit::Watches, watches), (Limit::WatchKeyBytes, key_bytes)]);
+        self
+    }
+
     /// Returns the value of `limit`.
     pub fn get(&self, limit: Limit) -> usize {
         self.0.iter().rfind(|(set, _)| *set == limit).map_or(limit.default_value(), |(_, value)| *value)

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use kvstore_support::local_cluster::Cluster;
+use rustix::process::Pid;
 
 /// The resource usage of one node's process.
 #[derive(Clone, Copy, Debug)]
@@ -22,7 +23,12 @@ pub struct Footprint {
 impl Footprint {
     /// Measures a running node.
     pub fn of(cluster: &Cluster, node: usize) -> Result<Self> {
-        let process = format!("/proc/{}", cluster.pid(node)?.as_raw_nonzero());
+        Self::of_process(cluster.pid(node)?)
+    }
+
+    /// Measures any running process.
+    pub fn of_process(pid: Pid) -> Result<Self> {
+        let process = format!("/proc/{}", pid.as_raw_nonzero());
         let status = fs::read_to_string(format!("{process}/status"))?;
         let kib = |name: &str| {
             let line = status.lines().find_map(|line| line.strip_prefix(name));

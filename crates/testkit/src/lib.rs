@@ -7,6 +7,7 @@
 
 pub mod bit_flips;
 pub mod certificates;
+pub mod cgroup;
 pub mod checker;
 #[cfg(target_os = "linux")]
 pub mod exits;

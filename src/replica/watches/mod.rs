@@ -70,7 +70,7 @@ use super::transport::{ClientConnection, Header, Transport, Waiter, busy};
 use crate::kv::{History, StateMachine};
 
 /// The keys that delimit the watched ranges may take this many bytes for each watch that the node allows.
-const KEY_BYTES_PER_WATCH: usize = 512;
+const KEY_BYTES_PER_WATCH: usize = 256;
 /// The interval between a connection's progress notices.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(100);
 /// The shortest interval between notices, which applies once the history has outgrown the last horizon.

@@ -724,13 +724,13 @@ fn one_identity_cannot_use_up_the_limit_and_a_closed_connection_releases_its_sha
     world.settle();
     assert_eq!((world.usage(0, "watches"), world.usage(0, "watch_key_bytes")), (1, 8_000));
     world.node(0).on_client_hello(CLIENT, Account::of_user("mallory"));
-    for id in 1..=3_900 {
+    for id in 1..=1_900 {
         world.ask(0, id, watch(&prefix, 0));
         if id % 100 == 0 {
             world.settle();
         }
     }
-    assert_eq!(world.usage(0, "watches"), 3_901);
+    assert_eq!(world.usage(0, "watches"), 1_901);
 }
 
 #[test]

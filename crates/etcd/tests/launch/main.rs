@@ -20,3 +20,5 @@ mod snapshots;
 mod start;
 mod users;
 mod view;
+#[cfg(target_os = "linux")]
+mod watches;
