@@ -16,7 +16,7 @@ use kvstore_support::terminal::ListenFlags;
 use super::settings::Settings;
 use super::{contact, local_node, peer_tls};
 use kv_gateway::config::{Config, resolve};
-use kv_gateway::server::{Endpoint, Security};
+use kv_gateway::server::{Endpoint, ListenAddress, Security};
 use kv_gateway::service::{Attributes, LocalMember, ServiceConfig};
 use kv_gateway::shares::Limits;
 use kv_gateway::url::Url;
@@ -104,7 +104,10 @@ fn endpoints(settings: &Settings) -> Result<Vec<Endpoint>> {
         ("--listen-metrics-urls", &settings.listen_metrics_urls, ListenerKind::Http),
     ] {
         for url in urls {
-            let address = resolve(option, &listen_address(url))?;
+            let address = match url.socket_path() {
+                Some(path) => ListenAddress::Unix(path.to_owned()),
+                None => ListenAddress::Tcp(resolve(option, &listen_address(url))?),
+            };
             let security = if url.is_https() { Security::Tls } else { Security::Plain };
             // A metrics URL never shares: its plain text would open a client port that requires certificates.
             match endpoints.iter_mut().find(|other| other.address == address && kind == ListenerKind::Main) {

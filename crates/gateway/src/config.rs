@@ -16,7 +16,7 @@ use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
 use kvstore_support::terminal::{DialFlags, ENDPOINTS_VARIABLE, ListenFlags, Nodes, find_nodes};
 use thiserror::Error;
 
-use crate::server::{Endpoint, LocalNode, Security};
+use crate::server::{Endpoint, ListenAddress, LocalNode, Security};
 use crate::service::{ServiceConfig, Tuning};
 use crate::shares::Limits;
 
@@ -99,11 +99,9 @@ impl Config {
         if let Some(tls) = &self.listen_tls {
             tls.log_cas();
         }
-        for &Endpoint { address, kind, security, option } in &self.listen {
+        for &Endpoint { ref address, kind, security, option } in &self.listen {
             let exposure = match (kind, &self.listen_tls) {
-                (ListenerKind::Http, _)
-                    if security == Security::Tls || address.ip().to_canonical().is_loopback() =>
-                {
+                (ListenerKind::Http, _) if security == Security::Tls || address.is_local() => {
                     continue;
                 }
                 (ListenerKind::Http, _) => "may read this gateway's /metrics, in plain text",
@@ -162,7 +160,12 @@ impl Flags {
         // With TLS, a browser checks the name itself.
         let hosts = (is_loopback && !serves_tls).then_some(hosts);
         let security = if serves_tls { Security::Tls } else { Security::Plain };
-        let listen = Endpoint { address: listen, kind: ListenerKind::Main, security, option: "--listen" };
+        let listen = Endpoint {
+            address: ListenAddress::Tcp(listen),
+            kind: ListenerKind::Main,
+            security,
+            option: "--listen",
+        };
         Ok(Config {
             listen: [listen].into_iter().chain(http).collect(),
             listen_tls: self.listen_tls.open(Role::Gateway, Vec::new()).map_err(unavailable)?,
@@ -214,7 +217,12 @@ fn http_endpoint(text: &str, listen: SocketAddr) -> anyhow::Result<Endpoint> {
         !shares_host || http.port() != listen.port(),
         "--http {text:?} is the port of --listen: choose another port"
     );
-    Ok(Endpoint { address: http, kind: ListenerKind::Http, security: Security::Plain, option: "--http" })
+    Ok(Endpoint {
+        address: ListenAddress::Tcp(http),
+        kind: ListenerKind::Http,
+        security: Security::Plain,
+        option: "--http",
+    })
 }
 
 /// Returns the address on which to listen for `name`, which is the `HOST:PORT` of `flag`.

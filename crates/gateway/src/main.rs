@@ -118,7 +118,7 @@ fn removed_setting() -> Option<&'static str> {
 fn serve(config: Config) -> anyhow::Result<()> {
     allocator::start_purging(None).context("cannot start a thread")?;
     let log = log_writer::init();
-    let address = config.listen[0].address;
+    let address = config.listen[0].address.clone();
     let result = Server::start(config).and_then(|server| {
         // The event loop handles signals from here on, and lets the calls in flight finish.
         pid_one::stop_exiting_on_signal();

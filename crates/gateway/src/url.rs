@@ -2,12 +2,14 @@
 
 use std::fmt;
 use std::net::IpAddr;
+use std::path::Path;
 use std::str::FromStr;
 
 use kvstore_core::wire::address;
 use thiserror::Error;
 
 /// A URL of the form `http://HOST:PORT` or `https://HOST:PORT`. The host may be a wildcard, and the port may be 0.
+/// Only [`Url::parse_tcp_or_unix`] also returns `unix://PATH` and `unixs://PATH`, which have the host `localhost` and port 0.
 ///
 /// It is displayed, compared and sorted as it was written, because launchers look for their spelling in the member
 /// list, and etcd derives member ids from it. Compare [`Url::address`] to recognise one listener in two spellings.
@@ -24,9 +26,21 @@ pub struct Url {
 pub struct InvalidUrl(String);
 
 impl Url {
-    /// Returns whether the scheme is `https`.
+    /// Parses the URL of a listener that may also be a Unix socket.
+    pub fn parse_tcp_or_unix(text: &str) -> Option<Self> {
+        let unix = Self { text: text.to_owned(), host: "localhost".to_owned(), port: 0 };
+        if unix.socket_path().is_some() { Some(unix) } else { Self::parse(text) }
+    }
+
+    /// Returns the path of a Unix socket. As in etcd, what looks like a host and a port is a part of it.
+    pub fn socket_path(&self) -> Option<&Path> {
+        let (scheme, path) = self.text.split_once("://")?;
+        (matches!(scheme, "unix" | "unixs") && !path.is_empty()).then_some(Path::new(path))
+    }
+
+    /// Returns whether the scheme is `https` or `unixs`.
     pub fn is_https(&self) -> bool {
-        self.text.starts_with("https:")
+        self.text.starts_with("https:") || self.text.starts_with("unixs:")
     }
 
     /// Returns the host: a name in lower case, or an IP address in its shortest form and without brackets.

@@ -5,12 +5,12 @@
 //! have vanished; failed nodes are detected by Raft heartbeats. Only Linux has the user timeout.
 
 use std::io::{self, Read, Write};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use kvstore_core::time::Duration;
 use mio::event::Event;
-use mio::net::{TcpListener, TcpStream};
+use mio::net::{TcpListener, TcpStream, UnixListener};
 use mio::{Interest, Registry, Token};
 use socket2::{Domain, SockRef, TcpKeepalive, Type};
 
@@ -141,19 +141,30 @@ pub fn above_connections(file: impl AsFd) -> Option<OwnedFd> {
     LISTENER_DESCRIPTORS.iter().find_map(|least| rustix::io::fcntl_dupfd_cloexec(&file, *least).ok())
 }
 
-/// A non-blocking TCP connection.
+/// A non-blocking TCP connection, or one that was [accepted on a Unix socket](Self::accept_unix).
 #[derive(Debug)]
 pub struct TcpSocket {
     stream: TcpStream,
+    /// Whether `stream` is a Unix socket, which reads and writes alike but has no IP address and no TCP options.
+    is_unix: bool,
 }
 
 impl TcpSocket {
+    /// Accepts a connection on a Unix socket, and registers it for events. It counts as one from 127.0.0.1.
+    ///
+    /// # Errors
+    /// Returns `WouldBlock` if no connection is waiting.
+    pub fn accept_unix(listener: &UnixListener, registry: &Registry, id: ConnectionId) -> io::Result<Self> {
+        let stream = OwnedFd::from(listener.accept()?.0).into();
+        Self { stream, is_unix: true }.register(registry, token(id))
+    }
+
     /// Starts to connect to `address`, and registers the socket for events under `token`.
     ///
     /// # Errors
     /// The attempt can fail immediately, with the same errors as `finish_connect`.
     pub fn connect(registry: &Registry, token: Token, address: SocketAddr) -> io::Result<Self> {
-        Self::register(registry, token, TcpStream::connect(address)?)
+        Self { stream: TcpStream::connect(address)?, is_unix: false }.register(registry, token)
     }
 
     /// Makes writes block while the kernel holds 128 KiB that it has not transmitted, instead of several MiB.
@@ -162,6 +173,9 @@ impl TcpSocket {
     /// # Errors
     /// Fails if the operating system rejects the option.
     pub fn limit_unsent(&self) -> io::Result<()> {
+        if self.is_unix {
+            return Ok(());
+        }
         let options = SockRef::from(&self.stream);
         ignore_if_reset(cfg_select! {
             target_os = "linux" => options.set_tcp_notsent_lowat(UNSENT_BYTES),
@@ -184,11 +198,19 @@ impl TcpSocket {
     /// # Errors
     /// Fails if mio cannot register the socket.
     pub fn register_again(self, registry: &Registry, token: Token) -> io::Result<Self> {
-        Self::register(registry, token, self.stream)
+        self.register(registry, token)
     }
 
-    fn register(registry: &Registry, token: Token, mut stream: TcpStream) -> io::Result<Self> {
-        let options = SockRef::from(&stream);
+    fn register(mut self, registry: &Registry, token: Token) -> io::Result<Self> {
+        if !self.is_unix {
+            self.set_tcp_options()?;
+        }
+        registry.register(&mut self.stream, token, Interest::READABLE | Interest::WRITABLE)?;
+        Ok(self)
+    }
+
+    fn set_tcp_options(&self) -> io::Result<()> {
+        let options = SockRef::from(&self.stream);
         ignore_if_reset(options.set_tcp_nodelay(true))?;
         let keepalive = TcpKeepalive::new()
             .with_time(KEEPALIVE_IDLE)
@@ -197,15 +219,14 @@ impl TcpSocket {
         ignore_if_reset(options.set_tcp_keepalive(&keepalive))?;
         #[cfg(target_os = "linux")]
         options.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
-        registry.register(&mut stream, token, Interest::READABLE | Interest::WRITABLE)?;
-        Ok(Self { stream })
+        Ok(())
     }
 }
 
 /// Wraps a socket that is already connected and non-blocking.
 impl From<std::net::TcpStream> for TcpSocket {
     fn from(stream: std::net::TcpStream) -> Self {
-        Self { stream: TcpStream::from_std(stream) }
+        Self { stream: TcpStream::from_std(stream), is_unix: false }
     }
 }
 
@@ -232,7 +253,7 @@ impl Socket for TcpSocket {
             // Take turns, so that a flood on one listener cannot starve the others.
             listeners.rotate_left(1);
             if !accepted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
-                return Self::register(&driver.registry, token(id), accepted?.0);
+                return Self { stream: accepted?.0, is_unix: false }.register(&driver.registry, token(id));
             }
         }
         Err(io::ErrorKind::WouldBlock.into())
@@ -244,11 +265,12 @@ impl Socket for TcpSocket {
     }
 
     fn is_at_loopback(&self) -> bool {
-        self.stream.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback())
+        self.is_unix
+            || self.stream.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback())
     }
 
     fn peer_address(&self) -> Option<SocketAddr> {
-        self.stream.peer_addr().ok()
+        if self.is_unix { Some((Ipv4Addr::LOCALHOST, 0).into()) } else { self.stream.peer_addr().ok() }
     }
 }
 

@@ -13,6 +13,7 @@ mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
@@ -162,11 +163,18 @@ pub fn read(
 impl Settings {
     fn new(mut values: Values, memory_bytes: u64) -> Result<Self> {
         let name = values.text("name").unwrap_or("default").to_owned();
-        let advertise_peer_urls = values.urls("initial-advertise-peer-urls", DEFAULT_PEER_URL)?;
+        let listen_peer_urls = values.urls("listen-peer-urls", DEFAULT_PEER_URL)?;
+        let mut advertise_peer_urls = values.urls("initial-advertise-peer-urls", DEFAULT_PEER_URL)?;
         let initial_cluster =
             values.parse("initial-cluster", "a list of NAME=http[s]://HOST:PORT", members)?;
+        // etcd would replace a URL that the list has too, and then reject the list.
+        if initial_cluster.as_ref().and_then(|members| members.get(&name)) != Some(&advertise_peer_urls) {
+            use_machine_address(&mut advertise_peer_urls, DEFAULT_PEER_URL, &listen_peer_urls[0]);
+        }
         let state = values.choice("initial-cluster-state", &[("new", false), ("existing", true)])?;
         let listen_client_urls = values.urls("listen-client-urls", DEFAULT_CLIENT_URL)?;
+        let mut advertise_client_urls = values.urls("advertise-client-urls", DEFAULT_CLIENT_URL)?;
+        use_machine_address(&mut advertise_client_urls, DEFAULT_CLIENT_URL, &listen_client_urls[0]);
         let mut listen_client_http_urls = values.urls("listen-client-http-urls", "")?;
         let mut listen_metrics_urls = values.urls("listen-metrics-urls", "")?;
         // etcd then serves no keys at those URLs, so operators leave them without TLS.
@@ -190,7 +198,7 @@ impl Settings {
         Ok(Self {
             data_dir: values.path("data-dir").unwrap_or_else(|| format!("{name}.etcd").into()),
             wal_dir: values.path("wal-dir"),
-            listen_peer_urls: values.urls("listen-peer-urls", DEFAULT_PEER_URL)?,
+            listen_peer_urls,
             listen_client_urls,
             listen_client_http_urls,
             listen_metrics_urls,
@@ -198,7 +206,7 @@ impl Settings {
                 .unwrap_or_else(|| [(name.clone(), advertise_peer_urls.clone())].into()),
             name,
             advertise_peer_urls,
-            advertise_client_urls: values.urls("advertise-client-urls", DEFAULT_CLIENT_URL)?,
+            advertise_client_urls,
             initial_cluster_token: values.raw("initial-cluster-token").unwrap_or("etcd-cluster").to_owned(),
             is_existing: state.unwrap_or(false),
             force_new_cluster: values.is_on("force-new-cluster"),
@@ -252,6 +260,30 @@ impl Settings {
         }
         Ok(())
     }
+}
+
+/// Replaces `advertised` with the machine's address if it is just the `default`, and the first `listener` is on 0.0.0.0.
+fn use_machine_address(advertised: &mut [Url], default: &str, listener: &Url) {
+    if let [url] = advertised
+        && url.to_string() == default
+        && listener.host() == "0.0.0.0"
+        && let Some(address) = machine_address()
+        && let Ok(replacement) = format!("http://{}", SocketAddr::new(address, listener.port())).parse()
+    {
+        *url = replacement;
+    }
+}
+
+/// Returns the source address of the default route, for IPv4 if there is one. This sends no packet.
+fn machine_address() -> Option<IpAddr> {
+    // These destinations are reserved for documentation, so only a default route leads to them.
+    [("0.0.0.0:0", "198.51.100.1:9"), ("[::]:0", "[2001:db8::1]:9")].into_iter().find_map(
+        |(any, destination)| {
+            let socket = UdpSocket::bind(any).ok()?;
+            socket.connect(destination).ok()?;
+            Some(socket.local_addr().ok()?.ip())
+        },
+    )
 }
 
 /// Parses `--initial-cluster`, in which a member with several URLs appears several times.

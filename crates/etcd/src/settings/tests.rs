@@ -63,6 +63,37 @@ fn names_and_urls_default_as_in_etcd() -> Result<()> {
 }
 
 #[test]
+fn listener_on_every_address_advertises_that_of_the_machine_instead_of_the_default() -> Result<()> {
+    let expected = |port, default: &str| match machine_address() {
+        Some(address) => format!("http://{}", SocketAddr::new(address, port)),
+        None => default.to_owned(),
+    };
+    let settings =
+        parse_file("listen-peer-urls: http://0.0.0.0:1\nlisten-client-urls: http://0.0.0.0:2", "")?;
+    assert_eq!(joined(&settings.initial_cluster["default"]), expected(1, DEFAULT_PEER_URL));
+    assert_eq!(joined(&settings.advertise_client_urls), expected(2, DEFAULT_CLIENT_URL));
+    for (line, kept) in [
+        ("--listen-peer-urls http://[::]:1", DEFAULT_PEER_URL),
+        ("--listen-peer-urls http://0.0.0.0:1 --initial-advertise-peer-urls http://a:1", "http://a:1"),
+        (
+            "--listen-peer-urls http://0.0.0.0:2380 --initial-cluster default=http://localhost:2380",
+            DEFAULT_PEER_URL,
+        ),
+    ] {
+        assert_eq!(joined(&parse(line)?.advertise_peer_urls), kept, "{line}");
+    }
+    Ok(())
+}
+
+#[test]
+fn old_key_for_peer_certificates_is_enforced_but_cannot_contradict_the_new_one() -> Result<()> {
+    let section = "peer-transport-security:\n  peer-client-cert-auth: true\n";
+    assert!(parse_file(section, "")?.peer_tls.client_cert_auth);
+    assert_fails(parse_file(&format!("{section}  client-cert-auth: false"), ""), "contradicts");
+    Ok(())
+}
+
+#[test]
 fn flags_have_the_syntax_of_go() -> Result<()> {
     let settings =
         parse("-name a -unsafe-no-fsync --name --help --force-new-cluster=F --initial-cluster-token=")?;

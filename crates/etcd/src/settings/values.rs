@@ -117,7 +117,13 @@ impl Values {
         for (key, text) in yaml::flatten(&text).with_context(|| format!("invalid --config-file {path}"))? {
             let flag = flags::find(&yaml::flag_name(&key));
             let flag = flag.with_context(|| format!("unknown key {key} in {path}: correct or remove it"))?;
-            self.set(flag, text, format!("{key} in {path}"))?;
+            if let Some(earlier) = self.set(flag, text, format!("{key} in {path}"))? {
+                ensure!(
+                    flag.treatment != Treatment::Security || self.raw(flag.name) == Some(&earlier.text),
+                    "{key} contradicts {}: remove one of them",
+                    earlier.source
+                );
+            }
         }
         for Value { flag, text, source } in replaced.into_values() {
             if flag.name.starts_with("root-password") && text.is_empty() {
@@ -239,10 +245,14 @@ impl Values {
         Ok(duration.filter(|duration| !duration.is_zero()))
     }
 
-    /// Returns the sorted, distinct URLs of a flag, or those in `default` if it has none.
+    /// Returns the sorted, distinct URLs of a flag, or those in `default` if it has none. Only peers need TCP.
     pub(super) fn urls(&self, name: &str, default: &str) -> Result<Vec<Url>> {
-        let parse = |text: &str| items(text).map(|url| url.parse().ok()).collect::<Option<BTreeSet<Url>>>();
-        let urls = self.parse(name, "a list of http://HOST:PORT or https://HOST:PORT", parse)?;
+        let (parse_one, expected): (fn(&str) -> Option<Url>, _) = match name.contains("peer") {
+            true => (|url| url.parse().ok(), "a list of http://HOST:PORT or https://HOST:PORT"),
+            false => (Url::parse_tcp_or_unix, "a list of http[s]://HOST:PORT or unix[s]://PATH"),
+        };
+        let parse = |text: &str| items(text).map(parse_one).collect::<Option<BTreeSet<Url>>>();
+        let urls = self.parse(name, expected, parse)?;
         Ok(urls.filter(|urls| !urls.is_empty()).or_else(|| parse(default)).into_iter().flatten().collect())
     }
 }

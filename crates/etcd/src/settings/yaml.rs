@@ -61,6 +61,8 @@ pub(super) fn flag_name(key: &str) -> String {
         }
         Some(("client-transport-security", key)) => key.to_owned(),
         Some(("peer-transport-security", key)) if key.starts_with("allowed-") => format!("peer-cert-{key}"),
+        // The sample file of etcd 3.3 has this spelling.
+        Some(("peer-transport-security", key @ "peer-client-cert-auth")) => key.to_owned(),
         Some(("peer-transport-security", key)) => format!("peer-{key}"),
         Some(("socket-options", key)) => format!("socket-{key}"),
         _ => key.to_owned(),

@@ -1,5 +1,6 @@
 //! Tests the client and metrics URLs, and their TLS options.
 
+use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
@@ -9,7 +10,7 @@ use kv_gateway::api::StatusRequest;
 use kvstore_support::local_cluster::{TIMEOUT, free_ports};
 use testkit::grpc_client::{GrpcClient, TlsFiles};
 
-use crate::harness::{Ca, Member, http_get, output_of};
+use crate::harness::{Ca, KV_ETCD, Member, http_get, output_of};
 
 /// Requests `url` without verifying the server.
 fn curl(url: &str, options: &[&str]) -> Result<String> {
@@ -69,6 +70,67 @@ fn port_0_is_replaced_by_a_free_port_that_the_log_reports() -> Result<()> {
     let address = line.split([' ', '"']).find(|word| word.starts_with("127.0.0.1:")).context("no address")?;
     assert!(is_served(&format!("http://{address}"), None));
     Ok(())
+}
+
+#[test]
+fn unix_sockets_serve_clients_and_metrics_as_in_etcd() -> Result<()> {
+    testkit::require_etcd();
+    for program in ["etcd", KV_ETCD] {
+        let mut member = Member::new("m")?;
+        member.program = program.into();
+        let directory = member.directory.path().to_owned();
+        let path = |name: &str| directory.join(name).display().to_string();
+        let ca = Ca::new()?;
+        let file = ca.issue("m", &["localhost"])?;
+        let absolute = format!("unix://{}", path("absolute"));
+        member.add_options(&[
+            "--listen-client-urls",
+            &format!("unix://plain:0,unixs://localhost:1,{absolute}"),
+        ]);
+        member.add_options(&[
+            "--advertise-client-urls=unix://plain:0",
+            "--listen-metrics-urls=unix://metrics:0",
+        ]);
+        member.add_options(&["--cert-file", &file, "--key-file", &file, "--trusted-ca-file", &ca.path()]);
+        // The second start finds the sockets that the first has left.
+        member.start()?;
+        member.kill()?;
+        member.start()?;
+
+        let list_members = |url: &str, options: &[&str]| {
+            let mut etcdctl = Command::new("etcdctl");
+            etcdctl
+                .current_dir(&directory)
+                .args(["--dial-timeout=30s", "--command-timeout=30s"])
+                .args(options);
+            output_of(etcdctl.args(["--endpoints", url, "member", "list"]))
+        };
+        assert!(list_members("unix://plain:0", &[])?.contains("unix://plain:0"));
+        list_members(&absolute, &[])?;
+        list_members("unixs://localhost:1", &["--cacert", &ca.path(), "--cert", &file, "--key", &file])?;
+        assert!(curl("https://localhost/version", &["--unix-socket", &path("localhost:1")]).is_err());
+        let metrics = curl("http://localhost/metrics", &["--unix-socket", &path("metrics:0")])?;
+        assert!(metrics.contains("etcd_server_has_leader 1"));
+        member.terminate()?;
+        assert!(!fs::exists(path("plain:0"))?, "{program}");
+    }
+    Ok(())
+}
+
+#[test]
+fn unix_socket_replaces_neither_a_file_nor_a_socket_in_use() -> Result<()> {
+    let mut first = Member::new("first")?;
+    let [socket, file] =
+        ["socket", "file"].map(|name| first.directory.path().join(name).display().to_string());
+    first.add_options(&["--listen-client-urls", &format!("unix://{socket}")]).start()?;
+    fs::write(&file, "kept")?;
+    for path in [&socket, &file] {
+        let mut second = Member::new("second")?;
+        let log = second.add_options(&["--listen-client-urls", &format!("unix://{path}")]).fail_to_start()?;
+        assert!(log.contains(&format!("cannot listen on {path}")));
+    }
+    assert_eq!(fs::read_to_string(&file)?, "kept");
+    curl("http://localhost/version", &["--unix-socket", &socket]).map(drop)
 }
 
 #[test]

@@ -1,14 +1,17 @@
 //! The listening sockets, for callers and for probes.
 
-use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::ops::RangeFrom;
 use std::os::fd::AsFd;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
+use std::{fmt, fs, io};
 
 use anyhow::Context;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_net::{self as net, ConnectionId, ListenerKind, Port, Socket, TcpDriver, TcpSocket};
-use mio::Registry;
+use mio::net::{UnixListener, UnixStream};
+use mio::{Interest, Registry};
 
 use super::limits::MAX_PROBE_CONNECTIONS;
 
@@ -20,16 +23,44 @@ const PROBE_ACCEPTS_PER_TURN: usize = MAX_PROBE_CONNECTIONS / 8;
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// An address on which the gateway listens, and what it serves there.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
-    /// The address. With port 0, the operating system chooses a port.
-    pub address: SocketAddr,
+    /// The address.
+    pub address: ListenAddress,
     /// [`ListenerKind::Main`] serves callers, and [`ListenerKind::Http`] only probes and metrics.
     pub kind: ListenerKind,
     /// Whether connections use TLS.
     pub security: Security,
     /// The option that gave the address, for messages.
     pub option: &'static str,
+}
+
+/// The address of an [`Endpoint`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ListenAddress {
+    /// A TCP port. With port 0, the operating system chooses one.
+    Tcp(SocketAddr),
+    /// The path of a Unix socket.
+    Unix(PathBuf),
+}
+
+impl ListenAddress {
+    /// Returns whether only this machine can connect.
+    pub fn is_local(&self) -> bool {
+        match self {
+            Self::Tcp(address) => address.ip().to_canonical().is_loopback(),
+            Self::Unix(_) => true,
+        }
+    }
+}
+
+impl fmt::Display for ListenAddress {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tcp(address) => address.fmt(formatter),
+            Self::Unix(path) => path.display().fmt(formatter),
+        }
+    }
 }
 
 /// Whether the connections to an [`Endpoint`] use TLS.
@@ -43,11 +74,51 @@ pub enum Security {
     Either,
 }
 
+/// A listening socket, with the registry for its connections.
+enum Source {
+    Tcp(TcpDriver),
+    Unix(UnixListener, Registry),
+}
+
+impl Source {
+    /// Listens on `address`, and replaces a port 0 in it by the chosen port.
+    fn open(registry: Registry, address: &mut ListenAddress) -> io::Result<Self> {
+        match address {
+            ListenAddress::Tcp(address) => {
+                let port = Port::take(*address)?;
+                *address = TcpListener::from(port.as_fd().try_clone_to_owned()?).local_addr()?;
+                TcpDriver::listen(registry, port).map(Self::Tcp)
+            }
+            ListenAddress::Unix(path) => {
+                if is_stale_socket(path) {
+                    fs::remove_file(&path)?;
+                }
+                let mut listener = UnixListener::bind(path)?;
+                registry.register(&mut listener, net::LISTENER, Interest::READABLE)?;
+                Ok(Self::Unix(listener, registry))
+            }
+        }
+    }
+
+    fn accept(&mut self, id: ConnectionId) -> io::Result<TcpSocket> {
+        match self {
+            Self::Tcp(driver) => TcpSocket::accept(driver, ListenerKind::Main, id),
+            Self::Unix(listener, registry) => TcpSocket::accept_unix(listener, registry, id),
+        }
+    }
+}
+
+/// Returns whether `path` is a socket on which no process listens, as after a crash.
+fn is_stale_socket(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
+        && UnixStream::connect(path).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+}
+
 /// Accepts connections on one endpoint. All listeners share the poll token [`net::LISTENER`].
 pub(super) struct Listener {
     /// The endpoint, with the port that was chosen for port 0.
     pub(super) endpoint: Endpoint,
-    driver: TcpDriver,
+    source: Source,
     /// The time at which to accept connections even without an event.
     pub(super) due: Instant,
 }
@@ -55,13 +126,13 @@ pub(super) struct Listener {
 impl Listener {
     /// Listens on `endpoint`.
     pub(super) fn open(registry: &Registry, mut endpoint: Endpoint) -> anyhow::Result<Self> {
-        let Endpoint { address, kind, option, .. } = endpoint;
-        let port = Port::take(address).with_context(|| match kind {
+        let source = Source::open(registry.try_clone()?, &mut endpoint.address);
+        let Endpoint { address, kind, option, .. } = &endpoint;
+        let source = source.with_context(|| match kind {
             ListenerKind::Main => format!("cannot listen on {address}"),
             ListenerKind::Http => format!("{option}: cannot listen on {address}"),
         })?;
-        endpoint.address = TcpListener::from(port.as_fd().try_clone_to_owned()?).local_addr()?;
-        Ok(Self { endpoint, driver: TcpDriver::listen(registry.try_clone()?, port)?, due: Instant::MAX })
+        Ok(Self { endpoint, source, due: Instant::MAX })
     }
 
     /// Accepts one turn's share of the waiting connections, and passes each to `add` with an id from `ids`.
@@ -79,7 +150,7 @@ impl Listener {
             ListenerKind::Http => PROBE_ACCEPTS_PER_TURN,
         };
         for id in ids.take(limit) {
-            match TcpSocket::accept(&mut self.driver, ListenerKind::Main, ConnectionId::from_u64(id)) {
+            match self.source.accept(ConnectionId::from_u64(id)) {
                 Ok(socket) => add(id, socket),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.due = Instant::MAX,
                 Err(error) if net::is_exhausted(&error) => self.due = now + ACCEPT_RETRY,
@@ -88,6 +159,15 @@ impl Listener {
             if now < self.due {
                 return;
             }
+        }
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        if let ListenAddress::Unix(path) = &self.endpoint.address {
+            // The next start replaces a socket that is left.
+            _ = fs::remove_file(path);
         }
     }
 }

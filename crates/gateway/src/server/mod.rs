@@ -42,7 +42,7 @@ use self::connections::{Connections, TurnOutput};
 use self::hand_over::HandOvers;
 use self::limits::{REMOVAL_TIMEOUT, RequestLimit, SHUTDOWN_TIMEOUT};
 use self::listener::Listener;
-pub use self::listener::{Endpoint, Security};
+pub use self::listener::{Endpoint, ListenAddress, Security};
 pub use self::metrics::CallMetrics;
 pub use self::pages::Page;
 use self::probes::Probes;
@@ -128,7 +128,7 @@ impl Server {
         // If the wake-up fails, the next turn collects the result.
         let wake: Wake = Arc::new(move || _ = waker.wake());
 
-        let open = |endpoint: &Endpoint| Listener::open(poll.registry(), *endpoint);
+        let open = |endpoint: &Endpoint| Listener::open(poll.registry(), endpoint.clone());
         let listeners = config.listen.iter().map(open).collect::<anyhow::Result<_>>()?;
         let mut signals = Signals::new([SIGTERM, SIGINT]).context("cannot handle signals")?;
         poll.registry().register(&mut signals, SIGNALS, Interest::READABLE)?;
@@ -173,8 +173,8 @@ impl Server {
     }
 
     /// Returns the endpoints that the gateway listens on.
-    pub fn endpoints(&self) -> impl Iterator<Item = Endpoint> {
-        self.listeners.iter().map(|listener| listener.endpoint)
+    pub fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
+        self.listeners.iter().map(|listener| &listener.endpoint)
     }
 
     /// Returns a function with which another thread makes [`step`](Self::step) return.
