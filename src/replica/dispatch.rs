@@ -68,6 +68,12 @@ impl<D: Disk> Replica<D> {
             pending.requester.proof = None;
             pending.author = Author::Anonymous;
         }
+        // A member of release 0.1 could decode a larger write neither as an entry nor as a relayed request.
+        if let RequestBody::Write(write) = &pending.request.body
+            && self.configuration().is_some_and(|latest| latest.cluster_version < LARGE_REQUESTS)
+        {
+            kv::check_write_size(&write.operation, USUAL_REQUEST_BYTES)?;
+        }
         if let Some(leader) = self.relay_target(&pending) {
             // The leader checks the user, but it may have been started without the root password.
             if self.awaits_root() {
@@ -323,9 +329,6 @@ impl<D: Disk> Replica<D> {
         has_turn: bool,
     ) -> Result<(), RequestError> {
         kv::check_write(&write)?;
-        if self.configuration().is_some_and(|configuration| configuration.cluster_version < LARGE_REQUESTS) {
-            kv::check_write_size(&write.operation, USUAL_REQUEST_BYTES)?;
-        }
         // The check above also runs on old log entries, so it must accept this operation.
         if matches!(write.operation, Operation::Follow { .. }) {
             return Err(RequestError::Store(StoreError::OutOfStep));
