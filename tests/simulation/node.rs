@@ -184,6 +184,32 @@ pub(crate) fn index_of(id: NodeId) -> usize {
     usize::try_from(id.0).expect("small") - 1
 }
 
+fn replica_options(start: &Start, versions: VersionRange) -> ReplicaOptions {
+    let Timing { heartbeat, election_min, election_max } = start.timing;
+    ReplicaOptions {
+        address: start.advertise.clone(),
+        raft: raft::Config {
+            heartbeat,
+            election_min,
+            election_max,
+            resumes_leadership: start.always_relays,
+            seed: start.seed,
+            ..start.limits.raft
+        },
+        sessions: start.limits.sessions,
+        versions,
+        upgrade_after: election_max * 2,
+        slow_call: Duration::from_millis(300),
+        users: users::options(start.token_ttl),
+        max_watches: 1 << 16,
+        memory_bytes: 8 << 30,
+        max_data_bytes: start.max_data_bytes,
+        fsync: true,
+        contact_of: start.always_relays.then_some((|_| Contact::default()) as ContactOf),
+        snapshots: start.snapshots,
+    }
+}
+
 impl SimNode {
     pub(crate) fn new(index: usize, disk: SimDisk) -> Self {
         let slow_until = (Instant::ZERO, Duration::ZERO);
@@ -294,29 +320,8 @@ impl SimNode {
         let key = start.pipes.is_some().then(|| storage.private_key(random)).transpose()?;
         let wake: Wake = Arc::new(|| {}); // the world schedules job completions itself
         storage.start_workers(&wake).expect("threads are not simulated");
-        let Timing { heartbeat, election_min, election_max } = start.timing;
-        let options = ReplicaOptions {
-            address: start.advertise.clone(),
-            raft: raft::Config {
-                heartbeat,
-                election_min,
-                election_max,
-                resumes_leadership: start.always_relays,
-                seed: start.seed,
-                ..start.limits.raft
-            },
-            sessions: start.limits.sessions,
-            versions,
-            upgrade_after: election_max * 2,
-            slow_call: Duration::from_millis(300),
-            users: users::options(start.token_ttl),
-            max_watches: 1 << 16,
-            memory_bytes: 8 << 30,
-            max_data_bytes: start.max_data_bytes,
-            fsync: true,
-            contact_of: start.always_relays.then_some((|_| Contact::default()) as ContactOf),
-            snapshots: start.snapshots,
-        };
+        let options = replica_options(&start, versions);
+        let heartbeat = start.timing.heartbeat;
         let local = start.clock.at(now);
         let mut in_memory = recovered.clone();
         let recovered = with_omitted_entries(recovered, &self.disk);

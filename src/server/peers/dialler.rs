@@ -708,7 +708,8 @@ mod tests {
         let member = MEMBER;
         let met = vec![member];
         let versions = VersionRange::SUPPORTED;
-        dialler.report = Some(PeerReport { member, address: String::new(), cluster: None, met, versions });
+        dialler.report =
+            Some(PeerReport { member, address: String::new(), cluster: None, met, versions, key: None });
         dialler.on_link_lost(true);
         assert!(dialler.report.is_none(), "the report is discarded with the link");
         dialler.on_dial(DIAL);
