@@ -6,7 +6,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::timer_wheel::TimerKey;
 use kvstore_core::wire::entry::PublicKey;
 use kvstore_core::wire::frame::FrameError;
-use kvstore_core::wire::hello::{PeerHello, Reject};
+use kvstore_core::wire::hello::{PeerHello, Process, Proof, Reject};
 use kvstore_net::tls::TlsError;
 use kvstore_net::{self as net, ConnectionId, Socket, Stream};
 use thiserror::Error;
@@ -93,10 +93,10 @@ pub(crate) struct ConnectionSlot<S> {
 pub(crate) enum KeyExchange {
     /// This node has dialled, and has sent this hello.
     HelloSent(PeerHello),
-    /// This node has received this hello, and has sent its proof with this nonce.
-    Challenged(PeerHello, u128),
-    /// The remote node has proven this key.
-    Proven(PublicKey),
+    /// This node has received this hello, and has sent this proof.
+    Challenged(PeerHello, Proof),
+    /// This remote process has proven this key.
+    Proven(Process, PublicKey),
 }
 
 impl<S: Socket> ConnectionSlot<S> {

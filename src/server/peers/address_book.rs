@@ -362,14 +362,23 @@ impl AddressBook {
                 || vacated == AlternateAddresses::Listed && is_missed_move(view, hello))
     }
 
-    /// Returns whether this node has no leader, and finds most of the other voters gone from their addresses. They may
-    /// all have been replaced, so that no known member is left to introduce the current ones.
+    /// Returns whether this node has no leader, and finds most of the other voters gone from their addresses or unusable.
+    /// They may all have been replaced, so that no known member is left to introduce the current ones.
     pub(super) fn is_cut_off(&self, view: &ClusterView) -> bool {
         let voters = view.membership().configurations.last().into_iter().flat_map(Configuration::voters);
         let others = voters.filter(|voter| *voter != view.local_member());
-        let (there, gone): (Vec<_>, Vec<_>) =
-            others.partition(|voter| self.vacated(view, voter.id) == AlternateAddresses::No);
+        let (there, gone): (Vec<_>, Vec<_>) = others.partition(|voter| {
+            self.vacated(view, voter.id) == AlternateAddresses::No
+                && !self.noted_for(voter.id).any(Dialler::is_rejected)
+        });
         !view.has_leader && gone.len() > there.len()
+    }
+
+    /// Returns whether the sender of `hello` advertises an address that the log has for it. It is then trusted only at
+    /// those addresses, whatever was seen there while it was down. Without TLS, a process at another address could
+    /// otherwise relay the handshake of a member that has just restarted.
+    pub(super) fn has_stayed(&self, hello: &PeerHello) -> bool {
+        self.noted_for(hello.node).any(|dialler| dialler.address() == hello.advertise)
     }
 
     /// Returns whether node `id` is trusted at `entry` without any sign that it has moved.
@@ -383,10 +392,13 @@ impl AddressBook {
         &mut self,
         view: &ClusterView,
         entry: usize,
-        member: Member,
+        hello: &PeerHello,
     ) -> Result<(), Reject> {
+        let member = hello.member();
         let id = member.id;
-        if self.is_expected(view, entry, id) || self.elsewhere(view, member) != AlternateAddresses::No {
+        let may_have_moved =
+            !self.has_stayed(hello) && self.elsewhere(view, member) != AlternateAddresses::No;
+        if self.is_expected(view, entry, id) || may_have_moved {
             return Ok(());
         }
         self[entry].on_member_at_other_address(member);

@@ -87,11 +87,13 @@ impl Peers {
         member: Member,
         asked: &[DialNumber],
     ) -> Vec<ConnectionId> {
-        let is_expected = self.book[entry].is_noted(member.id) || self.book[entry].is_listed();
+        let is_noted = self.book[entry].is_noted(member.id);
+        let is_expected = is_noted || self.book[entry].is_listed();
         let is_decided = |Claim { hello, since }: &Claim| {
             hello.member() == member
                 && asked.contains(&hello.dial)
                 && self.may_respond(entry, member)
+                && (is_noted || !self.is_member() || !self.book.has_stayed(hello))
                 && (is_expected || self.book.has_left(&self.view, entry, hello, *since))
         };
         self.claims.iter().filter(|(_, claim)| is_decided(claim)).map(|(connection, _)| *connection).collect()

@@ -337,6 +337,11 @@ impl Dialler {
         }
     }
 
+    /// Returns whether the last dial ended in a rejection by either side, and the node has not connected since.
+    pub(super) fn is_rejected(&self) -> bool {
+        matches!(self.last_error, Some(DialError::Rejected(..))) && self.state != DialState::Resting
+    }
+
     pub(super) fn last_error(&self) -> Option<&DialError> {
         self.last_error.as_ref()
     }

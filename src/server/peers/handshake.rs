@@ -58,7 +58,7 @@ impl Peers {
         self.on_seen(now, entry, ProbeResult::Node(hello.member()));
         self.exit_if_proven_stale(entry, &hello);
         self.may_link(Some(entry), &hello)?;
-        self.book.check_place(&self.view, entry, hello.member())?;
+        self.book.check_place(&self.view, entry, &hello)?;
         self.book.learn(&self.view, entry, &hello);
         let dial = self.book[entry].dial();
         if dial.is_some_and(|dial| dial.is_outdated) {

@@ -22,6 +22,7 @@ use rand::RngExt;
 
 use super::dialler::{DIAL_TIMEOUT, DialFailure, MAX_PAUSE};
 use super::plain_fallback::PlainFallback;
+use super::proof::check_response;
 use super::{Effect, MembershipView, Peers};
 use crate::replica::check_commands;
 use crate::server::conn::{
@@ -338,9 +339,10 @@ impl Links {
             None if hello.versions.highest >= MEMBER_KEYS && !self.peers.is_handshaken(id) => {
                 let nonce = self.peers.random.random();
                 let binding = connections.tls(id).and_then(Tls::channel_binding);
-                let challenge = self.peers.view.identity().key.challenge(&hello, nonce, binding);
+                let local = self.peers.hello(id).process();
+                let challenge = self.peers.view.identity().key.challenge(&hello, local, nonce, binding);
                 connections.queue(id, FrameKind::Proof, |out| challenge.encode(out));
-                set_key_exchange(connections, id, KeyExchange::Challenged(hello, nonce));
+                set_key_exchange(connections, id, KeyExchange::Challenged(hello, challenge));
                 Ok(())
             }
             _ => self.judge_hello(connections, id, entry, hello),
@@ -362,12 +364,12 @@ impl Links {
             Some(KeyExchange::HelloSent(hello)) => {
                 let response = key.respond(&hello, &proof, binding)?;
                 connections.queue(id, FrameKind::Proof, |out| response.encode(out));
-                set_key_exchange(connections, id, KeyExchange::Proven(proof.key));
+                set_key_exchange(connections, id, KeyExchange::Proven(proof.acceptor, proof.key));
                 Ok(())
             }
-            Some(KeyExchange::Challenged(hello, nonce)) => {
-                key.check_response(&hello, nonce, &proof, binding)?;
-                set_key_exchange(connections, id, KeyExchange::Proven(proof.key));
+            Some(KeyExchange::Challenged(hello, challenge)) => {
+                check_response(&hello, &challenge, &proof, binding)?;
+                set_key_exchange(connections, id, KeyExchange::Proven(hello.process(), proof.key));
                 self.judge_hello(connections, id, None, hello)
             }
             _ => Err(malformed("unexpected proof on this connection".to_owned())),
@@ -382,7 +384,7 @@ impl Links {
         entry: Option<usize>,
         hello: PeerHello,
     ) -> Result<(), Reject> {
-        let hello = PeerHello { key: proven_key(connections, id), ..hello };
+        let hello = PeerHello { key: proven_key(connections, id, &hello), ..hello };
         let result = self.peers.on_hello(connections.now(), id, entry, hello);
         result.map_err(|rejection| self.peers.with_sender(id, rejection))?;
         // If the connection is neither verified nor awaiting verification, it is a duplicate or leads back to
@@ -447,7 +449,7 @@ impl Links {
         let (reason, message) = match decode_all("rejection", payload, Reject::decode) {
             Ok(mut rejection) => {
                 if let Some(sender) = &mut rejection.sender {
-                    sender.key = proven_key(connections, id);
+                    sender.key = proven_key(connections, id, sender);
                 }
                 if connections.identify_node(id, None).is_ok() {
                     let removal = self.peers.on_rejection(connections.now(), id, entry, &rejection);
@@ -601,9 +603,14 @@ fn set_key_exchange<S: Socket>(connections: &mut Connections<S>, id: ConnectionI
     }
 }
 
-fn proven_key<S: Socket>(connections: &Connections<S>, id: ConnectionId) -> Option<PublicKey> {
+/// Returns the key that the sender of `hello` has proven on this connection.
+fn proven_key<S: Socket>(
+    connections: &Connections<S>,
+    id: ConnectionId,
+    hello: &PeerHello,
+) -> Option<PublicKey> {
     match connections.get(id)?.key_exchange.as_deref()? {
-        KeyExchange::Proven(key) => Some(*key),
+        KeyExchange::Proven(process, key) => (*process == hello.process()).then_some(*key),
         KeyExchange::HelloSent(_) | KeyExchange::Challenged(..) => None,
     }
 }

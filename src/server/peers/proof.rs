@@ -15,7 +15,7 @@
 //! The exchange only shows which key is at the other end. `link_rules.rs` compares that key with the configuration.
 
 use kvstore_core::wire::entry::PublicKey;
-use kvstore_core::wire::hello::{PeerHello, Proof, Reject, RejectReason};
+use kvstore_core::wire::hello::{PeerHello, Process, Proof, Reject, RejectReason};
 use kvstore_core::wire::layout::to_bytes;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
@@ -41,9 +41,16 @@ impl NodeKey {
         PublicKey(self.0.public_key().as_ref().try_into().expect("a public key has 32 bytes"))
     }
 
-    /// Returns the accepting node's proof for a connection that began with `hello`. `nonce` must be random.
-    pub fn challenge(&self, hello: &PeerHello, nonce: u128, binding: ChannelBinding) -> Proof {
-        self.sign(&transcript(ACCEPTING, hello, self.public(), nonce, binding), nonce)
+    /// Returns the proof of `acceptor` for a connection that began with `hello`. `nonce` must be random.
+    pub fn challenge(
+        &self,
+        hello: &PeerHello,
+        acceptor: Process,
+        nonce: u128,
+        binding: ChannelBinding,
+    ) -> Proof {
+        let unsigned = Proof { key: self.public(), acceptor, nonce, signature: [0; 64] };
+        Proof { signature: self.sign(&transcript(ACCEPTING, hello, &unsigned, binding)), ..unsigned }
     }
 
     /// Verifies the accepting node's proof for the `hello` that this node has sent, and returns this node's proof.
@@ -56,35 +63,29 @@ impl NodeKey {
         challenge: &Proof,
         binding: ChannelBinding,
     ) -> Result<Proof, Reject> {
-        verify(&transcript(ACCEPTING, hello, challenge.key, challenge.nonce, binding), challenge)?;
-        Ok(self.sign(&transcript(DIALLING, hello, challenge.key, challenge.nonce, binding), challenge.nonce))
+        verify(&transcript(ACCEPTING, hello, challenge, binding), challenge)?;
+        let signature = self.sign(&transcript(DIALLING, hello, challenge, binding));
+        Ok(Proof { key: self.public(), signature, ..challenge.clone() })
     }
 
-    /// Verifies the dialling node's response to the [challenge](Self::challenge) with `nonce`.
-    pub(super) fn check_response(
-        &self,
-        hello: &PeerHello,
-        nonce: u128,
-        response: &Proof,
-        binding: ChannelBinding,
-    ) -> Result<(), Reject> {
-        verify(&transcript(DIALLING, hello, self.public(), nonce, binding), response)
-    }
-
-    fn sign(&self, transcript: &[u8], nonce: u128) -> Proof {
-        let signature = self.0.sign(transcript).as_ref().try_into().expect("a signature has 64 bytes");
-        Proof { key: self.public(), nonce, signature }
+    fn sign(&self, transcript: &[u8]) -> [u8; 64] {
+        self.0.sign(transcript).as_ref().try_into().expect("a signature has 64 bytes")
     }
 }
 
-fn transcript(
-    side: &[u8],
+/// Verifies the dialling node's response to the [challenge](NodeKey::challenge) that this node has sent.
+pub(super) fn check_response(
     hello: &PeerHello,
-    acceptor: PublicKey,
-    nonce: u128,
+    challenge: &Proof,
+    response: &Proof,
     binding: ChannelBinding,
-) -> Vec<u8> {
-    [side, &to_bytes(hello), &acceptor.0, &nonce.to_le_bytes(), &to_bytes(&binding)].concat()
+) -> Result<(), Reject> {
+    verify(&transcript(DIALLING, hello, challenge, binding), response)
+}
+
+fn transcript(side: &[u8], hello: &PeerHello, challenge: &Proof, binding: ChannelBinding) -> Vec<u8> {
+    let Proof { key, acceptor, nonce, .. } = challenge;
+    [side, &to_bytes(hello), &key.0, &to_bytes(acceptor), &nonce.to_le_bytes(), &to_bytes(&binding)].concat()
 }
 
 fn verify(transcript: &[u8], proof: &Proof) -> Result<(), Reject> {
@@ -108,10 +109,10 @@ mod tests {
     fn proofs_hold_only_for_their_own_hello_nonce_acceptor_and_tls_session() {
         let [dialler, acceptor, third] = [1, 2, 3].map(key_of);
         let sent = hello(1, 1);
-        let challenge = acceptor.challenge(&sent, 7, SESSION);
+        let challenge = acceptor.challenge(&sent, hello(2, 1).process(), 7, SESSION);
         let response = dialler.respond(&sent, &challenge, SESSION).unwrap();
         assert_eq!(response.key, dialler.public());
-        assert_eq!(acceptor.check_response(&sent, 7, &response, SESSION), Ok(()));
+        assert_eq!(check_response(&sent, &challenge, &response, SESSION), Ok(()));
 
         let later = PeerHello { dial: DialNumber(5), ..sent.clone() };
         let redirected = PeerHello { advertise: "192.0.2.66:9".to_owned(), ..sent.clone() };
@@ -119,12 +120,18 @@ mod tests {
             [(&later, SESSION), (&redirected, SESSION), (&sent, Some([2; 32])), (&sent, None)]
         {
             assert!(dialler.respond(seen, &challenge, session).is_err());
-            assert!(acceptor.check_response(seen, 7, &response, session).is_err());
+            assert!(check_response(seen, &challenge, &response, session).is_err());
         }
-        assert!(acceptor.check_response(&sent, 8, &response, SESSION).is_err(), "a replay");
-        assert!(third.check_response(&sent, 7, &response, SESSION).is_err(), "meant for another node");
-        assert!(acceptor.check_response(&sent, 7, &challenge, SESSION).is_err(), "a reflection");
+        for altered in [
+            Proof { nonce: 8, ..challenge.clone() },
+            Proof { key: third.public(), ..challenge.clone() },
+            Proof { acceptor: hello(2, 9).process(), ..challenge.clone() },
+        ] {
+            assert!(dialler.respond(&sent, &altered, SESSION).is_err(), "{altered:?}");
+            assert!(check_response(&sent, &altered, &response, SESSION).is_err(), "{altered:?}");
+        }
+        assert!(check_response(&sent, &challenge, &challenge, SESSION).is_err(), "a reflection");
         let stolen = Proof { key: third.public(), ..response };
-        assert!(acceptor.check_response(&sent, 7, &stolen, SESSION).is_err());
+        assert!(check_response(&sent, &challenge, &stolen, SESSION).is_err());
     }
 }

@@ -45,6 +45,7 @@ pub(in crate::server) fn create_node<D: Disk>(
     if config.users.root_hash.is_some() && !replica.supports_users() {
         return Err(StartError::RootPasswordTooEarly);
     }
+    check_key(config, &replica, &key)?;
     drop(ports.responder);
     let now = clock.now();
     peers::warn_of_list(&config.peers, replica.configuration());
@@ -87,6 +88,20 @@ pub(in crate::server) fn create_node<D: Disk>(
         .with_steps(steps)
         .with_listener(config.role, config.handle.clone());
     Ok(Node::new(bus, replica, config.timing.heartbeat, now))
+}
+
+/// Fails if the log has another key for this node. A cluster's only member is exempt, and records its new key itself.
+fn check_key<D: Disk>(config: &ServerConfig, replica: &Replica<D>, key: &NodeKey) -> Result<(), StartError> {
+    let local = replica.raft().member();
+    if let Some(configuration) = replica.configuration()
+        && configuration.members().count() > 1
+        && let Some(record) = configuration.record(local.id)
+        && record.member() == Some(local)
+        && record.key.is_some_and(|recorded| recorded != key.public())
+    {
+        return Err(StartError::WrongKey { directory: config.data_dir.display().to_string() });
+    }
+    Ok(())
 }
 
 fn warn_of_memory(config: &ServerConfig) {

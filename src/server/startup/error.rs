@@ -19,6 +19,15 @@ pub enum StartError {
          the cluster has that version"
     )]
     RootPasswordTooEarly,
+    /// The data directory's key differs from the one in its log, so the other members would reject this node.
+    #[error(
+        "the file `key` in {directory} was lost or damaged: the cluster knows this member by another key. Restore that \
+         file, or replace the member"
+    )]
+    WrongKey {
+        /// The path of the data directory.
+        directory: String,
+    },
     /// The data directory's key cannot be read or created.
     #[error(transparent)]
     Key(#[from] kvstore_storage::OpenError),

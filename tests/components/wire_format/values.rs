@@ -468,8 +468,9 @@ pub(super) fn peer_hello() -> impl Strategy<Value = PeerHello> {
 }
 
 pub(super) fn proof() -> impl Strategy<Value = Proof> {
-    any::<([u8; 32], u128, u8)>().prop_map(|(key, nonce, byte)| Proof {
+    (any::<([u8; 32], u128, u8)>(), peer_hello()).prop_map(|((key, nonce, byte), hello)| Proof {
         key: PublicKey(key),
+        acceptor: hello.process(),
         nonce,
         signature: [byte; 64],
     })

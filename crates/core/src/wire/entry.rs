@@ -176,9 +176,11 @@ impl MemberRecord {
         Some(Member { id: self.id, incarnation: self.directory? })
     }
 
-    /// Returns the only address from which the node may join, if it was invited at one and has not joined yet.
+    /// Returns the only address from which a new data directory may join under this id, if there is one. That is the
+    /// address of an invitation, or of a lost member whose metadata can name it.
     pub fn invited_at(&self) -> Option<&str> {
-        (self.directory.is_none() && !self.address.is_empty()).then_some(&self.address)
+        let is_fixed = self.directory.is_none() || self.is_awaited() && !self.metadata.is_empty();
+        (is_fixed && !self.address.is_empty()).then_some(&self.address)
     }
 
     /// Returns whether a new data directory may join under this id.

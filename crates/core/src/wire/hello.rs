@@ -6,7 +6,8 @@
 //!              | index at which it was a member u64 | has moved bool
 //!              | committed voters: option of (index u64, list of (id u64, incarnation u64))
 //!              | lowest cluster version u32 | highest cluster version u32
-//! Proof        key (32 bytes) | nonce u128 | signature (64 bytes)
+//! Proof        key (32 bytes) | acceptor: (id u64, incarnation u64, boot u64, advertise string)
+//!              | nonce u128 | signature (64 bytes)
 //! DialBack     node u64 | advertise string | list of dial u64
 //! Confirmation node u64 | incarnation u64 | boot u64 | list of dial u64
 //! ClientHello  empty
@@ -92,6 +93,11 @@ impl PeerHello {
         Member { id: self.node, incarnation: self.incarnation }
     }
 
+    /// Returns the process that has sent this hello.
+    pub fn process(&self) -> Process {
+        Process { member: self.member(), boot: self.boot, advertise: self.advertise.clone() }
+    }
+
     fn has_id(&self) -> bool {
         self.node >= NodeId::MIN
     }
@@ -106,21 +112,36 @@ layout! {
 }
 formats! { part PeerHello }
 
+/// One run of a node: the part of its hellos that does not change.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Process {
+    /// The node's id and incarnation.
+    pub member: Member,
+    /// The node's boot number.
+    pub boot: BootNumber,
+    /// The `HOST:PORT` that the node advertises.
+    pub advertise: String,
+}
+
+layout! { struct Process { member, boot, advertise } }
+
 /// Proves that the sender has the private key of a data directory. The accepting node sends its proof in response to
 /// the first hello, and the dialling node responds with its own. Nodes of release 0.1 neither send nor receive one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proof {
     /// The sender's key.
     pub key: PublicKey,
+    /// The accepting node, whose hello follows later and is not signed. The dialling node repeats it.
+    pub acceptor: Process,
     /// A random number that the accepting node chooses, so that the dialling node's proof cannot be replayed. The
     /// dialling node repeats it.
     pub nonce: u128,
-    /// The Ed25519 signature of the sender's side, the first hello, the accepting node's key, the nonce and the TLS
+    /// The Ed25519 signature of the sender's side, the first hello, the accepting node and its key, the nonce and the TLS
     /// session.
     pub signature: [u8; 64],
 }
 
-layout! { struct Proof { key, nonce, signature } }
+layout! { struct Proof { key, acceptor, nonce, signature } }
 formats! { part Proof }
 
 /// A request that verifies who opened incoming connections. Each connection's hello carries a random dial

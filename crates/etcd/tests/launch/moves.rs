@@ -9,7 +9,7 @@ use kv_gateway::api::{MemberListRequest, MemberUpdateRequest};
 use rustix::process::Signal;
 use testkit::setup::eventually;
 
-use crate::harness::{Ca, Member, READY, new_cluster, output_of, running, start_all};
+use crate::harness::{Member, READY, output_of, running};
 use crate::peer_port::survey;
 
 fn update(through: &Member, id: u64, url: String) -> Result<()> {
@@ -84,22 +84,16 @@ fn copy_gets_no_vote_while_the_original_runs_or_is_frozen() -> Result<()> {
     members[0].put("key", "value").map(drop)
 }
 
-/// The process has everything except the key: the address, a certificate from the peers' CA, and even the log.
 #[test]
-fn process_without_the_key_gets_no_vote_at_the_address_of_a_member() -> Result<()> {
-    let ca = Ca::new()?;
-    let mut members = new_cluster(3, |member| ca.secure_peers(member))?;
-    start_all(&mut members)?;
+fn member_that_has_lost_its_key_starts_only_once_that_is_restored() -> Result<()> {
+    let mut members = running(3)?;
     members[2].terminate()?;
     let file = members[2].data_dir().join("member/kvstore/key");
     let key = fs::read(&file)?;
     fs::remove_file(&file)?;
-    members[2].spawn()?;
-    members[2].wait_for_log("does not have the key")?;
+    assert!(members[2].fail_to_start()?.contains("the file `key`"));
     members[0].put("key", "value")?;
-    assert!(!members[2].log().contains(READY));
 
-    members[2].kill()?;
     fs::write(&file, key)?;
     members[2].start()?;
     assert!(members[2].get("key")?.is_some());

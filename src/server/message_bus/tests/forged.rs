@@ -1,6 +1,6 @@
 //! Tests for forged and replayed peer hellos.
 
-use kvstore_core::wire::hello::Proof;
+use kvstore_core::wire::hello::{Process, Proof};
 
 use super::*;
 
@@ -145,7 +145,7 @@ fn node_that_cannot_be_dialled_back_receives_a_rejection() {
 fn hello_must_be_followed_by_a_valid_proof() {
     let mut world = World::bootstrapped(2);
     let hello = hello_of(2, 1, 7);
-    let proof = Proof { key: key_of(2).public(), nonce: 0, signature: [0; 64] };
+    let proof = Proof { key: key_of(2).public(), acceptor: Process::default(), nonce: 0, signature: [0; 64] };
     for (kinds, reason) in [
         (&[FrameKind::PeerHello, FrameKind::Proof][..], RejectReason::NotConfirmed),
         (&[FrameKind::PeerHello, FrameKind::PeerHello], RejectReason::Malformed),

@@ -1,6 +1,8 @@
 //! Tests that a member is known by its key or, until that is recorded, by its address, and that a lagging node still finds
 //! new members.
 
+use kvstore_core::wire::entry::Goal;
+
 use super::*;
 
 const ATTACKER: &str = "192.0.2.66:9";
@@ -160,6 +162,32 @@ fn unknown_member_at_a_listed_address_is_trusted_only_once_most_members_are_dead
         refuse(&mut peers, entry);
     }
     assert!(links_at(&mut peers, 2, newer_member(4)));
+}
+
+#[test]
+fn voter_that_responds_but_is_rejected_does_not_keep_a_lagging_node_from_the_others() {
+    let mut peers = first_node(cluster_of(&[1, 2, 3]));
+    refuse(&mut peers, 0);
+    assert!(!links_at(&mut peers, 1, PeerHello { key: None, ..hello(3, 1) }));
+    assert!(!links_at(&mut peers, 2, newer_member(4)));
+    peers.on_rejected(1, "it has another key");
+    assert!(links_at(&mut peers, 2, newer_member(4)));
+}
+
+#[test]
+fn replacement_of_a_member_with_metadata_is_sought_only_at_its_address() {
+    let mut peers = first_node(changed(|records| {
+        records[1].goal = Some(Goal::ReplacedBy(NodeId(2)));
+        records[1].metadata = "m".into();
+    }));
+    let stranger = PeerHello {
+        advertise: ATTACKER.to_owned(),
+        incarnation: Incarnation(666),
+        ..hello_before_bootstrap(2, &[])
+    };
+    peers.on_hello(at(0), connection(1), None, dialling(1, stranger)).unwrap_err();
+    assert_eq!(peers.take_effects(), [Effect::DialBack(0)]);
+    assert_eq!(peers.book.find(ATTACKER), None);
 }
 
 #[test]

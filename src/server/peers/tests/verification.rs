@@ -291,9 +291,22 @@ fn unresponsive_members_are_trusted_at_listed_addresses_only_without_a_leader() 
                 peers.on_dial_failed(at(1), entry, connection(entry as u32), DialFailure::Other);
             }
         }
-        assert_eq!(peers.on_hello(at(2), connection(1000), Some(0), hello(2, 1)).is_err(), has_leader);
+        assert_eq!(peers.on_hello(at(2), connection(1000), Some(0), moved(2, 0)).is_err(), has_leader);
         assert_eq!(peers.link(member(2)).is_some(), !has_leader);
     }
+}
+
+/// A process at the listed address relays the handshakes of node 2, which has restarted since its address refused.
+#[test]
+fn member_that_advertises_its_logged_address_is_not_trusted_at_another() {
+    let mut peers = bootstrapped_behind_proxies(1);
+    refuse_logged_addresses(&mut peers);
+    assert_eq!(reason(peers.on_hello(at(2), connection(1000), Some(0), hello(2, 2))), RejectReason::Early);
+    peers.on_hello(at(3), connection(9), None, dialling(9, hello(2, 2))).unwrap();
+    respond_at(&mut peers, at(4), "192.0.2.2:9", Some(confirmation(2, 2, &[9])));
+    assert_eq!(peers.link(member(2)), None);
+    respond_at(&mut peers, at(5), "10.0.0.2:9", Some(confirmation(2, 2, &[9])));
+    assert_eq!(peers.link(member(2)), Some(connection(9)));
 }
 
 #[test]

@@ -19,7 +19,7 @@ use kvstore_core::wire::client::{Request, RequestBody};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member};
 use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_core::wire::hello::{Confirmation, DialNumber, PeerHello, Proof};
+use kvstore_core::wire::hello::{Confirmation, DialNumber, PeerHello, Process, Proof};
 use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket, SocketIo};
 
 use super::source::Source;
@@ -189,8 +189,12 @@ fn next_move(source: &mut Source<'_>) -> Move {
             frame::encode(FrameKind::PeerHello, &mut out, |out| hello.encode(out));
         }
         6 if source.byte() > 200 => {
-            let proof =
-                Proof { key: NodeKey::new([1; 32]).public(), nonce: 0, signature: [source.byte(); 64] };
+            let proof = Proof {
+                key: NodeKey::new([1; 32]).public(),
+                acceptor: Process::default(),
+                nonce: 0,
+                signature: [source.byte(); 64],
+            };
             frame::encode(FrameKind::Proof, &mut out, |out| proof.encode(out));
         }
         6 => {
