@@ -109,7 +109,8 @@ impl ByteNode {
         let entries = entries.collect();
         let peers = Peers::new(identity, heartbeat, entries, membership, &recovered.peers, seed);
         let driver = Driver::new(pipes.clone(), site);
-        let encryption = match pipes.state().plan.is_secured {
+        let is_secured = pipes.state().plan.is_secured;
+        let encryption = match is_secured {
             true => Encryption::new(open_tls::of_node(&pipes.book().advertise(site)), false),
             false => Encryption::default(),
         };
