@@ -208,6 +208,20 @@ fn standard_input_is_inspected_and_other_content_is_not_called_damaged() -> Resu
 }
 
 #[test]
+fn only_etcds_format_needs_a_temporary_directory_on_standard_input() -> Result<()> {
+    let inspect_input = |input: &[u8]| {
+        let mut command = Command::new(program());
+        command.args(["inspect", "-"]).env("TMPDIR", "/nonexistent");
+        run(command, input)
+    };
+    let old = inspect_input(&fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/0.1.0/backup"))?)?;
+    ensure!(old.status == 0, "{old:?}");
+    let new = inspect_input(&kv(&bootstrapped(1)?, 0, "backup -")?.stdout)?;
+    ensure!(new.status == 1 && new.text().contains("set TMPDIR"), "{new:?}");
+    Ok(())
+}
+
+#[test]
 fn restored_cluster_of_one_has_all_data() -> Result<()> {
     let (file, before, _directory) = backup_of_a_lost_cluster(100)?;
     let mut cluster = prepared(1)?;

@@ -4,7 +4,7 @@
 //! all that is left of a node. Release 0.1.0 wrote such files as its backups.
 
 use std::fs::File;
-use std::io::{self, IsTerminal, Read, Seek, Write};
+use std::io::{self, IsTerminal, Read, Write};
 use std::path::Path;
 
 use kvstore::kv::{
@@ -42,12 +42,15 @@ impl BackupFile {
     /// must have a checksum, unless `skip_hash_check` is set.
     pub(crate) fn read(path: &Path, skip_hash_check: bool) -> anyhow::Result<Self> {
         let _progress = watch_reading();
-        let file = open(path)?;
+        let mut input = open(path)?;
         let mut magic = Vec::new();
-        (&file).take(ETCD_MAGIC_END as u64).read_to_end(&mut magic)?;
+        input.by_ref().take(ETCD_MAGIC_END as u64).read_to_end(&mut magic)?;
+        let input = magic.as_slice().chain(input);
         if !is_etcd_snapshot(&magic) {
-            return Self::read_node_snapshot(magic.as_slice().chain(file));
+            return Self::read_node_snapshot(input);
         }
+        // etcd's format cannot be read from front to back.
+        let file = if path == Path::new(STDIN_PATH) { temporary_copy(input)? } else { File::open(path)? };
         let EtcdSnapshot { cluster, state, file_bytes, has_checksum, warnings, .. } =
             EtcdSnapshot::read(file)?;
         anyhow::ensure!(has_checksum || skip_hash_check, EtcdSnapshotError::NoChecksum);
@@ -122,25 +125,25 @@ impl BackupFile {
     }
 }
 
-/// Opens the file at `path`. Copies standard input to a temporary file, because etcd's format cannot be read from
-/// front to back.
-fn open(path: &Path) -> anyhow::Result<File> {
+/// Opens the file at `path`, or standard input.
+fn open(path: &Path) -> anyhow::Result<Box<dyn Read>> {
     if path != Path::new(STDIN_PATH) {
-        return Ok(File::open(path).map_err(|cause| BackupError::File {
-            action: "open",
-            path: name_of(path),
-            cause,
-        })?);
+        let failed = |cause| BackupError::File { action: "open", path: name_of(path), cause };
+        return Ok(Box::new(File::open(path).map_err(failed)?));
     }
     anyhow::ensure!(!io::stdin().is_terminal(), "it is a terminal");
     anyhow::ensure!(!stdin().was_closed(), "it is closed or is /dev/null");
-    let copy = tempfile::tempfile().and_then(|mut file| {
-        io::copy(&mut stdin(), &mut file)?;
-        file.rewind()?;
-        Ok(file)
-    });
-    let path = format!("{} to {}", name_of(path), std::env::temp_dir().display());
-    Ok(copy.map_err(|cause| BackupError::File { action: "copy", path, cause })?)
+    Ok(Box::new(stdin()))
+}
+
+/// Copies `input`, which is standard input, to an unnamed file in the temporary directory.
+fn temporary_copy(mut input: impl Read) -> Result<File, BackupError> {
+    let copy = tempfile::tempfile().and_then(|mut file| io::copy(&mut input, &mut file).map(|_| file));
+    copy.map_err(|cause| {
+        let path =
+            format!("standard input to {} (set TMPDIR to use another)", std::env::temp_dir().display());
+        BackupError::File { action: "copy", path, cause }
+    })
 }
 
 fn name_of(path: &Path) -> String {
