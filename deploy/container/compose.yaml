@@ -51,7 +51,8 @@ services:
       ETCD_NAME: m1
       ETCD_ADVERTISE_CLIENT_URLS: https://m1:2379
       ETCD_INITIAL_ADVERTISE_PEER_URLS: https://m1:2380
-    volumes: ["data-1:/var/lib/kvstore", "certs:/etc/kvstore:ro"]
+    # The guide verifies and restores backups in this service, which copies them to /tmp.
+    volumes: ["data-1:/var/lib/kvstore", "certs:/etc/kvstore:ro", "scratch:/tmp"]
 
   m2:
     <<: *server
@@ -114,3 +115,4 @@ volumes:
   data-2:
   data-3:
   certs:
+  scratch:

@@ -291,8 +291,11 @@ fn replace_lost_disk(machines: &Machines) -> Result<()> {
 
 fn back_up(machines: &Machines) -> Result<()> {
     let [back_up] = blocks(GUIDE, "Taking backups");
+    // These files of the operator sort before and after the timer's. Neither may be removed or restored.
+    let foreign = "/var/backups/kvstore/{kvstore-2000-manual,snapshot}.db";
+    machines.run(1, &format!("touch {foreign}"))?;
     machines.run(1, &format!("sed -i s/KEEP=7/KEEP=2/ /etc/kvstore/backup.env\n{back_up}{back_up}"))?;
-    let list = || machines.run(1, "ls -A /var/backups/kvstore");
+    let list = || machines.run(1, "ls -A /var/backups/kvstore | grep -v -e manual -e snapshot");
     let before = list()?;
     let [oldest, newest] = Vec::from_iter(before.lines())[..] else { bail!("not two backups: {before}") };
 
@@ -315,6 +318,7 @@ fn back_up(machines: &Machines) -> Result<()> {
     machines.wait_until(1, &format!("test ! -e /var/backups/kvstore/{oldest}"))?;
     let after = list()?;
     ensure!(after.starts_with(newest) && after.lines().count() == 2, after);
+    machines.run(1, &format!("ls {foreign}"))?;
     let seen_by_member =
         "nsenter --mount --target $(systemctl show -P MainPID kvstore) ls /var/backups/kvstore";
     ensure!(machines.run(1, seen_by_member)?.is_empty(), "the member can reach the backups");
@@ -322,7 +326,7 @@ fn back_up(machines: &Machines) -> Result<()> {
 }
 
 fn restore_cluster(machines: &Machines) -> Result<()> {
-    let [stop, choose, restore, add_others, start] = blocks(GUIDE, "Restoring the cluster");
+    let [choose, stop, restore, add_others, start] = blocks(GUIDE, "Restoring the cluster");
     for machine in 1..=3 {
         machines.run(machine, stop)?;
     }

@@ -183,7 +183,7 @@ def restart_members(lab):
 def restore_from(lab, choose_backup):
     """Restores the stopped cluster from the backup that the command `choose_backup` chooses."""
     first, *others = members(lab)
-    _stop, _choose, restore_first, add_others, start_others = commands("Restoring the cluster")
+    _choose, _stop, restore_first, add_others, start_others = commands("Restoring the cluster")
     first.run(f"{choose_backup}\n{restore_first}")
     operate(lab, add_others)
     in_parallel(lambda machine: machine.run(start_others), others)
@@ -195,7 +195,7 @@ def restore(lab):
     first, client = lab.machines[1], lab.machines[CLIENT]
     first.run(commands("Taking backups")[0] + "etcdutl snapshot status /var/backups/kvstore/*.db")
     client.run(etcdctl("put /app/greeting undone"))
-    stop, choose_backup, *_ = commands("Restoring the cluster")
+    choose_backup, stop, *_ = commands("Restoring the cluster")
     in_parallel(lambda machine: machine.run(stop), members(lab))
     restore_from(lab, choose_backup)
     client.run("systemctl restart kv-gateway")

@@ -261,7 +261,9 @@ def renew(operator):
 def back_up_and_restore(operator):
     operator.follow("Take backups")
     operator.query("put colour green")
-    operator.follow("Restore a backup")
+    backup = operator.pod("first-backup")["metadata"]["name"]
+    operator.step("Restore a backup")
+    operator.run(*(f"BACKUP={backup}\n{block}" for block in blocks("Restore a backup")))
     check_cluster(operator)
 
 
@@ -296,7 +298,7 @@ def restore_from_the_third_volume(operator):
     operator.step("Recover from the loss of most volumes")
     [replacement] = blocks("Recover from the loss of most volumes")
     stop_all, restore, grow = blocks("Restore a backup")
-    restore = guide.adapted(restore, "kubectl create -f deploy/kubernetes/examples/restore.yaml\n", replacement)
+    restore = guide.adapted(restore, restore.splitlines(keepends=True)[1], replacement)
     operator.run(stop_all, restore, grow)
     check_cluster(operator)
 
@@ -359,10 +361,11 @@ def create_storage(machine):
 
 
 def copy_manifests(machine):
-    """Copies `deploy` to `machine`, names the application's image, and lowers the requests so that all pods fit."""
+    """Copies `deploy` to `machine`, names the lab's images, and lowers the requests so that all pods fit."""
     machine.copy_in(ROOT / "deploy")
     for file in machine.path("deploy/kubernetes").rglob("*.yaml"):
         text = re.sub(r"requests:\s+cpu: \w+\s+memory: \w+", "requests: {cpu: 40m, memory: 64Mi}", file.read_text())
+        text = re.sub(r"docker.io/library/busybox:\S+", kubernetes.BUSYBOX, text)
         file.write_text(text.replace("example.invalid/application", APPLICATION_IMAGE))
 
 

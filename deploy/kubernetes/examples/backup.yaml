@@ -1,5 +1,5 @@
-# Replaces /backups/latest.db with a new snapshot every six hours. To keep older ones, copy that file elsewhere, for example
-# with volume snapshots. It is not encrypted.
+# Saves a snapshot every six hours, under the name of its pod, and keeps those of the last week. They are not encrypted.
+# Copy them out of the Kubernetes cluster too, for example with volume snapshots.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -8,7 +8,7 @@ spec:
   accessModes: [ReadWriteOnce]
   resources:
     requests:
-      storage: 8Gi
+      storage: 32Gi
 ---
 apiVersion: batch/v1
 kind: CronJob
@@ -18,6 +18,8 @@ spec:
   schedule: 17 */6 * * *
   # Only one machine at a time can mount the volume.
   concurrencyPolicy: Forbid
+  # The list of pods is then also the list of backups.
+  successfulJobsHistoryLimit: 28
   jobTemplate:
     spec:
       # A Job that is stuck, for example on its volume, would otherwise prevent all later ones.
@@ -40,12 +42,16 @@ spec:
             fsGroupChangePolicy: OnRootMismatch
             seccompProfile:
               type: RuntimeDefault
-          containers:
+          initContainers:
             - name: backup
               image: kvstore
               imagePullPolicy: IfNotPresent
-              command: [kv_client, backup, --force, /backups/latest.db]
+              command: [kv_client, backup, /backups/$(POD).db]
               env:
+                - name: POD
+                  valueFrom:
+                    fieldRef:
+                      fieldPath: metadata.name
                 - name: NAMESPACE
                   valueFrom:
                     fieldRef:
@@ -71,6 +77,19 @@ spec:
                 - name: tls
                   mountPath: /etc/kvstore/tls
                   readOnly: true
+          # This runs only after a successful backup, and spares those that you have started by hand.
+          containers:
+            - name: prune
+              image: docker.io/library/busybox:1.37
+              command: [busybox, find, /backups, -maxdepth, "1", -name, "kv-backup-*.db", -mtime, "+6", -delete]
+              securityContext:
+                allowPrivilegeEscalation: false
+                readOnlyRootFilesystem: true
+                capabilities:
+                  drop: [ALL]
+              volumeMounts:
+                - name: backups
+                  mountPath: /backups
           volumes:
             - name: backups
               persistentVolumeClaim:

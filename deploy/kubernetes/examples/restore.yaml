@@ -1,5 +1,5 @@
-# Restores the snapshot from the volume of backup.yaml into a new volume for kv-0. This is one step of a procedure; see
-# docs/operating/deploy/kubernetes.md.
+# Restores a snapshot from the volume of backup.yaml into a new volume for kv-0. This is one step of a procedure, which
+# also fills in BACKUP_FILE; see docs/operating/deploy/kubernetes.md.
 
 # The StatefulSet uses an existing claim with this name. Keep it equal to the volumeClaimTemplate.
 apiVersion: v1
@@ -41,7 +41,7 @@ spec:
           command:
             - kvstore
             - restore
-            - /backups/latest.db
+            - /backups/BACKUP_FILE
             - --id=1
             - --port=2380
             - --advertise=kv-0.kv.$(NAMESPACE).svc:2380
