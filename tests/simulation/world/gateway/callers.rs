@@ -117,7 +117,7 @@ impl Run<'_> {
     }
 
     pub(super) fn on_greedy_tick(&mut self) {
-        static VALUE: [u8; USUAL_REQUEST_BYTES] = [0; _];
+        static VALUE: [u8; USUAL_REQUEST_BYTES - GREEDY_KEY.len()] = [0; _];
         let Some(Greedy { gateway, interval, timeout }) = self.greedy else { return };
         let put =
             PutRequest { key: GREEDY_KEY.into(), value: Bytes::from_static(&VALUE), ..PutRequest::default() };
@@ -254,7 +254,7 @@ impl Run<'_> {
     fn draw_put(&mut self, is_large: bool) -> PutRequest {
         let mut value = self.rules.take_number().to_be_bytes().to_vec();
         if is_large {
-            let length = self.rng.between(64 << 10, USUAL_REQUEST_BYTES as u64) as usize;
+            let length = self.rng.between(64 << 10, (USUAL_REQUEST_BYTES - LARGE_KEY.len()) as u64) as usize;
             value.append(&mut vec![0; length - value.len()]);
         }
         let (key, prev_kv) = (self.draw_key(is_large), self.rng.chance(200_000));

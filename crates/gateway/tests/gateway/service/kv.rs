@@ -246,7 +246,7 @@ fn delete_returns_previous_pairs_that_exceed_the_history() -> Result<()> {
 #[test]
 fn range_that_is_encoded_in_pieces_arrives_whole() -> Result<()> {
     let (_cluster, _gateway, mut client) = start(1)?;
-    let sizes = [1 << 20, 0, 1, 1 << 20, 100_000, 1 << 20, 3 << 19, 1];
+    let sizes = [1 << 20, 0, 1, 1 << 20, 100_000, 1 << 20, (3 << 19) - 1, 1];
     let values: Vec<String> =
         sizes.iter().zip(0..).map(|(size, key)| format!("{key}").repeat(*size)).collect();
     for (key, value) in values.iter().enumerate() {
