@@ -335,6 +335,11 @@ impl<D: Disk> Replica<D> {
         self.requests.on_client_hello(client, account);
     }
 
+    /// Charges the watches and reads of a connection without a certificate to its `machine` while they have no user.
+    pub fn charge_to_machine(&mut self, client: ClientConnection, machine: Account) {
+        self.requests.machines.insert(client, machine);
+    }
+
     /// Records that a client can reach no other member, so that its requests for the leader are relayed.
     pub fn confine(&mut self, client: ClientConnection) {
         self.relay.confined.insert(client);

@@ -300,8 +300,11 @@ impl<D: Disk, S: Socket> Node<D, S> {
             match inbound {
                 Inbound::Message(from, message) => self.replica.on_message(now, from, message),
                 Inbound::Request(client, request) => self.replica.on_request(now, client, request),
-                Inbound::ClientHello(client, identity) => {
-                    self.replica.on_client_hello(client, identity);
+                Inbound::ClientHello(client, account) => {
+                    self.replica.on_client_hello(client, account);
+                    if let Some(machine) = self.bus.machine_of(client) {
+                        self.replica.charge_to_machine(client, machine);
+                    }
                     if self.bus.is_confined(client) {
                         self.replica.confine(client);
                     }

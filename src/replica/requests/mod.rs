@@ -24,7 +24,7 @@ use kvstore_core::raft::{Log, ProposeError, Raft};
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClusterTime, LogIndex, Revision, Term};
-use kvstore_core::wire::client::{Command, Request, RequestError, ResponseBody};
+use kvstore_core::wire::client::{Command, Request, RequestBody, RequestError, ResponseBody};
 use kvstore_core::wire::entry::Member;
 pub(super) use pacing::{MAX_UNAPPLIED_BYTES, Pacer};
 use parking::Parking;
@@ -45,6 +45,8 @@ const MAX_COPIED_BYTES: usize = 1 << 10;
 pub(super) struct Requests {
     /// The account of each connection that has a certificate.
     accounts: BTreeMap<ClientConnection, Account>,
+    /// The accounts of the connections that are charged to their machines instead.
+    pub(super) machines: BTreeMap<ClientConnection, Account>,
     pub(super) parking: Parking,
     pub(super) reads: Reads,
     pub(super) writes: Writes,
@@ -58,6 +60,7 @@ impl Requests {
     pub(super) fn new(budget: &Budget) -> Self {
         Self {
             accounts: BTreeMap::new(),
+            machines: BTreeMap::new(),
             parking: Parking::new(budget.parked),
             reads: Reads::new(budget.reads),
             writes: Writes::new(budget.waiting_writes),
@@ -75,18 +78,22 @@ impl Requests {
 
     /// Wraps a new request with its connection's account and its time of arrival.
     pub(super) fn accept(&self, now: Instant, client: ClientConnection, request: Request) -> PendingRequest {
-        PendingRequest::new(
-            now,
-            client,
-            self.accounts.get(&client).copied().unwrap_or(Account::ANONYMOUS),
-            request,
-        )
+        let account = self.accounts.get(&client).copied().unwrap_or(Account::ANONYMOUS);
+        let mut pending = PendingRequest::new(now, client, account, request);
+        // The account of a write owns its session, which a client may continue from another machine.
+        if let Some(machine) = self.machines.get(&client)
+            && !matches!(pending.request.body, RequestBody::Write(_))
+        {
+            pending.account = *machine;
+        }
+        pending
     }
 
     /// Drops a closed connection's reads and its requests that were waiting for a leader. Its writes are
     /// already in the log, so they are kept.
     pub(super) fn on_client_gone(&mut self, client: ClientConnection, timers: &mut Timers) {
         self.accounts.remove(&client);
+        self.machines.remove(&client);
         self.reads.on_client_gone(client);
         for timer in self.parking.take_of(client) {
             timers.cancel_parked(timer);

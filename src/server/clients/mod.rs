@@ -143,6 +143,15 @@ impl ClientState {
         }
     }
 
+    /// Sets the `bytes` of the client's withheld responses, and counts them in `withheld`, those of all clients.
+    fn count_withheld(&mut self, id: ConnectionId, withheld: &mut AccountShares, bytes: usize) {
+        if self.is_in_process {
+            self.withheld_bytes = bytes;
+        } else {
+            withheld.update(self.account, id, &mut self.withheld_bytes, bytes);
+        }
+    }
+
     /// Appends a response to the client's output. A large one is counted in `output`, the unsent output of all clients.
     fn encode<S: Socket>(
         &mut self,
@@ -285,6 +294,12 @@ impl Clients {
     pub(super) fn describe(&self, id: ConnectionId) -> Option<String> {
         let departed = || self.departed.iter().find(|(gone, _)| *gone == id).map(|(_, name)| name.clone());
         self.clients.get(id).map(ClientState::describe).or_else(departed)
+    }
+
+    /// Returns the account of a client's machine, if the client is charged to that for lack of a certificate.
+    pub(super) fn machine_of(&self, id: ConnectionId) -> Option<Account> {
+        let client = self.clients.get(id)?;
+        (client.account != client.certified.account).then_some(client.account)
     }
 
     pub(super) fn counts(&self) -> &RequestCounts {
@@ -498,10 +513,10 @@ impl Clients {
         let (held, free) =
             (self.withheld.held_by(client.account), self.budget.withheld_bytes - self.withheld.sum());
         let is_too_much = client.withheld_bytes + bytes > self.budget.client_withheld_bytes()
-            || bytes as u64 > client.account.allowance(held as u64, free as u64);
+            || !client.is_in_process && bytes as u64 > client.account.allowance(held as u64, free as u64);
         if bytes == 0 || !is_too_much {
             let now = client.withheld_bytes + bytes;
-            self.withheld.update(client.account, id, &mut client.withheld_bytes, now);
+            client.count_withheld(id, &mut self.withheld, now);
             client.withheld.push_back(response.clone());
         } else {
             client.withheld.push_back(retry_error(response));
@@ -672,7 +687,7 @@ impl Clients {
         let (unsent, client) = (connections.get(id)?.stream.unsent(), self.clients.get_mut(id)?);
         let response = client.withheld.pop_front_if(|_| unsent <= SOFT_OUTPUT_BYTES)?;
         let now = client.withheld_bytes - held_bytes(&response);
-        self.withheld.update(client.account, id, &mut client.withheld_bytes, now);
+        client.count_withheld(id, &mut self.withheld, now);
         if client.withheld.is_empty() {
             client.withheld.shrink_to_fit(); // free the capacity, which no memory limit counts
         }
@@ -704,7 +719,7 @@ impl Clients {
         self.waiting_frames.remove(id);
         self.paused_streams.remove(id);
         client.withheld = VecDeque::new();
-        self.withheld.update(client.account, id, &mut client.withheld_bytes, 0);
+        client.count_withheld(id, &mut self.withheld, 0);
         self.output.update(client.account, id, &mut client.output_bytes, 0);
         self.in_flight.set(client, 0);
     }

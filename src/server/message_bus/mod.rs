@@ -24,6 +24,7 @@ use kvstore_core::raft::Raft;
 use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::TimerKey;
 use kvstore_core::types::LogIndex;
+use kvstore_core::types::account::Account;
 use kvstore_core::wire::client::{ResourceUsage, Response, SecurityStatus};
 use kvstore_core::wire::entry::{HighWaterMark, Member};
 use kvstore_core::wire::frame::{self, Frame, FrameKind, HEADER_BYTES};
@@ -331,6 +332,11 @@ impl<S: Socket> MessageBus<S> {
         }
         self.connections
             .queue(ConnectionId::from_u64(client.0), FrameKind::ServerHello, |out| hello.encode(out));
+    }
+
+    /// Returns the account of a client's machine, if the client is charged to that for lack of a certificate.
+    pub(super) fn machine_of(&self, client: ClientConnection) -> Option<Account> {
+        self.clients.machine_of(ConnectionId::from_u64(client.0))
     }
 
     /// Returns whether a client can reach no other member.

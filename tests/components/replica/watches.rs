@@ -734,6 +734,24 @@ fn one_identity_cannot_use_up_the_limit_and_a_closed_connection_releases_its_sha
 }
 
 #[test]
+fn one_machine_without_a_certificate_leaves_watches_for_an_anonymous_proxy() {
+    let mut world = World::bootstrapped(1);
+    world.node(0).charge_to_machine(CLIENT, Account::named("host/10.0.0.1"));
+    let prefix = "k".repeat(4_000);
+    for id in 1..=4_200 {
+        world.ask(0, id, watch(&prefix, 0));
+        if id % 1_000 == 0 {
+            world.settle();
+        }
+    }
+    world.settle();
+    assert!(matches!(world.response(4_200).unwrap().1.body, ResponseBody::Error(_)));
+    world.send_as(OTHER, 9_000, watch(&prefix, 0));
+    world.settle();
+    assert!(matches!(world.response(9_000).unwrap().1.body, ResponseBody::WatchCreated { .. }));
+}
+
+#[test]
 fn many_changes_of_one_turn_are_each_sent_once() {
     let mut world = World::bootstrapped(1);
     world.open_watch(0, WATCH, watch("a", 0));
