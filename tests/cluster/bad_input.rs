@@ -269,8 +269,8 @@ fn duplicate_id_is_rejected_and_both_sides_log_it() -> Result<()> {
     check_intruder(
         &mut cluster,
         double,
-        &["rejected this node", "id 2", "--id"],
-        &["rejected", "id 2", "--id"],
+        &["rejected this node", "id 2", "a different id"],
+        &["rejected", "id 2", "a different id"],
     )
 }
 
