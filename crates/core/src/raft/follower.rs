@@ -172,7 +172,7 @@ impl Follower {
             self.reassured_at = now;
             self.election_deadline = self.election_deadline.max(now + core.election_timeout());
             let response = HeartbeatResponse { term: core.term(), round: 0 };
-            core.outbox.send(leader, Message::HeartbeatResponse(response));
+            core.send_in_term(leader, Message::HeartbeatResponse(response));
         }
     }
 
