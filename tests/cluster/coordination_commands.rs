@@ -116,8 +116,8 @@ fn retried_txn_whose_history_is_gone_reports_that_it_was_applied() -> Result<()>
 fn each_bad_input_gets_a_specific_error_and_changes_nothing() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let too_many = format!("txn{}", "|--then|put k v".repeat(12_289));
-    let large = |key| format!("|--then|put {key} {}", "v".repeat(100_000));
-    let too_large = format!("txn{}", (0..16).map(large).collect::<String>());
+    // The largest transaction does not fit on a command line, so only a key can be too large.
+    let too_large = format!("txn|--then|put a 1|--then|put {} v", "k".repeat(4_097));
     for (arguments, status, error, words) in [
         ("put|k|v|--lease|00000000000000ff", 4, "lease_not_found", "00000000000000ff"),
         ("put|k|v|--lease|0000000000000000", 2, "usage", "16 hexadecimal digits"),

@@ -475,7 +475,7 @@ impl Clients {
             self.slowest.insert((client.account, since, id));
         }
         self.input.update(client.account, id, &mut client.input_bytes, bytes);
-        while exceeds(&self.input, self.budget.input_bytes)
+        while usual_sum(&self.input) > self.budget.input_bytes
             && let Some((account, _)) = self.input.largest_holder()
             && let Some(&(_, _, slowest)) = self.slowest.range((account, Instant::ZERO, FIRST_ID)..).next()
         {
@@ -537,8 +537,10 @@ impl Clients {
 
     /// Returns whether the output of all clients has space for a response of `bytes` bytes to this one.
     fn has_space(&self, id: ConnectionId, bytes: usize) -> bool {
+        // A response that exceeds the usual size holds back only the next such response.
+        let used = if bytes < MAX_RESPONSE_BYTES { usual_sum(&self.output) } else { self.output.sum() };
         // The last quarter is for small responses and watches, for which a full pool means a closed connection.
-        let free = (self.budget.output_bytes / 4 * 3).saturating_sub(self.output.sum());
+        let free = (self.budget.output_bytes / 4 * 3).saturating_sub(used);
         bytes <= LARGE_RESPONSE_BYTES
             || self.clients.get(id).is_none_or(|ClientState { account, is_in_process, .. }| {
                 *is_in_process
@@ -628,7 +630,7 @@ impl Clients {
                 self.postpone(connections, id);
             }
         }
-        while exceeds(&self.output, self.budget.output_bytes)
+        while usual_sum(&self.output) > self.budget.output_bytes
             && let Some((_, slowest)) = self.output.largest_holder()
         {
             self.give_up(
@@ -739,9 +741,9 @@ impl Clients {
     }
 }
 
-/// Returns whether `shares` are above `limit`, if the largest connection counts as at most one usual frame.
-fn exceeds(shares: &AccountShares, limit: usize) -> bool {
-    shares.sum() - shares.largest_share().saturating_sub(USUAL_FRAME_BYTES) > limit
+/// Returns the sum of `shares`, in which the largest connection counts as at most one usual frame.
+fn usual_sum(shares: &AccountShares) -> usize {
+    shares.sum() - shares.largest_share().saturating_sub(USUAL_FRAME_BYTES)
 }
 
 /// Returns whether `response` belongs to a read, which the client can safely retry.

@@ -93,10 +93,15 @@ impl Follower {
         self.heard_at
     }
 
+    /// Returns when this node last had a message from the leader, or saw that one was arriving.
+    fn contact_at(&self) -> Instant {
+        self.heard_at.max(self.reassured_at)
+    }
+
     /// Returns whether this follower heard from its leader within the minimum election timeout, and therefore
     /// rejects candidates.
     pub(super) fn is_sticky(&self, now: Instant, core: &Core) -> bool {
-        self.leader.is_some() && now.since(self.heard_at) < core.election_min() + self.stalled
+        self.leader.is_some() && now.since(self.contact_at()) < core.election_min() + self.stalled
     }
 
     /// Returns whether responses to pre-votes should be delayed: the connection to the leader is down, and a
@@ -167,7 +172,7 @@ impl Follower {
     pub(super) fn reassure_leader(&mut self, core: &mut Core, now: Instant, from: Option<Member>) {
         if let Some(leader) = self.leader
             && from == Some(leader)
-            && now.since(self.heard_at.max(self.reassured_at)) >= core.config.heartbeat
+            && now.since(self.contact_at()) >= core.config.heartbeat
         {
             self.reassured_at = now;
             self.election_deadline = self.election_deadline.max(now + core.election_timeout());
@@ -179,7 +184,7 @@ impl Follower {
     /// Postpones the election by the duration of a stall of this process. A stall that began after the leader was
     /// overdue does not count, so an overloaded follower still notices a failure.
     pub(super) fn on_stalled(&mut self, began: Instant, now: Instant, core: &Core) {
-        if self.leader.is_some() && began.since(self.heard_at) < core.election_min() {
+        if self.leader.is_some() && began.since(self.contact_at()) < core.election_min() {
             self.stalled += now.since(began);
             self.election_deadline += now.since(began);
         }

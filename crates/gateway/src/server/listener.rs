@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, TcpListener};
 use std::ops::RangeFrom;
 use std::os::fd::AsFd;
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
@@ -77,7 +77,12 @@ pub enum Security {
 /// A listening socket, with the registry for its connections.
 enum Source {
     Tcp(TcpDriver),
-    Unix(UnixListener, Registry),
+    Unix {
+        listener: UnixListener,
+        registry: Registry,
+        /// The inode of the socket's file.
+        inode: u64,
+    },
 }
 
 impl Source {
@@ -93,9 +98,9 @@ impl Source {
                 if is_stale_socket(path) {
                     fs::remove_file(&path)?;
                 }
-                let mut listener = UnixListener::bind(path)?;
+                let mut listener = UnixListener::bind(&path)?;
                 registry.register(&mut listener, net::LISTENER, Interest::READABLE)?;
-                Ok(Self::Unix(listener, registry))
+                Ok(Self::Unix { listener, registry, inode: fs::symlink_metadata(path)?.ino() })
             }
         }
     }
@@ -103,7 +108,7 @@ impl Source {
     fn accept(&mut self, id: ConnectionId) -> io::Result<TcpSocket> {
         match self {
             Self::Tcp(driver) => TcpSocket::accept(driver, ListenerKind::Main, id),
-            Self::Unix(listener, registry) => TcpSocket::accept_unix(listener, registry, id),
+            Self::Unix { listener, registry, .. } => TcpSocket::accept_unix(listener, registry, id),
         }
     }
 }
@@ -165,7 +170,11 @@ impl Listener {
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        if let ListenAddress::Unix(path) = &self.endpoint.address {
+        // A launcher may already have replaced the file with the socket of this process's successor.
+        if let ListenAddress::Unix(path) = &self.endpoint.address
+            && let Source::Unix { inode, .. } = self.source
+            && fs::symlink_metadata(path).is_ok_and(|metadata| metadata.ino() == inode)
+        {
             // The next start replaces a socket that is left.
             _ = fs::remove_file(path);
         }
