@@ -55,7 +55,7 @@ fn help_shows_a_variable_for_every_option() -> Result<()> {
         let options = help.text().lines().filter(|line| line.trim_start().starts_with("--"));
         let options: Vec<&str> =
             options.filter_map(|line| line.trim_start().split([' ', '[']).next()).collect();
-        ensure!(options.contains(&"--tls"), "{help:?}");
+        ensure!(options.contains(&"--cert-file"), "{help:?}");
         for option in options {
             let variable = format!("[env: {prefix}{}]", option[1..].to_uppercase().replace('-', "_"));
             ensure!(help.text().contains(&variable), "{variable} is not in the help of {name}");
@@ -189,12 +189,12 @@ fn every_program_generates_its_man_pages_and_completions() -> Result<()> {
             format!("zsh/_{name}"),
             format!("fish/{name}.fish"),
         ] {
-            ensure!(read(&file)?.contains("tls"), "{file} lacks --tls");
+            ensure!(read(&file)?.contains("cert"), "{file} lacks the options for certificates");
         }
     }
     ensure!(read("man/kvstore.1")?.contains("KVSTORE_NODE_PEERS"), "the man page lacks the variables");
     ensure!(read("man/kv_client-member-add.1")?.contains("Invite a new node"), "a subcommand lacks its page");
-    let page = read("man/kvstore-certs-export.1")?;
+    let page = read("man/kvstore-certs.1")?;
     ensure!(page.starts_with(".nr HY 0\n") && page.contains(env!("CARGO_PKG_VERSION")), "{page}");
     ensure!(read("bash/kvstore")?.contains("compopt -o filenames"), "bash does not treat paths as files");
     Ok(())
