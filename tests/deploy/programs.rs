@@ -173,7 +173,11 @@ fn probe_fails_if_the_server_is_absent_or_unresponsive() -> Result<()> {
     let _listener = TcpListener::bind(&address)?;
     check_error(&probe_with_timeout(&format!("{address}/livez"), 200)?, 1, &["no response within 200ms"])?;
     check_error(&probe(&address)?, 2, &["an address and a path"])?;
-    check_error(&probe(&format!("https://{address}/livez"))?, 2, &["--http"])
+    check_error(
+        &probe_with_timeout(&format!("https://{address}/livez"), 200)?,
+        1,
+        &["no response within 200ms"],
+    )
 }
 
 #[test]
