@@ -330,8 +330,8 @@ mod tests {
             assert!(found.starts_with(&expected), "{found}");
         }
         assert_eq!(
-            apply("node", &["KVSTORE_NODE_SECRET=1"]),
-            "KVSTORE_NODE_SECRET is not a setting: correct its name, or unset it"
+            apply("node", &["KVSTORE_NODE_VOLUME=1"]),
+            "KVSTORE_NODE_VOLUME is not a setting: correct its name, or unset it"
         );
     }
 

@@ -617,9 +617,9 @@ mod tests {
     #[test]
     fn invalid_node_list_error_names_its_source() {
         for (options, environment, expected) in [
-            ("--port|x", None, "--port: \"x\" is neither"),
-            ("--endpoints|h:1,h", None, "--endpoints: \"h\" is neither"),
-            ("--timeout-ms|1", Some("h:1,h"), "KVSTORE_ENDPOINTS: \"h\" is neither"),
+            ("--port|x", None, "--port: \"x\" is not PORT"),
+            ("--endpoints|h:1,h", None, "--endpoints: \"h\" is not PORT"),
+            ("--timeout-ms|1", Some("h:1,h"), "KVSTORE_ENDPOINTS: \"h\" is not PORT"),
             ("--port|1|--host|h:1", None, "--host \"h:1\" is not a valid host"),
             ("--host|h", Some("other:1, 2"), "--host h has no port"),
             ("--host|h|--endpoints|other:1", None, "--host h has no port"),

@@ -78,9 +78,11 @@ fn lone_leader_conflicts_with_another_leader_unless_its_term_is_older() {
         script.put();
         script.pull();
         (script.term, script.leader) = (5, Some(id(A).0));
-        script.server_hello_of(A, &[A]);
+        script.members = &[A];
+        script.server_hello(A);
         script.pull();
         (script.term, script.leader) = (term, Some(id(leader).0));
+        script.members = &[A, B, C];
         script.server_hello(B);
         assert_eq!(script.pull() == "close b, failed", is_conflict, "term {term}, leader {leader}");
     }

@@ -31,6 +31,8 @@ struct Script {
     now: Instant,
     revision: u64,
     leader: Option<u64>,
+    /// The members that a server hello lists.
+    members: &'static [usize],
     term: u64,
     cluster: Option<u128>,
     cluster_time: u64,
@@ -53,6 +55,7 @@ impl Script {
             now: Instant::ZERO,
             revision: 10,
             leader: Some(1),
+            members: &[A, B, C],
             term: 5,
             cluster: Some(1),
             cluster_time: 1_000_000,
@@ -191,7 +194,7 @@ impl Script {
             index: LogIndex(50),
             term: Term(self.term),
             leader: self.leader.map(NodeId),
-            members: [A, B, C].map(member).to_vec(),
+            members: self.members.iter().copied().map(member).collect(),
             cluster_version: 1,
         };
         self.dispatcher.on_connected(self.now, self.links[node], &server_hello);
