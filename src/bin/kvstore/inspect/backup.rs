@@ -129,6 +129,10 @@ impl BackupFile {
 fn open(path: &Path) -> anyhow::Result<Box<dyn Read>> {
     if path != Path::new(STDIN_PATH) {
         let failed = |cause| BackupError::File { action: "open", path: name_of(path), cause };
+        // Opening a named pipe would block.
+        if !path.metadata().map_err(failed)?.is_file() {
+            return Err(failed(io::Error::other("it is not a regular file")).into());
+        }
         return Ok(Box::new(File::open(path).map_err(failed)?));
     }
     anyhow::ensure!(!io::stdin().is_terminal(), "it is a terminal");
