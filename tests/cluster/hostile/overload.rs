@@ -55,7 +55,7 @@ fn sessions_over_the_limit_are_rejected_as_busy() -> Result<()> {
             for _ in numbers {
                 match raw.response()?.body {
                     ResponseBody::Written { .. } => written += 1,
-                    ResponseBody::Error(RequestError::Busy(hint)) if hint.contains("session close") => {
+                    ResponseBody::Error(RequestError::Busy(hint)) if hint.contains("close some sessions") => {
                         busy += 1
                     }
                     other => anyhow::bail!("{other:?}"),
