@@ -7,6 +7,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use kvstore::client::unstable::Admin;
 use kvstore_support::local_cluster::{Cluster, DIRECTORY_PREFIX};
 use rustix::process::Signal;
 use testkit::setup::{CALM, eventually, kv, kv_client, prepared_with, run};
@@ -208,6 +209,11 @@ fn nodes_sharing_a_full_disk_survive_and_accept_writes_again() -> Result<()> {
     for number in 0..60_u32 {
         client.put((number % 20).to_be_bytes(), &value).with_context(|| format!("put {number}"))?;
     }
+    // A follower that lags would use up its spare, and create another from the space that is meant for the snapshot.
+    eventually("the whole log on all disks", || {
+        let members = client.members().ok()?.value.members;
+        members.iter().all(|member| member.lag == Some(0)).then_some(())
+    })?;
     eventually("spares", || (0..3).all(|node| cluster.data(node).join("spare.wal").exists()).then_some(()))?;
     let since = Instant::now();
     disk.fill(34 << 20)?;

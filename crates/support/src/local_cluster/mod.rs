@@ -165,7 +165,7 @@ impl Cluster {
         wanted: impl Fn(&str) -> bool,
     ) -> Result<LogLine> {
         self.wait_for(since, |line| line.node == node && wanted(&line.text))
-            .with_context(|| format!("the last lines of node {}:\n{}", node + 1, self.tail(node)))
+            .with_context(|| format!("while waiting for node {}", node + 1))
     }
 
     /// Waits for a log line from any node that matches `wanted` and was read at or after `since`.
@@ -184,7 +184,9 @@ impl Cluster {
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {
-                    bail!("the expected log line did not appear within {TIMEOUT:?}")
+                    let tail = |node: usize| format!("\nnode {}:\n{}", node + 1, self.tail(node));
+                    let tails: String = (0..self.nodes.len()).map(tail).collect();
+                    bail!("the expected log line did not appear within {TIMEOUT:?}{tails}")
                 }
                 Err(RecvTimeoutError::Disconnected) => {
                     unreachable!("the cluster keeps a sender, so the channel stays open")
