@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::types::{BootNumber, Incarnation, LogIndex, NodeId};
-use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::cluster_version::{MEMBER_KEYS, VersionRange};
 use kvstore_core::wire::entry::{
     Configuration, HighWaterMark, Member, MemberRecord, PublicKey, RollbackEvidence,
 };
@@ -174,8 +174,14 @@ impl ClusterView {
         }
     }
 
-    /// Rejects a node that has not proven the key that is recorded for the member that it claims to be.
+    /// Rejects a node that has not proven the key that is recorded for the member that it claims to be. Only a node
+    /// of release 0.1 may have proven none.
     pub(super) fn check_key(&self, hello: &PeerHello) -> Result<(), Reject> {
+        if hello.key.is_none() && hello.versions.highest >= MEMBER_KEYS {
+            let message =
+                format!("node {} has not proven a key; run the same release on all members", hello.node);
+            return Err(Reject::new(RejectReason::NotConfirmed, message));
+        }
         if self.key_of(hello.member()).is_none_or(|key| hello.key == Some(key)) {
             return Ok(());
         }

@@ -99,6 +99,13 @@ fn dead_member_without_a_recorded_key_is_not_trusted_at_the_address_of_another_o
 }
 
 #[test]
+fn member_without_a_recorded_key_must_still_prove_one() {
+    let mut peers = first_node(without_keys());
+    assert!(!links_at(&mut peers, 0, PeerHello { key: None, ..hello(2, 1) }));
+    assert!(links_at(&mut peers, 0, hello(2, 1)));
+}
+
+#[test]
 fn keys_that_the_configuration_lacks_are_reported_until_it_has_them() {
     let mut peers = first_node(without_keys());
     assert!(links_at(&mut peers, 0, hello(2, 1)));
