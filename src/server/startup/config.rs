@@ -104,8 +104,8 @@ pub struct Flags {
     /// The options for passwords and tokens
     #[command(flatten)]
     pub users: UserFlags,
-    /// The maximum number of watches on this node. Their keys may take 512 bytes per watch on average
-    /// [default: 7 per MiB of memory, up to 65536].
+    /// The maximum number of watches on this node. Their keys may take 256 bytes per watch on average
+    /// [default: 48 per MiB of memory, up to 65536].
     #[arg(long, value_name = "N")]
     pub max_watches: Option<u32>,
     /// The memory that this node may use. Set it if other programs share the memory [default: the cgroup's
