@@ -94,12 +94,16 @@ impl Exposition {
     /// Adds the standard `process_` metrics, and returns the page. Omits a sample that the system does not report.
     #[must_use]
     pub fn finish(mut self) -> String {
-        self.prefix = "process_";
-        self.counter("cpu_seconds_total", "CPU time used by this process.", processor_time().as_secs_f64());
+        self.prefix = "";
+        self.counter(
+            "process_cpu_seconds_total",
+            "CPU time used by this process.",
+            processor_time().as_secs_f64(),
+        );
         for (name, help, value) in [
-            ("resident_memory_bytes", "Resident memory of this process.", resident_bytes()),
-            ("open_fds", "Open file descriptors of this process.", open_descriptors()),
-            ("max_fds", "Limit on the open file descriptors of this process.", max_descriptors()),
+            ("process_resident_memory_bytes", "Resident memory of this process.", resident_bytes()),
+            ("process_open_fds", "Open file descriptors of this process.", open_descriptors()),
+            ("process_max_fds", "Limit on the open file descriptors of this process.", max_descriptors()),
         ] {
             self.family("gauge", name, help);
             value.into_iter().for_each(|value| self.sample("", value));
