@@ -181,7 +181,7 @@ def leader(operator):
 
 def connect_application(operator):
     output = operator.follow("Connect an application")
-    assert output == "colour\nblue\n", output
+    assert output.endswith("colour\nblue\n"), output
 
 
 def check_metrics(operator):

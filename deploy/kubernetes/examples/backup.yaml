@@ -81,7 +81,11 @@ spec:
           containers:
             - name: prune
               image: docker.io/library/busybox:1.37
-              command: [busybox, find, /backups, -maxdepth, "1", -name, "kv-backup-*.db", -mtime, "+6", -delete]
+              command: [busybox, find, /backups, -maxdepth, "1", -name, "kv-backup-*.db", -mtime, "+6", -exec, busybox, rm, "{}", ";"]
+              resources:
+                requests:
+                  cpu: 10m
+                  memory: 16Mi
               securityContext:
                 allowPrivilegeEscalation: false
                 readOnlyRootFilesystem: true
