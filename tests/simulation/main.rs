@@ -162,8 +162,13 @@ fn a_few_seeds_with_embedded_nodes_violate_no_rule() {
 
 #[test]
 fn majority_serves_although_one_of_it_has_missed_the_move_of_the_other() {
-    let refusals = [0, 1, 2].map(|moved| missed_move::run(moved as u64 + 1, moved));
-    assert!(refusals.contains(&true) && refusals.contains(&false), "one kind of old address was not tried");
+    // The seed decides whether the old address refuses connections or is silent, so run seeds until both have occurred.
+    let mut kinds = std::collections::BTreeSet::new();
+    let has_both = (1..=20).any(|seed| {
+        kinds.insert(missed_move::run(seed, (seed as usize - 1) % 3));
+        kinds.len() == 2
+    });
+    assert!(has_both, "one kind of old address was not tried");
 }
 
 /// Runs seeds in which the users change during faults. `SIM_USERS=n` runs n of them in each mode.
