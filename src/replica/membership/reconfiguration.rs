@@ -172,8 +172,11 @@ impl Reconfiguration {
         let Some(configuration) = raft.configuration() else { return };
         // A member cannot move until its key is recorded, so this comes first, and needs no facts about the members.
         if let Some(next) = with_keys(configuration, &self.unrecorded_keys) {
-            // This fails only while an earlier change is uncommitted, and is repeated after a heartbeat interval.
-            _ = raft.change_configuration(now, next);
+            // This fails until the leader's first entry or an earlier change is committed. Retry in the next turn, so
+            // that a member which has served a request has the keys too.
+            if raft.change_configuration(now, next).is_err() {
+                self.look_at = now;
+            }
             return;
         }
         let facts = self.facts(now, raft, members, space);
