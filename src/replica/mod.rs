@@ -72,7 +72,9 @@ use kvstore_core::types::account::Account;
 use kvstore_core::types::{BootNumber, LogIndex, Term};
 use kvstore_core::wire::client::{Command, Request, ResponseBody};
 use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload, PublicKey};
+use kvstore_core::wire::entry::{
+    ClusterSecret, Configuration, Entry, HighWaterMark, Member, Payload, PublicKey,
+};
 use kvstore_core::wire::peer::{JoinRequest, PeerMessage};
 use kvstore_storage::{self as storage, Disk, Recovered, Storage, WriteError};
 use leases::LeaseKeeper;
@@ -413,9 +415,15 @@ impl<D: Disk> Replica<D> {
         self.membership.on_join_request(now, join_request);
     }
 
-    /// Sets the keys that members have proven and that the configuration lacks. As the leader, this node records them.
-    pub fn set_unrecorded_keys(&mut self, now: Instant, keys: Vec<(Member, PublicKey)>) {
-        self.membership.set_unrecorded_keys(now, keys);
+    /// Sets the keys that members have proven and that the configuration lacks. As the leader, this node records them,
+    /// together with the random `secret` if the configuration has none.
+    pub fn set_unrecorded_keys(
+        &mut self,
+        now: Instant,
+        keys: Vec<(Member, PublicKey)>,
+        secret: ClusterSecret,
+    ) {
+        self.membership.set_unrecorded_keys(now, keys, secret);
     }
 
     /// Handles a notification that the configuration at `index` does not contain this node.

@@ -6,7 +6,7 @@ use kvstore_core::types::account::Account;
 use kvstore_core::types::{BootNumber, LogIndex};
 use kvstore_core::wire::client::Request;
 use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::entry::{Configuration, Member, PublicKey};
+use kvstore_core::wire::entry::{ClusterSecret, Configuration, Member, PublicKey};
 use kvstore_core::wire::peer::{JoinRequest, PeerMessage};
 use kvstore_net::ConnectionId;
 
@@ -36,8 +36,9 @@ pub enum Inbound {
     /// A link (the verified connection to a member) was established or replaced. Carries the member's boot
     /// number, its advertised address (empty unless verified), and the cluster versions that it supports.
     LinkUp(Member, BootNumber, String, VersionRange),
-    /// The members that have proven a key which the configuration lacks have changed to these.
-    UnrecordedKeys(Vec<(Member, PublicKey)>),
+    /// The members that have proven a key which the configuration lacks have changed to these. The random secret is
+    /// for a configuration that has none.
+    UnrecordedKeys(Vec<(Member, PublicKey)>, ClusterSecret),
     /// The link to a member was lost.
     LinkDown(Member),
     /// The process of a member whose link was lost is known to have exited.

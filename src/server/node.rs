@@ -317,7 +317,7 @@ impl<D: Disk, S: Socket> Node<D, S> {
                 Inbound::LinkUp(node, boot, address, versions) => {
                     self.replica.on_link_up(now, node, boot, &address, versions);
                 }
-                Inbound::UnrecordedKeys(keys) => self.replica.set_unrecorded_keys(now, keys),
+                Inbound::UnrecordedKeys(keys, secret) => self.replica.set_unrecorded_keys(now, keys, secret),
                 Inbound::LinkDown(node) => self.replica.on_link_down(now, node),
                 Inbound::PeerDead(node) => self.replica.on_peer_dead(now, node),
                 Inbound::JoinRequest(join_request) => self.replica.on_join_request(now, join_request),

@@ -33,7 +33,9 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, LogIndex, NodeId};
 use kvstore_core::wire::client::{MemberChange, MemberList, RequestError, Roster, SeenMembers};
 use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member, MemberRole, PublicKey};
+use kvstore_core::wire::entry::{
+    ClusterSecret, Configuration, HighWaterMark, JoinRecord, Member, MemberRole, PublicKey,
+};
 use kvstore_core::wire::hello::MemberAddress;
 use kvstore_core::wire::peer::{JoinAccept, JoinRequest, PeerStatus};
 use kvstore_storage::{Batch, Disk, Storage, WriteError};
@@ -332,8 +334,13 @@ impl Membership {
         self.reconfiguration.on_join_request(now, join_request);
     }
 
-    pub(super) fn set_unrecorded_keys(&mut self, now: Instant, keys: Vec<(Member, PublicKey)>) {
-        self.reconfiguration.set_unrecorded_keys(now, keys);
+    pub(super) fn set_unrecorded_keys(
+        &mut self,
+        now: Instant,
+        keys: Vec<(Member, PublicKey)>,
+        secret: ClusterSecret,
+    ) {
+        self.reconfiguration.set_unrecorded_keys(now, keys, secret);
     }
 
     /// Forwards the join requests that this node has received to the leader, if another node is the leader.

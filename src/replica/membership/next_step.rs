@@ -11,7 +11,10 @@
 use std::collections::BTreeMap;
 
 use kvstore_core::types::NodeId;
-use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole, PublicKey};
+use kvstore_core::wire::cluster_version::MEMBER_KEYS;
+use kvstore_core::wire::entry::{
+    ClusterSecret, Configuration, Goal, Member, MemberRecord, MemberRole, PublicKey,
+};
 use kvstore_core::wire::peer::JoinRequest;
 
 use super::upgrade::{Program, Upgrade, note_versions, raise_cluster_version};
@@ -112,7 +115,9 @@ pub(super) fn with_records(
 ) -> Option<Configuration> {
     let mut records = now.records().to_vec();
     change(&mut records);
-    Configuration::new(now.cluster, now.cluster_version, records)
+    let mut next = Configuration::new(now.cluster, now.cluster_version, records)?;
+    next.secret = now.secret;
+    Some(next)
 }
 
 pub(super) fn with_record(
@@ -270,19 +275,25 @@ pub(super) fn stay(record: &mut MemberRecord) {
     record.goal = record.goal.filter(|goal| *goal != Goal::Leave);
 }
 
-/// Returns the configuration `now` with the members' `keys`, or `None` if that changes nothing.
-pub(super) fn with_keys(now: &Configuration, keys: &[(Member, PublicKey)]) -> Option<Configuration> {
-    if keys.is_empty() {
+/// Returns the configuration `now` with the members' `keys`, and with `secret` unless it has one. Returns `None` if
+/// that changes nothing.
+pub(super) fn with_keys(
+    now: &Configuration,
+    keys: &[(Member, PublicKey)],
+    secret: ClusterSecret,
+) -> Option<Configuration> {
+    if keys.is_empty() || now.cluster_version < MEMBER_KEYS {
         return None;
     }
-    let next = with_records(now, |records| {
+    let mut next = with_records(now, |records| {
         for record in records {
             if let Some((_, key)) = keys.iter().find(|(member, _)| record.member() == Some(*member)) {
                 record.key = Some(*key);
             }
         }
-    });
-    next.filter(|next| next != now)
+    })?;
+    next.secret.get_or_insert(secret);
+    (next != *now).then_some(next)
 }
 
 /// Returns a step that updates all changed member addresses. It uses a single entry, because members may have

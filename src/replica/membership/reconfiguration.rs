@@ -11,7 +11,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::client::{MemberChange, RequestError};
 use kvstore_core::wire::cluster_version::{Release, VersionRange, after};
-use kvstore_core::wire::entry::{Goal, Member, MemberRecord, PublicKey};
+use kvstore_core::wire::entry::{ClusterSecret, Goal, Member, MemberRecord, PublicKey};
 use kvstore_core::wire::peer::{JoinRequest, PeerMessage, SpaceLevel};
 
 use super::goals::{ChangePlan, is_finished_replacement, plan};
@@ -43,8 +43,9 @@ pub(super) struct Reconfiguration {
     upgrade_after: Duration,
     /// The pending join requests, with the time at which each was last received.
     join_requests: BTreeMap<NodeId, (JoinRequest, Instant)>,
-    /// The keys that members have proven, and that the configuration lacked when they were reported.
-    unrecorded_keys: Vec<(Member, PublicKey)>,
+    /// The keys that members have proven, and that the configuration lacked when they were reported. The secret
+    /// is for a configuration that has none.
+    unrecorded_keys: Option<(Vec<(Member, PublicKey)>, ClusterSecret)>,
     /// When this node became leader, or `None` if it is not the leader.
     leads_since: Option<Instant>,
     /// Since when this leader has had a committed removal to complete.
@@ -67,7 +68,7 @@ impl Reconfiguration {
             versions,
             upgrade_after,
             join_requests: BTreeMap::new(),
-            unrecorded_keys: Vec::new(),
+            unrecorded_keys: None,
             leads_since: None,
             removing_since: None,
             look_at: Instant::ZERO,
@@ -138,9 +139,14 @@ impl Reconfiguration {
         self.join_requests.insert(join_request.member.id, (join_request, now));
     }
 
-    pub(super) fn set_unrecorded_keys(&mut self, now: Instant, keys: Vec<(Member, PublicKey)>) {
+    pub(super) fn set_unrecorded_keys(
+        &mut self,
+        now: Instant,
+        keys: Vec<(Member, PublicKey)>,
+        secret: ClusterSecret,
+    ) {
         self.look_at = now;
-        self.unrecorded_keys = keys;
+        self.unrecorded_keys = Some((keys, secret));
     }
 
     pub(super) fn forward_join_requests(&mut self, raft: &Raft, transport: &mut impl Transport) {
@@ -171,7 +177,9 @@ impl Reconfiguration {
         self.join_requests.retain(|_, (_, at)| now.since(*at) < JOIN_REQUEST_TTL);
         let Some(configuration) = raft.configuration() else { return };
         // A member cannot move until its key is recorded, so this comes first, and needs no facts about the members.
-        if let Some(next) = with_keys(configuration, &self.unrecorded_keys) {
+        if let Some((keys, secret)) = &self.unrecorded_keys
+            && let Some(next) = with_keys(configuration, keys, *secret)
+        {
             // This fails until the leader's first entry or an earlier change is committed. Retry in the next turn, so
             // that a member which has served a request has the keys too.
             if raft.change_configuration(now, next).is_err() {

@@ -4,7 +4,6 @@ use std::io;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::timer_wheel::TimerKey;
-use kvstore_core::wire::entry::PublicKey;
 use kvstore_core::wire::frame::FrameError;
 use kvstore_core::wire::hello::{PeerHello, Process, Proof, Reject};
 use kvstore_net::tls::TlsError;
@@ -95,8 +94,8 @@ pub(crate) enum KeyExchange {
     HelloSent(PeerHello),
     /// This node has received this hello, and has sent this proof.
     Challenged(PeerHello, Proof),
-    /// This remote process has proven this key.
-    Proven(Process, PublicKey),
+    /// This remote process has sent this proof, whose signature is valid.
+    Proven(Process, Proof),
 }
 
 impl<S: Socket> ConnectionSlot<S> {

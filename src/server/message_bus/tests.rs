@@ -26,7 +26,7 @@ use super::*;
 use crate::replica::Budget;
 use crate::server::peers::LocalIdentity;
 use crate::server::peers::PeerEntry;
-use crate::server::peers::tests::{key_of, member, membership_of, voter};
+use crate::server::peers::tests::{configuration_of, key_of, member, membership_of, voter};
 
 mod clients;
 mod forged;
@@ -53,7 +53,7 @@ fn address(id: u64) -> SocketAddr {
 
 fn cluster_of(ids: &[u64]) -> Configuration {
     let records = ids.iter().map(|id| voter(*id, &address(*id).to_string()));
-    Configuration::new(ClusterId(9), VersionRange::SUPPORTED.highest, records.collect()).unwrap()
+    configuration_of(records.collect())
 }
 
 /// A set of message buses without replicas that share an in-memory network and a simulated clock.

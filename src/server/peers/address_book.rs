@@ -20,7 +20,8 @@
 //! address of another member, which may itself have moved or failed.
 //!
 //! A node whose key is unknown could be any process, so it is trusted only at its address in the log. The one exception
-//! is the last resort of a node that is [cut off](AddressBook::is_cut_off).
+//! is the last resort of a node that is [cut off](AddressBook::is_cut_off), which accepts a node that knows the
+//! cluster's secret.
 
 use std::ops::{Index, IndexMut, Range};
 

@@ -118,6 +118,11 @@ impl ClusterView {
         last_two.flat_map(Configuration::records).chain(&self.introduced)
     }
 
+    /// Returns the endorsement of this node's key, or `None` if the log has no secret yet.
+    pub(super) fn endorsement(&self) -> Option<[u8; 32]> {
+        Some(self.identity.key.endorsement(self.membership.secret()?))
+    }
+
     /// Returns whether a trusted record lists `member`.
     pub(super) fn knows(&self, member: Member) -> bool {
         self.trusted_records().any(|record| record.member() == Some(member))
@@ -171,6 +176,7 @@ impl ClusterView {
             committed_voters: self.membership.committed_voters().cloned(),
             versions: self.identity.versions,
             key: None,
+            is_endorsed: false,
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use kvstore_core::types::{ClusterId, LogIndex};
 use kvstore_core::wire::cluster_version::MEMBER_KEYS;
-use kvstore_core::wire::entry::{Configuration, Member, MemberRecord, MemberRole};
+use kvstore_core::wire::entry::{ClusterSecret, Configuration, Member, MemberRecord, MemberRole};
 use kvstore_core::wire::hello::PeerHello;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -115,7 +115,10 @@ impl Discovery {
         let version = common_cluster_version(view, book);
         let voters = members.into_iter().map(|member| first_record(view, book, member, version)).collect();
         let configuration = Configuration::new(cluster, version, voters);
-        Some(configuration.expect("the length of the peer list is limited, and the ids of its nodes differ"))
+        let mut configuration =
+            configuration.expect("the length of the peer list is limited, and the ids of its nodes differ");
+        configuration.secret = (version >= MEMBER_KEYS).then(|| ClusterSecret(random.random()));
+        Some(configuration)
     }
 
     /// Returns why this node has no cluster yet, or `None` if it has one or is about to bootstrap one.

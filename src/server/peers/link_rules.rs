@@ -24,11 +24,17 @@ impl Peers {
             return Err(rejection_as_stale(view));
         }
         belongs(view, book, hello)?;
-        // A node that no trusted record lists could be any process. While a leader or a known member can still show who
-        // the members are, the risk is unnecessary.
         let member = hello.member();
-        if view.is_member() && !view.knows(member) && !(entry.is_some() && book.is_cut_off(view)) {
-            return Err(not_known_yet(member));
+        if view.is_member() && !view.knows(member) {
+            // Even a node with the secret could be a clone or a former member. While a leader or a known member can still
+            // show who the members are, that risk is unnecessary.
+            if entry.is_none() || !book.is_cut_off(view) {
+                return Err(not_known_yet(member));
+            }
+            // A log without a secret has no keys either, so addresses are all that identifies any member.
+            if view.membership().secret().is_some() && !hello.is_endorsed {
+                return Err(not_endorsed(view, member));
+            }
         }
         view.check_no_rollback(hello)?;
         entry.map_or(Ok(()), |entry| check_dialled(view, book, entry, member, &hello.advertise))
@@ -202,4 +208,13 @@ pub(super) fn rejection_as_stale(view: &ClusterView) -> Reject {
 
 fn not_known_yet(member: Member) -> Reject {
     Reject::new(RejectReason::Early, format!("node {member} is not yet known to this node as a member"))
+}
+
+fn not_endorsed(view: &ClusterView, member: Member) -> Reject {
+    let local = view.local_id();
+    let message = format!(
+        "node {member} cannot prove to node {local} that it has joined the cluster. Stop it if it is not a member; \
+         otherwise start a member that both nodes know, or replace node {local}"
+    );
+    Reject::new(RejectReason::NotConfirmed, message)
 }

@@ -11,7 +11,7 @@ use kvstore_core::timer_wheel::TimerKey;
 use kvstore_core::types::Term;
 use kvstore_core::wire::DecodeError;
 use kvstore_core::wire::cluster_version::MEMBER_KEYS;
-use kvstore_core::wire::entry::{Member, PublicKey};
+use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::frame::FrameKind;
 use kvstore_core::wire::hello::{Confirmation, DialBack, PeerHello, Proof, Reject};
 use kvstore_core::wire::peer::PeerMessage;
@@ -22,7 +22,7 @@ use rand::RngExt;
 
 use super::dialler::{DIAL_TIMEOUT, DialFailure, MAX_PAUSE};
 use super::plain_fallback::PlainFallback;
-use super::proof::check_response;
+use super::proof::{check_response, is_endorsed};
 use super::{Effect, MembershipView, Peers};
 use crate::replica::check_commands;
 use crate::server::conn::{
@@ -155,7 +155,7 @@ impl Links {
                 connections.queue(id, FrameKind::Message, |out| message.encode(out));
             }
             Effect::JoinRequest(join_request) => inbox.push_back(Inbound::JoinRequest(join_request)),
-            Effect::UnrecordedKeys(keys) => inbox.push_back(Inbound::UnrecordedKeys(keys)),
+            Effect::UnrecordedKeys(keys, secret) => inbox.push_back(Inbound::UnrecordedKeys(keys, secret)),
             Effect::Up(node, boot, address, versions) => {
                 debug!("established a link to node {node}, boot {boot}");
                 inbox.push_back(Inbound::LinkUp(node, boot, address, versions));
@@ -340,7 +340,9 @@ impl Links {
                 let nonce = self.peers.random.random();
                 let binding = connections.tls(id).and_then(Tls::channel_binding);
                 let local = self.peers.hello(id).process();
-                let challenge = self.peers.view.identity().key.challenge(&hello, local, nonce, binding);
+                let key = &self.peers.view.identity().key;
+                let endorsement = self.peers.view.endorsement();
+                let challenge = Proof { endorsement, ..key.challenge(&hello, local, nonce, binding) };
                 connections.queue(id, FrameKind::Proof, |out| challenge.encode(out));
                 set_key_exchange(connections, id, KeyExchange::Challenged(hello, challenge));
                 Ok(())
@@ -362,17 +364,30 @@ impl Links {
         let state = connections.get_mut(id).and_then(|connection| connection.key_exchange.take());
         match state.map(|state| *state) {
             Some(KeyExchange::HelloSent(hello)) => {
-                let response = key.respond(&hello, &proof, binding)?;
+                let endorsement = self.peers.view.endorsement();
+                let response = Proof { endorsement, ..key.respond(&hello, &proof, binding)? };
                 connections.queue(id, FrameKind::Proof, |out| response.encode(out));
-                set_key_exchange(connections, id, KeyExchange::Proven(proof.acceptor, proof.key));
+                set_key_exchange(connections, id, KeyExchange::Proven(proof.acceptor.clone(), proof));
                 Ok(())
             }
             Some(KeyExchange::Challenged(hello, challenge)) => {
                 check_response(&hello, &challenge, &proof, binding)?;
-                set_key_exchange(connections, id, KeyExchange::Proven(hello.process(), proof.key));
+                set_key_exchange(connections, id, KeyExchange::Proven(hello.process(), proof));
                 self.judge_hello(connections, id, None, hello)
             }
             _ => Err(malformed("unexpected proof on this connection".to_owned())),
+        }
+    }
+
+    /// Adds to `hello` what its sender has proven on this connection.
+    fn add_proven<S: Socket>(&self, connections: &Connections<S>, id: ConnectionId, hello: &mut PeerHello) {
+        let exchange = connections.get(id).and_then(|connection| connection.key_exchange.as_deref());
+        if let Some(KeyExchange::Proven(process, proof)) = exchange
+            && *process == hello.process()
+        {
+            hello.key = Some(proof.key);
+            hello.is_endorsed =
+                self.peers.view.membership().secret().is_some_and(|secret| is_endorsed(proof, secret));
         }
     }
 
@@ -382,9 +397,9 @@ impl Links {
         connections: &mut Connections<S>,
         id: ConnectionId,
         entry: Option<usize>,
-        hello: PeerHello,
+        mut hello: PeerHello,
     ) -> Result<(), Reject> {
-        let hello = PeerHello { key: proven_key(connections, id, &hello), ..hello };
+        self.add_proven(connections, id, &mut hello);
         let result = self.peers.on_hello(connections.now(), id, entry, hello);
         result.map_err(|rejection| self.peers.with_sender(id, rejection))?;
         // If the connection is neither verified nor awaiting verification, it is a duplicate or leads back to
@@ -449,7 +464,7 @@ impl Links {
         let (reason, message) = match decode_all("rejection", payload, Reject::decode) {
             Ok(mut rejection) => {
                 if let Some(sender) = &mut rejection.sender {
-                    sender.key = proven_key(connections, id, sender);
+                    self.add_proven(connections, id, sender);
                 }
                 if connections.identify_node(id, None).is_ok() {
                     let removal = self.peers.on_rejection(connections.now(), id, entry, &rejection);
@@ -600,18 +615,6 @@ fn connect<S: Socket>(
 fn set_key_exchange<S: Socket>(connections: &mut Connections<S>, id: ConnectionId, state: KeyExchange) {
     if let Some(connection) = connections.get_mut(id) {
         connection.key_exchange = Some(Box::new(state));
-    }
-}
-
-/// Returns the key that the sender of `hello` has proven on this connection.
-fn proven_key<S: Socket>(
-    connections: &Connections<S>,
-    id: ConnectionId,
-    hello: &PeerHello,
-) -> Option<PublicKey> {
-    match connections.get(id)?.key_exchange.as_deref()? {
-        KeyExchange::Proven(process, key) => (*process == hello.process()).then_some(*key),
-        KeyExchange::HelloSent(_) | KeyExchange::Challenged(..) => None,
     }
 }
 

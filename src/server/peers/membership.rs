@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::cluster_version::MEMBER_KEYS;
-use kvstore_core::wire::entry::{Configuration, JoinRecord, Member, MemberRecord, PublicKey};
+use kvstore_core::wire::entry::{ClusterSecret, Configuration, JoinRecord, Member, MemberRecord, PublicKey};
 use kvstore_core::wire::hello::VotersAt;
 
 /// The members of the cluster according to this node's log.
@@ -54,10 +54,18 @@ impl MembershipView {
         self.record(member.id).filter(|record| record.member() == Some(member))
     }
 
-    /// Returns whether the latest configuration lists `member`, and could hold `key` for it but does not.
+    /// Returns whether the latest configuration lists `member`, and could hold `key` for it but does not. The
+    /// secret is recorded with the keys, so they all count as missing until there is one.
     pub(super) fn lacks_key(&self, member: Member, key: PublicKey) -> bool {
         self.configurations.last().is_some_and(|latest| latest.cluster_version >= MEMBER_KEYS)
-            && self.current_record(member).is_some_and(|record| record.key != Some(key))
+            && self
+                .current_record(member)
+                .is_some_and(|record| record.key != Some(key) || self.secret().is_none())
+    }
+
+    /// Returns the cluster's secret, if the latest configuration has one.
+    pub(super) fn secret(&self) -> Option<ClusterSecret> {
+        self.configurations.last()?.secret
     }
 
     /// Returns the log index of the latest configuration in the log, or a later index if that entry was compacted.

@@ -50,12 +50,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, ClusterId, LogIndex, NodeId};
 use kvstore_core::wire::cluster_version::{MEMBER_KEYS, VersionRange};
-use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member, PublicKey};
+use kvstore_core::wire::entry::{ClusterSecret, Configuration, HighWaterMark, Member, PublicKey};
 use kvstore_core::wire::hello::{DialNumber, PeerHello, Reject};
 use kvstore_core::wire::peer::{JoinAccept, JoinRequest};
 use kvstore_net::ConnectionId;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 
 use self::address_book::AddressBook;
 use self::addresses::ProbeResult;
@@ -100,8 +100,9 @@ pub enum Effect {
     Introduce(ConnectionId, Configuration),
     /// A node that the operator has invited with `member add` asks to join the cluster.
     JoinRequest(JoinRequest),
-    /// The proven keys that the configuration lacks have changed to these.
-    UnrecordedKeys(Vec<(Member, PublicKey)>),
+    /// The proven keys that the configuration lacks have changed to these. The random secret is
+    /// for a configuration that has none.
+    UnrecordedKeys(Vec<(Member, PublicKey)>, ClusterSecret),
     /// A link (the verified connection to a member) was established or replaced. Carries the member's boot
     /// number, its advertised address (empty unless verified), and the cluster versions that it supports.
     Up(Member, BootNumber, String, VersionRange),
@@ -398,7 +399,7 @@ impl Peers {
         keys.retain(|(member, key)| self.view.membership().lacks_key(*member, *key));
         if keys != self.unrecorded_keys {
             self.unrecorded_keys.clone_from(&keys);
-            self.effects.push(Effect::UnrecordedKeys(keys));
+            self.effects.push(Effect::UnrecordedKeys(keys, ClusterSecret(self.random.random())));
         }
     }
 }

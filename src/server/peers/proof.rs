@@ -13,10 +13,14 @@
 //! process between two nodes cannot pass their signatures on.
 //!
 //! The exchange only shows which key is at the other end. `link_rules.rs` compares that key with the configuration.
+//!
+//! One node may have joined after the end of the other's log. Each therefore adds an *endorsement* of its
+//! key, which only a node with the cluster's secret can compute.
 
-use kvstore_core::wire::entry::PublicKey;
+use kvstore_core::wire::entry::{ClusterSecret, PublicKey};
 use kvstore_core::wire::hello::{PeerHello, Process, Proof, Reject, RejectReason};
 use kvstore_core::wire::layout::to_bytes;
+use ring::hmac;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
 /// The prefixes of the signed bytes. They differ, so that a node's signature cannot be reflected back to it.
@@ -49,7 +53,7 @@ impl NodeKey {
         nonce: u128,
         binding: ChannelBinding,
     ) -> Proof {
-        let unsigned = Proof { key: self.public(), acceptor, nonce, signature: [0; 64] };
+        let unsigned = Proof { key: self.public(), acceptor, nonce, signature: [0; 64], endorsement: None };
         Proof { signature: self.sign(&transcript(ACCEPTING, hello, &unsigned, binding)), ..unsigned }
     }
 
@@ -65,7 +69,13 @@ impl NodeKey {
     ) -> Result<Proof, Reject> {
         verify(&transcript(ACCEPTING, hello, challenge, binding), challenge)?;
         let signature = self.sign(&transcript(DIALLING, hello, challenge, binding));
-        Ok(Proof { key: self.public(), signature, ..challenge.clone() })
+        Ok(Proof { key: self.public(), signature, endorsement: None, ..challenge.clone() })
+    }
+
+    /// Returns the [endorsement](Proof::endorsement) of this key.
+    pub fn endorsement(&self, secret: ClusterSecret) -> [u8; 32] {
+        let tag = hmac::sign(&endorsing_key(secret), &self.public().0);
+        tag.as_ref().try_into().expect("a SHA-256 hash has 32 bytes")
     }
 
     fn sign(&self, transcript: &[u8]) -> [u8; 64] {
@@ -81,6 +91,15 @@ pub(super) fn check_response(
     binding: ChannelBinding,
 ) -> Result<(), Reject> {
     verify(&transcript(DIALLING, hello, challenge, binding), response)
+}
+
+/// Returns whether a node that knows `secret` has endorsed the key in `proof`.
+pub(super) fn is_endorsed(proof: &Proof, secret: ClusterSecret) -> bool {
+    proof.endorsement.is_some_and(|tag| hmac::verify(&endorsing_key(secret), &proof.key.0, &tag).is_ok())
+}
+
+fn endorsing_key(secret: ClusterSecret) -> hmac::Key {
+    hmac::Key::new(hmac::HMAC_SHA256, &secret.0)
 }
 
 fn transcript(side: &[u8], hello: &PeerHello, challenge: &Proof, binding: ChannelBinding) -> Vec<u8> {
@@ -104,6 +123,17 @@ mod tests {
     use crate::server::peers::tests::{hello, key_of};
 
     const SESSION: ChannelBinding = Some([1; 32]);
+
+    #[test]
+    fn endorsement_holds_only_for_its_key_and_secret() {
+        let secret = ClusterSecret([1; 32]);
+        let bare = key_of(2).challenge(&hello(1, 1), hello(2, 1).process(), 7, None);
+        assert!(!is_endorsed(&bare, secret));
+        let endorsed = Proof { endorsement: Some(key_of(2).endorsement(secret)), ..bare };
+        assert!(is_endorsed(&endorsed, secret));
+        assert!(!is_endorsed(&endorsed, ClusterSecret([2; 32])));
+        assert!(!is_endorsed(&Proof { key: key_of(66).public(), ..endorsed }, secret));
+    }
 
     #[test]
     fn proofs_hold_only_for_their_own_hello_nonce_acceptor_and_tls_session() {

@@ -56,7 +56,14 @@ pub(in crate::server) fn voter(id: u64, address: &str) -> MemberRecord {
 
 fn cluster_of(ids: &[u64]) -> Configuration {
     let records = ids.iter().map(|id| voter(*id, &format!("10.0.0.{id}:9")));
-    Configuration::new(ClusterId(9), MEMBER_KEYS, records.collect()).unwrap()
+    configuration_of(records.collect())
+}
+
+/// Returns a configuration that has a secret, as that of a running cluster does.
+pub(in crate::server) fn configuration_of(records: Vec<MemberRecord>) -> Configuration {
+    let mut configuration = Configuration::new(ClusterId(9), MEMBER_KEYS, records).unwrap();
+    configuration.secret = Some(ClusterSecret([9; 32]));
+    configuration
 }
 
 /// Returns one node of a three-node cluster. Its `--peers` lists proxies instead of the members' advertised
@@ -125,6 +132,7 @@ pub(super) fn hello(id: u64, boot: u64) -> PeerHello {
         committed_voters: None,
         versions: VersionRange::SUPPORTED,
         key: Some(key_of(id).public()),
+        is_endorsed: true,
     }
 }
 

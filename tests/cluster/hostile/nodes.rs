@@ -43,6 +43,7 @@ fn hello(cluster: Option<ClusterId>, node: u64, incarnation: u64, boot: u64) -> 
         committed_voters: None,
         versions: VersionRange::SUPPORTED,
         key: None,
+        is_endorsed: false,
     }
 }
 

@@ -287,6 +287,7 @@ fn peer_hello_before_the_bootstrap() {
         committed_voters: None,
         versions: VersionRange { lowest: 2, highest: 0x1_0000 },
         key: None,
+        is_endorsed: false,
     };
     assert_bytes(
         &hello,
@@ -437,6 +438,31 @@ fn request_vote_of_a_transfer() {
          06 00 00 00 00 00 00 00  last log index: 6
          03 00 00 00 00 00 00 00  last log term: 3
          01  leadership transfer",
+    );
+}
+
+#[test]
+fn configuration_with_a_secret() {
+    let bootstrap = Configuration::bootstrap(ClusterId(0xFF), 2, [(member(1, 10), "a:1".to_owned())]);
+    let mut configuration = bootstrap.expect("one member");
+    configuration.secret = Some(kvstore_core::wire::entry::ClusterSecret([0xCD; 32]));
+    assert_bytes(
+        &configuration,
+        "FF 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00  cluster
+         02 00 00 00  cluster version: 2
+         00 00 00 00  an empty list announces keys
+         00 00 00 00  a second one announces the secret
+         01 00 00 00  members: one
+         01 00 00 00 00 00 00 00  id: 1
+         01 0A 00 00 00 00 00 00 00  incarnation: 10
+         03 00 00 00 61 3A 31  address: a:1
+         03 00  voter, no goal
+         02 00 00 00  its cluster version: 2
+         00 00 00 00  no next address
+         00 00 00 00  no metadata
+         00  no key
+         CD CD CD CD CD CD CD CD CD CD CD CD CD CD CD CD  secret
+         CD CD CD CD CD CD CD CD CD CD CD CD CD CD CD CD  the rest of the secret",
     );
 }
 

@@ -123,6 +123,7 @@ fn hello(met: usize) -> PeerHello {
         met: (0..met as u64).map(member).collect(),
         joined: LogIndex(1),
         has_moved: false,
+        is_endorsed: false,
         committed_voters: None,
         versions: VersionRange::SUPPORTED,
     }

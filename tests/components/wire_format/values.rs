@@ -463,6 +463,7 @@ pub(super) fn peer_hello() -> impl Strategy<Value = PeerHello> {
                 committed_voters,
                 versions: VersionRange { lowest, highest },
                 key: None,
+                is_endorsed: false,
             },
         )
 }
@@ -473,6 +474,7 @@ pub(super) fn proof() -> impl Strategy<Value = Proof> {
         acceptor: hello.process(),
         nonce,
         signature: [byte; 64],
+        endorsement: (byte > 127).then_some(key),
     })
 }
 

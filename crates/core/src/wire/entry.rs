@@ -7,6 +7,7 @@
 //!                          since cluster version 0.2, for each member: next address string | metadata bytes
 //!                          if any member has a key: an empty list before the list of members, and at the end,
 //!                          for each member: option key (32 bytes)
+//!                          if there is a secret: two empty lists, and after the keys, the secret (32 bytes)
 //!   type 2  command        the rest of the entry, opaque here (see client::Command)
 //! member: id u64 | option incarnation u64 | address string | role u8 | goal u8 | cluster version u32
 //!   role 1 joining, 2 reader, 3 voter; goal 0 none, 1 leave, 2 replaced by (id u64 follows)
@@ -72,6 +73,17 @@ impl fmt::Display for Member {
 /// The Ed25519 public key of a data directory. A node proves on each connection that it has the private key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublicKey(pub [u8; 32]);
+
+/// A random value that only the nodes with the cluster's log know. A member uses it to show that it was admitted, if the
+/// other node's log is too old to have the member's key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct ClusterSecret(pub [u8; 32]);
+
+impl fmt::Debug for ClusterSecret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("(hidden)")
+    }
+}
 
 /// A member's role in the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -200,18 +212,22 @@ layout! {
 ///
 /// Invariants: there are 1 to [`MAX_MEMBERS`] members with distinct ids in ascending order. At least one is a
 /// voter, and every voter has a data directory. Metadata is within its limit. Below the cluster version
-/// [`MEMBER_METADATA`], no member has metadata or a next address. Below [`MEMBER_KEYS`], none has a key.
+/// [`MEMBER_METADATA`], no member has metadata or a next address. Below [`MEMBER_KEYS`], none has a key, and there is
+/// no secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Configuration {
     /// The cluster that these members form.
     pub cluster: ClusterId,
     /// The cluster version, which all members support (see [`super::cluster_version`]).
     pub cluster_version: u32,
+    /// The cluster's secret, which is recorded with the first keys and never changes afterwards.
+    pub secret: Option<ClusterSecret>,
     records: Vec<MemberRecord>,
 }
 
 impl Configuration {
-    /// Creates a configuration from members in any order. Returns `None` if an invariant would be violated.
+    /// Creates a configuration without a secret, from members in any order. Returns `None` if an invariant would
+    /// be violated.
     pub fn new(cluster: ClusterId, cluster_version: u32, mut records: Vec<MemberRecord>) -> Option<Self> {
         records.sort_unstable_by_key(|record| record.id);
         let is_distinct = records.windows(2).all(|pair| pair[0].id < pair[1].id);
@@ -224,7 +240,7 @@ impl Configuration {
         });
         let keys_fit = cluster_version >= MEMBER_KEYS || records.iter().all(|record| record.key.is_none());
         (is_distinct && has_voters && have_come && is_encodable && keys_fit && records.len() <= MAX_MEMBERS)
-            .then_some(Self { cluster, cluster_version, records })
+            .then_some(Self { cluster, cluster_version, secret: None, records })
     }
 
     /// Creates a cluster's initial configuration, in which all members are voters. Returns `None` if `voters`
@@ -272,12 +288,15 @@ impl Configuration {
 formats! { part Configuration }
 
 impl Field for Configuration {
-    fn put(Self { cluster, cluster_version, records }: &Self, out: &mut Writer) {
-        let has_keys = records.iter().any(|record| record.key.is_some());
+    fn put(Self { cluster, cluster_version, secret, records }: &Self, out: &mut Writer) {
+        let has_keys = secret.is_some() || records.iter().any(|record| record.key.is_some());
         put(cluster, out);
         put(cluster_version, out);
         if has_keys {
             // The first builds of 0.2 wrote no keys. An empty list of members, which they never wrote, announces them.
+            out.u32(0);
+        }
+        if secret.is_some() {
             out.u32(0);
         }
         put(records, out);
@@ -291,6 +310,9 @@ impl Field for Configuration {
             for record in records {
                 put(&record.key, out);
             }
+        }
+        if let Some(secret) = secret {
+            put(&secret.0, out);
         }
     }
 
@@ -306,6 +328,10 @@ impl Field for Configuration {
         if has_keys {
             records = take(bytes, "members")?;
         }
+        let has_secret = records.is_empty() && cluster_version >= MEMBER_KEYS;
+        if has_secret {
+            records = take(bytes, "members")?;
+        }
         if cluster_version >= MEMBER_METADATA {
             for record in &mut records {
                 record.next_address = take(bytes, "next address")?;
@@ -317,13 +343,28 @@ impl Field for Configuration {
             for record in &mut records {
                 record.key = take(bytes, "key")?;
             }
-            if records.iter().all(|record| record.key.is_none()) {
+            if !has_secret && records.iter().all(|record| record.key.is_none()) {
                 return Err(DecodeError::Invalid("configuration"));
             }
         }
+        let secret = if has_secret { Some(ClusterSecret(take(bytes, "secret")?)) } else { None };
         let is_ascending = records.windows(2).all(|pair| pair[0].id < pair[1].id);
         let configuration = is_ascending.then(|| Self::new(cluster, cluster_version, records)).flatten();
-        configuration.ok_or(DecodeError::Invalid("configuration"))
+        Ok(Self { secret, ..configuration.ok_or(DecodeError::Invalid("configuration"))? })
+    }
+}
+
+/// The codec for a configuration whose receiver need not be a member. It leaves out the secret.
+pub(super) struct WithoutSecret;
+
+impl Field<Configuration> for WithoutSecret {
+    fn put(configuration: &Configuration, out: &mut Writer) {
+        put(&Configuration { secret: None, ..configuration.clone() }, out);
+    }
+
+    fn take(bytes: &mut Reader, name: &'static str) -> Result<Configuration, DecodeError> {
+        let configuration: Configuration = take(bytes, name)?;
+        if configuration.secret.is_some() { Err(DecodeError::Invalid(name)) } else { Ok(configuration) }
     }
 }
 

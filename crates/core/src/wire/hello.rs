@@ -7,7 +7,7 @@
 //!              | committed voters: option of (index u64, list of (id u64, incarnation u64))
 //!              | lowest cluster version u32 | highest cluster version u32
 //! Proof        key (32 bytes) | acceptor: (id u64, incarnation u64, boot u64, advertise string)
-//!              | nonce u128 | signature (64 bytes)
+//!              | nonce u128 | signature (64 bytes) | option endorsement (32 bytes)
 //! DialBack     node u64 | advertise string | list of dial u64
 //! Confirmation node u64 | incarnation u64 | boot u64 | list of dial u64
 //! ClientHello  empty
@@ -85,6 +85,8 @@ pub struct PeerHello {
     /// The key of the [`Proof`] that the sender has given on this connection, if any. It is not encoded: the receiver
     /// fills it in.
     pub key: Option<PublicKey>,
+    /// Whether that proof had a valid [endorsement](Proof::endorsement). The receiver fills this in too.
+    pub is_endorsed: bool,
 }
 
 impl PeerHello {
@@ -106,7 +108,7 @@ impl PeerHello {
 layout! {
     struct PeerHello {
         cluster, node, incarnation, boot, last_index, dial, advertise, met: UpTo<MAX_MEMBERS>, joined, has_moved,
-        committed_voters, versions, key: Omitted
+        committed_voters, versions, key: Omitted, is_endorsed: Omitted
     }
     if PeerHello::has_id, "node id"
 }
@@ -139,9 +141,12 @@ pub struct Proof {
     /// The Ed25519 signature of the sender's side, the first hello, the accepting node and its key, the nonce and the TLS
     /// session.
     pub signature: [u8; 64],
+    /// The HMAC-SHA256 of `key` under the [cluster's secret](super::entry::ClusterSecret), if the sender has that
+    /// secret. It is useless without the private key, so it need not be signed or hidden.
+    pub endorsement: Option<[u8; 32]>,
 }
 
-layout! { struct Proof { key, acceptor, nonce, signature } }
+layout! { struct Proof { key, acceptor, nonce, signature, endorsement } }
 formats! { part Proof }
 
 /// A request that verifies who opened incoming connections. Each connection's hello carries a random dial

@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 
-use super::entry::{Configuration, HighWaterMark, Member};
+use super::entry::{Configuration, HighWaterMark, Member, WithoutSecret};
 use super::layout::{UpTo, formats, layout};
 use crate::types::{LogIndex, Term};
 
@@ -41,6 +41,8 @@ pub struct SurveyResponse {
 }
 
 layout! {
-    struct SurveyResponse { configuration, last_entry, is_leader, high_water_marks, note: UpTo<MAX_NOTE_BYTES> }
+    struct SurveyResponse {
+        configuration: Option<WithoutSecret>, last_entry, is_leader, high_water_marks, note: UpTo<MAX_NOTE_BYTES>
+    }
 }
 formats! { whole SurveyResponse }

@@ -21,7 +21,7 @@ use rcgen::{
 use testkit::setup::eventually;
 
 use crate::harness::{Ca, Member, READY, initial_cluster, new_cluster, running, start_all};
-use crate::peer_port::{ask, receive, send};
+use crate::peer_port::{ask, receive, send, survey};
 
 /// Sends a dial-back, with which anyone can learn the identity of a member without TLS.
 fn dial_back(member: &Member) -> Result<Frame> {
@@ -66,6 +66,7 @@ impl Impostor {
             committed_voters: None,
             versions: VersionRange::SUPPORTED,
             key: None,
+            is_endorsed: false,
         };
         Ok(Self { listener, hello, key: NodeKey::new([6; 32]), was_dialled: false })
     }
@@ -81,6 +82,22 @@ impl Impostor {
             })?;
             Ok(dial.join().ok().context("the dial has panicked")??.kind == FrameKind::PeerHello)
         })
+    }
+
+    /// Responds to the next dial of a member, and returns whether that member accepts the connection as a link.
+    fn is_accepted_when_dialled(&mut self) -> Result<bool> {
+        let (mut stream, frame) = eventually("a dial", || {
+            let (mut stream, _) = self.listener.accept().ok()?;
+            let frame = receive(&mut stream).ok()?;
+            (frame.kind == FrameKind::PeerHello).then_some((stream, frame))
+        })?;
+        let theirs = PeerHello::decode(&mut Reader::new(frame.payload))?;
+        let hello = PeerHello { cluster: theirs.cluster, dial: DialNumber::NONE, ..self.hello.clone() };
+        let challenge = self.key.challenge(&theirs, hello.process(), 1, None);
+        send(&mut stream, FrameKind::Proof, |out| challenge.encode(out))?;
+        receive(&mut stream)?;
+        send(&mut stream, FrameKind::PeerHello, |out| hello.encode(out))?;
+        Ok(receive(&mut stream)?.kind != FrameKind::Reject)
     }
 
     fn confirm_dial_backs(&mut self) {
@@ -143,6 +160,24 @@ fn impostor_cannot_replace_a_dead_member_from_any_address() -> Result<()> {
     let key = fs::read(members[2].data_dir().join("member/kvstore/key"))?;
     control.key = NodeKey::new(key.as_slice().try_into()?);
     eventually("a link from the member's address", || control.gets_link(&members[0]).ok()?.then_some(()))
+}
+
+#[test]
+fn impostor_at_a_members_address_cannot_pose_as_a_newer_member_in_a_cold_start() -> Result<()> {
+    let mut members = running(3)?;
+    for member in &mut members {
+        member.kill()?;
+    }
+    members[0].spawn()?;
+    let mut impostor = Impostor::listen(members[2].peer_port.number(), NodeId(9), Incarnation(666))?;
+    impostor.hello.joined = LogIndex(999);
+    // The first dials may come before the member has found that the other voter is down too.
+    eventually("a rejection for the missing endorsement", || {
+        assert!(!impostor.is_accepted_when_dialled().ok()?);
+        members[0].log().contains("cannot prove").then_some(())
+    })?;
+    assert_eq!(survey(&members[0])?.configuration.context("no configuration")?.secret, None);
+    Ok(())
 }
 
 #[test]

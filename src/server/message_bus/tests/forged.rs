@@ -19,6 +19,7 @@ pub(super) fn hello_of(node: u64, boot: u64, dial: u64) -> PeerHello {
         committed_voters: None,
         versions: VersionRange::SUPPORTED,
         key: None,
+        is_endorsed: false,
     }
 }
 
@@ -145,7 +146,13 @@ fn node_that_cannot_be_dialled_back_receives_a_rejection() {
 fn hello_must_be_followed_by_a_valid_proof() {
     let mut world = World::bootstrapped(2);
     let hello = hello_of(2, 1, 7);
-    let proof = Proof { key: key_of(2).public(), acceptor: Process::default(), nonce: 0, signature: [0; 64] };
+    let proof = Proof {
+        key: key_of(2).public(),
+        acceptor: Process::default(),
+        nonce: 0,
+        signature: [0; 64],
+        endorsement: None,
+    };
     for (kinds, reason) in [
         (&[FrameKind::PeerHello, FrameKind::Proof][..], RejectReason::NotConfirmed),
         (&[FrameKind::PeerHello, FrameKind::PeerHello], RejectReason::Malformed),

@@ -272,6 +272,7 @@ fn peer_hello_with_the_certificate_of_a_client_or_of_another_host_is_rejected() 
                 committed_voters: None,
                 versions: VersionRange::SUPPORTED,
                 key: None,
+                is_endorsed: false,
             };
             hello.encode(out);
         });

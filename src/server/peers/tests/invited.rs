@@ -11,7 +11,7 @@ fn inviting() -> Peers {
     let (directory, address, role) = (None, String::new(), MemberRole::Joining);
     let mut records = cluster_of(&[1]).records().to_vec();
     records.push(MemberRecord { directory, ..MemberRecord::invited(NodeId(2), role, address) });
-    peers(1, &[], Configuration::new(ClusterId(9), MEMBER_KEYS, records))
+    peers(1, &[], Some(configuration_of(records)))
 }
 
 /// Delivers node 2's hello, and returns the message with which it is rejected.

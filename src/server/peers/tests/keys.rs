@@ -29,7 +29,7 @@ fn at_index_7(configurations: Vec<Configuration>) -> MembershipView {
 fn changed(change: impl FnOnce(&mut Vec<MemberRecord>)) -> Configuration {
     let mut records = cluster_of(&[1, 2, 3]).records().to_vec();
     change(&mut records);
-    Configuration::new(ClusterId(9), 2, records).unwrap()
+    configuration_of(records)
 }
 
 fn refuse(peers: &mut Peers, entry: usize) {
@@ -45,6 +45,13 @@ fn links_at(peers: &mut Peers, entry: usize, hello: PeerHello) -> bool {
 
 fn newer_member(id: u64) -> PeerHello {
     PeerHello { joined: LogIndex(50), ..hello(id, 1) }
+}
+
+fn reported_keys(peers: &mut Peers) -> Option<Vec<(Member, PublicKey)>> {
+    peers.take_effects().into_iter().rev().find_map(|effect| match effect {
+        Effect::UnrecordedKeys(keys, _) => Some(keys),
+        _ => None,
+    })
 }
 
 fn vouch_for(peers: &mut Peers, id: u64) {
@@ -110,9 +117,9 @@ fn keys_that_the_configuration_lacks_are_reported_until_it_has_them() {
     let mut peers = first_node(without_keys());
     assert!(links_at(&mut peers, 0, hello(2, 1)));
     let keys = [2, 1].map(|id| (member(id), key_of(id).public())).to_vec();
-    assert!(peers.take_effects().contains(&Effect::UnrecordedKeys(keys)));
+    assert_eq!(reported_keys(&mut peers), Some(keys));
     peers.set_membership(at(2), membership_of(&cluster_of(&[1, 2, 3])));
-    assert!(peers.take_effects().contains(&Effect::UnrecordedKeys(Vec::new())));
+    assert_eq!(reported_keys(&mut peers), Some(Vec::new()));
 }
 
 #[test]
@@ -169,6 +176,19 @@ fn unknown_member_at_a_listed_address_is_trusted_only_once_most_members_are_dead
         refuse(&mut peers, entry);
     }
     assert!(links_at(&mut peers, 2, newer_member(4)));
+}
+
+#[test]
+fn process_without_the_secret_cannot_pose_as_a_newer_member() {
+    // The first address is a current member's, and the second is only in the peer list.
+    for entry in [0, 2] {
+        let mut peers = first_node(cluster_of(&[1, 2, 3]));
+        refuse(&mut peers, 0);
+        refuse(&mut peers, 1);
+        let real = PeerHello { advertise: peers.address(entry).to_owned(), ..newer_member(9) };
+        assert!(!links_at(&mut peers, entry, PeerHello { is_endorsed: false, ..real.clone() }));
+        assert!(links_at(&mut peers, entry, real));
+    }
 }
 
 #[test]

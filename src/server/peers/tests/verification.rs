@@ -537,7 +537,7 @@ fn clone_waits_for_a_fresh_check_of_the_originals_address() {
 #[test]
 fn clone_waits_for_a_fresh_lookup_of_the_originals_name() {
     let records = vec![voter(1, "10.0.0.1:9"), voter(2, "two:9")];
-    let mut peers = peers_at(1, Vec::new(), Configuration::new(ClusterId(9), MEMBER_KEYS, records));
+    let mut peers = peers_at(1, Vec::new(), Some(configuration_of(records)));
     let found = Ok(vec!["10.0.0.2:9".parse().unwrap()]);
     peers.on_looked_up(at(0), "two:9", &found);
     peers.on_hello(at(600), connection(1), None, moved(2, 1)).unwrap();
@@ -575,7 +575,7 @@ fn rejection_at_a_members_address_triggers_a_dial_back() {
 #[test]
 fn dial_back_after_a_rejection_tries_every_address_of_the_name() {
     let records = vec![voter(1, "10.0.0.1:9"), voter(2, "two:9")];
-    let mut peers = peers_at(1, Vec::new(), Configuration::new(ClusterId(9), MEMBER_KEYS, records));
+    let mut peers = peers_at(1, Vec::new(), Some(configuration_of(records)));
     let found: Vec<SocketAddr> = ["[::2]:9", "10.0.0.2:9"].map(|address| address.parse().unwrap()).into();
     peers.on_looked_up(at(0), "two:9", &Ok(found.clone()));
     let entry = entry_at(&peers, "two:9");

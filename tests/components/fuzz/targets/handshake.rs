@@ -194,6 +194,7 @@ fn next_move(source: &mut Source<'_>) -> Move {
                 acceptor: Process::default(),
                 nonce: 0,
                 signature: [source.byte(); 64],
+                endorsement: None,
             };
             frame::encode(FrameKind::Proof, &mut out, |out| proof.encode(out));
         }
@@ -248,6 +249,7 @@ fn hello(source: &mut Source<'_>) -> PeerHello {
         committed_voters: None,
         versions,
         key: None,
+        is_endorsed: false,
     }
 }
 
@@ -274,7 +276,7 @@ impl Heard {
                 assert!(!is_known || boot >= BootNumber(3), "boot {boot} was seen before");
                 self.linked.insert(node, true);
             }
-            Inbound::UnrecordedKeys(_) => panic!("a cluster of version 0.1 records no keys"),
+            Inbound::UnrecordedKeys(..) => panic!("a cluster of version 0.1 records no keys"),
             Inbound::JoinRequest(_) => assert!(is_bootstrapped, "only a member receives join requests"),
             Inbound::Removed(_) | Inbound::Unfit(_) => {
                 assert!(is_bootstrapped, "only members can stop a node")

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::types::{LogIndex, NodeId, Term};
 use crate::wire::MAX_MEMBERS;
-use crate::wire::entry::{Configuration, MAX_METADATA_BYTES, MemberRecord};
+use crate::wire::entry::{Configuration, MAX_METADATA_BYTES, MemberRecord, WithoutSecret};
 use crate::wire::layout::{Line, UpTo, layout};
 
 /// A requested membership change. The leader records the desired result in the configuration, and then
@@ -138,4 +138,4 @@ layout! {
 layout! { struct SeenMembers { term, index } }
 layout! { struct MemberList { seen, members, summary: Line, cluster_version, upgrade: Line } }
 layout! { struct MemberInfo { record, state: Line, lag, version } }
-layout! { struct Roster { configuration, seen, leader, in_sync: UpTo<MAX_MEMBERS>, last_index } }
+layout! { struct Roster { configuration: WithoutSecret, seen, leader, in_sync: UpTo<MAX_MEMBERS>, last_index } }

@@ -95,9 +95,10 @@ fn invitation_keeps_its_address_when_a_member_is_found_there() {
 #[test]
 fn key_is_recorded_once_and_does_not_pass_to_a_replacement() {
     let keys = [(member(3), PublicKey([3; 32]))];
-    let now = with_keys(&three(), &keys).unwrap();
+    let secret = ClusterSecret([1; 32]);
+    let now = with_keys(&three(), &keys, secret).unwrap();
     assert_eq!(now.record(NodeId(3)).unwrap().key, Some(keys[0].1));
-    assert_eq!(with_keys(&now, &keys), None);
+    assert_eq!(with_keys(&now, &keys, ClusterSecret([2; 32])), None, "the first secret stays");
 
     let lost =
         with_record(&now, NodeId(3), |record| record.goal = Some(Goal::ReplacedBy(record.id))).unwrap();
@@ -106,5 +107,6 @@ fn key_is_recorded_once_and_does_not_pass_to_a_replacement() {
         panic!("the replacement has not joined")
     };
     assert_eq!(replaced.record(NodeId(3)).unwrap().key, None);
-    assert_eq!(with_keys(&replaced, &keys), None);
+    assert_eq!(replaced.secret, Some(secret));
+    assert_eq!(with_keys(&replaced, &keys, secret), None);
 }
