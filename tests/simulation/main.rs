@@ -171,6 +171,13 @@ fn majority_serves_although_one_of_it_has_missed_the_move_of_the_other() {
     assert!(has_both, "one kind of old address was not tried");
 }
 
+#[test]
+fn majority_serves_although_one_of_it_has_never_met_the_other() {
+    for seed in 1..=3 {
+        missed_move::run_replacement(seed);
+    }
+}
+
 /// Runs seeds in which the users change during faults. `SIM_USERS=n` runs n of them in each mode.
 #[test]
 fn a_few_seeds_with_users_violate_no_rule() {

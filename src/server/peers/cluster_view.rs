@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::types::{BootNumber, Incarnation, LogIndex, NodeId};
+use kvstore_core::wire::MAX_MEMBERS;
 use kvstore_core::wire::cluster_version::{MEMBER_KEYS, VersionRange};
 use kvstore_core::wire::entry::{
-    Configuration, HighWaterMark, Member, MemberRecord, PublicKey, RollbackEvidence,
+    Configuration, HighWaterMark, Member, MemberRecord, MemberRole, PublicKey, RollbackEvidence,
 };
 use kvstore_core::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
 
@@ -41,6 +42,8 @@ pub(super) struct ClusterView {
     pub(super) has_leader: bool,
     /// The records from other members' configurations that this node relies on (see [`Self::set_introduced`]).
     introduced: Vec<MemberRecord>,
+    /// The newer members that have [introduced themselves](Self::add_self_introduced) since this node last had a leader.
+    self_introduced: Vec<MemberRecord>,
     /// The highest boot number and log index observed for each member.
     pub(super) high_water_mark: BTreeMap<Member, HighWaterMark>,
 }
@@ -56,6 +59,7 @@ impl ClusterView {
             membership,
             has_leader: false,
             introduced: Vec::new(),
+            self_introduced: Vec::new(),
             high_water_mark: high_water_mark.iter().copied().collect(),
         }
     }
@@ -107,6 +111,27 @@ impl ClusterView {
         };
         self.introduced =
             introductions.flat_map(Configuration::records).filter(is_trusted).cloned().collect();
+        if self.has_leader {
+            self.self_introduced.clear();
+        }
+    }
+
+    /// Trusts the key and the address in `hello` until there is a leader, if the sender is a member that the log lacks.
+    /// Returns whether it has done so.
+    ///
+    /// The endorsement shows that the sender has the cluster's log. That log must list it at its address, which excludes
+    /// a clone.
+    pub(super) fn add_self_introduced(&mut self, hello: &PeerHello) -> bool {
+        let is_known = self.knows(hello.member()) || self.membership.has(hello.member());
+        if is_known || !hello.is_endorsed || hello.has_moved || self.self_introduced.len() == MAX_MEMBERS {
+            return false;
+        }
+        self.self_introduced.push(MemberRecord {
+            directory: Some(hello.incarnation),
+            key: hello.key,
+            ..MemberRecord::invited(hello.node, MemberRole::Joining, hello.advertise.clone())
+        });
+        true
     }
 
     /// Returns the records whose addresses and keys are trusted. A member may have several.
@@ -115,7 +140,7 @@ impl ClusterView {
     /// uncommitted, so an address that is in neither of the last two has been given up, and any process may have it now.
     pub(super) fn trusted_records(&self) -> impl Iterator<Item = &MemberRecord> {
         let last_two = self.membership.configurations.iter().rev().take(2);
-        last_two.flat_map(Configuration::records).chain(&self.introduced)
+        last_two.flat_map(Configuration::records).chain(&self.introduced).chain(&self.self_introduced)
     }
 
     /// Returns the endorsement of this node's key, or `None` if the log has no secret yet.

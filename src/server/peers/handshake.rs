@@ -81,6 +81,14 @@ impl Peers {
         connection: ConnectionId,
         hello: PeerHello,
     ) -> Result<(), Reject> {
+        // If no known member is left to introduce a newer one, its hello is the only way to learn its address.
+        if self.is_member()
+            && self.book.is_cut_off(&self.view)
+            && link_rules::belongs(&self.view, &self.book, &hello).is_ok()
+            && self.view.add_self_introduced(&hello)
+        {
+            self.place_introduced(now);
+        }
         self.may_link(None, &hello)?;
         for entry in self.add_claim(now, connection, hello)? {
             self.request_dial_back(now, entry);

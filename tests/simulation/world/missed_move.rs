@@ -1,5 +1,5 @@
-//! Scenario: a member is down while another moves, and the two are then the only majority. No operator corrects the
-//! `--peers` of any node.
+//! Scenarios: a member is down while another moves or is replaced, and the two are then the only majority. No operator
+//! corrects the `--peers` of any node.
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::client::MemberChange;
@@ -46,4 +46,28 @@ pub(crate) fn run(seed: u64, moved: usize) -> bool {
         moved + 1
     );
     is_refusing
+}
+
+/// Replaces node 2 by node 4 while node 3 is down, and kills node 1. Panics unless nodes 3 and 4 then commit an entry.
+pub(crate) fn run_replacement(seed: u64) {
+    let mut plan = behind::plan(seed, Mode::Bytes);
+    plan.clients.asking = 0;
+    plan.nodes = 4;
+    plan.spares = 1;
+    let mut world = World::new(seed, plan, false);
+    world.run_until(Instant::ZERO + STEP);
+    world.end_process(2, End::Kill);
+    world.run_until(world.now + STEP);
+    world.ask_leader(MemberChange::Replace { old: id_of(1), new: Some(id_of(3)) });
+    world.run_until(world.now + STEP * 3);
+    assert_eq!(world.voters(), [0, 2, 3], "seed {seed}");
+
+    world.end_process(0, End::Kill);
+    world.end_process(1, End::Kill);
+    world.run_until(world.now + STEP);
+    let committed = world.checker.committed_index();
+    world.queue.add(world.now, SimEvent::Start { node: 2 });
+    world.run_until(world.now + STEP);
+    assert!(world.nodes[2].peers.iter().all(|(node, _)| *node != 3), "seed {seed}: an operator has helped");
+    assert!(world.checker.committed_index() > committed, "seed {seed}: no commit with the new member");
 }

@@ -88,7 +88,7 @@ fn dead_member_is_sought_at_the_address_in_a_hello_only_if_that_has_its_recorded
         (0..2).for_each(|entry| refuse(&mut peers, entry));
         let vouched = [hello.member()].into();
         peers.set_membership(at(1), MembershipView { vouched, ..membership_of(&configuration) });
-        let claim = dialling(1, PeerHello { advertise: ATTACKER.to_owned(), ..hello });
+        let claim = dialling(1, PeerHello { advertise: ATTACKER.to_owned(), is_endorsed: false, ..hello });
         let _ = peers.on_hello(at(1), connection(1), None, claim.clone());
         assert_eq!(peers.book.find(ATTACKER).is_some(), is_sought, "{claim:?}");
     }
@@ -188,6 +188,27 @@ fn process_without_the_secret_cannot_pose_as_a_newer_member() {
         let real = PeerHello { advertise: peers.address(entry).to_owned(), ..newer_member(9) };
         assert!(!links_at(&mut peers, entry, PeerHello { is_endorsed: false, ..real.clone() }));
         assert!(links_at(&mut peers, entry, real));
+    }
+}
+
+#[test]
+fn newer_member_may_introduce_itself_only_with_the_secret_and_while_no_other_member_can() {
+    for (hello, dead_voters, is_trusted) in [
+        (newer_member(9), 2, true),
+        (newer_member(9), 1, false),
+        (PeerHello { is_endorsed: false, ..newer_member(9) }, 2, false),
+        (PeerHello { has_moved: true, ..newer_member(9) }, 2, false),
+        (PeerHello { joined: LogIndex(1), ..newer_member(9) }, 2, false),
+    ] {
+        let mut peers = first_node(cluster_of(&[1, 2, 3]));
+        for entry in 0..dead_voters {
+            refuse(&mut peers, entry);
+        }
+        let claim = peers.on_hello(at(1), connection(1), None, dialling(1, hello.clone()));
+        assert_eq!(claim.is_ok(), is_trusted, "{hello:?}");
+        assert_eq!(peers.is_address_of_cluster("10.0.0.9:9"), is_trusted, "{hello:?}");
+        peers.set_has_leader(at(2), true);
+        assert!(!peers.is_address_of_cluster("10.0.0.9:9"));
     }
 }
 
