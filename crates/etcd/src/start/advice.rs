@@ -147,7 +147,8 @@ impl Advice {
     pub(super) fn force_would_split(&self, other: &Report) -> String {
         format!(
             "--force-new-cluster would create a second cluster, because the member at {} {}. Start this member with \
-             `--force-new-cluster=false`. Alternatively, stop the other members first",
+             `--force-new-cluster=false`, unless it runs on a spare copy of a data directory, which would then take the \
+             original's place. Alternatively, stop the other members first",
             other.address,
             if other.note.is_forcing { "has that flag too" } else { "still has a quorum" }
         )

@@ -216,10 +216,13 @@ fn decide_force(local: &Local, survey: &Survey) -> Decision {
     // Rule 10
     if local.was_forced {
         let cluster = Cluster::of(report, survey.reports.iter().chain([report]));
-        if cluster.may_serve() || cluster.have_all_responded() {
+        // A copy inherits the record of the last start. If it ran without the flag at another address, the others would
+        // take it for the member after a move, and then reject the original as an old copy.
+        let is_in_place = cluster.newest.has_member(report);
+        if is_in_place && (cluster.may_serve() || cluster.have_all_responded()) {
             return Decision::IgnoreForce;
         }
-        if local.waited < REPEATED_FORCE_WAIT {
+        if !cluster.may_serve() && local.waited < REPEATED_FORCE_WAIT {
             return Decision::Wait(advice.repeated_force(REPEATED_FORCE_WAIT));
         }
     }

@@ -242,6 +242,31 @@ fn force_acts_unless_it_would_split_a_cluster_or_was_left_set() {
     assert_eq!(decisions(&reports[..2]), "fail fail");
 }
 
+#[test]
+fn repeated_force_is_ignored_only_at_the_address_that_the_cluster_has_for_the_member() {
+    let mut reports = serving(Source::Succession, 1, &[1, 2, 3]);
+    let mut copy = Local { was_forced: true, ..local(&reports[0], &[]) };
+    copy.report.address = "elsewhere".to_owned();
+    copy.report.note.is_forcing = true;
+    // A directory that was renamed, or whose whole disk was cloned, counts as verified.
+    for unverified in [Some(Incarnation(9)), None] {
+        copy.report.note.unverified = unverified;
+        assert_eq!(name_of_decision(&copy, &reports[1..]), "fail");
+        assert_eq!(name_of_decision(&copy, &reports[2..]), "fail");
+        assert_eq!(name_of_decision(&copy, &reports[1..2]), "wait");
+        assert_eq!(name_of_decision(&copy, &with_copies(3, &[5, 5, 5])), "wait");
+    }
+
+    // The operator has announced a move, of which the member's log knows nothing.
+    let mut records = reports[2].records().to_vec();
+    records[0].address = "elsewhere".to_owned();
+    reports[2].configuration = Configuration::new(reports[2].cluster().unwrap(), 1, records);
+    reports[2].last_entry.1 = LogIndex(6);
+    assert_eq!(name_of_decision(&copy, &reports[1..]), "ignore");
+    copy.report.address = "m1".to_owned();
+    assert_eq!(name_of_decision(&copy, &reports[1..]), "fail");
+}
+
 /// Returns a cluster of one at `m4` that has left out `m1`.
 fn without_first(source: Source) -> Vec<Report> {
     let mut reports = serving(source, 2, &[4]);
