@@ -134,6 +134,21 @@ fn unix_socket_replaces_neither_a_file_nor_a_socket_in_use() -> Result<()> {
 }
 
 #[test]
+fn stopping_member_leaves_the_unix_socket_of_its_successor() -> Result<()> {
+    let (mut first, mut successor) = (Member::new("first")?, Member::new("successor")?);
+    let socket = first.directory.path().join("socket").display().to_string();
+    let options = ["--listen-client-urls", &format!("unix://{socket}")];
+    first.add_options(&options).start()?;
+    fs::remove_file(&socket)?;
+    successor.add_options(&options).start()?;
+    first.terminate()?;
+    curl("http://localhost/version", &["--unix-socket", &socket])?;
+    successor.terminate()?;
+    assert!(!fs::exists(&socket)?);
+    Ok(())
+}
+
+#[test]
 fn allowed_hostname_rejects_other_certificates_of_the_same_ca() -> Result<()> {
     let (ca, mut member) = (Ca::new()?, Member::new("m")?);
     ca.secure_clients(&mut member)?;

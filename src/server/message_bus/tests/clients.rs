@@ -890,3 +890,36 @@ fn pipe_does_not_wait_for_clients_that_make_the_input_scarce() {
     let (mut pipe, _) = adopt(&mut world, Adopted::Pipe, frame.as_slice());
     assert_eq!((clients[1].0.receive().len(), pipe.receive().len()), (0, 1));
 }
+
+#[test]
+fn responses_to_a_pipe_are_withheld_although_other_clients_have_used_up_the_shared_limit() {
+    let mut world = World::bootstrapped(1);
+    let (mut pipe, name) = adopt(&mut world, Adopted::Pipe, &[]);
+    let bus = &mut world.node(1).bus;
+    bus.clients.withheld_pool().update(Account::ANONYMOUS, ELSEWHERE, &mut 0, LIMITS.budget.withheld_bytes);
+    // The first response fills the output buffer.
+    let sent = [0, 1, 2].map(|id| response(id, 1 << 20));
+    sent.iter().for_each(|response| bus.reply(name, response));
+    assert_eq!(bus.clients.withheld_pool().sum(), LIMITS.budget.withheld_bytes);
+    let mut received = Vec::new();
+    for _ in 0..1000 {
+        bus.on_event(ConnectionId::from_u64(name.0), Readiness { writable: true, ..Readiness::default() });
+        bus.flush();
+        received.extend(pipe.receive().into_iter().map(|frame| Response::decode(frame.payload).unwrap()));
+    }
+    assert!(received == sent, "a response was lost, or replaced with an error");
+}
+
+#[test]
+fn unread_response_above_the_usual_size_holds_back_only_another_of_that_size() {
+    let (mut world, mut clients) = small_node(3);
+    for ((_, name), bytes) in clients.iter().zip([7 << 20, 100 << 10, 7 << 20]) {
+        world.node(1).bus.reply(*name, &response(0, bytes));
+        world.settle();
+    }
+    let [unread, usual, second] =
+        [0, 1, 2].map(|at| read_responses(&mut world, &mut clients[at].0, 1).remove(0));
+    assert!(matches!(unread, ResponseBody::Value(_)));
+    assert!(matches!(usual, ResponseBody::Value(_)));
+    assert!(matches!(second, ResponseBody::Error(RequestError::Busy(_))));
+}
