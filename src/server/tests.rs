@@ -22,7 +22,8 @@ fn open() -> (Server, String, TempDir) {
     let flags = |port| Flags {
         id: 1,
         port,
-        discovery: config::DiscoveryFlags::default(),
+        peers: None,
+        join: false,
         host: "127.0.0.1".to_owned(),
         advertise: None,
         data_dir: None,

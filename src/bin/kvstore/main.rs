@@ -139,7 +139,7 @@ fn run_node(flags: Flags, ends_with: Option<i32>, invocation: &Invocation) -> Ex
         Err(error) => return wrong_usage(&invocation.explain(&error.to_string())),
     };
     if let Some(error) = config.outdated.as_ref().filter(|_| !has_cluster(&config.data_dir)) {
-        return wrong_usage(&invocation.explain(&error.to_string()));
+        return wrong_usage(&invocation.explain(error));
     }
     // Prepare the process before spawning the log thread, because growing the file descriptor table is much
     // slower once the process has several threads.

@@ -5,6 +5,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use kvstore_core::time::Duration;
 use kvstore_core::types::{ClusterId, NodeId};
@@ -14,9 +15,8 @@ use kvstore_storage::StorageOptions;
 use kvstore_support::process::memory_limit_bytes;
 use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
 use kvstore_support::terminal::ListenFlags;
-use thiserror::Error;
 
-pub use super::user_flags::{UserFlags, UserFlagsError};
+pub use super::user_flags::UserFlags;
 use crate::kv::StateMachine;
 use crate::replica::{Budget, ContactOf, UserOptions};
 use crate::server::conn::ListenerRole;
@@ -67,9 +67,14 @@ pub struct Flags {
     /// The TCP port to listen on, for both clients and other nodes.
     #[arg(long, value_name = "P")]
     pub port: u16,
-    /// How the node finds its cluster.
-    #[command(flatten)]
-    pub discovery: DiscoveryFlags,
+    /// The other nodes, separated by commas, each as PORT, HOST:PORT or ID=HOST:PORT. Omit it for a
+    /// single-node cluster.
+    #[arg(long, value_name = "LIST")]
+    pub peers: Option<String>,
+    /// Never bootstrap a new cluster, even if the data directory is empty. Set it on every node once the
+    /// cluster exists.
+    #[arg(long)]
+    pub join: bool,
     /// The address to listen on.
     #[arg(long, value_name = "ADDR", default_value = DEFAULT_HOST)]
     pub host: String,
@@ -128,19 +133,6 @@ pub struct Flags {
     pub unsafe_no_fsync: bool,
 }
 
-/// The flags that control how a node finds its cluster.
-#[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
-pub struct DiscoveryFlags {
-    /// The other nodes, separated by commas, each as PORT, HOST:PORT or ID=HOST:PORT. Omit it for a
-    /// single-node cluster.
-    #[arg(long, value_name = "LIST")]
-    pub peers: Option<String>,
-    /// Never bootstrap a new cluster, even if the data directory is empty. Set it on every node once the
-    /// cluster exists.
-    #[arg(long)]
-    pub join: bool,
-}
-
 /// A node's validated configuration, built from its [`Flags`].
 #[derive(Clone, Debug)]
 pub struct ServerConfig {
@@ -163,7 +155,7 @@ pub struct ServerConfig {
     /// The error for an item of `--peers` that has this node's id with another address, or its address with
     /// another id. An existing member ignores the item as outdated. A new node reports the error, because it
     /// could otherwise bootstrap or join under the wrong identity.
-    pub outdated: Option<ConfigError>,
+    pub outdated: Option<String>,
     /// The directory that holds all durable state.
     pub data_dir: PathBuf,
     /// The heartbeat interval and election timeouts.
@@ -215,123 +207,37 @@ pub struct Timing {
     pub election_max: Duration,
 }
 
-impl Default for Timing {
-    fn default() -> Self {
-        let (min, max) = election(DEFAULT_ELECTION_MS).expect("the default range is valid");
-        let [heartbeat, election_min, election_max] =
-            [DEFAULT_HEARTBEAT_MS, min, max].map(Duration::from_millis);
-        Self { heartbeat, election_min, election_max }
+impl Timing {
+    /// Validates `--heartbeat-ms` and `--election-ms`.
+    fn check(heartbeat: u64, election: &str) -> Result<Self> {
+        let range = election
+            .split_once('-')
+            .and_then(|(min, max)| Some((min.trim().parse().ok()?, max.trim().parse().ok()?)));
+        let (min, max) = range.with_context(|| {
+            format!("invalid --election-ms {election:?}: expected MIN-MAX, such as {DEFAULT_ELECTION_MS}")
+        })?;
+        // Without a spread, all nodes would start their elections at the same time.
+        ensure!(
+            min < max && max <= MAX_ELECTION_MS,
+            "--election-ms {min}-{max}: MIN must be below MAX, and MAX at most {MAX_ELECTION_MS}"
+        );
+        ensure!(
+            (1..=min / HEARTBEATS_PER_ELECTION).contains(&heartbeat),
+            "invalid --heartbeat-ms {heartbeat}: it must be at least 1, and {HEARTBEATS_PER_ELECTION} \
+             heartbeats must fit into the minimum of --election-ms ({min})"
+        );
+        Ok(Self {
+            heartbeat: Duration::from_millis(heartbeat),
+            election_min: Duration::from_millis(min),
+            election_max: Duration::from_millis(max),
+        })
     }
 }
 
-/// An invalid flag or combination of flags.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum ConfigError {
-    /// An option for passwords or tokens is unusable.
-    #[error(transparent)]
-    Users(#[from] UserFlagsError),
-    /// `--id` is 0.
-    #[error("invalid --id 0: node ids start at 1")]
-    Id,
-    /// `--port` is 0, which would select a different port on every start.
-    #[error("invalid --port 0: choose a fixed port so that other nodes can find this one")]
-    Port,
-    /// `--host` is not a host name or an IP address.
-    #[error("invalid --host {0:?}: give a host name or IP address, and set the port with --port")]
-    Host(String),
-    /// `--peers` is empty, perhaps because of an unset shell variable. Treating it as omitted would silently
-    /// start a single-node cluster.
-    #[error("--peers is empty: list the other nodes, or omit the flag for a single-node cluster")]
-    NoPeers,
-    /// An entry of `--peers` cannot be parsed.
-    #[error("--peers: invalid entry {0:?}; expected PORT, HOST:PORT or ID=HOST:PORT")]
-    Peer(String),
-    /// `--advertise` is not an address with a port.
-    #[error("--advertise {0:?} is not HOST:PORT")]
-    Advertise(String),
-    /// An entry of `--peers` has this node's id but another address.
-    #[error("--peers: {0:?} has this node's id but a different address; correct the entry or --id")]
-    LocalId(String),
-    /// An entry of `--peers` has this node's address but another id.
-    #[error("--peers: {0:?} has this node's address but a different id; correct the entry or --id")]
-    LocalAddress(String),
-    /// Two entries of `--peers` give one id two addresses, or one address two ids.
-    #[error("--peers: {0} contradicts another entry; each node must have one id and one address")]
-    Contradiction(String),
-    /// `--peers` lists more nodes than a cluster can have.
-    #[error("--peers: the cluster would have {0} nodes including this one, but the maximum is {MAX_MEMBERS}")]
-    TooMany(usize),
-    /// `--advertise` is a wildcard address, which other nodes cannot connect to.
-    #[error("--advertise {0} is a wildcard address: give an address that other nodes can connect to")]
-    Nowhere(String),
-    /// `--host` is a wildcard address, and `--advertise` is missing.
-    #[error(
-        "--host {0} listens on all interfaces: add --advertise HOST:PORT with an address that other \
-         nodes can connect to"
-    )]
-    Wildcard(String),
-    /// `--host` is not a loopback address, and neither `--cert-file` nor `--insecure` is given.
-    #[error(
-        "--host {0} would let the whole network read and write: add --cert-file, --key-file and --trusted-ca-file \
-         (`kvstore certs` creates the files), or allow it with --insecure"
-    )]
-    Exposed(String),
-    /// An option for TLS lacks another that it needs.
-    #[error("{0}")]
-    Tls(String),
-    /// `--cert-file` is given without `--trusted-ca-file`, so any process could connect.
-    #[error(
-        "--cert-file requires --trusted-ca-file, with which this node verifies its clients and the other nodes"
-    )]
-    NoCa,
-    /// `--http` is not an address with a port.
-    #[error("--http {0:?} is not ADDR:PORT")]
-    Http(String),
-    /// `--http` overlaps with the node's main address.
-    #[error(
-        "--http {0:?} is the node's main port, which already serves HTTP: omit the flag or choose \
-         another port"
-    )]
-    HttpPort(String),
-    /// `--election-ms` is not two numbers separated by a hyphen.
-    #[error("invalid --election-ms {0:?}: expected MIN-MAX, such as {DEFAULT_ELECTION_MS}")]
-    Election(String),
-    /// In `--election-ms`, MIN is not below MAX, or MAX is too high. MIN and MAX must differ so that nodes
-    /// pick different timeouts and do not all start elections at the same time.
-    #[error("--election-ms {min}-{max}: MIN must be below MAX, and MAX at most {MAX_ELECTION_MS}")]
-    Spread {
-        /// The shortest election timeout, in milliseconds.
-        min: u64,
-        /// The longest election timeout, in milliseconds.
-        max: u64,
-    },
-    /// `--heartbeat-ms` is 0, or is long enough that a single lost heartbeat could start an election.
-    #[error(
-        "invalid --heartbeat-ms {heartbeat}: it must be at least 1, and {HEARTBEATS_PER_ELECTION} \
-         heartbeats must fit into the minimum of --election-ms ({min})"
-    )]
-    Heartbeat {
-        /// The heartbeat interval, in milliseconds.
-        heartbeat: u64,
-        /// The shortest election timeout, in milliseconds.
-        min: u64,
-    },
-    /// `--snapshot-log-kib` is out of range.
-    #[error(
-        "invalid --snapshot-log-kib {0}: it must be from {MIN_SNAPSHOT_LOG_KIB} to \
-         {MAX_SNAPSHOT_LOG_KIB}; the default is {DEFAULT_SNAPSHOT_LOG_KIB}"
-    )]
-    SnapshotLog(u64),
-    /// `--max-data-bytes` is too small, or does not fit the node's memory.
-    #[error(
-        "invalid --max-data-bytes {bytes}: it must be from {MIN_DATA_BYTES} to {max}, two thirds of this node's memory"
-    )]
-    DataBytes {
-        /// The requested value.
-        bytes: u64,
-        /// The largest value that fits.
-        max: u64,
-    },
+impl Default for Timing {
+    fn default() -> Self {
+        Self::check(DEFAULT_HEARTBEAT_MS, DEFAULT_ELECTION_MS).expect("the defaults are valid")
+    }
 }
 
 impl ServerConfig {
@@ -339,47 +245,45 @@ impl ServerConfig {
     ///
     /// # Errors
     /// Returns the error for the first invalid flag.
-    pub fn check(flags: Flags) -> Result<Self, ConfigError> {
+    pub fn check(flags: Flags) -> Result<Self> {
+        let Flags { host, snapshot_log_kib, .. } = flags;
         let node = NodeId(flags.id);
-        if node < NodeId::MIN {
-            return Err(ConfigError::Id);
-        }
-        if flags.port == 0 {
-            return Err(ConfigError::Port);
-        }
-        let listen = address::join(&flags.host, flags.port);
-        let listen = listen.ok_or_else(|| ConfigError::Host(flags.host.clone()))?;
-        let advertise = advertise(&flags, &listen)?;
-        let has_tls = flags.tls.check().map_err(ConfigError::Tls)?;
-        if has_tls && flags.tls.trusted_ca_file.is_none() {
-            return Err(ConfigError::NoCa);
-        }
-        if !address::is_loopback(&flags.host) && !has_tls && !flags.insecure {
-            return Err(ConfigError::Exposed(flags.host));
-        }
-        let list =
-            flags.discovery.peers.map(|list| peers(&list, node, &[&listen, &advertise])).transpose()?;
+        ensure!(node >= NodeId::MIN, "invalid --id 0: node ids start at 1");
+        ensure!(
+            flags.port != 0,
+            "invalid --port 0: choose a fixed port so that other nodes can find this one"
+        );
+        let listen = address::join(&host, flags.port).with_context(|| {
+            format!("invalid --host {host:?}: give a host name or IP address, and set the port with --port")
+        })?;
+        let advertise = advertise(flags.advertise, &host, &listen)?;
+        let has_tls = flags.tls.check().map_err(anyhow::Error::msg)?;
+        ensure!(
+            !has_tls || flags.tls.trusted_ca_file.is_some(),
+            "--cert-file requires --trusted-ca-file, with which this node verifies its clients and the other nodes"
+        );
+        ensure!(
+            address::is_loopback(&host) || has_tls || flags.insecure,
+            "--host {host} would let the whole network read and write: add --cert-file, --key-file and --trusted-ca-file \
+             (`kvstore certs` creates the files), or allow it with --insecure"
+        );
+        let list = flags.peers.map(|list| peers(&list, node, &[&listen, &advertise])).transpose()?;
         let (peers, outdated) = list.unwrap_or_default();
         let http = flags.http.map(|address| http_address(&address, &listen)).transpose()?;
-        let (election_min, election_max) = election(&flags.election_ms)?;
-        heartbeat_fits(flags.heartbeat_ms, election_min)?;
-        let snapshot_log_kib = flags.snapshot_log_kib;
-        if !(MIN_SNAPSHOT_LOG_KIB..=MAX_SNAPSHOT_LOG_KIB).contains(&snapshot_log_kib) {
-            return Err(ConfigError::SnapshotLog(snapshot_log_kib));
-        }
+        ensure!(
+            (MIN_SNAPSHOT_LOG_KIB..=MAX_SNAPSHOT_LOG_KIB).contains(&snapshot_log_kib),
+            "invalid --snapshot-log-kib {snapshot_log_kib}: it must be from {MIN_SNAPSHOT_LOG_KIB} to \
+             {MAX_SNAPSHOT_LOG_KIB}; the default is {DEFAULT_SNAPSHOT_LOG_KIB}"
+        );
         Ok(Self {
             node,
             listen,
             advertise,
             peers,
-            join: flags.discovery.join,
+            join: flags.join,
             outdated,
             data_dir: flags.data_dir.unwrap_or_else(|| PathBuf::from(format!("data/node-{node}"))),
-            timing: Timing {
-                heartbeat: Duration::from_millis(flags.heartbeat_ms),
-                election_min: Duration::from_millis(election_min),
-                election_max: Duration::from_millis(election_max),
-            },
+            timing: Timing::check(flags.heartbeat_ms, &flags.election_ms)?,
             snapshot_log_bytes: snapshot_log_kib << 10,
             http,
             upgrade_after: Duration::from_secs(flags.upgrade_after_secs.into()),
@@ -410,7 +314,7 @@ impl ServerConfig {
 
     /// Returns whether other machines can connect to this node in plain text.
     pub fn is_exposed(&self) -> bool {
-        let host = self.listen.rsplit_once(':').map_or("", |(host, _)| host);
+        let (host, _) = host_and_port(&self.listen);
         self.insecure && !address::is_loopback(host)
     }
 }
@@ -427,42 +331,52 @@ pub fn memory_for_quota(quota_bytes: u64) -> u64 {
     mebibytes.saturating_mul(1 << 20).saturating_add(BASE_MEMORY_BYTES)
 }
 
-fn max_data_bytes(flag: Option<u64>, memory_bytes: u64) -> Result<u64, ConfigError> {
+fn max_data_bytes(flag: Option<u64>, memory_bytes: u64) -> Result<u64> {
+    let Some(bytes) = flag else { return Ok(default_max_data_bytes(memory_bytes)) };
     let max = memory_bytes / 3 * 2;
-    match flag {
-        None => Ok(default_max_data_bytes(memory_bytes)),
-        Some(bytes) if (MIN_DATA_BYTES..=max).contains(&bytes) => Ok(bytes),
-        Some(bytes) => Err(ConfigError::DataBytes { bytes, max }),
-    }
+    ensure!(
+        (MIN_DATA_BYTES..=max).contains(&bytes),
+        "invalid --max-data-bytes {bytes}: it must be from {MIN_DATA_BYTES} to {max}, two thirds of this node's memory"
+    );
+    Ok(bytes)
 }
 
 /// Parses `--id`: a number, or the name of a StatefulSet's pod. Ordinals start at 0, and node ids at 1.
-fn parse_id(text: &str) -> Result<u64, String> {
+fn parse_id(text: &str) -> Result<u64, &'static str> {
     let pod =
         text.rsplit_once('-').filter(|(set, _)| set.starts_with(|first: char| first.is_ascii_lowercase()));
     let id = match pod {
         // Our own file names use `node-1` for node 1, so the operator probably does not mean node 2.
         Some(("node", _)) => {
-            return Err("give the number alone, or rename a StatefulSet called node".to_owned());
+            return Err("give the number alone, or rename a StatefulSet called node");
         }
         Some((_, ordinal)) => ordinal.parse::<u64>().ok().and_then(|ordinal| ordinal.checked_add(1)),
         None => text.parse().ok().map(|NodeId(id)| id),
     };
-    id.ok_or_else(|| "give a number, or the name of a StatefulSet's pod, such as kv-0".to_owned())
+    id.ok_or("give a number, or the name of a StatefulSet's pod, such as kv-0")
 }
 
-fn advertise(flags: &Flags, listen: &str) -> Result<String, ConfigError> {
-    let Some(address) = &flags.advertise else {
-        return match address::is_wildcard(&flags.host) {
-            true => Err(ConfigError::Wildcard(flags.host.clone())),
-            false => Ok(listen.to_owned()),
-        };
+fn advertise(flag: Option<String>, host: &str, listen: &str) -> Result<String> {
+    let Some(address) = flag else {
+        ensure!(
+            !address::is_wildcard(host),
+            "--host {host} listens on all interfaces: add --advertise HOST:PORT with an address that other \
+             nodes can connect to"
+        );
+        return Ok(listen.to_owned());
     };
-    let canonical = with_port(address).ok_or_else(|| ConfigError::Advertise(address.clone()))?;
-    match canonical.rsplit_once(':').is_some_and(|(host, _)| address::is_wildcard(host)) {
-        true => Err(ConfigError::Nowhere(address.clone())),
-        false => Ok(canonical),
-    }
+    let canonical =
+        with_port(&address).with_context(|| format!("--advertise {address:?} is not HOST:PORT"))?;
+    let (host, _) = host_and_port(&canonical);
+    ensure!(
+        !address::is_wildcard(host),
+        "--advertise {address} is a wildcard address: give an address that other nodes can connect to"
+    );
+    Ok(canonical)
+}
+
+fn host_and_port(canonical: &str) -> (&str, &str) {
+    canonical.rsplit_once(':').unwrap_or_default()
 }
 
 /// Returns the canonical form of `address`, or `None` if it is not a valid `HOST:PORT`.
@@ -471,54 +385,64 @@ fn with_port(address: &str) -> Option<String> {
 }
 
 /// Validates the `--http` address, which must not overlap with the main address `listen`.
-fn http_address(address: &str, listen: &str) -> Result<String, ConfigError> {
-    let canonical = with_port(address).ok_or_else(|| ConfigError::Http(address.to_owned()))?;
-    let ends = canonical.rsplit_once(':').zip(listen.rsplit_once(':'));
-    let is_taken = ends.is_some_and(|((host, port), (local, local_port))| {
-        port == local_port && (host == local || address::is_wildcard(host) || address::is_wildcard(local))
-    });
-    if is_taken { Err(ConfigError::HttpPort(address.to_owned())) } else { Ok(canonical) }
+fn http_address(address: &str, listen: &str) -> Result<String> {
+    let canonical = with_port(address).with_context(|| format!("--http {address:?} is not ADDR:PORT"))?;
+    let (host, port) = host_and_port(&canonical);
+    let (main_host, main_port) = host_and_port(listen);
+    let hosts_overlap = host == main_host || address::is_wildcard(host) || address::is_wildcard(main_host);
+    ensure!(
+        port != main_port || !hosts_overlap,
+        "--http {address:?} is the node's main port, which already serves HTTP: omit the flag or choose another port"
+    );
+    Ok(canonical)
 }
 
 /// Parses `--peers` and leaves out this node, so that all nodes can be given the same list. Also returns the
 /// error for the first list item that contradicts this node's id or address.
-fn peers(
-    list: &str,
-    local: NodeId,
-    local_addresses: &[&str],
-) -> Result<(Vec<PeerEntry>, Option<ConfigError>), ConfigError> {
+fn peers(list: &str, local: NodeId, local_addresses: &[&str]) -> Result<(Vec<PeerEntry>, Option<String>)> {
     let (mut peers, mut outdated): (Vec<PeerEntry>, _) = (Vec::new(), None);
-    if address::split_list(list).next().is_none() {
-        return Err(ConfigError::NoPeers);
-    }
+    // An empty list may come from an unset shell variable, and must not silently start a single-node cluster.
+    ensure!(
+        address::split_list(list).next().is_some(),
+        "--peers is empty: list the other nodes, or omit the flag for a single-node cluster"
+    );
     for text in address::split_list(list) {
-        let entry = parse_entry(text).ok_or_else(|| ConfigError::Peer(text.to_owned()))?;
+        let entry = parse_entry(text).with_context(|| {
+            format!("--peers: invalid entry {text:?}; expected PORT, HOST:PORT or ID=HOST:PORT")
+        })?;
         if local_addresses.contains(&entry.address.as_str()) {
             if entry.node.is_some_and(|node| node != local) {
-                outdated.get_or_insert(ConfigError::LocalAddress(text.to_owned()));
+                outdated.get_or_insert(format!(
+                    "--peers: {text:?} has this node's address but a different id; correct the entry or --id"
+                ));
             }
             continue;
         }
         if entry.node == Some(local) {
-            outdated.get_or_insert(ConfigError::LocalId(text.to_owned()));
+            outdated.get_or_insert(format!(
+                "--peers: {text:?} has this node's id but a different address; correct the entry or --id"
+            ));
             continue;
         }
         let contradicts = |other: &PeerEntry| match other.address == entry.address {
             true => other.node.is_some() && entry.node.is_some() && other.node != entry.node,
             false => other.node.is_some() && other.node == entry.node,
         };
-        if peers.iter().any(contradicts) {
-            return Err(ConfigError::Contradiction(text.to_owned()));
-        }
+        ensure!(
+            !peers.iter().any(contradicts),
+            "--peers: {text} contradicts another entry; each node must have one id and one address"
+        );
         match peers.iter_mut().find(|other| other.address == entry.address) {
             Some(same) => same.node = same.node.or(entry.node),
             None => peers.push(entry),
         }
     }
-    match peers.len() + 1 {
-        nodes if nodes > MAX_MEMBERS => Err(ConfigError::TooMany(nodes)),
-        _ => Ok((peers, outdated)),
-    }
+    let nodes = peers.len() + 1;
+    ensure!(
+        nodes <= MAX_MEMBERS,
+        "--peers: the cluster would have {nodes} nodes including this one, but the maximum is {MAX_MEMBERS}"
+    );
+    Ok((peers, outdated))
 }
 
 fn parse_entry(text: &str) -> Option<PeerEntry> {
@@ -529,37 +453,30 @@ fn parse_entry(text: &str) -> Option<PeerEntry> {
     Some(PeerEntry { node, address: address::parse(address, DEFAULT_HOST)? })
 }
 
-fn election(text: &str) -> Result<(u64, u64), ConfigError> {
-    let numbers = text
-        .split_once('-')
-        .and_then(|(min, max)| Some((min.trim().parse::<u64>().ok()?, max.trim().parse::<u64>().ok()?)));
-    let (min, max) = numbers.ok_or_else(|| ConfigError::Election(text.to_owned()))?;
-    if min >= max || max > MAX_ELECTION_MS {
-        return Err(ConfigError::Spread { min, max });
-    }
-    Ok((min, max))
-}
-
-fn heartbeat_fits(heartbeat: u64, min: u64) -> Result<(), ConfigError> {
-    if heartbeat == 0 || heartbeat.saturating_mul(HEARTBEATS_PER_ELECTION) > min {
-        return Err(ConfigError::Heartbeat { heartbeat, min });
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn listing(peers: &str) -> DiscoveryFlags {
-        DiscoveryFlags { peers: Some(peers.to_owned()), join: false }
+    fn checked(flags: Flags) -> Result<ServerConfig, String> {
+        ServerConfig::check(flags).map_err(|error| error.to_string())
+    }
+
+    #[track_caller]
+    fn assert_fails<T: std::fmt::Debug>(result: Result<T, String>, expected: &str) {
+        let message = result.unwrap_err();
+        assert!(message.contains(expected), "{message:?} lacks {expected:?}");
+    }
+
+    fn listing(peers: &str) -> Option<String> {
+        Some(peers.to_owned())
     }
 
     fn flags() -> Flags {
         Flags {
             id: 1,
             port: 9001,
-            discovery: listing("9002,9003"),
+            peers: listing("9002,9003"),
+            join: false,
             host: "127.0.0.1".to_owned(),
             advertise: None,
             data_dir: None,
@@ -579,8 +496,8 @@ mod tests {
         }
     }
 
-    fn with_peers(list: &str) -> Result<Vec<PeerEntry>, ConfigError> {
-        ServerConfig::check(Flags { discovery: listing(list), ..flags() }).map(|config| config.peers)
+    fn with_peers(list: &str) -> Result<Vec<PeerEntry>, String> {
+        checked(Flags { peers: listing(list), ..flags() }).map(|config| config.peers)
     }
 
     fn entry(node: Option<u64>, address: &str) -> PeerEntry {
@@ -589,7 +506,7 @@ mod tests {
 
     #[test]
     fn minimal_flags_use_the_defaults() {
-        let config = ServerConfig::check(flags()).unwrap();
+        let config = checked(flags()).unwrap();
         assert_eq!(config.listen, "127.0.0.1:9001");
         assert_eq!(config.advertise, "127.0.0.1:9001");
         assert_eq!(config.data_dir, PathBuf::from("data/node-1"));
@@ -603,27 +520,27 @@ mod tests {
 
     #[test]
     fn snapshot_log_size_out_of_range_is_rejected() {
-        let bytes = |kib| {
-            ServerConfig::check(Flags { snapshot_log_kib: kib, ..flags() })
-                .map(|config| config.snapshot_log_bytes)
-        };
+        let bytes =
+            |kib| checked(Flags { snapshot_log_kib: kib, ..flags() }).map(|config| config.snapshot_log_bytes);
         assert_eq!(bytes(64), Ok(64 << 10));
         assert_eq!(bytes(1 << 30), Ok(1 << 40));
         for kib in [0, 63, (1 << 30) + 1, u64::MAX] {
-            assert_eq!(bytes(kib), Err(ConfigError::SnapshotLog(kib)));
+            assert_fails(bytes(kib), &format!("invalid --snapshot-log-kib {kib}:"));
         }
     }
 
     #[test]
     fn quota_follows_the_memory_and_must_fit_it() {
         let quota = |max_memory_bytes, max_data_bytes| {
-            ServerConfig::check(Flags { max_memory_bytes, max_data_bytes, ..flags() })
-                .map(|config| config.max_data_bytes)
+            checked(Flags { max_memory_bytes, max_data_bytes, ..flags() }).map(|config| config.max_data_bytes)
         };
         assert_eq!([quota(1 << 30, None), quota(32 << 20, None)], [Ok(288 << 20), Ok(8 << 20)]);
         assert_eq!(quota(3 << 30, Some(2 << 30)), Ok(2 << 30));
         for bytes in [0, 2048, (2 << 30) + 1] {
-            assert_eq!(quota(3 << 30, Some(bytes)), Err(ConfigError::DataBytes { bytes, max: 2 << 30 }));
+            assert_fails(
+                quota(3 << 30, Some(bytes)),
+                &format!("{bytes}: it must be from 1048576 to 2147483648,"),
+            );
         }
     }
 
@@ -638,38 +555,29 @@ mod tests {
 
     #[test]
     fn peer_entry_that_contradicts_this_node_is_dropped_and_reported() {
-        for (wrong, error) in [
-            ("1=h:9002", ConfigError::LocalId("1=h:9002".to_owned())),
-            ("2=9001", ConfigError::LocalAddress("2=9001".to_owned())),
-        ] {
-            let config =
-                ServerConfig::check(Flags { discovery: listing(&format!("9002,{wrong}")), ..flags() })
-                    .unwrap();
-            assert_eq!((config.peers, config.outdated), (vec![entry(None, "127.0.0.1:9002")], Some(error)));
+        for (wrong, error) in [("1=h:9002", "has this node's id"), ("2=9001", "has this node's address")] {
+            let config = checked(Flags { peers: listing(&format!("9002,{wrong}")), ..flags() }).unwrap();
+            assert_eq!(config.peers, [entry(None, "127.0.0.1:9002")]);
+            assert!(config.outdated.unwrap().contains(&format!("{wrong:?} {error}")));
         }
     }
 
     #[test]
     fn empty_peer_list_is_rejected() {
         for list in ["", " ", ",,"] {
-            assert_eq!(with_peers(list), Err(ConfigError::NoPeers));
+            assert_fails(with_peers(list), "--peers is empty");
         }
-        assert_eq!(
-            ServerConfig::check(Flags { discovery: DiscoveryFlags::default(), ..flags() })
-                .map(|config| config.peers),
-            Ok(vec![])
-        );
+        assert_eq!(checked(Flags { peers: None, ..flags() }).map(|config| config.peers), Ok(vec![]));
     }
 
     #[test]
     fn host_may_have_brackets_but_no_port() {
-        let listen = |host: &str| {
-            ServerConfig::check(Flags { host: host.to_owned(), ..flags() }).map(|config| config.listen)
-        };
+        let listen =
+            |host: &str| checked(Flags { host: host.to_owned(), ..flags() }).map(|config| config.listen);
         assert_eq!(listen("::1").as_deref(), Ok("[::1]:9001"));
         assert_eq!(listen("[::1]").as_deref(), Ok("[::1]:9001"));
         for host in ["", "db1:9001", "http://db1"] {
-            assert_eq!(listen(host), Err(ConfigError::Host(host.to_owned())));
+            assert_fails(listen(host), &format!("invalid --host {host:?}"));
         }
     }
 
@@ -683,31 +591,31 @@ mod tests {
     #[test]
     fn invalid_or_contradictory_peers_are_rejected() {
         for list in ["x", "0", "65536", ":9002", "0=h:9002", "a=h:9002", "::1:9002", "h:9002:", "2=,9003"] {
-            assert!(matches!(with_peers(list), Err(ConfigError::Peer(_))), "{list}");
+            assert_fails(with_peers(list), "invalid entry");
         }
         for list in ["2=h:9002,2=h:9003", "2=h:9002,3=h:9002", "h:9002,2=h:9003,2=h:9002"] {
-            assert!(matches!(with_peers(list), Err(ConfigError::Contradiction(_))), "{list}");
+            assert_fails(with_peers(list), "contradicts another entry");
         }
         let many: Vec<String> = (0..31).map(|n| (9100 + n).to_string()).collect();
-        assert_eq!(with_peers(&many.join(",")), Err(ConfigError::TooMany(32)));
+        assert_fails(with_peers(&many.join(",")), "would have 32 nodes");
     }
 
     #[test]
     fn wildcard_host_requires_advertise() {
         for host in ["0.0.0.0", "0", "::", "[::]", "::0", "0:0:0:0:0:0:0:0", "::ffff:0.0.0.0"] {
             let flags = Flags { host: host.to_owned(), ..flags() };
-            assert!(matches!(ServerConfig::check(flags), Err(ConfigError::Wildcard(_))), "{host}");
+            assert_fails(checked(flags), "listens on all interfaces");
         }
         for reported in ["0.0.0.0:9001", "[::]:9001", "0:9001"] {
             let flags = Flags { advertise: Some(reported.to_owned()), ..flags() };
-            assert!(matches!(ServerConfig::check(flags), Err(ConfigError::Nowhere(_))), "{reported}");
+            assert_fails(checked(flags), "is a wildcard address");
         }
         let reported = Some("db1:9001".to_owned());
         let flags_of_all = Flags { host: "::".to_owned(), advertise: reported, insecure: true, ..flags() };
-        let config = ServerConfig::check(flags_of_all).unwrap();
+        let config = checked(flags_of_all).unwrap();
         assert_eq!((config.listen.as_str(), config.advertise.as_str()), ("[::]:9001", "db1:9001"));
         let bare = Flags { advertise: Some("9001".to_owned()), ..flags() };
-        assert!(matches!(ServerConfig::check(bare), Err(ConfigError::Advertise(_))));
+        assert_fails(checked(bare), "is not HOST:PORT");
     }
 
     fn tls_flags() -> ListenFlags {
@@ -718,9 +626,9 @@ mod tests {
     #[test]
     fn tls_that_would_accept_any_caller_is_rejected() {
         let tls = ListenFlags { trusted_ca_file: None, ..tls_flags() };
-        assert_eq!(ServerConfig::check(Flags { tls, ..flags() }).unwrap_err(), ConfigError::NoCa);
+        assert_fails(checked(Flags { tls, ..flags() }), "--cert-file requires --trusted-ca-file");
         let tls = ListenFlags { cert_file: None, key_file: None, ..tls_flags() };
-        assert!(matches!(ServerConfig::check(Flags { tls, ..flags() }), Err(ConfigError::Tls(_))));
+        assert_fails(checked(Flags { tls, ..flags() }), "requires --cert-file");
     }
 
     #[test]
@@ -728,8 +636,7 @@ mod tests {
         let check = |host: &str, tls: bool, insecure| {
             let tls = if tls { tls_flags() } else { ListenFlags::default() };
             let advertise = Some("db1:9001".to_owned());
-            let result =
-                ServerConfig::check(Flags { host: host.to_owned(), advertise, tls, insecure, ..flags() });
+            let result = checked(Flags { host: host.to_owned(), advertise, tls, insecure, ..flags() });
             result.map(|config| (config.tls.cert_file.is_some(), config.is_exposed()))
         };
         for host in ["127.0.0.1", "127.0.3.1", "localhost", "LOCALHOST", "::1", "[::1]", "::ffff:127.0.0.1"] {
@@ -737,8 +644,8 @@ mod tests {
         }
         for host in ["0.0.0.0", "0", "::", "10.0.0.1", "db1", "localhost.example.org"] {
             let error = check(host, false, false).unwrap_err();
-            assert_eq!(error, ConfigError::Exposed(host.to_owned()));
-            assert!(error.to_string().contains("--cert-file") && error.to_string().contains("--insecure"));
+            assert!(error.starts_with(&format!("--host {host} would let the whole network")));
+            assert!(error.contains("--cert-file") && error.contains("--insecure"));
             for (tls, insecure) in [(true, false), (false, true), (true, true)] {
                 assert_eq!(check(host, tls, insecure), Ok((tls, insecure)), "{host}");
             }
@@ -748,29 +655,29 @@ mod tests {
     #[test]
     fn inconsistent_timings_are_rejected() {
         let timed = |heartbeat_ms, election_ms: &str| {
-            ServerConfig::check(Flags { heartbeat_ms, election_ms: election_ms.to_owned(), ..flags() })
+            checked(Flags { heartbeat_ms, election_ms: election_ms.to_owned(), ..flags() })
         };
         assert!(timed(50, "150-151").is_ok());
-        assert!(matches!(timed(51, "150-151"), Err(ConfigError::Heartbeat { .. })));
-        assert!(matches!(timed(0, "150-151"), Err(ConfigError::Heartbeat { .. })));
-        assert!(matches!(timed(u64::MAX, "150-151"), Err(ConfigError::Heartbeat { .. })));
-        assert!(matches!(timed(10, "150-150"), Err(ConfigError::Spread { .. })));
-        assert!(matches!(timed(10, "150-60001"), Err(ConfigError::Spread { .. })));
-        assert!(matches!(timed(10, "150"), Err(ConfigError::Election(_))));
-        assert!(matches!(timed(10, "a-b"), Err(ConfigError::Election(_))));
+        assert_fails(timed(51, "150-151"), "invalid --heartbeat-ms");
+        assert_fails(timed(0, "150-151"), "invalid --heartbeat-ms");
+        assert_fails(timed(u64::MAX, "150-151"), "invalid --heartbeat-ms");
+        assert_fails(timed(10, "150-150"), "MIN must be below MAX");
+        assert_fails(timed(10, "150-60001"), "MIN must be below MAX");
+        assert_fails(timed(10, "150"), "expected MIN-MAX");
+        assert_fails(timed(10, "a-b"), "expected MIN-MAX");
     }
 
     #[test]
     fn http_address_needs_a_separate_port_and_may_be_a_wildcard() {
         let http = |address: &str| {
-            ServerConfig::check(Flags { http: Some(address.to_owned()), ..flags() }).map(|config| config.http)
+            checked(Flags { http: Some(address.to_owned()), ..flags() }).map(|config| config.http)
         };
         assert_eq!(http("0.0.0.0:9101"), Ok(Some("0.0.0.0:9101".to_owned())));
         for address in ["9101", ":9101", "10.0.0.1:0", "http://10.0.0.1:9101"] {
-            assert_eq!(http(address), Err(ConfigError::Http(address.to_owned())));
+            assert_fails(http(address), &format!("{address:?} is not ADDR:PORT"));
         }
         for address in ["127.0.0.1:9001", "0.0.0.0:9001"] {
-            assert_eq!(http(address), Err(ConfigError::HttpPort(address.to_owned())));
+            assert_fails(http(address), &format!("{address:?} is the node's main port"));
         }
     }
 
@@ -784,7 +691,7 @@ mod tests {
 
     #[test]
     fn id_or_port_zero_is_rejected() {
-        assert_eq!(ServerConfig::check(Flags { id: 0, ..flags() }).unwrap_err(), ConfigError::Id);
-        assert_eq!(ServerConfig::check(Flags { port: 0, ..flags() }).unwrap_err(), ConfigError::Port);
+        assert_fails(checked(Flags { id: 0, ..flags() }), "invalid --id 0");
+        assert_fails(checked(Flags { port: 0, ..flags() }), "invalid --port 0");
     }
 }

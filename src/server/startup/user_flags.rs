@@ -3,10 +3,12 @@
 use std::fs;
 use std::path::PathBuf;
 
+use anyhow::{Result, anyhow, bail, ensure};
 use kvstore_core::time::Duration;
-use thiserror::Error;
 
 use crate::replica::{UserOptions, hash_password};
+
+const WRONG_LENGTH: &str = "the root password must have 1 to 72 bytes";
 
 /// The options for passwords and tokens, as the operator has given them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
@@ -25,30 +27,13 @@ pub struct UserFlags {
     pub bcrypt_cost: Option<u32>,
 }
 
-/// The reason why [`UserFlags`] are unusable. No message contains a password.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum UserFlagsError {
-    /// The file at this path cannot be read, for this reason.
-    #[error("cannot read --root-password-file {0}: {1}")]
-    File(PathBuf, String),
-    /// The root password is empty or too long.
-    #[error("the root password must have 1 to 72 bytes")]
-    Password,
-    /// A reset has no new password.
-    #[error("--reset-root-password needs the new password: add --root-password-file")]
-    NoPassword,
-    /// The cost has this value, which is out of range.
-    #[error("invalid --bcrypt-cost {0}: use 4 to 31")]
-    Cost(u32),
-}
-
 impl UserFlags {
     /// Reads and hashes the root password, and fills in the defaults, for which 0 also stands. `password` is used if
     /// there is no file.
     ///
     /// # Errors
-    /// See [`UserFlagsError`].
-    pub fn options(&self, password: Option<&str>) -> Result<UserOptions, UserFlagsError> {
+    /// Fails if an option or the password is unusable. No message contains the password.
+    pub fn options(&self, password: Option<&str>) -> Result<UserOptions> {
         let mut options = UserOptions { resets_root: self.reset_root_password, ..UserOptions::default() };
         if let Some(seconds @ 1..) = self.auth_token_ttl {
             options.token_ttl = Duration::from_secs(seconds.into());
@@ -56,20 +41,23 @@ impl UserFlags {
         match self.bcrypt_cost {
             None | Some(0) => {}
             Some(cost @ 4..=31) => options.bcrypt_cost = cost,
-            Some(cost) => return Err(UserFlagsError::Cost(cost)),
+            Some(cost) => bail!("invalid --bcrypt-cost {cost}: use 4 to 31"),
         }
         let read = |path: &PathBuf| {
-            fs::read_to_string(path).map_err(|error| UserFlagsError::File(path.clone(), error.to_string()))
+            fs::read_to_string(path)
+                .map_err(|error| anyhow!("cannot read --root-password-file {}: {error}", path.display()))
         };
         let text = self.root_password_file.as_ref().map(read).transpose()?;
         match text.as_deref().map(|text| text.trim_end_matches(['\r', '\n'])).or(password) {
-            None if options.resets_root => return Err(UserFlagsError::NoPassword),
-            None => {}
-            Some("") => return Err(UserFlagsError::Password),
+            None => ensure!(
+                !options.resets_root,
+                "--reset-root-password needs the new password: add --root-password-file"
+            ),
+            Some("") => bail!(WRONG_LENGTH),
             Some(password) => {
                 #[expect(clippy::disallowed_methods, reason = "a salt must be unpredictable")]
                 let hash = hash_password(password.as_bytes(), options.bcrypt_cost, rand::random());
-                options.root_hash = Some(hash.map_err(|_| UserFlagsError::Password)?);
+                options.root_hash = Some(hash.map_err(|_| anyhow!(WRONG_LENGTH))?);
             }
         }
         Ok(options)

@@ -98,5 +98,5 @@ pub(super) fn users(values: &mut Values) -> Result<UserOptions> {
         auth_token_ttl: values.number("auth-token-ttl")?,
         bcrypt_cost: values.number("bcrypt-cost")?,
     };
-    Ok(flags.options(values.text("root-password"))?)
+    flags.options(values.text("root-password"))
 }
