@@ -32,16 +32,22 @@ struct Shared {
     /// Wakes the node's event loop, once that exists.
     wake: Option<Wake>,
     waiting: VecDeque<PipeSocket>,
-    /// The arguments of [`NodeHandle::adopt`], whose caller limits their number.
-    handed_over: VecDeque<(HandedOver, bool)>,
-    is_stopping: bool,
+    requests: Requests,
     survey_response: Option<SurveyResponse>,
     /// At most [`MAX_MEMBERS`] addresses.
     callers: BTreeSet<String>,
-    /// The threads that wait in [`NodeHandle::observe`].
-    observers: Vec<Sender<Observation>>,
     /// The node's latest report, and a clock that started then.
     report: Option<(Report, Clock)>,
+}
+
+/// What other threads have asked of the node since its last turn.
+#[derive(Default)]
+pub(super) struct Requests {
+    /// The arguments of [`NodeHandle::adopt`], whose caller limits their number.
+    pub(super) handed_over: Vec<(HandedOver, bool)>,
+    /// The threads that wait in [`NodeHandle::observe`].
+    pub(super) observers: Vec<Sender<Observation>>,
+    pub(super) should_stop: bool,
 }
 
 /// A node's response to a survey, and the addresses of the members to which it has links.
@@ -66,7 +72,8 @@ impl NodeHandle {
             shared.waiting.pop_front();
         }
         shared.waiting.push_back(node_end);
-        shared.wake.iter().for_each(|wake| wake());
+        drop(shared);
+        self.wake();
         Ok(client_end)
     }
 
@@ -74,9 +81,8 @@ impl NodeHandle {
     /// of its certificate or its login. If it `is_confined`, it cannot use the members' client addresses, so it is told
     /// none and its requests are relayed.
     pub fn adopt(&self, connection: HandedOver, is_confined: bool) {
-        let mut shared = self.lock();
-        shared.handed_over.push_back((connection, is_confined));
-        shared.wake.iter().for_each(|wake| wake());
+        self.lock().requests.handed_over.push((connection, is_confined));
+        self.wake();
     }
 
     /// Returns whether the node's event loop has started.
@@ -86,9 +92,8 @@ impl NodeHandle {
 
     /// Makes the node transfer its leadership and leave its event loop.
     pub fn stop(&self) {
-        let mut shared = self.lock();
-        shared.is_stopping = true;
-        shared.wake.iter().for_each(|wake| wake());
+        self.lock().requests.should_stop = true;
+        self.wake();
     }
 
     /// Returns the node's metrics, which are updated once per second, or `None` until the node has started.
@@ -121,15 +126,9 @@ impl NodeHandle {
     /// has links. Never returns if the node has stopped.
     pub fn observe(&self) -> Observation {
         let (sender, receiver) = mpsc::channel();
-        let mut shared = self.lock();
-        shared.observers.push(sender);
-        shared.wake.iter().for_each(|wake| wake());
-        drop(shared);
+        self.lock().requests.observers.push(sender);
+        self.wake();
         receiver.recv().expect("the node responds to each observer that it takes")
-    }
-
-    pub(super) fn next_observer(&self) -> Option<Sender<Observation>> {
-        self.lock().observers.pop()
     }
 
     /// Notes the sender of a survey. A survey that names none still gets its response.
@@ -154,20 +153,22 @@ impl NodeHandle {
         self.lock().wake = Some(wake);
     }
 
-    pub(super) fn is_stopping(&self) -> bool {
-        self.lock().is_stopping
-    }
-
     pub(super) fn next_connection(&self) -> Option<PipeSocket> {
         self.lock().waiting.pop_front()
     }
 
-    pub(super) fn next_handed_over(&self) -> Option<(HandedOver, bool)> {
-        self.lock().handed_over.pop_front()
-    }
-
     pub(super) fn publish(&self, report: Report) {
         self.lock().report = Some((report, Clock::start()));
+    }
+
+    pub(super) fn take_requests(&self) -> Requests {
+        std::mem::take(&mut self.lock().requests)
+    }
+
+    fn wake(&self) {
+        if let Some(wake) = &self.lock().wake {
+            wake();
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Shared> {

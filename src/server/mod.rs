@@ -19,8 +19,7 @@
 //!
 //! | module | owns |
 //! |---|---|
-//! | this file | the poll, the clock and the signals |
-//! | `background` | DNS lookups, certificate reloads and measurements of memory |
+//! | this file | the poll, the clock, the signals, DNS lookups and measurements of memory |
 //! | `startup` | the configuration, the process setup, the ports until the loop starts, and creating the node |
 //! | [`node`], `turns` | one turn: the order in which replica and message bus run, and its duration |
 //! | [`message_bus`] | the read budgets, and the dispatch of input to `clients`, `peers` or `http` |
@@ -36,7 +35,6 @@
 //! `node` and the modules below it receive readiness and the time as arguments, so the simulator runs the
 //! same code.
 
-mod background;
 mod clients;
 pub mod conn;
 mod encryption;
@@ -55,13 +53,12 @@ use std::sync::Arc;
 
 use kvstore_core::time::{Clock, Duration, Instant};
 use kvstore_core::worker::Wake;
-use kvstore_net::{self as net, ConnectionId, HandedOver, ListenerKind, NodeSocket, Stream};
+use kvstore_net::{self as net, ConnectionId, HandedOver, ListenerKind, NodeSocket, Resolver, Stream, tls};
 use kvstore_storage::{FileDisk, Recovered, Storage};
 use log::{info, warn};
 use mio::{Events, Interest, Poll, Token, Waker};
 use signal_hook_mio::v1_0::Signals;
 
-use self::background::Background;
 use self::config::ServerConfig;
 use self::conn::Adopted;
 pub use self::handle::NodeHandle;
@@ -79,6 +76,8 @@ const WAKER: Token = Token(usize::MAX - 2);
 /// The maximum number of events per poll. It exceeds the number of connections, so that events from thousands
 /// of clients cannot crowd out a leader's event and delay its heartbeats.
 const EVENTS_PER_POLL: usize = 1 << 17;
+/// The minimum interval between measurements of the process's memory.
+const MEMORY_PERIOD: Duration = Duration::from_millis(100);
 
 /// A node together with its real sockets, disk, clock and signal handling.
 ///
@@ -89,8 +88,12 @@ pub struct Server {
     reactor: Reactor,
     node: Node<FileDisk, NodeSocket>,
     directory: String,
-    /// The node's handle, and when the node next reports to it.
-    handle: Option<(NodeHandle, Instant)>,
+    has_tls: bool,
+    /// When the memory is next measured.
+    measure_at: Instant,
+    handle: Option<NodeHandle>,
+    /// When the node next reports to its handle.
+    report_at: Instant,
 }
 
 /// The event loop's sources of events: the poll, signals and background threads.
@@ -99,7 +102,9 @@ struct Reactor {
     events: Events,
     /// `None` until [`Server::stop_on_signals`] is called.
     signals: Option<Signals>,
-    background: Background,
+    /// Wakes the current poll or, if none is blocked, the next one.
+    wake: Wake,
+    names: Resolver,
     /// Whether a shutdown has been requested.
     is_leaving: bool,
 }
@@ -124,27 +129,51 @@ impl Server {
     /// Returns the time at which the wait ended.
     fn poll(&mut self) -> Result<Instant, RunError> {
         let now = self.clock.now();
-        let report_at = self.handle.as_ref().map(|(_, report_at)| *report_at);
-        let wakes = [self.node.end_turn(now), self.reactor.background.next_wake(), report_at];
-        let wake = wakes.into_iter().flatten().min();
+        let report_at = self.handle.is_some().then_some(self.report_at);
+        // No event announces a reload of the certificates, after which a turn must close the affected connections.
+        let recheck_at = self.has_tls.then_some(now + tls::RELOAD_PERIOD);
+        let wake = [self.node.end_turn(now), recheck_at, report_at].into_iter().flatten().min();
         self.reactor.poll(&mut self.node, &self.clock, wake.map(|wake| wake.since(now)))
     }
 
     /// Reads the input, fires the timers and carries out the effects, and then starts any background work.
     fn turn(&mut self, now: Instant) -> Result<(), RunError> {
+        self.measure_memory(now);
         let Self { clock, reactor, node, .. } = self;
-        reactor.background.measure_memory(now, node);
         let poll_again = |node: &mut _| reactor.poll(node, clock, Some(Duration::ZERO)).map(drop);
         node.turn(now, poll_again, || clock.now())?;
-        reactor.background.start_work(now, node);
+        self.start_look_ups(now);
         self.serve_handle(now);
         Ok(())
     }
 
+    /// Reports the process's memory to the node, at most once per [`MEMORY_PERIOD`].
+    fn measure_memory(&mut self, now: Instant) {
+        if now >= self.measure_at {
+            self.measure_at = now + MEMORY_PERIOD;
+            if let Some(bytes) = kvstore_support::process::anonymous_bytes() {
+                self.node.on_memory_measured(bytes);
+            }
+        }
+    }
+
+    /// Starts the DNS lookups that the node has asked for.
+    fn start_look_ups(&mut self, now: Instant) {
+        let bus = self.node.bus_mut();
+        for address in bus.take_look_ups() {
+            let wake = Arc::clone(&self.reactor.wake);
+            if let Err(error) = self.reactor.names.look_up(address.clone(), move || wake()) {
+                let error = format!("cannot start a thread for the DNS lookup: {error}");
+                bus.on_looked_up(now, &address, &Err(error));
+            }
+        }
+    }
+
     /// Handles the requests that came through the handle, and reports to it if that is due.
     fn serve_handle(&mut self, now: Instant) {
-        let Self { reactor, node, handle: Some((handle, report_at)), .. } = self else { return };
-        if handle.is_stopping() && !std::mem::replace(&mut reactor.is_leaving, true) {
+        let Self { reactor, node, handle: Some(handle), report_at, .. } = self else { return };
+        let requests = handle.take_requests();
+        if requests.should_stop && !std::mem::replace(&mut reactor.is_leaving, true) {
             node.begin_leadership_transfer(now);
         }
         let (registry, token) = (reactor.poll.registry(), |id: ConnectionId| Token(id.to_u64() as usize));
@@ -156,12 +185,12 @@ impl Server {
                 Ok(Stream::connected(NodeSocket::Pipe(pipe.register(registry, token(id))?)))
             });
         }
-        while let Some((HandedOver { stream, slot }, is_confined)) = handle.next_handed_over() {
+        for (HandedOver { stream, slot }, is_confined) in requests.handed_over {
             node.bus_mut().adopt(Adopted::HandedOver { is_confined, _slot: slot }, |id| {
                 stream.map_socket(|socket| socket.register_again(registry, token(id)).map(NodeSocket::Tcp))
             });
         }
-        while let Some(observer) = handle.next_observer() {
+        for observer in requests.observers {
             let (bus, raft) = (node.bus(), node.replica().raft());
             _ = observer.send((bus.survey_response(raft), bus.linked_addresses(raft)));
         }
@@ -203,15 +232,25 @@ impl Server {
         let waker = Waker::new(poll.registry(), WAKER)?;
         let wake: Wake = Arc::new(move || waker.wake().expect("failed to wake the event loop"));
         storage.start_workers(&wake)?;
-        let handle = config.handle.clone().map(|handle| {
+        let handle = config.handle.clone();
+        if let Some(handle) = &handle {
             handle.set_wake(Arc::clone(&wake));
-            (handle, clock.now())
-        });
-        let background = Background::new(wake, ports.encryption.credential().is_some(), clock.now());
+        }
+        let has_tls = ports.encryption.credential().is_some();
         let node = startup::create_node(config, ports, storage, recovered, seed, &clock, poll.registry())?;
         let events = Events::with_capacity(EVENTS_PER_POLL);
-        let reactor = Reactor { poll, events, signals: None, background, is_leaving: false };
-        Ok(Self { clock, reactor, node, directory: config.data_dir.display().to_string(), handle })
+        let reactor =
+            Reactor { poll, events, signals: None, wake, names: Resolver::default(), is_leaving: false };
+        Ok(Self {
+            clock,
+            reactor,
+            node,
+            directory: config.data_dir.display().to_string(),
+            has_tls,
+            measure_at: Instant::ZERO,
+            handle,
+            report_at: Instant::ZERO,
+        })
     }
 
     /// Makes SIGTERM and SIGINT begin a graceful shutdown, and a second one exit the process.
@@ -257,7 +296,11 @@ impl Reactor {
                 }
                 SIGNALS => {}
                 // Finished disk work needs no handling here, because every turn checks for it.
-                WAKER => self.background.finish_work(now, node),
+                WAKER => {
+                    for (address, found) in self.names.take_found() {
+                        node.bus_mut().on_looked_up(now, &address, &found);
+                    }
+                }
                 Token(bits) => {
                     let id = ConnectionId::from_u64(bits as u64);
                     node.bus_mut().on_event(id, net::readiness(event));

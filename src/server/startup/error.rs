@@ -107,15 +107,6 @@ impl StartError {
         let directory = directory.display().to_string();
         Some(StartError::Removed { node: recovered.node, index, directory })
     }
-
-    pub(super) fn of_port(address: &str, cause: io::Error) -> Self {
-        let address = address.to_owned();
-        match cause.kind() {
-            io::ErrorKind::AddrInUse => StartError::PortTaken { address },
-            io::ErrorKind::AddrNotAvailable => StartError::NotHere { address },
-            _ => StartError::Listen { address, cause },
-        }
-    }
 }
 
 /// An error that makes a running node exit.

@@ -1,6 +1,6 @@
 //! Loads a node's TLS credential and binds its ports, before the data directory is opened.
 
-use std::io;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 
 use kvstore_net::tls::Role;
@@ -15,13 +15,13 @@ use crate::server::encryption::Encryption;
 /// The node's bound ports (the main port and the optional `--http` port) and the TLS settings for them.
 #[derive(Debug)]
 pub struct Ports {
-    pub(in crate::server) main: Port,
+    pub(super) main: Port,
     /// Further ports, which are served like `main`.
-    pub(in crate::server) further: Vec<Port>,
-    pub(in crate::server) side: Option<Port>,
+    pub(super) further: Vec<Port>,
+    pub(super) side: Option<Port>,
     pub(in crate::server) encryption: Encryption,
     /// Serves both ports until the event loop takes over.
-    pub(in crate::server) responder: LoadingResponder,
+    pub(super) responder: LoadingResponder,
 }
 
 /// Listens on the node's ports. Until the event loop starts, they respond to probes and reject clients and
@@ -36,8 +36,8 @@ pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
     let encryption = encryption(config)?.with_exposure(config.is_exposed());
     let main = take(&config.listen)?;
     let side = config.http.as_deref().map(take).transpose()?;
-    let mut listeners = vec![(ListenerKind::Main, main.try_clone()?)];
     let further = config.also_listen.iter().map(|address| take(address)).collect::<Result<Vec<_>, _>>()?;
+    let mut listeners = vec![(ListenerKind::Main, main.try_clone()?)];
     for port in &further {
         listeners.push((ListenerKind::Main, port.try_clone()?));
     }
@@ -45,13 +45,7 @@ pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
         listeners.push((ListenerKind::Http, side.try_clone()?));
     }
     let limits = Limits::for_descriptors(net::raise_descriptor_limit(), config.peers.len());
-    let responder = LoadingResponder::start(
-        listeners,
-        encryption.clone(),
-        limits.unknown,
-        config.role,
-        config.handle.clone(),
-    )?;
+    let responder = LoadingResponder::start(listeners, encryption.clone(), limits.unknown, config)?;
     Ok(Ports { main, further, side, encryption, responder })
 }
 
@@ -70,12 +64,18 @@ fn take(address: &str) -> Result<Port, StartError> {
     let mut found =
         resolve(address).map_err(|cause| StartError::Resolve { address: address.to_owned(), cause })?;
     found.sort_by_key(preference);
-    let is_elsewhere = |taken: &io::Result<Port>| {
-        taken.as_ref().is_err_and(|cause| cause.kind() == io::ErrorKind::AddrNotAvailable)
-    };
-    let taken = found.into_iter().map(Port::take).find(|taken| !is_elsewhere(taken));
-    let taken = taken.unwrap_or_else(|| Err(io::ErrorKind::AddrNotAvailable.into()));
-    taken.map_err(|cause| StartError::of_port(address, cause))
+    let address = address.to_owned();
+    for candidate in found {
+        match Port::take(candidate) {
+            Ok(port) => return Ok(port),
+            Err(cause) => match cause.kind() {
+                ErrorKind::AddrNotAvailable => {}
+                ErrorKind::AddrInUse => return Err(StartError::PortTaken { address }),
+                _ => return Err(StartError::Listen { address, cause }),
+            },
+        }
+    }
+    Err(StartError::NotHere { address })
 }
 
 /// Returns the sort key that picks one address to listen on when a name resolves to several. Non-loopback

@@ -25,6 +25,7 @@ use log::warn;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
+use super::config::ServerConfig;
 use crate::server::conn::{HANDSHAKE_TIMEOUT, ListenerRole};
 use crate::server::encryption::Encryption;
 use crate::server::handle::NodeHandle;
@@ -39,8 +40,8 @@ pub(crate) struct LoadingResponder {
 }
 
 impl LoadingResponder {
-    /// Starts serving `listeners`, with at most `max_connections` open at a time. The main ones have this `role`,
-    /// and respond to surveys with what `handle` holds.
+    /// Starts serving `listeners`, with at most `max_connections` open at a time. The main ones have the role in
+    /// `config`, and respond to surveys with what its handle holds.
     ///
     /// # Errors
     /// The process cannot open another file or start another thread.
@@ -48,8 +49,7 @@ impl LoadingResponder {
         listeners: Vec<(ListenerKind, Port)>,
         encryption: Encryption,
         max_connections: usize,
-        role: ListenerRole,
-        handle: Option<NodeHandle>,
+        config: &ServerConfig,
     ) -> io::Result<Self> {
         let (stop, stopped) = UnixStream::pair()?;
         let serve = |responder: ResponderThread| {
@@ -57,15 +57,13 @@ impl LoadingResponder {
                 warn!("cannot respond to probes until the data directory is loaded: {error}");
             }
         };
-        let (stop_signal, connections) = (Some(stopped), VecDeque::new());
+        let service = Service { encryption, role: config.role, handle: config.handle.clone() };
         let responder = ResponderThread {
             listeners,
-            stop_signal,
-            encryption,
-            connections,
+            stop_signal: Some(stopped),
+            connections: VecDeque::new(),
             max_connections,
-            role,
-            handle,
+            service,
         };
         let submitted = Worker::start("loading", 1, serve, || ())?.submit(responder);
         assert!(submitted.is_ok(), "a new worker accepts one job");
@@ -89,9 +87,14 @@ struct ResponderThread {
     /// Becomes readable when loading is over. Closing it signals to the main thread that the listeners are
     /// released, so it is declared, and therefore dropped, after `listeners`.
     stop_signal: Option<UnixStream>,
-    encryption: Encryption,
     connections: VecDeque<EarlyConnection>,
     max_connections: usize,
+    service: Service,
+}
+
+/// The settings that determine the responses.
+struct Service {
+    encryption: Encryption,
     role: ListenerRole,
     handle: Option<NodeHandle>,
 }
@@ -109,7 +112,7 @@ impl ResponderThread {
             // Close connections that are finished, have failed or have timed out. Their errors are not worth
             // logging.
             self.connections.retain_mut(|connection| {
-                connection.serve(&self.encryption).unwrap_or(false) && now < connection.deadline
+                connection.serve(&self.service).unwrap_or(false) && now < connection.deadline
             });
         }
         Ok(())
@@ -144,8 +147,7 @@ impl ResponderThread {
             self.connections.push_back(EarlyConnection {
                 stream,
                 listener: *listener,
-                role: self.role,
-                handle: self.handle.clone(),
+
                 deadline,
                 responded: None,
             });
@@ -157,8 +159,6 @@ impl ResponderThread {
 struct EarlyConnection {
     stream: Stream<TcpSocket>,
     listener: ListenerKind,
-    role: ListenerRole,
-    handle: Option<NodeHandle>,
     deadline: Instant,
     /// What to do after the response, or `None` if no response has been queued yet.
     responded: Option<AfterResponse>,
@@ -167,7 +167,7 @@ struct EarlyConnection {
 impl EarlyConnection {
     /// Reads from the socket once, then writes as much pending output as the socket accepts. Returns whether
     /// the connection stays open.
-    fn serve(&mut self, encryption: &Encryption) -> io::Result<bool> {
+    fn serve(&mut self, service: &Service) -> io::Result<bool> {
         self.stream.on_event(Readiness { readable: true, writable: true, ..Readiness::default() });
         self.stream.read(&mut [0; MAX_HEAD_BYTES])?;
         if self.responded.is_some() {
@@ -175,12 +175,12 @@ impl EarlyConnection {
         } else {
             if self.stream.tls().is_none()
                 && self.stream.input.first() == Some(&tls::FIRST_BYTE)
-                && let Some(tls) = encryption.accept()
+                && let Some(tls) = service.encryption.accept()
             {
                 self.stream.secure(tls)?;
             }
             self.stream.respond_to_hello()?;
-            self.responded = self.respond(encryption);
+            self.responded = self.respond(service);
         }
         self.stream.flush()?;
         Ok(self.responded != Some(AfterResponse::Close) || self.stream.has_output())
@@ -188,12 +188,14 @@ impl EarlyConnection {
 
     /// Queues the response and returns what to do with the connection after sending it. Returns `None` if too
     /// little of the request has arrived.
-    fn respond(&mut self, encryption: &Encryption) -> Option<AfterResponse> {
+    fn respond(&mut self, service: &Service) -> Option<AfterResponse> {
         let stream = &mut self.stream;
         let (is_main, is_plain) = (self.listener == ListenerKind::Main, stream.tls().is_none());
-        if !(http::is_first_byte(*stream.input.first()?) && self.role != ListenerRole::Peers) && is_main {
-            if let Some(handle) = &self.handle
-                && !(is_plain && encryption.rejects_plain())
+        let is_http = http::is_first_byte(*stream.input.first()?) && service.role != ListenerRole::Peers;
+        let lacks_tls = is_plain && service.encryption.rejects_plain();
+        if is_main && !is_http {
+            if let Some(handle) = &service.handle
+                && !lacks_tls
                 && let Ok(frame) = frame::cut(&mut stream.input, MAX_HELLO_BYTES).transpose()?
             {
                 if let (FrameKind::Survey, Some(response)) = (frame.kind, handle.survey_response()) {
@@ -211,7 +213,7 @@ impl EarlyConnection {
             frame::encode(FrameKind::Reject, stream.output(), |out| rejection.encode(out));
             return Some(AfterResponse::Reject);
         }
-        if is_main && is_plain && encryption.rejects_plain() {
+        if is_main && lacks_tls {
             HttpResponse::tls_only().encode(Responder::LAST, stream.output());
             return Some(AfterResponse::Reject);
         }
