@@ -117,7 +117,7 @@ impl<D: Disk, S: Socket> Node<D, S> {
     }
 
     fn next_wake(&self, now: Instant) -> Option<Instant> {
-        let look = self.bus.has_viewers().then(|| self.pages.next_look());
+        let look = self.bus.has_viewers().then_some(self.pages.next_look);
         // A process notices a pause only if it wakes up late. On a healthy cluster, a heartbeat always precedes this time.
         let pause_check = self.replica.leader().map(|_| now + self.replica.raft().config().heartbeat * 2);
         let wakes =
@@ -170,8 +170,7 @@ impl<D: Disk, S: Socket> Node<D, S> {
         if !self.replica.raft().is_leader() {
             return;
         }
-        let records = self.replica.raft().configuration().into_iter().flat_map(|latest| latest.records());
-        let members = records.filter_map(|record| record.member());
+        let members = self.replica.raft().configuration().into_iter().flat_map(|latest| latest.members());
         for member in Vec::from_iter(members.filter(|member| self.bus.has_unread(*member))) {
             self.replica.on_unread(now, Some(member));
         }
@@ -228,9 +227,9 @@ impl<D: Disk, S: Socket> Node<D, S> {
     /// stream.
     fn update_viewers(&mut self, now: Instant) {
         // Use the bus's time for the events: it is later than `now` if this turn has synced the log.
-        let (at, steps) = (self.bus.now(), self.bus.steps_mut());
+        let (at, steps) = (self.bus.now(), &mut self.bus.steps);
         for event in self.replica.events() {
-            steps.on_role_event(at, self.replica.raft().config().member.id, *event);
+            steps.on_role_event(at, self.replica.raft().member().id, *event);
         }
         if self.pages.has_new_snapshot(self.replica.snapshot_index()) {
             steps.note(at, StepKind::Snapshot, None, self.replica.raft().term());
@@ -308,7 +307,7 @@ impl<D: Disk, S: Socket> Node<D, S> {
                     if self.bus.is_confined(client) {
                         self.replica.confine(client);
                     }
-                    self.bus.server_hello(client, &self.replica.server_hello(now));
+                    self.bus.server_hello(client, self.replica.server_hello(now));
                 }
                 Inbound::ClientDrained(client) => self.replica.on_client_drained(client),
                 Inbound::ClientGone(client) => self.replica.on_client_gone(client),
@@ -347,7 +346,7 @@ fn view<'a, D: Disk, S: Socket>(
     bus: &'a MessageBus<S>,
     turns: &'a Turns,
 ) -> NodeRef<'a, D> {
-    NodeRef { replica, network: bus, turn_durations: turns.durations(), long_turns: turns.long() }
+    NodeRef { replica, network: bus, turn_durations: &turns.durations, long_turns: turns.long }
 }
 
 /// Builds a [`MembershipView`] from a replica's log. The `peers` module uses it to decide which nodes may

@@ -17,8 +17,9 @@ pub(super) struct Turns {
     wake: Instant,
     /// Whether the last turn took longer than the heartbeat interval, or the poll was interrupted.
     is_stalled: bool,
-    durations: Histogram,
-    long: u64,
+    pub(super) durations: Histogram,
+    /// How many turns took longer than the heartbeat interval.
+    pub(super) long: u64,
     last_line: Option<Instant>,
 }
 
@@ -26,16 +27,6 @@ impl Turns {
     /// Creates a tracker that counts a turn as long if it takes more than `heartbeat`.
     pub(super) fn new(heartbeat: Duration, now: Instant) -> Self {
         Self { heartbeat, began: now, wake: Instant::MAX, ..Self::default() }
-    }
-
-    /// Returns the histogram of turn durations.
-    pub(super) fn durations(&self) -> &Histogram {
-        &self.durations
-    }
-
-    /// Returns how many turns took longer than the heartbeat interval.
-    pub(super) fn long(&self) -> u64 {
-        self.long
     }
 
     /// Records that a poll was interrupted by a signal, or because the process was stopped and resumed.

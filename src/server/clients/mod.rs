@@ -122,11 +122,6 @@ struct ClientState {
 }
 
 impl ClientState {
-    /// Creates the state of a client that was accepted at `now`.
-    fn new(certified: Certified, now: Instant) -> Self {
-        Self { account: certified.account, certified, active_at: now, input_since: now, ..Self::default() }
-    }
-
     fn describe(&self) -> String {
         describe_caller(self.certified.user.as_deref(), self.address)
     }
@@ -205,12 +200,12 @@ impl InputTurn {
 /// visiting every client.
 #[derive(Debug)]
 struct InFlightHistogram {
-    clients_by_count: Box<[u32]>,
+    clients_by_count: Vec<u32>,
 }
 
 impl InFlightHistogram {
     fn new() -> Self {
-        Self { clients_by_count: vec![0; MAX_UNANSWERED + 1].into_boxed_slice() }
+        Self { clients_by_count: vec![0; MAX_UNANSWERED + 1] }
     }
 
     /// Sets the number of requests that `client` has in flight.
@@ -261,7 +256,7 @@ pub(super) struct Clients {
     /// The descriptions of the last clients that left with a request in flight, newest first. The slowest writes
     /// finish after their clients have given up.
     departed: VecDeque<(ConnectionId, String)>,
-    counts: RequestCounts,
+    pub(super) counts: RequestCounts,
 }
 
 impl Clients {
@@ -302,10 +297,6 @@ impl Clients {
         (client.account != client.certified.account).then_some(client.account)
     }
 
-    pub(super) fn counts(&self) -> &RequestCounts {
-        &self.counts
-    }
-
     /// Returns how many more requests may be read from a client that has `unsent` bytes of output waiting.
     pub(super) fn available(&self, id: ConnectionId, unsent: usize) -> usize {
         self.clients.get(id).map_or(0, |client| client.available(unsent))
@@ -320,7 +311,8 @@ impl Clients {
             return usize::MAX;
         }
         // The waiting clients share a quarter of the memory, which leaves enough for a usual frame.
-        let share = WAITING_INPUT_BYTES.min(self.budget.input_bytes / 4 / connections.client_count().max(1));
+        let share =
+            WAITING_INPUT_BYTES.min(self.budget.input_bytes / 4 / connections.limits.clients().max(1));
         self.clients.get(id).map_or(0, |client| share.saturating_sub(client.input_bytes))
     }
 
@@ -383,7 +375,14 @@ impl Clients {
         decode_all("client hello", payload, ClientHello::decode)?;
         let address = connections.get(id).and_then(|connection| connection.stream.socket().peer_address());
         let account = certified.account;
-        let mut client = ClientState { address, ..ClientState::new(certified, connections.now()) };
+        let mut client = ClientState {
+            certified,
+            address,
+            account,
+            active_at: connections.now(),
+            input_since: connections.now(),
+            ..ClientState::default()
+        };
         // As for etcd's API on the same listener, a host without a certificate gets only its share.
         if let Some(address) = address
             && connections.is_adopted(id)
@@ -436,8 +435,13 @@ impl Clients {
             }
         };
         // The response does not depend on the node's state, so its header is zero.
-        let (revision, index, term) = (Revision(0), LogIndex::ZERO, Term::ZERO);
-        let response = Response { id: request, revision, index, term, body: ResponseBody::Error(rejected) };
+        let response = Response {
+            id: request,
+            revision: Revision(0),
+            index: LogIndex::ZERO,
+            term: Term::ZERO,
+            body: ResponseBody::Error(rejected),
+        };
         self.respond(connections, id, &response);
         Ok(())
     }
@@ -456,7 +460,7 @@ impl Clients {
         self.forget(id);
         let Some(client) = self.clients.remove(id) else { return };
         if !client.is_in_process {
-            connections.release_client(client.account);
+            connections.limits.on_client_gone(client.account);
         }
         inbox.push_back(Inbound::ClientGone(ClientConnection(id.to_u64())));
     }
@@ -515,8 +519,7 @@ impl Clients {
         let is_too_much = client.withheld_bytes + bytes > self.budget.client_withheld_bytes()
             || !client.is_in_process && bytes as u64 > client.account.allowance(held as u64, free as u64);
         if bytes == 0 || !is_too_much {
-            let now = client.withheld_bytes + bytes;
-            client.count_withheld(id, &mut self.withheld, now);
+            client.count_withheld(id, &mut self.withheld, client.withheld_bytes + bytes);
             client.withheld.push_back(response.clone());
         } else {
             client.withheld.push_back(retry_error(response));
@@ -604,7 +607,7 @@ impl Clients {
         if client.output_bytes > 0 {
             client.count_output(id, &mut self.output, unsent);
         }
-        if unsent > connections.limits().client_output_bytes {
+        if unsent > connections.limits.max.client_output_bytes {
             return self.give_up(connections, id, "the client is not reading its responses");
         }
         connections.note_output(id);
@@ -688,8 +691,7 @@ impl Clients {
     ) -> Option<Response> {
         let (unsent, client) = (connections.get(id)?.stream.unsent(), self.clients.get_mut(id)?);
         let response = client.withheld.pop_front_if(|_| unsent <= SOFT_OUTPUT_BYTES)?;
-        let now = client.withheld_bytes - held_bytes(&response);
-        client.count_withheld(id, &mut self.withheld, now);
+        client.count_withheld(id, &mut self.withheld, client.withheld_bytes - held_bytes(&response));
         if client.withheld.is_empty() {
             client.withheld.shrink_to_fit(); // free the capacity, which no memory limit counts
         }
@@ -722,7 +724,7 @@ impl Clients {
         self.paused_streams.remove(id);
         client.withheld = VecDeque::new();
         client.count_withheld(id, &mut self.withheld, 0);
-        self.output.update(client.account, id, &mut client.output_bytes, 0);
+        client.count_output(id, &mut self.output, 0);
         self.in_flight.set(client, 0);
     }
 

@@ -23,24 +23,13 @@ impl<Id> Default for Shares<Id> {
 }
 
 impl<Id: Copy + Ord> Shares<Id> {
-    /// Changes the usage of `id` from `*share` to `now`, and stores the new value in `*share`.
-    fn update(&mut self, id: Id, share: &mut usize, now: usize) {
-        if *share == now {
-            return;
-        }
-        if *share > 0 {
-            self.by_size.remove(&(*share, id));
-        }
+    /// Changes the usage of `id` from `before` to `now`.
+    fn update(&mut self, id: Id, before: usize, now: usize) {
+        self.by_size.remove(&(before, id));
         if now > 0 {
             self.by_size.insert((now, id));
         }
-        self.sum = self.sum - *share + now;
-        *share = now;
-    }
-
-    /// Returns the total of all shares.
-    fn sum(&self) -> usize {
-        self.sum
+        self.sum = self.sum - before + now;
     }
 
     /// Returns the largest share and the id that holds it, or `None` if all shares are 0.
@@ -64,27 +53,28 @@ impl AccountShares {
     /// Changes the usage of connection `id`, which belongs to `account`, from `*share` to `now`. Stores the
     /// new value in `*share`.
     pub(crate) fn update(&mut self, account: Account, id: ConnectionId, share: &mut usize, now: usize) {
-        if *share == now {
+        let before = std::mem::replace(share, now);
+        if before == now {
             return;
         }
         let shares = self.by_account.entry(account).or_default();
-        let (mut held, mut before) = (shares.sum(), *share);
-        shares.update(id, &mut before, now);
-        self.accounts.update(account, &mut held, shares.sum());
-        if held == 0 {
+        let held = shares.sum;
+        shares.update(id, before, now);
+        self.accounts.update(account, held, shares.sum);
+        if shares.sum == 0 {
             self.by_account.remove(&account);
         }
-        self.connections.update(id, share, now);
+        self.connections.update(id, before, now);
     }
 
     /// Returns the total share of all connections.
     pub(crate) fn sum(&self) -> usize {
-        self.connections.sum()
+        self.connections.sum
     }
 
     /// Returns the total share of the connections of `account`.
     pub(super) fn held_by(&self, account: Account) -> usize {
-        self.by_account.get(&account).map_or(0, Shares::sum)
+        self.by_account.get(&account).map_or(0, |shares| shares.sum)
     }
 
     /// Returns the largest share of any connection.
@@ -135,12 +125,12 @@ mod tests {
     /// Returns how many comparisons it takes to evict 100 of `crowd` clients with equal shares.
     fn count_comparisons(crowd: usize) -> usize {
         let mut shares = Shares::default();
-        (0..crowd).for_each(|client| shares.update(CountingId(client), &mut 0, 7));
+        (0..crowd).for_each(|client| shares.update(CountingId(client), 0, 7));
         COMPARISONS.set(0);
         for left in (crowd - 100..crowd).rev() {
-            let (mut bytes, client) = shares.largest().expect("clients remain");
-            shares.update(client, &mut bytes, 0);
-            assert_eq!(shares.sum(), left * 7);
+            let (bytes, client) = shares.largest().expect("clients remain");
+            shares.update(client, bytes, 0);
+            assert_eq!(shares.sum, left * 7);
         }
         COMPARISONS.get()
     }

@@ -46,7 +46,7 @@ pub(crate) enum ConnectionKind {
 }
 
 /// The priority with which a connection is read and flushed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Priority {
     /// Served before any client. Used for nodes and for unidentified connections.
     First,

@@ -119,8 +119,8 @@ impl Limits {
 /// Invariant: between calls, `unknown`, `claims` and `http` are within their limits, and no connection is in
 /// more than one of them.
 #[derive(Debug)]
-pub(super) struct ConnectionLimits {
-    limits: Limits,
+pub(crate) struct ConnectionLimits {
+    pub(crate) max: Limits,
     clients: Usage,
     /// Unidentified connections in three groups: those that have sent no TLS hello yet, those that have sent
     /// one, and those whose TLS hello claims to come from a node.
@@ -128,13 +128,14 @@ pub(super) struct ConnectionLimits {
     claims: BTreeSet<ConnectionId>,
     /// HTTP connections, least recently used first. There are few, so a `Vec` is enough.
     http: Vec<ConnectionId>,
-    viewers: Vec<ConnectionId>,
+    /// The HTTP connections that receive the event stream.
+    pub(crate) viewers: Vec<ConnectionId>,
 }
 
 impl ConnectionLimits {
-    pub(super) fn new(limits: Limits) -> Self {
+    pub(super) fn new(max: Limits) -> Self {
         Self {
-            limits,
+            max,
             clients: Usage::default(),
             unknown: Default::default(),
             claims: BTreeSet::new(),
@@ -143,14 +144,10 @@ impl ConnectionLimits {
         }
     }
 
-    pub(super) fn limits(&self) -> &Limits {
-        &self.limits
-    }
-
     /// Returns how many connections may be accepted in one turn. This never exceeds the limit on unidentified
     /// connections, because an evicted connection keeps its file descriptor until the end of the turn.
-    pub(super) fn accepts_per_turn(&self) -> usize {
-        self.limits.unknown.min(ACCEPTS_PER_TURN)
+    pub(crate) fn accepts_per_turn(&self) -> usize {
+        self.max.unknown.min(ACCEPTS_PER_TURN)
     }
 
     /// Counts a connection that was just accepted or is being closed. If that exceeds the limit, returns the
@@ -158,7 +155,7 @@ impl ConnectionLimits {
     pub(super) fn on_unknown(&mut self, connection: ConnectionId) -> Option<ConnectionId> {
         self.forget(connection);
         self.unknown[0].insert(connection);
-        let is_too_much = self.count_unknown() > self.limits.unknown;
+        let is_too_much = self.count_unknown() > self.max.unknown;
         let most = self.unknown.iter_mut().rev().max_by_key(|alike| alike.len());
         most.filter(|_| is_too_much).and_then(BTreeSet::pop_first)
     }
@@ -180,7 +177,7 @@ impl ConnectionLimits {
     pub(super) fn on_claim(&mut self, connection: ConnectionId) -> Option<ConnectionId> {
         self.forget(connection);
         self.claims.insert(connection);
-        if self.claims.len() > self.limits.claims { self.claims.pop_first() } else { None }
+        if self.claims.len() > self.max.claims { self.claims.pop_first() } else { None }
     }
 
     /// Marks an HTTP connection as the most recently used. If there are too many, returns the least recently
@@ -188,19 +185,14 @@ impl ConnectionLimits {
     pub(super) fn on_http(&mut self, connection: ConnectionId) -> Option<ConnectionId> {
         self.forget(connection);
         self.http.push(connection);
-        (self.http.len() > self.limits.http).then(|| self.http.remove(0))
+        (self.http.len() > self.max.http).then(|| self.http.remove(0))
     }
 
     /// Counts an HTTP connection as a viewer (a receiver of the event stream), to which a separate limit
     /// applies.
-    pub(super) fn on_viewer(&mut self, connection: ConnectionId) {
+    pub(crate) fn on_viewer(&mut self, connection: ConnectionId) {
         self.forget(connection);
         self.viewers.push(connection);
-    }
-
-    /// Returns the HTTP connections that receive the event stream.
-    pub(super) fn viewers(&self) -> &[ConnectionId] {
-        &self.viewers
     }
 
     /// Stops counting a connection that was closed, or was identified as a node or a client.
@@ -213,24 +205,24 @@ impl ConnectionLimits {
 
     /// Counts a new client against `account` if the limit allows it. Returns whether the client is accepted.
     pub(super) fn accept_client(&mut self, account: Account) -> bool {
-        let is_allowed = self.clients.allows(account, 1, self.limits.clients);
+        let is_allowed = self.clients.allows(account, 1, self.max.clients);
         self.clients.add(account, usize::from(is_allowed));
         is_allowed
     }
 
     /// Returns how many clients are connected.
-    pub(super) fn clients(&self) -> usize {
+    pub(crate) fn clients(&self) -> usize {
         self.clients.total()
     }
 
     /// Stops counting a closed client connection against `account`.
-    pub(super) fn on_client_gone(&mut self, account: Account) {
+    pub(crate) fn on_client_gone(&mut self, account: Account) {
         self.clients.remove(account, 1);
     }
 
     /// Returns the name, current usage and maximum of each connection limit.
-    pub(super) fn counts(&self) -> [(&'static str, usize, usize); 5] {
-        let Limits { clients, unknown, claims, http, viewers, .. } = self.limits;
+    pub(crate) fn counts(&self) -> [(&'static str, usize, usize); 5] {
+        let Limits { clients, unknown, claims, http, viewers, .. } = self.max;
         [
             ("client_connections", self.clients(), clients),
             ("unknown_connections", self.count_unknown(), unknown),

@@ -10,7 +10,6 @@ use kvstore_net::tls::Tls;
 use kvstore_net::{ConnectionId, Socket};
 
 use super::{CloseCause, ConnectionKind, Connections};
-use crate::server::metrics::HandshakeEnd;
 
 /// The maximum number of TLS handshake steps per turn. They take about 3 ms on a slow machine.
 pub(crate) const STEPS_PER_TURN: usize = 8;
@@ -57,7 +56,7 @@ impl Handshakes {
             return;
         }
         let is_node = tls.claims_to_be_node();
-        connections.on_tls_hello(id, is_node);
+        connections.limits.on_hello(id, is_node);
         let queue = if is_node { &mut self.nodes } else { &mut self.others };
         if queue.iter().all(|(_, other)| *other != id) {
             queue.push((connections.now(), id));
@@ -91,8 +90,8 @@ impl Handshakes {
         };
         while let Some((_, id)) = queue.pop() {
             let is_hello = connections.tls(id).is_some_and(Tls::is_greeted);
-            let stream = connections.get(id).map(|connection| &connection.stream);
-            if stream.is_some_and(|stream| !(is_hello && stream.is_read_closed())) {
+            if connections.get(id).is_some_and(|connection| !(is_hello && connection.stream.is_read_closed()))
+            {
                 return Some(id);
             }
             give_up(connections, id, "the remote end closed during the TLS handshake");
@@ -103,14 +102,12 @@ impl Handshakes {
 
 /// Returns whether a connection must wait for an expensive TLS handshake step before it is read.
 pub(crate) fn is_costly<S: Socket>(connections: &Connections<S>, id: ConnectionId) -> bool {
-    let connection =
-        connections.get(id).filter(|connection| !matches!(connection.kind, ConnectionKind::Closing));
-    connection.and_then(|connection| connection.stream.tls()).is_some_and(Tls::is_costly)
+    connections.tls(id).is_some_and(Tls::is_costly) && connections.kind(id) != Some(ConnectionKind::Closing)
 }
 
 /// Closes a connection during its TLS handshake. The connection is not identified yet, so no other module has
 /// to be notified.
 fn give_up<S: Socket>(connections: &mut Connections<S>, id: ConnectionId, why: &'static str) {
-    connections.count_handshake(HandshakeEnd::GivenUp);
+    connections.handshake_counts.given_up += 1;
     connections.close(id, &CloseCause::Local(why));
 }

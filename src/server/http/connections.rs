@@ -121,12 +121,10 @@ impl HttpConnections {
         if http.pending_response.is_some() || stream.unsent() > 0 {
             // The next request is read only after the previous response has been sent. If the client can no
             // longer receive that response, close the connection.
-            let never = stream.is_write_closed();
-            return if never {
-                Err(CloseCause::Local("the client can no longer receive responses"))
-            } else {
-                Ok(None)
-            };
+            if stream.is_write_closed() {
+                return Err(CloseCause::Local("the client can no longer receive responses"));
+            }
+            return Ok(None);
         }
         match http.then {
             AfterResponse::KeepAlive => {}
@@ -219,7 +217,7 @@ impl HttpConnections {
             HttpResponse::Events { .. } if responder.omits_body => http.then = AfterResponse::Close,
             HttpResponse::Events { from, .. } => {
                 http.next_step = Some(from);
-                connections.add_viewer(id);
+                connections.limits.on_viewer(id);
             }
             HttpResponse::Whole(_) | HttpResponse::AskForLogin => {}
         }
@@ -236,7 +234,7 @@ impl HttpConnections {
         steps: &ElectionSteps,
         state: Option<&str>,
     ) {
-        for id in connections.viewers().to_vec() {
+        for id in connections.limits.viewers.clone() {
             let Some((ConnectionSlot { stream, .. }, http)) = self.get_mut(connections, id) else {
                 continue;
             };

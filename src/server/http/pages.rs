@@ -32,7 +32,7 @@ pub(crate) struct Pages {
     /// The node state last sent to the live view, and when it was sent.
     last_sent: Option<(Instant, serde_json::Value)>,
     /// When to check next whether the node state shown in the live view has changed.
-    next_look: Instant,
+    pub(crate) next_look: Instant,
 }
 
 impl Pages {
@@ -59,22 +59,18 @@ impl Pages {
             HttpRoute::Metrics => HttpResponse::ok(prometheus::CONTENT_TYPE, self.metrics(now, node)),
             HttpRoute::Events(Viewer { origin, seen, .. }) => {
                 let members = node.replica.status().members;
-                match () {
-                    () if origin.as_ref().is_some_and(|origin| !is_of_member(origin, &members)) => {
-                        HttpResponse::line(
-                            403,
-                            "the Origin is not a cluster member: open the live view at a member's \
-                             address",
-                        )
-                    }
-                    () if !may_watch() => {
-                        HttpResponse::line(503, "too many viewers are connected to this node")
-                    }
-                    () => {
-                        (self.last_sent, self.next_look) = (None, now);
-                        HttpResponse::Events { from: node.network.steps().after(seen), reader: origin }
-                    }
+                if origin.as_ref().is_some_and(|origin| !is_of_member(origin, &members)) {
+                    return HttpResponse::line(
+                        403,
+                        "the Origin is not a cluster member: open the live view at a member's address",
+                    );
                 }
+                if !may_watch() {
+                    return HttpResponse::line(503, "too many viewers are connected to this node");
+                }
+                self.last_sent = None;
+                self.next_look = now;
+                HttpResponse::Events { from: node.network.steps().after(seen), reader: origin }
             }
             HttpRoute::Status => {
                 let status = node.status();
@@ -112,11 +108,6 @@ impl Pages {
         ))
     }
 
-    /// Returns when to check next for an update to send to viewers.
-    pub(crate) fn next_look(&self) -> Instant {
-        self.next_look
-    }
-
     /// Returns whether the snapshot `index` has changed since the previous call.
     pub(crate) fn has_new_snapshot(&mut self, index: LogIndex) -> bool {
         std::mem::replace(&mut self.snapshot, index) != index
@@ -124,7 +115,7 @@ impl Pages {
 
     /// Returns why this node is not ready to serve clients, or `None` if it is ready.
     fn not_ready_reason<D: Disk>(replica: &Replica<D>) -> Option<&'static str> {
-        let (log, local) = (replica.raft().log(), replica.raft().config().member);
+        let (log, local) = (replica.raft().log(), replica.raft().member());
         match () {
             () if replica.exit_at().is_some() => Some("leaving"),
             () if replica.join_record().is_none() => Some("not bootstrapped"),
@@ -141,11 +132,9 @@ impl Pages {
     }
 
     fn metrics<D: Disk>(&mut self, now: Instant, node: &NodeRef<'_, D>) -> Bytes {
-        let is_fresh = |made: &Instant| now.since(*made) < METRICS_PERIOD;
-        let (_, text) = match self.metrics.take().filter(|(made, _)| is_fresh(made)) {
-            Some(made) => self.metrics.insert(made),
-            None => self.metrics.insert((now, prometheus::collect(node).page.finish().into())),
-        };
+        self.metrics.take_if(|(made, _)| now.since(*made) >= METRICS_PERIOD);
+        let (_, text) =
+            self.metrics.get_or_insert_with(|| (now, prometheus::collect(node).page.finish().into()));
         text.clone()
     }
 }
@@ -335,7 +324,7 @@ mod tests {
             turn(&mut replica);
             assert_eq!(Pages::not_ready_reason(&replica), expected, "after entry {}", last + 1);
         }
-        let local = replica.raft().config().member;
+        let local = replica.raft().member();
         assert!(is_joining(&configuration(Joining, false), local));
         assert!(!is_joining(&configuration(Reader, false), local));
     }

@@ -46,9 +46,7 @@ use super::handle::NodeHandle;
 use super::http::{self, HttpConnections, HttpResponse, VIEWER_OUTPUT_BYTES, Visitor};
 pub use super::inbound::Inbound;
 use super::inbound::Inbox;
-use super::metrics::{
-    ElectionSteps, HandshakeCounts, HandshakeEnd, NetworkMetrics, PeerTraffic, RequestCounts,
-};
+use super::metrics::{ElectionSteps, HandshakeCounts, NetworkMetrics, PeerTraffic, RequestCounts};
 use super::peers::{Links, MembershipView, Peers};
 use crate::replica::{ClientConnection, Transport, resource_usage};
 
@@ -98,7 +96,8 @@ pub struct MessageBus<S: Socket> {
     http: HttpConnections,
     handshakes: Handshakes,
     inbox: Inbox,
-    steps: ElectionSteps,
+    /// The election events that the event stream shows.
+    pub(super) steps: ElectionSteps,
     /// The handle on whose behalf surveys get a response.
     handle: Option<NodeHandle>,
     /// Bytes read from unidentified connections in this turn.
@@ -134,11 +133,6 @@ impl<S: Socket> MessageBus<S> {
         };
         bus.settle();
         bus
-    }
-
-    /// Makes the bus record election events, which the event stream shows, in `steps`.
-    pub(super) fn with_steps(self, steps: ElectionSteps) -> Self {
-        Self { steps, ..self }
     }
 
     /// Sets whom the main listeners serve. With a `handle`, they also respond to the surveys of peers.
@@ -238,14 +232,13 @@ impl<S: Socket> MessageBus<S> {
         self.connections.set_now(now);
         let Some(id) = self.connections.next_ready(Priority::First) else { return };
         let kind = self.connections.kind(id);
-        let (is_peer, is_unknown) =
-            (kind == Some(ConnectionKind::Peer), kind == Some(ConnectionKind::Unknown));
+        let is_unknown = kind == Some(ConnectionKind::Unknown);
         if is_unknown && self.unauthenticated_bytes >= UNAUTHENTICATED_BYTES {
             return self.connections.enlist(id);
         }
-        self.connections.reset_work();
-        self.read(id, if is_peer { PEER_BUDGET } else { HELLO_BUDGET });
-        self.unauthenticated_bytes += if is_unknown { self.connections.work() } else { 0 };
+        self.connections.work = 0;
+        self.read(id, if kind == Some(ConnectionKind::Peer) { PEER_BUDGET } else { HELLO_BUDGET });
+        self.unauthenticated_bytes += if is_unknown { self.connections.work } else { 0 };
         self.settle();
     }
 
@@ -254,16 +247,16 @@ impl<S: Socket> MessageBus<S> {
     pub fn read_next_client(&mut self, now: Instant) -> ReadBudget {
         self.connections.set_now(now);
         let Some(id) = self.connections.next_ready(Priority::Later) else { return ReadBudget::NONE };
-        self.connections.reset_work();
+        self.connections.work = 0;
         let frames = self.read(id, CLIENT_BUDGET);
         self.settle();
-        ReadBudget { frames: frames.max(1), bytes: self.connections.work() }
+        ReadBudget { frames: frames.max(1), bytes: self.connections.work }
     }
 
     /// Accepts waiting connections, up to the limit for one turn.
     pub fn accept(&mut self, now: Instant) {
         self.connections.set_now(now);
-        for _ in 0..self.connections.accepts_per_turn() {
+        for _ in 0..self.connections.limits.accepts_per_turn() {
             match self.handshakes.has_capacity().then(|| self.connections.accept()).flatten() {
                 Some((id, ListenerKind::Http)) => {
                     self.http.begin(&mut self.connections, id, ListenerKind::Http)
@@ -325,8 +318,7 @@ impl<S: Socket> MessageBus<S> {
     }
 
     /// Queues the server's hello in response to a client's hello.
-    pub fn server_hello(&mut self, client: ClientConnection, server_hello: &ServerHello) {
-        let mut hello = server_hello.clone();
+    pub fn server_hello(&mut self, client: ClientConnection, mut hello: ServerHello) {
         if self.is_confined(client) {
             confinement::hide_addresses(&mut hello.members);
         }
@@ -369,8 +361,7 @@ impl<S: Socket> MessageBus<S> {
     /// Returns the addresses of the members in the latest configuration to which this node has a link.
     pub(super) fn linked_addresses(&self, raft: &Raft) -> Vec<String> {
         let records = raft.configuration().into_iter().flat_map(|configuration| configuration.records());
-        let linked = records
-            .filter(|record| record.member().and_then(|member| self.links.peers.link(member)).is_some());
+        let linked = records.filter(|record| record.member().and_then(|member| self.link(member)).is_some());
         linked.flat_map(|record| record.addresses()).map(str::to_owned).collect()
     }
 
@@ -399,7 +390,7 @@ impl<S: Socket> MessageBus<S> {
 
     /// Closes the event streams whose visitors `is_admitted` rejects.
     pub(super) fn close_viewers_unless(&mut self, is_admitted: impl Fn(&Visitor) -> bool) {
-        for id in self.connections.viewers().to_vec() {
+        for id in self.connections.limits.viewers.clone() {
             if self.visitor(id).is_some_and(|visitor| !is_admitted(&visitor)) {
                 self.end(id, CloseCause::Local("the viewer needs a new login"));
             }
@@ -407,17 +398,13 @@ impl<S: Socket> MessageBus<S> {
     }
 
     pub(super) fn has_viewers(&self) -> bool {
-        !self.connections.viewers().is_empty()
+        !self.connections.limits.viewers.is_empty()
     }
 
     /// Sends new election events to every HTTP client of the event stream, along with the node's `state` if
     /// it is given.
     pub(super) fn update_viewers(&mut self, state: Option<&str>) {
         self.http.update_viewers(&mut self.connections, &self.steps, state);
-    }
-
-    pub(super) fn steps_mut(&mut self) -> &mut ElectionSteps {
-        &mut self.steps
     }
 
     /// Closes connections whose certificate is no longer accepted and releases closed sockets, up to the
@@ -621,7 +608,7 @@ impl<S: Socket> MessageBus<S> {
             Ok(()) => _ = self.read_now(id, HELLO_BUDGET),
         }
         if self.connections.tls(id).is_some_and(Tls::may_seal) {
-            self.connections.count_handshake(HandshakeEnd::Ok);
+            self.connections.handshake_counts.ok += 1;
         }
     }
 
@@ -675,11 +662,7 @@ impl<S: Socket> Transport for MessageBus<S> {
     }
 
     fn unsent(&self, to: Member) -> usize {
-        self.links
-            .peers
-            .link(to)
-            .and_then(|id| self.connections.get(id))
-            .map_or(0, |link| link.stream.unsent())
+        self.link(to).and_then(|id| self.connections.get(id)).map_or(0, |link| link.stream.unsent())
     }
 
     fn reply(&mut self, client: ClientConnection, response: &Response) {
@@ -719,26 +702,19 @@ impl<S: Socket> Transport for MessageBus<S> {
     /// Returns each limit with its current usage. For a per-connection limit, the usage is the highest of any
     /// connection.
     fn resources(&self) -> Vec<ResourceUsage> {
-        let limits = self.connections.limits();
-        let most_others = |bytes: fn(&ConnectionSlot<S>) -> usize| {
-            self.links
-                .peers
-                .connections()
-                .filter_map(|id| self.connections.get(id))
-                .map(bytes)
-                .max()
-                .unwrap_or(0)
-        };
-        let input = most_others(|connection| connection.stream.input.len());
-        let output = most_others(|connection| connection.stream.unsent());
-        let viewers = self.connections.viewers().iter().filter_map(|id| self.connections.get(*id));
+        let limits = &self.connections.limits.max;
+        let peers = || self.links.peers.connections().filter_map(|id| self.connections.get(id));
+        let input = peers().map(|peer| peer.stream.input.len()).max().unwrap_or(0);
+        let output = peers().map(|peer| peer.stream.unsent()).max().unwrap_or(0);
+        let viewers = self.connections.limits.viewers.iter().filter_map(|id| self.connections.get(*id));
         let viewer_output = viewers.map(|viewer| viewer.stream.unsent()).max().unwrap_or(0);
         let others = [
             ("peer_input_bytes", input, MAX_PEER_FRAME_BYTES as usize + HEADER_BYTES),
             ("peer_output_bytes", output, limits.peer_output_bytes),
             ("viewer_output_bytes", viewer_output, VIEWER_OUTPUT_BYTES),
         ];
-        let all = self.connections.counts().into_iter().chain(self.clients.resources(limits)).chain(others);
+        let all =
+            self.connections.limits.counts().into_iter().chain(self.clients.resources(limits)).chain(others);
         all.map(resource_usage).collect()
     }
 
@@ -765,11 +741,11 @@ impl<S: Socket> NetworkMetrics for MessageBus<S> {
     }
 
     fn request_counts(&self) -> &RequestCounts {
-        self.clients.counts()
+        &self.clients.counts
     }
 
     fn handshake_counts(&self) -> &HandshakeCounts {
-        self.connections.handshake_counts()
+        &self.connections.handshake_counts
     }
 
     fn peer_traffic(&self) -> &PeerTraffic {

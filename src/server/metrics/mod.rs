@@ -11,5 +11,5 @@ mod view;
 pub(super) use self::election_steps::{Direction, ElectionSteps, StepKind};
 pub use self::prometheus::NodeMetrics;
 pub use self::traffic::PeerMetrics;
-pub(super) use self::traffic::{HandshakeCounts, HandshakeEnd, PeerTraffic, RequestCounts};
+pub(super) use self::traffic::{HandshakeCounts, PeerTraffic, RequestCounts};
 pub(super) use self::view::{NetworkMetrics, NodeRef, is_joining};

@@ -45,7 +45,10 @@ pub(crate) fn collect<D: Disk>(node: &NodeRef<'_, D>) -> NodeMetrics {
     history(&mut out, node);
     clients(&mut out, node);
     out.family("counter", "handshakes_total", "Incoming TLS handshakes, by result.");
-    node.network.handshake_counts().iter().for_each(|(result, count)| out.sample_of("result", result, count));
+    let handshakes = node.network.handshake_counts();
+    out.sample_of("result", "ok", handshakes.ok);
+    out.sample_of("result", "failed", handshakes.failed);
+    out.sample_of("result", "given up", handshakes.given_up);
     out.family("gauge", "bound_used", "Current usage of each resource limit in docs/reference/bounds.md.");
     status.resources.iter().for_each(|resource| out.sample_of("bound", &resource.name, resource.used));
     out.family("gauge", "bound_limit", "Maximum of each resource limit in docs/reference/bounds.md.");
@@ -98,7 +101,7 @@ fn durations<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
 }
 
 fn quorum<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
-    let (local, configuration) = (node.replica.raft().config().member, node.replica.configuration());
+    let (local, configuration) = (node.replica.raft().member(), node.replica.configuration());
     let voters: Vec<Member> = configuration.into_iter().flat_map(Configuration::voters).collect();
     out.gauge("voters", "Number of voting members.", voters.len());
     let help = "Additional voter failures the cluster can tolerate, as seen by this node. Negative without a \
@@ -114,7 +117,7 @@ fn quorum<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
 
 /// Writes the metrics of the other members, and returns the traffic with each.
 fn members<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) -> BTreeMap<NodeId, PeerMetrics> {
-    let local = node.replica.raft().config().member;
+    let local = node.replica.raft().member();
     let configuration = node.replica.configuration();
     let members = configuration.into_iter().flat_map(|configuration| configuration.members());
     let others: Vec<Member> = members.filter(|member| *member != local).collect();

@@ -15,9 +15,6 @@ use kvstore_support::histogram::{Histogram, doubling_bounds};
 const KINDS: [&str; 7] = ["write", "get", "scan", "txn", "lease", "watch", "other"];
 /// The values of the `result` label on responses.
 const RESULTS: [&str; 7] = ["ok", "no", "busy", "no space", "not leader", "no leader", "refused"];
-/// The values of the `result` label on incoming TLS handshakes. `given up` means that either side abandoned
-/// the handshake.
-const HANDSHAKES: [&str; 3] = ["ok", "failed", "given up"];
 /// A round-trip measurement is abandoned if the heartbeat gets no response within this time.
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// The buckets for round trips, from 0.1 ms to 3.2768 s.
@@ -85,30 +82,13 @@ impl RequestCounts {
     }
 }
 
-/// The result of a TLS handshake. The variants are in the same order as `HANDSHAKES`.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum HandshakeEnd {
-    Ok,
-    Failed,
-    GivenUp,
-}
-
 /// Incoming TLS handshakes since the process started.
 #[derive(Debug, Default)]
 pub(crate) struct HandshakeCounts {
-    handshakes: [u64; HANDSHAKES.len()],
-}
-
-impl HandshakeCounts {
-    /// Counts an incoming TLS handshake by its result.
-    pub(crate) fn record(&mut self, end: HandshakeEnd) {
-        self.handshakes[end as usize] += 1;
-    }
-
-    /// Returns the number of incoming TLS handshakes with each result.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        HANDSHAKES.into_iter().zip(self.handshakes)
-    }
+    pub(crate) ok: u64,
+    pub(crate) failed: u64,
+    /// The handshakes that either side has abandoned.
+    pub(crate) given_up: u64,
 }
 
 /// The traffic with each other node.

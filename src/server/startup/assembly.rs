@@ -83,10 +83,9 @@ pub(in crate::server) fn create_node<D: Disk>(
     if config.join {
         peers.forbid_bootstrap();
     }
-    let steps = ElectionSteps::new(boot, clock.unix_origin());
-    let bus = MessageBus::new(driver, peers, limits, ports.encryption, now)
-        .with_steps(steps)
+    let mut bus = MessageBus::new(driver, peers, limits, ports.encryption, now)
         .with_listener(config.role, config.handle.clone());
+    bus.steps = ElectionSteps::new(boot, clock.unix_origin());
     Ok(Node::new(bus, replica, config.timing.heartbeat, now))
 }
 

@@ -56,7 +56,7 @@ impl<S: Socket> Connections<S> {
     /// viewers, or its account's share of that limit.
     pub(crate) fn may_watch(&self, id: ConnectionId) -> bool {
         let account = |id| self.identify(id).unwrap_or_default().account;
-        account(id).may_join(self.limits.viewers().iter().copied().map(account), self.limits().viewers)
+        account(id).may_join(self.limits.viewers.iter().copied().map(account), self.limits.max.viewers)
     }
 
     /// Checks the certificate of a node. If clients share the port, it must be a server's certificate for the address

@@ -15,7 +15,6 @@ use super::{ConnectionTimer, Connections};
 use crate::server::conn::{
     Adopted, CloseCause, ConnectionKind, ConnectionSlot, ListenerRole, Priority, malformed,
 };
-use crate::server::metrics::HandshakeEnd;
 
 /// How long a new connection has to complete its handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -96,55 +95,40 @@ impl<S: Socket> Connections<S> {
         }
     }
 
-    /// Returns how many connections may be accepted in one turn.
-    pub(crate) fn accepts_per_turn(&self) -> usize {
-        self.limits.accepts_per_turn()
-    }
-
     /// Accepts one waiting connection, if possible, and starts its handshake timer. Returns its ID and the
     /// listener that accepted it.
     pub(crate) fn accept(&mut self) -> Option<(ConnectionId, ListenerKind)> {
-        let now = self.now;
-        let accepted = self.accept_socket().unwrap_or_else(|error| {
-            let hint = if net::is_exhausted(&error) { " (raise the limit on open files)" } else { "" };
-            self.log.warn(now, format!("cannot accept connections, will retry: {error}{hint}"));
-            None
-        });
-        let (id, listener) = accepted?;
-        self.set_timer(id, now + HANDSHAKE_TIMEOUT);
-        if listener == ListenerKind::Main {
-            self.note_unknown(id, "evicted because too many connections have not sent a hello");
-        }
-        accepted
-    }
-
-    /// Accepts one waiting connection, if there is one. Returns its ID and the listener that accepted it.
-    ///
-    /// # Errors
-    /// Fails if the process is out of file descriptors or memory. Connections that are already waiting raise
-    /// no new event, so accepting is retried after a pause, or as soon as a socket is closed.
-    fn accept_socket(&mut self) -> io::Result<Option<(ConnectionId, ListenerKind)>> {
-        while let Some(listener) = self.waiting.front().copied().filter(|_| !self.is_paused) {
+        while !self.is_paused
+            && let Some(&listener) = self.waiting.front()
+        {
             let id = self.next_id();
             match S::accept(&mut self.driver, listener, id) {
                 Ok(socket) => {
                     self.insert(Stream::connected(socket), ConnectionKind::Unknown);
                     self.enlist(id);
                     self.waiting.rotate_left(1); // Alternate between the listeners.
-                    return Ok(Some((id, listener)));
+                    self.set_timer(id, self.now + HANDSHAKE_TIMEOUT);
+                    if listener == ListenerKind::Main {
+                        self.note_unknown(id, "evicted because too many connections have not sent a hello");
+                    }
+                    return Some((id, listener));
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => drop(self.waiting.pop_front()),
                 // This connection was aborted while it waited, but others may be waiting behind it.
                 Err(error)
                     if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::Interrupted) => {}
+                // The process is out of file descriptors or memory. Connections that are already waiting raise no new
+                // event, so accepting is retried after a pause, or as soon as a socket is closed.
                 Err(error) => {
                     self.is_paused = true;
                     self.timers.insert(self.now + ACCEPT_PAUSE, ConnectionTimer::Accept);
-                    return Err(error);
+                    let hint =
+                        if net::is_exhausted(&error) { " (raise the limit on open files)" } else { "" };
+                    self.warn(format!("cannot accept connections, will retry: {error}{hint}"));
                 }
             }
         }
-        Ok(None)
+        None
     }
 
     /// Resumes accepting connections after the pause that follows an accept error.
@@ -169,14 +153,14 @@ impl<S: Socket> Connections<S> {
         self.enlist(id);
     }
 
-    /// Marks an unidentified connection as a client, and charges it to `account` until
-    /// [`Connections::release_client`].
+    /// Marks an unidentified connection as a client, and charges it to `account`. The caller must release
+    /// it from `limits` once it is closed.
     ///
     /// # Errors
     /// Fails if the client limit, or the account's share of it, is reached.
     pub(crate) fn recognise_client(&mut self, id: ConnectionId, account: Account) -> Result<(), Reject> {
         if !self.limits.accept_client(account) {
-            let most = self.limits().clients;
+            let most = self.limits.max.clients;
             let message = if self.limits.clients() < most {
                 format!(
                     "this identity has used its share of the node's {most} client connections; close \
@@ -191,11 +175,6 @@ impl<S: Socket> Connections<S> {
         Ok(())
     }
 
-    /// Stops charging a closed client connection to `account`.
-    pub(crate) fn release_client(&mut self, account: Account) {
-        self.limits.on_client_gone(account);
-    }
-
     /// Stops reading a connection that claims to be a node, and gives it `timeout` to be verified. If too
     /// many connections await verification, returns the oldest, which the caller must close.
     pub(crate) fn recognise_claimant(&mut self, id: ConnectionId, timeout: Duration) -> Option<ConnectionId> {
@@ -205,24 +184,12 @@ impl<S: Socket> Connections<S> {
         self.limits.on_claim(id)
     }
 
-    /// Records that an unidentified connection has sent its TLS hello. `is_node` is whether the hello claims
-    /// to come from a node.
-    pub(crate) fn on_tls_hello(&mut self, id: ConnectionId, is_node: bool) {
-        self.limits.on_hello(id, is_node);
-    }
-
     /// Marks an HTTP connection as the most recently used. If there are too many HTTP connections, closes the
     /// one that has been idle longest.
     pub(crate) fn on_http_activity(&mut self, id: ConnectionId) {
         if let Some(idle) = self.limits.on_http(id) {
             self.close(idle, &CloseCause::Local("evicted as the longest idle of too many HTTP connections"));
         }
-    }
-
-    /// Counts an HTTP connection as a viewer (a receiver of the event stream), to which a separate limit
-    /// applies.
-    pub(crate) fn add_viewer(&mut self, id: ConnectionId) {
-        self.limits.on_viewer(id);
     }
 
     /// Queues a connection for closing. The message bus closes it and notifies the module that serves it.
@@ -330,7 +297,7 @@ impl<S: Socket> Connections<S> {
                 self.log_rejection(Some(rejection.reason), line)
             }
             _ if rejection.reason == RejectReason::Early => self.log_rejection(Some(rejection.reason), line),
-            _ => self.log.warn_of_unauthenticated(self.now, line),
+            _ => self.warn_of_unauthenticated(line),
         }
     }
 
@@ -339,18 +306,18 @@ impl<S: Socket> Connections<S> {
     pub(crate) fn log_rejection(&mut self, reason: Option<RejectReason>, line: String) {
         match reason {
             Some(RejectReason::Early) => self.log.warn_if_it_lasts(self.now, line),
-            _ => self.log.warn(self.now, line),
+            _ => self.warn(line),
         }
     }
 
     fn log_tls_error(&mut self, id: ConnectionId, error: &TlsError) {
-        let (now, from) = (self.now, self.from(id));
+        let from = self.from(id);
         match self.kind(id) {
             None | Some(ConnectionKind::Dialled(_)) => return,
             Some(ConnectionKind::Peer | ConnectionKind::Claimant) => {
-                return self.log.warn(now, format!("a link to another node failed: {error}"));
+                return self.warn(format!("a link to another node failed: {error}"));
             }
-            Some(ConnectionKind::Unknown) => self.count_handshake(HandshakeEnd::Failed),
+            Some(ConnectionKind::Unknown) => self.handshake_counts.failed += 1,
             Some(_) => {}
         }
         let line = match error {
@@ -364,7 +331,7 @@ impl<S: Socket> Connections<S> {
             }
             error => format!("rejected a connection{from}: {error}"),
         };
-        self.log.warn_of_unauthenticated(now, line);
+        self.warn_of_unauthenticated(line);
     }
 
     /// Returns " from IP" for use in a log line, or an empty string if the remote address is unknown.

@@ -26,7 +26,7 @@ use super::connection::{CloseCause, ConnectionKind, ConnectionSlot, PROGRESS_BYT
 use super::connection_limits::{ConnectionLimits, Limits};
 use super::listener::ListenerRole;
 use crate::server::encryption::Encryption;
-use crate::server::metrics::{HandshakeCounts, HandshakeEnd};
+use crate::server::metrics::HandshakeCounts;
 
 /// The size of the read buffer. All connections share it, so that an idle connection needs no buffer.
 const SCRATCH_BYTES: usize = 256 << 10;
@@ -80,16 +80,16 @@ pub(crate) struct Connections<S: Socket> {
     /// Whether accepting is paused because the process ran out of file descriptors.
     is_paused: bool,
     scratch: Box<[u8]>,
-    /// The read work done since `reset_work`, in bytes: the sum of the costs returned by
-    /// [`Connections::read`].
-    work: usize,
-    limits: ConnectionLimits,
+    /// The sum of the costs of all calls to [`Connections::read`], including failed ones, in bytes. The message bus
+    /// resets it before it reads a connection.
+    pub(crate) work: usize,
+    pub(crate) limits: ConnectionLimits,
     encryption: Encryption,
     /// Connections that must still be closed because their certificate or its CA is no longer accepted.
     unwanted: Vec<(ConnectionId, &'static str)>,
     /// The [generation](kvstore_net::tls::generation) for which `unwanted` was collected.
     tls_generation: u64,
-    handshake_counts: HandshakeCounts,
+    pub(crate) handshake_counts: HandshakeCounts,
     log: RateLimitedLog,
 }
 
@@ -161,24 +161,22 @@ impl<S: Socket> Connections<S> {
 
     /// Adds a connection to the ready queue for its priority if it may have input and is not queued yet.
     pub(crate) fn enlist(&mut self, id: ConnectionId) {
-        let connection = self.slots.get_mut(id.slot as usize).filter(|connection| connection.id == id);
-        let Some(connection) = connection else { return };
+        let Some(connection) = self.get_mut(id) else { return };
         let has_input = connection.has_input() || !connection.stream.is_connected();
-        if has_input
-            && !connection.is_ready
-            && let Some(ready) = self.ready.get_mut(connection.rank as usize)
-        {
+        let rank = connection.rank;
+        if has_input && !connection.is_ready && rank != Priority::Never {
             connection.is_ready = true;
-            ready.push_back(id);
+            self.ready[rank as usize].push_back(id);
         }
     }
 
     /// Queues a connection for the next flush if it has output.
     pub(crate) fn note_output(&mut self, id: ConnectionId) {
-        let connection = self.slots.get_mut(id.slot as usize).filter(|connection| connection.id == id);
-        let Some(connection) = connection.filter(|connection| connection.stream.has_output()) else { return };
-        if !std::mem::replace(&mut connection.is_dirty, true) {
-            self.dirty[(connection.rank as usize).min(1)].push(id);
+        let Some(connection) = self.get_mut(id) else { return };
+        if connection.stream.has_output() && !connection.is_dirty {
+            connection.is_dirty = true;
+            let rank = connection.rank.min(Priority::Later);
+            self.dirty[rank as usize].push(id);
         }
     }
 
@@ -216,16 +214,6 @@ impl<S: Socket> Connections<S> {
         Ok(work)
     }
 
-    /// Returns the read work done since [`Connections::reset_work`], in bytes. It is the sum of the costs of
-    /// all calls to [`Connections::read`], including failed ones.
-    pub(crate) fn work(&self) -> usize {
-        self.work
-    }
-
-    pub(crate) fn reset_work(&mut self) {
-        self.work = 0;
-    }
-
     /// Updates a connection's queues and stall timer after a read. `has_taken` is whether a complete frame or
     /// request was consumed from its input.
     pub(crate) fn on_read(&mut self, id: ConnectionId, has_taken: bool) {
@@ -249,7 +237,7 @@ impl<S: Socket> Connections<S> {
             return;
         }
         frame::encode(kind, stream.output(), write);
-        if stream.unsent() > self.limits().peer_output_bytes {
+        if stream.unsent() > self.limits.max.peer_output_bytes {
             self.fail(id, CloseCause::Local("too much unsent output; the remote end is not reading"));
         } else {
             self.note_output(id);
@@ -330,32 +318,6 @@ impl<S: Socket> Connections<S> {
         let is_idle = self.ready[0].is_empty() && self.dirty.iter().all(Vec::is_empty);
         let may_accept = !self.waiting.is_empty() && !self.is_paused;
         !is_idle || may_accept || !self.ended.is_empty() || !self.unwanted.is_empty()
-    }
-
-    pub(crate) fn limits(&self) -> &Limits {
-        self.limits.limits()
-    }
-
-    /// Returns the name, current usage and maximum of each connection limit.
-    pub(crate) fn counts(&self) -> [(&'static str, usize, usize); 5] {
-        self.limits.counts()
-    }
-
-    pub(crate) fn client_count(&self) -> usize {
-        self.limits.clients()
-    }
-
-    /// Returns the HTTP connections that receive the event stream.
-    pub(crate) fn viewers(&self) -> &[ConnectionId] {
-        self.limits.viewers()
-    }
-
-    pub(crate) fn handshake_counts(&self) -> &HandshakeCounts {
-        &self.handshake_counts
-    }
-
-    pub(crate) fn count_handshake(&mut self, end: HandshakeEnd) {
-        self.handshake_counts.record(end);
     }
 }
 

@@ -165,10 +165,10 @@ fn viewer_receives_each_step_once_and_never_times_out_as_idle() {
     }
     client.send_bytes(b"what it says is of no interest");
     world.pass(120_000);
-    assert!(!world.node(1).bus.connections.viewers().is_empty());
+    assert!(!world.node(1).bus.connections.limits.viewers.is_empty());
     drop(client);
     world.settle();
-    assert!(world.node(1).bus.connections.viewers().is_empty());
+    assert!(world.node(1).bus.connections.limits.viewers.is_empty());
 }
 
 #[test]
@@ -184,5 +184,5 @@ fn viewer_that_does_not_read_has_limited_output_and_is_closed() {
     let resource = resources.iter().find(|resource| resource.name == "viewer_output_bytes").unwrap();
     assert!(resource.used > 50 << 10 && resource.used <= resource.limit, "{resource:?}");
     world.pass(10_001);
-    assert!(world.node(1).bus.connections.viewers().is_empty());
+    assert!(world.node(1).bus.connections.limits.viewers.is_empty());
 }
