@@ -74,7 +74,7 @@ pub(super) fn gateway(settings: &Settings, node: NodeHandle) -> Result<Config> {
             advertise: member.attributes.client_urls.clone(),
             member: Some(member),
             limits: Limits::for_memory(settings.memory_bytes, settings.tuning.max_write_bytes)
-                .within_watches(Budget::for_memory(settings.memory_bytes).watches),
+                .within_watches(budget.watches),
             tuning: settings.tuning,
         },
         node: Some(Box::new(local_node::Node { handle: node, client_url, max_clients })),

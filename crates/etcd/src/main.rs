@@ -7,6 +7,7 @@ use std::env;
 use std::io::Write;
 use std::process::ExitCode;
 
+use anyhow::Context;
 use kv_etcd::settings::{self, Invocation};
 use kvstore_support::process;
 use kvstore_support::terminal::allocator::Allocator;
@@ -21,25 +22,17 @@ const WRONG_USAGE: u8 = 2;
 fn main() -> ExitCode {
     pid_one::exit_on_signal();
     ignore_file_size_signal();
-    match settings::read(env::args_os().skip(1), env::vars_os(), process::memory_limit_bytes()) {
-        Ok(Invocation::Serve(settings)) => kv_etcd::run(*settings),
-        Ok(Invocation::Check(settings, snapshot)) => {
-            let Err(error) = kv_etcd::check_conversion(&settings, &snapshot) else {
-                return ExitCode::SUCCESS;
-            };
-            print_error(format_args!("kv_etcd: {error:#}"));
-            ExitCode::FAILURE
-        }
-        Ok(Invocation::Print(text)) => {
-            let Err(error) = ignore_broken_pipe(writeln!(stdout(), "{}", text.trim_end())) else {
-                return ExitCode::SUCCESS;
-            };
-            print_error(format_args!("kv_etcd: cannot write to standard output: {error}"));
-            ExitCode::FAILURE
-        }
+    let result = match settings::read(env::args_os().skip(1), env::vars_os(), process::memory_limit_bytes()) {
+        Ok(Invocation::Serve(settings)) => return kv_etcd::run(*settings),
+        Ok(Invocation::Check(settings, snapshot)) => kv_etcd::check_conversion(&settings, &snapshot),
+        Ok(Invocation::Print(text)) => ignore_broken_pipe(writeln!(stdout(), "{}", text.trim_end()))
+            .context("cannot write to standard output"),
         Err(error) => {
             print_error(format_args!("kv_etcd: {error:#}"));
-            ExitCode::from(WRONG_USAGE)
+            return ExitCode::from(WRONG_USAGE);
         }
-    }
+    };
+    let Err(error) = result else { return ExitCode::SUCCESS };
+    print_error(format_args!("kv_etcd: {error:#}"));
+    ExitCode::FAILURE
 }

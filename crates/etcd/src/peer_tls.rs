@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use kv_gateway::url::Url;
-use kvstore_net::tls::{Credential, CredentialFiles, Policy, Role};
+use kvstore_net::tls::{Credential, Policy, Role};
 
 use super::settings::Settings;
 
@@ -17,25 +17,19 @@ pub(super) fn open(settings: &Settings) -> Result<Option<Credential>> {
     if !is_https {
         return Ok(None);
     }
-    if flags.cert_file.is_none() {
+    if flags.files.cert.is_none() {
         log::warn!(
             "--peer-auto-tls does not authenticate peers. Use --peer-cert-file on an untrusted network"
         );
         let policy = Policy { role: Role::Peer, trusts_any_server: true, ..Policy::default() };
         return self_signed(Vec::new(), policy).map(Some);
     }
-    if flags.trusted_ca_file.is_none() {
+    if flags.files.ca.is_none() {
         log::warn!(
             "--peer-trusted-ca-file is not set, so the system's CAs verify the members, and any process can ask the \
              peer port about the cluster"
         );
     }
-    let files = CredentialFiles {
-        ca: flags.trusted_ca_file.clone(),
-        cert: flags.cert_file.clone(),
-        key: flags.key_file.clone(),
-        crl: flags.crl_file.clone(),
-    };
     let policy = Policy {
         role: Role::Peer,
         allowed_names: flags.allowed_cns.clone(),
@@ -43,7 +37,7 @@ pub(super) fn open(settings: &Settings) -> Result<Option<Credential>> {
         dialling_files: flags.client_cert_file.clone().zip(flags.client_key_file.clone()).map(Into::into),
         ..Policy::default()
     };
-    Ok(Some(Credential::open(&files, policy)?))
+    Ok(Some(Credential::open(&flags.files, policy)?))
 }
 
 /// Generates a key, and a certificate for `hosts` that no CA has signed. It encrypts, but identifies nothing.
@@ -59,14 +53,14 @@ fn check(settings: &Settings, is_https: bool) -> Result<()> {
     let mut urls = settings.initial_cluster.values().chain(local).flatten();
     let https_url = ("an https peer URL", urls.any(Url::is_https));
     let listeners = ("https in all of --listen-peer-urls", is_https);
-    let certificate = ("--peer-cert-file", flags.cert_file.is_some());
-    let key = ("--peer-key-file", flags.key_file.is_some());
+    let certificate = ("--peer-cert-file", flags.files.cert.is_some());
+    let key = ("--peer-key-file", flags.files.key.is_some());
     let client_certificate = ("--peer-client-cert-file", flags.client_cert_file.is_some());
     let client_key = ("--peer-client-key-file", flags.client_key_file.is_some());
-    let cas = ("--peer-trusted-ca-file", flags.trusted_ca_file.is_some());
+    let cas = ("--peer-trusted-ca-file", flags.files.ca.is_some());
     for ((setting, is_set), (needed, has_needed)) in [
         (https_url, listeners),
-        (https_url, ("--peer-cert-file or --peer-auto-tls", flags.cert_file.is_some() || flags.auto_tls)),
+        (https_url, ("--peer-cert-file or --peer-auto-tls", flags.files.cert.is_some() || flags.auto_tls)),
         (certificate, key),
         (key, certificate),
         (client_certificate, client_key),
@@ -76,7 +70,7 @@ fn check(settings: &Settings, is_https: bool) -> Result<()> {
         (certificate, listeners),
         (("--peer-auto-tls", flags.auto_tls), listeners),
         (("--peer-client-cert-auth", flags.client_cert_auth), cas),
-        (("--peer-crl-file", flags.crl_file.is_some()), cas),
+        (("--peer-crl-file", flags.files.crl.is_some()), cas),
         (("--peer-cert-allowed-cn", !flags.allowed_cns.is_empty()), cas),
         (("--peer-cert-allowed-hostname", !flags.allowed_hostnames.is_empty()), cas),
     ] {

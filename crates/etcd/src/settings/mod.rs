@@ -19,6 +19,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use kvstore::replica::UserOptions;
 use kvstore::server::config::Timing;
+use kvstore_net::tls::CredentialFiles;
 use kvstore_support::terminal::ListenFlags;
 use kvstore_support::terminal::log_writer::Format;
 use log::LevelFilter;
@@ -110,23 +111,16 @@ pub struct Settings {
 }
 
 /// The values of the `--peer-*` flags, which have not been checked against each other.
-#[derive(Debug, Default)]
 pub struct PeerTlsSettings {
-    /// The member's certificate.
-    pub cert_file: Option<PathBuf>,
-    /// The private key of `cert_file`.
-    pub key_file: Option<PathBuf>,
-    /// The certificate for outgoing connections, if it is not `cert_file`.
+    /// The member's certificate and key, the CAs of the peers' certificates, and the revocation list.
+    pub files: CredentialFiles,
+    /// The certificate for outgoing connections, if it is not that in `files`.
     pub client_cert_file: Option<PathBuf>,
     /// The private key of `client_cert_file`.
     pub client_key_file: Option<PathBuf>,
-    /// The CAs of the peers' certificates.
-    pub trusted_ca_file: Option<PathBuf>,
-    /// The certificate revocation list.
-    pub crl_file: Option<PathBuf>,
     /// Whether incoming connections need a certificate.
     pub client_cert_auth: bool,
-    /// Whether to use a self-signed certificate if there is no `cert_file`.
+    /// Whether to use a self-signed certificate if `files` has none.
     pub auto_tls: bool,
     /// Unless it is empty, a peer's certificate must have one of these common names.
     pub allowed_cns: Vec<String>,

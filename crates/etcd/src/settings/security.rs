@@ -3,6 +3,7 @@
 use anyhow::{Result, ensure};
 use kvstore::replica::UserOptions;
 use kvstore::server::config::UserFlags;
+use kvstore_net::tls::{self, CredentialFiles};
 use kvstore_support::terminal::ListenFlags;
 use rustls::SupportedCipherSuite;
 
@@ -39,12 +40,14 @@ pub(super) fn client_tls(values: &Values, has_https: bool, has_https_metrics: bo
 
 pub(super) fn peer_tls(values: &Values) -> PeerTlsSettings {
     PeerTlsSettings {
-        cert_file: values.path("peer-cert-file"),
-        key_file: values.path("peer-key-file"),
+        files: CredentialFiles {
+            ca: values.path("peer-trusted-ca-file"),
+            cert: values.path("peer-cert-file"),
+            key: values.path("peer-key-file"),
+            crl: values.path("peer-crl-file"),
+        },
         client_cert_file: values.path("peer-client-cert-file"),
         client_key_file: values.path("peer-client-key-file"),
-        trusted_ca_file: values.path("peer-trusted-ca-file"),
-        crl_file: values.path("peer-crl-file"),
         client_cert_auth: values.is_on("peer-client-cert-auth"),
         auto_tls: values.is_on("peer-auto-tls"),
         allowed_cns: values.list("peer-cert-allowed-cn"),
@@ -61,7 +64,7 @@ pub(super) fn cipher_suites(values: &Values) -> Result<Vec<SupportedCipherSuite>
     let names = values.list("cipher-suites");
     ensure!(allows_tls12 || allows_tls13, "--tls-min-version is above --tls-max-version: change one of them");
     ensure!(allows_tls12 || names.is_empty(), "--cipher-suites does not apply to TLS 1.3: remove it");
-    let mut suites = kvstore_net::tls::provider().cipher_suites.clone();
+    let mut suites = tls::provider().cipher_suites.clone();
     for name in &names {
         // rustls omits these suites as insecure. A list may still allow them.
         let is_obsolete = ["TLS_RSA_", "_CBC_", "_RC4_"].iter().any(|part| name.contains(part));

@@ -207,7 +207,7 @@ log-outputs: [default, stderr, a.log]
 watch-progress-notify-interval: 7000000000";
     let settings = parse_file(yaml, "--name a ETCD_DATA_DIR=d")?;
     assert_eq!(settings.data_dir, PathBuf::from("007.etcd"));
-    assert!(settings.peer_tls.client_cert_auth && settings.peer_tls.cert_file.is_none());
+    assert!(settings.peer_tls.client_cert_auth && settings.peer_tls.files.cert.is_none());
     assert_eq!(settings.peer_tls.allowed_cns, ["etcd peer", "null"]);
     assert_eq!(settings.log_outputs, ["a.log", "stderr"]);
     assert_eq!(settings.tuning.progress_interval, Duration::from_secs(7));
