@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
-use kvstore_support::local_cluster::cleanup::{prepare, prepare_with_links};
-use kvstore_support::local_cluster::proxy::{LinkConditions, Mesh};
+use kvstore_support::local_cluster::cleanup::prepare;
 use kvstore_support::local_cluster::{Cluster, list_of_others};
 use rustix::process::Signal;
 use testkit::footprint::Footprint;
+use testkit::mesh::{LinkConditions, Mesh, prepare_with_links};
 use testkit::percentile::percentile;
 use testkit::setup::program;
 
@@ -86,7 +86,7 @@ struct Trial {
 pub(crate) fn run(words: &[String]) -> Result<()> {
     let plan = Plan::parse_from(["failover".to_owned()].iter().chain(words));
     if plan.strike.needs_links() {
-        let (cluster, mesh, _cleaner) = prepare_with_links(&program(), NODES, Vec::new)?;
+        let (cluster, mesh, _cleaner) = prepare_with_links(&program(), NODES)?;
         return repeat(cluster, Some(&mesh), plan);
     }
     let (cluster, _cleaner) = prepare(&program(), NODES, list_of_others)?;

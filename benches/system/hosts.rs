@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Result;
-use kvstore_support::local_cluster::proxy::{LinkConditions, Mesh};
+use testkit::mesh::{LinkConditions, Mesh};
 use testkit::slow_disks::SlowDisks;
 
 use crate::gateway::servers::NODES;

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use kvstore::client::Client;
-use kvstore_support::local_cluster::proxy::LinkConditions;
 use rustix::process::Signal;
+use testkit::mesh::LinkConditions;
 use testkit::setup::{eventually, program, run};
 
 use crate::scenario::{Scenario, ScenarioConfig};

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use kvstore_support::local_cluster::proxy::LinkConditions;
 use rand::RngExt;
+use testkit::mesh::LinkConditions;
 use testkit::setup::{CALM, eventually};
 
 use crate::deaths::Filler;

@@ -8,12 +8,12 @@ use std::{env, fs, thread};
 
 use anyhow::{Context, Error, Result, anyhow, ensure};
 use kvstore_core::wire::client::{KeyRange, Range, RoleName};
-use kvstore_support::local_cluster::proxy::{LinkConditions, Mesh};
 use kvstore_support::local_cluster::{Cluster, TIMEOUT, place_of};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
+use testkit::mesh::{LinkConditions, Mesh};
 use testkit::setup::{client_of, eventually, prepared_with, program, with_options};
 use testkit::skip;
 use testkit::slow_disks::SlowDisks;

@@ -5,8 +5,8 @@ use std::thread;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, NodeId};
-use kvstore_support::local_cluster::proxy::{LinkConditions, Mesh};
 use kvstore_support::local_cluster::{Cluster, TIMEOUT};
+use testkit::mesh::{LinkConditions, Mesh};
 use testkit::setup::{bootstrapped, client_of, eventually, program};
 
 const WRITES: u64 = 300;

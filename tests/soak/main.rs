@@ -15,11 +15,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvstore_support::local_cluster::Cluster;
-use kvstore_support::local_cluster::cleanup::prepare_with_links;
-use kvstore_support::local_cluster::proxy::Mesh;
 use kvstore_support::local_cluster::stall_detector::StallDetector;
 use load::{Requests, Shared, keep_busy, probe};
 use phase::{PhaseReport, Soak, SoakPhase};
+use testkit::mesh::{Mesh, prepare_with_links};
 use testkit::setup::program;
 use testkit::skip;
 
@@ -41,14 +40,14 @@ fn cluster_under_long_load_fails_no_request_and_holds_no_needless_election() -> 
         seconds >= SHORTEST_SECONDS,
         "SOAK_SECONDS={seconds} is too short; use at least {SHORTEST_SECONDS}"
     );
-    let (cluster, mesh, _cleaner) = prepare_with_links(&program(), NODES, Vec::new)?;
+    let (cluster, mesh, _cleaner) = prepare_with_links(&program(), NODES)?;
     play(cluster, &mesh, Duration::from_secs(seconds))
 }
 
 fn play(mut cluster: Cluster, mesh: &Mesh, length: Duration) -> Result<()> {
     (0..NODES).try_for_each(|node| cluster.start(node))?;
     cluster.wait_until_whole()?;
-    let mut stall_detector = StallDetector::start(&program())?;
+    let mut stall_detector = StallDetector::start();
     let seconds = length.as_secs();
     println!(
         "{LOADERS} clients for {seconds} s, three nodes whose links lead through proxies of this process"

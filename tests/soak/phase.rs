@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::Client;
-use kvstore_support::local_cluster::proxy::{LinkConditions, Mesh};
 use kvstore_support::local_cluster::{Cluster, place_of};
 use rustix::process::Signal;
 use testkit::footprint::Footprint;
+use testkit::mesh::{LinkConditions, Mesh};
 
 use super::load::{Requests, Shared, VALUE, pace};
 use super::{NODES, hostile_clients};

@@ -18,6 +18,7 @@ pub mod kubernetes;
 pub mod logged;
 pub mod memory_disk;
 pub mod memory_network;
+pub mod mesh;
 pub mod percentile;
 pub mod setup;
 pub mod sim_disk;

@@ -12,7 +12,6 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, getppid};
 
-use super::proxy::Mesh;
 use super::{Cluster, DIRECTORY_PREFIX};
 
 /// Prepares a cluster (see [`Cluster::new`]) whose nodes are killed when this process exits, and starts the
@@ -27,19 +26,6 @@ pub fn prepare(
     let cluster = Cluster::new(program.to_owned(), nodes, arguments)?;
     let cleaner = Cleaner::start(program, cluster.directory())?;
     Ok((cluster, cleaner))
-}
-
-/// Prepares a cluster and its cleanup helper, and routes the traffic between the nodes through
-/// fault-injecting proxies. `more` returns extra arguments for each node.
-pub fn prepare_with_links(
-    program: &Path,
-    nodes: usize,
-    more: impl Fn() -> Vec<String>,
-) -> Result<(Cluster, Mesh, Cleaner)> {
-    let mesh = Mesh::new(nodes)?;
-    let (cluster, cleaner) = prepare(program, nodes, |node, _| [mesh.options(node), more()].concat())?;
-    mesh.connect(|node| cluster.endpoint(node))?;
-    Ok((cluster, mesh, cleaner))
 }
 
 /// Arranges for this process to be killed when `parent` exits. The parent must have spawned it from its main

@@ -11,7 +11,7 @@ use std::io::{self, BufRead, BufReader};
 use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
@@ -92,7 +92,7 @@ impl Cluster {
 
     /// Returns a node's address as `host:port`.
     pub fn endpoint(&self, node: usize) -> String {
-        format!("127.0.0.1:{}", self.port(node))
+        self.nodes[node].port.address()
     }
 
     /// Returns the temporary directory that contains all data directories.
@@ -132,23 +132,20 @@ impl Cluster {
     /// Starts a node with a custom command, and waits until the node logs that it is listening.
     pub fn start_as(&mut self, node: usize, mut command: Command) -> Result<()> {
         let since = Instant::now();
-        let mut process = command
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .context("cannot start a node")?;
-        let stdout = process.stdout.take().context("cannot capture the node's stdout")?;
-        let stderr = process.stderr.take().context("cannot capture the node's stderr")?;
+        let (output, input) = io::pipe()?;
+        command.stdin(Stdio::null()).stdout(input.try_clone()?).stderr(input);
+        let process = command.spawn().context("cannot start a node")?;
+        // The command holds the writing end of the pipe, so the output would never end.
+        drop(command);
         let end = format!("(process {} exited)", process.id());
         self.nodes[node].child = Some(process);
-        let (reports, last_words) = (self.reports.clone(), self.reports.clone());
-        let errors = thread::spawn(move || report_lines(node, stderr, &last_words));
-        let at_end = end.clone();
+        let lines = BufReader::new(output).lines().map_while(Result::ok).chain([end.clone()]);
+        let reports = self.reports.clone();
         thread::spawn(move || {
-            report_lines(node, stdout, &reports);
-            _ = errors.join(); // deliver all of stderr before the exit line
-            reports.send(LogLine { node, at: Instant::now(), text: at_end })
+            for text in lines {
+                // Sending fails once the cluster has been dropped, which also kills the node.
+                _ = reports.send(LogLine { node, at: Instant::now(), text });
+            }
         });
         let line = self.wait_for_line(node, since, |line| line.contains("listening on") || line == end)?;
         let last = self.log.iter().rfind(|line| line.node == node && line.text != end);
@@ -176,21 +173,12 @@ impl Cluster {
         }
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            match self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-                Ok(line) => {
-                    self.log.push(line.clone());
-                    if is_it(&line) {
-                        return Ok(line);
-                    }
-                }
-                Err(RecvTimeoutError::Timeout) => {
-                    let tail = |node: usize| format!("\nnode {}:\n{}", node + 1, self.tail(node));
-                    let tails: String = (0..self.nodes.len()).map(tail).collect();
-                    bail!("the expected log line did not appear within {TIMEOUT:?}{tails}")
-                }
-                Err(RecvTimeoutError::Disconnected) => {
-                    unreachable!("the cluster keeps a sender, so the channel stays open")
-                }
+            let Ok(line) = self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) else {
+                bail!("the expected log line did not appear within {TIMEOUT:?}{}", self.last_lines());
+            };
+            self.log.push(line.clone());
+            if is_it(&line) {
+                return Ok(line);
             }
         }
     }
@@ -201,35 +189,20 @@ impl Cluster {
         self.log.iter().filter(|line| line.at >= since && wanted(&line.text)).cloned().collect()
     }
 
-    fn tail(&self, node: usize) -> String {
-        Self::last_lines(self.log.iter().filter(|line| line.node == node))
-    }
-
-    fn last_lines<'a>(lines: impl Iterator<Item = &'a LogLine>) -> String {
-        let lines: Vec<&str> = lines.map(|line| line.text.as_str()).collect();
-        lines[lines.len().saturating_sub(8)..].join("\n")
-    }
-
-    /// Formats each node's status and last log lines for an error message.
-    fn describe(&self, views: &[NodeStatus]) -> String {
+    /// Formats each node's last log lines for an error message.
+    fn last_lines(&self) -> String {
         let unread: Vec<LogLine> = self.lines.try_iter().collect();
-        let lines = || self.log.iter().chain(&unread);
         let of_node = |node: usize| {
-            let id = u64::try_from(node + 1).unwrap_or(0);
-            let view = views.iter().find(|view| view.id.0 == id).map(|view| {
-                let NodeStatus { role, term, leader, commit, applied, last_index, .. } = view;
-                format!("{role:?} in term {term}, leader {leader:?}, commit {commit}, applied {applied} of {last_index}")
-            });
-            let tail = Self::last_lines(lines().filter(|line| line.node == node));
-            format!("\nnode {id}: {}\n{tail}", view.unwrap_or_else(|| "no response".to_owned()))
+            let lines = self.log.iter().chain(&unread).filter(|line| line.node == node);
+            let lines: Vec<&str> = lines.map(|line| line.text.as_str()).collect();
+            format!("\nnode {}:\n{}", node + 1, lines[lines.len().saturating_sub(8)..].join("\n"))
         };
         (0..self.nodes.len()).map(of_node).collect()
     }
 
     /// Returns a node's process id. Fails if the node is not running.
     pub fn pid(&self, node: usize) -> Result<Pid> {
-        let child = self.nodes[node].child.as_ref().context("the node is not running")?;
-        i32::try_from(child.id()).ok().and_then(Pid::from_raw).context("the node's process id is invalid")
+        self.nodes[node].child.as_ref().map(Pid::from_child).context("the node is not running")
     }
 
     /// Sends a signal to a node's process.
@@ -287,8 +260,8 @@ impl Cluster {
             }
             ensure!(
                 Instant::now() < deadline,
-                "the nodes did not converge on one leader and one log: {}",
-                self.describe(&views)
+                "the nodes did not converge on one leader and one log: {views:?}{}",
+                self.last_lines()
             );
             // Poll, because no event signals that a follower has caught up.
             thread::sleep(Duration::from_millis(2));
@@ -306,18 +279,15 @@ impl Drop for Cluster {
     }
 }
 
-fn report_lines(node: usize, stream: impl io::Read, reports: &Sender<LogLine>) {
-    for text in BufReader::new(stream).lines().map_while(Result::ok) {
-        if reports.send(LogLine { node, at: Instant::now(), text }).is_err() {
-            return;
-        }
-    }
-}
-
 impl Port {
     /// Returns the TCP port number.
     pub fn number(&self) -> u16 {
         self.number
+    }
+
+    /// Returns the address as `host:port`.
+    pub fn address(&self) -> String {
+        format!("127.0.0.1:{}", self.number)
     }
 
     /// Reserves a port. Fails if it is already reserved or in use.
@@ -349,16 +319,16 @@ pub fn list_of_others(node: usize, ports: &[u16]) -> Vec<String> {
 /// Reserves `count` free ports below the ephemeral range that outgoing connections use.
 pub fn free_ports(count: usize) -> Result<Vec<Port>> {
     let start = 15_000 + u16::try_from(std::process::id() % 14_000)?;
-    let (mut ports, mut last_rejection) = (Vec::new(), None);
+    let mut ports = Vec::new();
+    let mut why = String::new();
     for number in (start..30_000).chain(15_000..start) {
         match Port::claim(number) {
             Ok(port) => ports.push(port),
-            Err(rejection) => last_rejection = Some(rejection),
+            Err(rejection) => why = rejection.to_string(),
         }
         if ports.len() == count {
             return Ok(ports);
         }
     }
-    let why = last_rejection.map(|rejection| rejection.to_string()).unwrap_or_default();
     bail!("cannot find {count} free ports on 127.0.0.1 between 15000 and 30000: {why}")
 }

@@ -21,7 +21,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use kvstore_support::local_cluster::{cleanup, stall_detector};
+use kvstore_support::local_cluster::cleanup;
 use kvstore_support::terminal::{chain_with_hint, print_error, stdout};
 use thiserror::Error;
 
@@ -36,9 +36,6 @@ pub(crate) struct DemoFlags {
     #[arg(long, value_name = "N", default_value_t = 1, requires = "view")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=view::SLOWEST))]
     slow: u32,
-    /// Internal: sleeps repeatedly and reports how long each sleep took, to detect pauses of the machine.
-    #[arg(long, hide = true, exclusive = true)]
-    bystander: bool,
     /// Internal: waits for the parent demo to exit, then removes its directory.
     #[arg(long, value_name = "DIR", hide = true, exclusive = true)]
     remove: Option<PathBuf>,
@@ -46,11 +43,10 @@ pub(crate) struct DemoFlags {
 
 /// Runs the mode of the demo that `flags` selects, and returns the exit status.
 pub(crate) fn run(flags: &DemoFlags) -> ExitCode {
-    let result = match *flags {
-        DemoFlags { bystander: true, .. } => stall_detector::stand_by(|line| Ok(say!("{line}")?)),
-        DemoFlags { remove: Some(ref directory), .. } => cleanup::remove_after_demo(directory),
-        DemoFlags { view: true, slow, .. } => view::play(slow),
-        _ => quest::play(),
+    let result = match &flags.remove {
+        Some(directory) => cleanup::remove_after_demo(directory),
+        None if flags.view => view::play(flags.slow),
+        None => quest::play(),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -77,7 +73,7 @@ fn current_program() -> Result<PathBuf> {
 struct OutputError(io::Error);
 
 /// Writes `text` to standard output and flushes it. The `say!` macro calls this.
-fn print(text: fmt::Arguments<'_>) -> Result<(), OutputError> {
+fn print(text: fmt::Arguments<'_>) -> Result<()> {
     let mut out = stdout();
-    out.write_fmt(text).and_then(|()| out.flush()).map_err(OutputError)
+    Ok(out.write_fmt(text).and_then(|()| out.flush()).map_err(OutputError)?)
 }

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::client::{Client, WriteId};
+use kvstore::client::WriteId;
 use kvstore_core::types::{ClientId, ClientName, Sequence};
 use kvstore_support::local_cluster::cleanup::prepare;
 use kvstore_support::local_cluster::stall_detector::StallDetector;
@@ -13,7 +13,7 @@ use kvstore_support::local_cluster::{Cluster, TIMEOUT, list_of_others, place_of}
 use rustix::process::Signal;
 
 use super::coordination::{WRITES, survive_leader_kill};
-use super::{OutputError, current_program, election};
+use super::{current_program, election};
 
 /// The time within which a new leader must be elected after the old one is killed.
 const ELECTION_LIMIT: Duration = Duration::from_millis(500);
@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(75);
 /// The demo's cluster and the measurements taken so far.
 pub(super) struct Quest {
     cluster: Cluster,
-    bystander: StallDetector,
+    stalls: StallDetector,
     failovers: Vec<Failover>,
 }
 
@@ -41,10 +41,9 @@ struct Failover {
 /// # Errors
 /// Fails with the first requirement that does not hold.
 pub(super) fn play() -> Result<()> {
-    let program = current_program()?;
-    let (cluster, _cleaner) = prepare(&program, 3, list_of_others)?;
+    let (cluster, _cleaner) = prepare(&current_program()?, 3, list_of_others)?;
     say!("three nodes, data in {}\n", cluster.directory().display())?;
-    let mut quest = Quest { cluster, bystander: StallDetector::start(&program)?, failovers: Vec::new() };
+    let mut quest = Quest { cluster, stalls: StallDetector::start(), failovers: Vec::new() };
     let first = quest.bootstrap()?;
     quest.write_three(first)?;
     let leader = quest.kill_the_leader(first)?;
@@ -54,11 +53,10 @@ pub(super) fn play() -> Result<()> {
     quest.stop_and_continue()?;
     let terminated = quest.terminate_the_leader()?;
     quest.coordinate(terminated)?;
-    quest.report()?;
-    Ok(())
+    quest.report()
 }
 
-fn seen(requirement: u32, what: &str, how: impl Display) -> Result<(), OutputError> {
+fn seen(requirement: u32, what: &str, how: impl Display) -> Result<()> {
     say!("  [{requirement}] {what:<62} seen: {how}")
 }
 
@@ -91,14 +89,13 @@ impl Quest {
     fn blame_the_machine(&mut self, since: Instant, what: &str) -> Result<()> {
         let pause = self.pause_between(since, Instant::now());
         ensure!(!pause.is_zero(), "{what}");
-        say!("      the machine stood still for {:.1} ms: {what}", millis(pause))?;
-        Ok(())
+        say!("      the machine stood still for {:.1} ms: {what}", millis(pause))
     }
 
     /// Returns the longest stall of the whole machine between `since` and `until`, or zero if none exceeded
     /// `PAUSE`.
     fn pause_between(&mut self, since: Instant, until: Instant) -> Duration {
-        Some(self.bystander.longest(since, until)).filter(|gap| *gap > PAUSE).unwrap_or_default()
+        Some(self.stalls.longest(since, until)).filter(|gap| *gap > PAUSE).unwrap_or_default()
     }
 
     fn write_three(&mut self, leader: usize) -> Result<()> {
@@ -106,8 +103,7 @@ impl Quest {
         for number in 1..=3 {
             client.put(format!("key{number}"), format!("value{number}"))?;
         }
-        seen(2, "three pairs written through the leader", "key1, key2, key3 acknowledged")?;
-        Ok(())
+        seen(2, "three pairs written through the leader", "key1, key2, key3 acknowledged")
     }
 
     fn kill_the_leader(&mut self, leader: usize) -> Result<usize> {
@@ -158,8 +154,7 @@ impl Quest {
         self.check_all_keys(follower)?;
         let port = self.cluster.port(follower);
         let what = "all five keys read from the remaining follower";
-        seen(6, what, format_args!("node {} answers on its own port {port}", follower + 1))?;
-        Ok(())
+        seen(6, what, format_args!("node {} answers on its own port {port}", follower + 1))
     }
 
     fn check_all_keys(&mut self, node: usize) -> Result<()> {
@@ -189,7 +184,7 @@ impl Quest {
     fn write_twice(&mut self) -> Result<()> {
         let name = ClientName::new(b"demo").context("invalid client name")?;
         let identity = WriteId { client: ClientId::Named(name), sequence: Sequence(1) };
-        let client: Client = self.cluster.client()?;
+        let client = self.cluster.client()?;
         let first = client.with_write_id(identity.clone()).put("once", "first")?;
         client.put("once", "second")?;
         let again = self.cluster.client()?.with_write_id(identity).put("once", "first")?;
@@ -197,8 +192,7 @@ impl Quest {
         ensure!(first.revision == again.revision, "revisions {} and {}", first.revision, again.revision);
         ensure!(client.get("once")?.value.as_deref() == Some(b"second"), "the duplicate was applied again");
         let what = "a duplicate write gets the cached result, applied once";
-        seen(7, what, format_args!("revision {} both times", first.revision))?;
-        Ok(())
+        seen(7, what, format_args!("revision {} both times", first.revision))
     }
 
     fn bring_back(&mut self, old: usize, leader: usize) -> Result<()> {
@@ -212,8 +206,7 @@ impl Quest {
         }
         self.check_all_keys(old)?;
         let what = "the old leader returns and steps down to follower";
-        seen(8, what, format_args!("node {} restarted, has all keys", old + 1))?;
-        Ok(())
+        seen(8, what, format_args!("node {} restarted, has all keys", old + 1))
     }
 
     fn stop_and_continue(&mut self) -> Result<()> {
@@ -226,8 +219,7 @@ impl Quest {
         ensure!(now != leader, "the stopped leader became the leader again");
         self.check_all_keys(leader)?;
         let what = "so does one that was stopped and continued";
-        seen(8, what, format_args!("node {} after SIGSTOP and SIGCONT", leader + 1))?;
-        Ok(())
+        seen(8, what, format_args!("node {} after SIGSTOP and SIGCONT", leader + 1))
     }
 
     /// Returns the node that has exited.
@@ -247,11 +239,10 @@ impl Quest {
         let leader = self.cluster.wait_until_whole()?;
         let (first, second) = survive_leader_kill(&mut self.cluster, leader)?;
         let what = "a lock is held and a watch runs while the leader is killed";
-        seen(9, what, format_args!("all {WRITES} events; token {first}, then {second}"))?;
-        Ok(())
+        seen(9, what, format_args!("all {WRITES} events; token {first}, then {second}"))
     }
 
-    fn report(&self) -> Result<(), OutputError> {
+    fn report(&self) -> Result<()> {
         say!("\n  {:<10} {:>14} {:>28}", "failover", "elected", "first acknowledged write")?;
         for Failover { what, elected, first_write, .. } in &self.failovers {
             say!("  {what:<10} {:>11.1} ms {:>25.1} ms", millis(*elected), millis(*first_write))?;

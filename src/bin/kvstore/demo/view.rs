@@ -1,15 +1,16 @@
 //! `kvstore demo --view`: a cluster that you control from the terminal and watch in a browser.
 
 use std::io::{BufRead, BufReader};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use kvstore::client::{Client, Options};
 use kvstore::server::config::DEFAULT_HEARTBEAT_MS;
-use kvstore_support::local_cluster::Cluster;
-use kvstore_support::local_cluster::cleanup::prepare_with_links;
-use kvstore_support::local_cluster::proxy::{LinkConditions, Mesh};
+use kvstore_support::local_cluster::cleanup::prepare;
+use kvstore_support::local_cluster::proxy::Proxy;
+use kvstore_support::local_cluster::{Cluster, Port, free_ports};
 use kvstore_support::terminal::{chain_with_hint, stdin};
 use rustix::process::Signal;
 
@@ -30,22 +31,26 @@ const HELP: &str = "  kill N       kill the node's process; connections to it ar
   continue N   resume a paused node, or reconnect one that was cut off
   quit         stop all nodes and remove their data";
 
+/// Whether each node is cut off from the others. The threads of the proxies read this.
+static IS_CUT: [AtomicBool; NODES] = [const { AtomicBool::new(false) }; NODES];
+
 /// The three nodes, and the proxies that carry the traffic between them.
 struct Playground {
     cluster: Cluster,
-    mesh: Mesh,
-    is_dead: [bool; NODES],
-    is_cut: [bool; NODES],
+    proxy_ports: Vec<Port>,
+    /// The proxy of each running node. A dead node has none, so that connections to it are refused.
+    proxies: [Option<Proxy>; NODES],
 }
 
 /// Runs the interactive demo until the user types `quit` or standard input is closed.
 pub(super) fn play(slow: u32) -> Result<()> {
-    let (cluster, mesh, _cleaner) = prepare_with_links(&current_program()?, NODES, || timings(slow))?;
-    let mut stage = Playground { cluster, mesh, is_dead: [false; NODES], is_cut: [false; NODES] };
+    let proxy_ports = free_ports(NODES)?;
+    let endpoints: Vec<String> = proxy_ports.iter().map(Port::address).collect();
+    let (cluster, _cleaner) = prepare(&current_program()?, NODES, |node, _| flags(node, &endpoints, slow))?;
+    let mut stage = Playground { cluster, proxy_ports, proxies: Default::default() };
     for node in 0..NODES {
-        stage.cluster.start(node)?;
+        stage.start(node)?;
     }
-    let endpoints: Vec<String> = (0..NODES).map(|node| stage.mesh.listener(node)).collect();
     say!("three nodes; open one of these in a browser:\n")?;
     endpoints.iter().try_for_each(|endpoint| say!("  http://{endpoint}/"))?;
     say!("\nthen type commands here:\n\n{HELP}\n")?;
@@ -65,16 +70,26 @@ pub(super) fn play(slow: u32) -> Result<()> {
     Ok(())
 }
 
-/// Returns the flags that set the heartbeat and election timeouts to `slow` times their defaults.
-fn timings(slow: u32) -> Vec<String> {
-    let millis = |millis: u64| (millis * u64::from(slow)).to_string();
-    let election = format!("{}-{}", millis(150), millis(250));
-    ["--heartbeat-ms".to_owned(), millis(DEFAULT_HEARTBEAT_MS), "--election-ms".to_owned(), election].into()
+/// Returns the flags that route a node's traffic through `proxies`, and set its heartbeat and election timeouts to
+/// `slow` times their defaults.
+fn flags(node: usize, proxies: &[String], slow: u32) -> Vec<String> {
+    let mut peers = proxies.to_vec();
+    let address = peers.remove(node);
+    vec![
+        format!("--peers={}", peers.join(",")),
+        format!("--advertise={address}"),
+        format!("--heartbeat-ms={}", DEFAULT_HEARTBEAT_MS * u64::from(slow)),
+        format!("--election-ms={}-{}", 150 * slow, 250 * slow),
+    ]
+}
+
+fn is_cut(node: usize) -> bool {
+    IS_CUT.get(node).is_some_and(|flag| flag.load(Ordering::SeqCst))
 }
 
 /// Writes continuously at a low rate, so that the live view has activity to show.
 fn write_all_the_time(endpoints: &[String], slow: u32) {
-    let options = Options::new(endpoints.to_vec()).with_timeout(TIMEOUT * slow);
+    let options = Options::new(endpoints).with_timeout(TIMEOUT * slow);
     // Writes fail while no majority of the nodes is available. The live view already shows that state, so
     // ignore the error and reconnect.
     while let Ok(client) = Client::connect(options.clone()) {
@@ -89,43 +104,38 @@ fn write_all_the_time(endpoints: &[String], slow: u32) {
 
 impl Playground {
     fn act(&mut self, act: &str, node: &str) -> Result<()> {
-        let place =
-            node.parse::<usize>().ok().and_then(|id| id.checked_sub(1)).filter(|place| *place < NODES);
-        let node = place.with_context(|| format!("there is no node {node}: use 1, 2 or 3"))?;
-        let is_dead = self.is_dead[node];
+        let Ok(id @ 1..=NODES) = node.parse() else { bail!("there is no node {node}: use 1, 2 or 3") };
+        let node = id - 1;
+        let is_dead = self.proxies[node].is_none();
         match act {
             "start" if !is_dead => {
-                bail!("node {0} is already running; if it is paused or cut off, type: continue {0}", node + 1)
+                bail!("node {id} is already running; if it is paused or cut off, type: continue {id}")
             }
             "kill" | "stop" | "cut" | "continue" if is_dead => {
-                bail!("node {0} is not running; type: start {0}", node + 1)
+                bail!("node {id} is not running; type: start {id}")
             }
-            "kill" | "start" => (self.is_dead[node], self.is_cut[node]) = (!is_dead, false),
-            "stop" => {}
-            "cut" | "continue" => self.is_cut[node] = act == "cut",
+            "start" => self.start(node)?,
+            "kill" => {
+                self.proxies[node] = None;
+                IS_CUT[node].store(false, Ordering::SeqCst);
+                self.cluster.signal(node, Signal::KILL)?;
+                self.cluster.wait_for_exit(node)?;
+            }
+            "stop" => self.cluster.signal(node, Signal::STOP)?,
+            "cut" => IS_CUT[node].store(true, Ordering::SeqCst),
+            "continue" => {
+                IS_CUT[node].store(false, Ordering::SeqCst);
+                self.cluster.signal(node, Signal::CONT)?;
+            }
             _ => bail!("unknown command {act}; the commands are:\n{HELP}"),
         }
-        self.set_links();
-        match act {
-            "kill" => {
-                self.cluster.signal(node, Signal::KILL)?;
-                self.cluster.wait_for_exit(node).map(drop)
-            }
-            "start" => self.cluster.start(node),
-            "stop" => self.cluster.signal(node, Signal::STOP),
-            "continue" => self.cluster.signal(node, Signal::CONT),
-            _ => Ok(()),
-        }
+        Ok(())
     }
 
-    /// Configures the proxies between the nodes to match which nodes are dead or cut off. A proxy keeps
-    /// listening when its node dies, so it must refuse connections on that node's behalf.
-    fn set_links(&self) {
-        for (from, to) in (0..NODES).flat_map(|from| (0..NODES).map(move |to| (from, to))) {
-            let (cut, refuses) = (self.is_cut[from] || self.is_cut[to], self.is_dead[to]);
-            if from != to {
-                self.mesh.set(from, to, LinkConditions { cut, refuses, ..LinkConditions::default() });
-            }
-        }
+    fn start(&mut self, node: usize) -> Result<()> {
+        let is_link_cut = move |dialler| is_cut(dialler) || is_cut(node);
+        let proxy = Proxy::open(self.proxy_ports[node].address(), self.cluster.endpoint(node), is_link_cut);
+        self.proxies[node] = Some(proxy.context("cannot listen on a free port")?);
+        self.cluster.start(node)
     }
 }

@@ -10,8 +10,8 @@ use kv_gateway::api::{
     PutRequest, RangeRequest, Status, StatusRequest,
 };
 use kvstore_support::local_cluster::Cluster;
-use kvstore_support::local_cluster::proxy::{LinkConditions, Mesh};
 use testkit::grpc_client::GrpcClient;
+use testkit::mesh::{LinkConditions, Mesh};
 use testkit::setup::{bootstrapped, eventually, kv, program, run, running, stop};
 
 use super::{get, grant, kill, put, revision, start};
