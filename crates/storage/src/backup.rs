@@ -64,6 +64,8 @@ fn hint(cause: &io::Error) -> String {
 pub struct BackupWriter<D: Disk> {
     disk: D,
     name: String,
+    /// The name of the temporary file.
+    part: String,
     may_replace: bool,
     file: D::File,
     written_bytes: u64,
@@ -71,11 +73,6 @@ pub struct BackupWriter<D: Disk> {
 
 /// The file name suffix of an unfinished backup. No other program uses it.
 const UNFINISHED: &str = ".kvstore.part";
-
-/// Returns the temporary file name for the backup `name`.
-fn unfinished(name: &str) -> String {
-    format!("{name}{UNFINISHED}")
-}
 
 impl<D: Disk> BackupWriter<D> {
     /// Checks that no file is called `name`, unless `replace` is set.
@@ -96,19 +93,19 @@ impl<D: Disk> BackupWriter<D> {
     /// # Errors
     /// Fails if another process is writing a backup with this name, or on an I/O error.
     pub fn begin(mut disk: D, name: &str, may_replace: bool) -> Result<Self, BackupError> {
-        let part = unfinished(name);
+        let part = format!("{name}{UNFINISHED}");
         remove_leftovers(&mut disk, &part);
         let claimed = disk.claim(&part).map_err(|cause| failed(&disk, "create", &part, cause))?;
         let Some(file) = claimed else { return Err(BackupError::InUse { path: disk.path_of(&part) }) };
         // Sync the directory, so that after a power loss the file still has the temporary name that marks it
         // as unfinished.
         disk.sync_dir().map_err(|cause| failed(&disk, "sync the directory of", &part, cause))?;
-        Ok(Self { disk, name: name.to_owned(), may_replace, file, written_bytes: 0 })
+        Ok(Self { disk, name: name.to_owned(), part, may_replace, file, written_bytes: 0 })
     }
 
     /// Returns the path of the temporary file.
     pub fn path(&self) -> String {
-        self.disk.path_of(&unfinished(&self.name))
+        self.disk.path_of(&self.part)
     }
 
     /// Writes the next bytes of the backup.
@@ -118,7 +115,7 @@ impl<D: Disk> BackupWriter<D> {
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
         let written = disk::write_all(&mut self.disk, &self.file, self.written_bytes, bytes);
         self.written_bytes += bytes.len() as u64;
-        written.map_err(|cause| failed(&self.disk, "write", &unfinished(&self.name), cause))
+        written.map_err(|cause| failed(&self.disk, "write", &self.part, cause))
     }
 
     /// Syncs the backup, and gives it its final name. The caller must have verified that it is complete.
@@ -128,36 +125,28 @@ impl<D: Disk> BackupWriter<D> {
     pub fn finish(mut self) -> Result<(), BackupError> {
         let result = self.sync_and_rename();
         if result.is_err() {
-            // Remove the temporary file, but report the original error even if the removal fails.
-            _ = self.abandon();
+            self.abandon();
         }
         result
     }
 
     fn sync_and_rename(&mut self) -> Result<(), BackupError> {
-        Self::check_name(&mut self.disk, &self.name, self.may_replace)?;
-        let part = unfinished(&self.name);
-        self.disk.sync(&self.file).map_err(|cause| failed(&self.disk, "sync", &part, cause))?;
-        let renamed = self.disk.rename(&part, &self.name);
-        renamed.map_err(|cause| failed(&self.disk, "rename", &part, cause))?;
-        let synced = self.disk.sync_dir();
-        synced.map_err(|cause| failed(&self.disk, "sync the directory of", &self.name, cause))
+        let Self { disk, name, part, .. } = self;
+        Self::check_name(disk, name, self.may_replace)?;
+        disk.sync(&self.file).map_err(|cause| failed(disk, "sync", part, cause))?;
+        disk.rename(part, name).map_err(|cause| failed(disk, "rename", part, cause))?;
+        disk.sync_dir().map_err(|cause| failed(disk, "sync the directory of", name, cause))
     }
 
-    /// Removes the temporary file.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be removed.
-    pub fn abandon(mut self) -> Result<(), BackupError> {
-        let part = unfinished(&self.name);
-        let removed = self.disk.remove(&part);
-        removed.map_err(|cause| failed(&self.disk, "remove", &part, cause))
+    /// Removes the temporary file. An error is ignored, because the original failure is the one to report.
+    pub fn abandon(mut self) {
+        _ = self.disk.remove(&self.part);
     }
 }
 
 /// Removes the temporary files of interrupted backups, except the file named `local`. Skips files that a
 /// running writer has locked, and ignores errors.
-fn remove_leftovers<D: Disk>(disk: &mut D, local: &str) {
+fn remove_leftovers(disk: &mut impl Disk, local: &str) {
     let names = disk.list().unwrap_or_default();
     for name in names.iter().filter(|name| name.ends_with(UNFINISHED) && *name != local) {
         if let Ok(Some(_locked)) = disk.claim(name) {
@@ -166,6 +155,6 @@ fn remove_leftovers<D: Disk>(disk: &mut D, local: &str) {
     }
 }
 
-pub(super) fn failed<D: Disk>(disk: &D, action: &'static str, name: &str, cause: io::Error) -> BackupError {
+pub(super) fn failed(disk: &impl Disk, action: &'static str, name: &str, cause: io::Error) -> BackupError {
     BackupError::File { action, path: disk.path_of(name), cause }
 }

@@ -4,7 +4,6 @@
 use std::fmt;
 use std::sync::Arc;
 
-use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
 use kvstore_core::wire::entry::{Snapshot, SnapshotId};
 
@@ -76,22 +75,23 @@ impl<F> Draft<F> {
     ///
     /// Removes the file if fewer than `needed_bytes` are free for the rest of the snapshot and the log. Free
     /// space is checked before every part, because other programs write to the same disk.
-    pub(super) fn write<D: Disk<File = F>>(
+    pub(super) fn write(
         mut self,
-        disk: &mut D,
+        disk: &mut impl Disk<File = F>,
         options: StorageOptions,
         needed_bytes: u64,
     ) -> Result<JobOutcome<F>, WriteError> {
         // If the free space is unknown, assume that there is enough.
         let has_space = disk.free_space().map_or(true, |free| free >= needed_bytes);
-        let written = if has_space { self.write_part(disk, options) } else { Ok(false) };
-        match written {
-            Ok(true) => {}
-            Err(error) if !error.is_full => return Err(error),
-            Ok(false) | Err(_) => {
-                wal::remove(disk, UNFINISHED_SNAPSHOT)?;
-                return Ok(JobOutcome::NoSpaceForSnapshot);
-            }
+        let is_written = has_space
+            && match self.write_part(disk, options) {
+                Ok(()) => true,
+                Err(error) if error.is_full => false,
+                Err(error) => return Err(error),
+            };
+        if !is_written {
+            wal::remove(disk, UNFINISHED_SNAPSHOT)?;
+            return Ok(JobOutcome::NoSpaceForSnapshot);
         }
         if let (None, Some(name)) = (&self.source, &self.name) {
             wal::rename(disk, options, UNFINISHED_SNAPSHOT, name)?;
@@ -99,11 +99,11 @@ impl<F> Draft<F> {
         Ok(JobOutcome::Written(self))
     }
 
-    fn write_part<D: Disk<File = F>>(
+    fn write_part(
         &mut self,
-        disk: &mut D,
+        disk: &mut impl Disk<File = F>,
         options: StorageOptions,
-    ) -> Result<bool, WriteError> {
+    ) -> Result<(), WriteError> {
         let file = match &mut self.file {
             Some(file) => file,
             none => none.insert(Arc::new(wal::create(disk, UNFINISHED_SNAPSHOT)?)),
@@ -115,19 +115,18 @@ impl<F> Draft<F> {
                     let offset = usize::try_from(self.written_bytes).expect("a file offset fits in usize");
                     wal::write(disk, UNFINISHED_SNAPSHOT, file, offset, &bytes)?;
                     self.written_bytes += bytes.len() as u64;
-                    self.checksum = bytes.last_chunk().map_or(0, |end: &[u8; 4]| LittleEndian::read_u32(end));
+                    self.checksum = bytes.last_chunk().copied().map_or(0, u32::from_le_bytes);
                 }
                 None => self.source = None,
             }
         }
-        wal::sync(disk, options, UNFINISHED_SNAPSHOT, file)?;
-        Ok(true)
+        wal::sync(disk, options, UNFINISHED_SNAPSHOT, file)
     }
 
     /// Removes the file and drops the bytes that were not written.
-    pub(super) fn discard<D: Disk<File = F>>(
+    pub(super) fn discard(
         self,
-        disk: &mut D,
+        disk: &mut impl Disk<File = F>,
         options: StorageOptions,
     ) -> Result<(), WriteError> {
         let name = self.name.as_deref().filter(|_| self.is_named()).unwrap_or(UNFINISHED_SNAPSHOT);

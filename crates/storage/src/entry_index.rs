@@ -126,11 +126,12 @@ impl EntryRead {
 }
 
 impl Span {
-    fn read<D: Disk>(&self, disk: &mut D, name: &str, indexes: &Range<LogIndex>) -> io::Result<Vec<Entry>> {
+    fn read(&self, disk: &mut impl Disk, name: &str, indexes: &Range<LogIndex>) -> io::Result<Vec<Entry>> {
         let Span { salt, ref bytes, .. } = *self;
-        let (file, mut buffer) = (disk.open(name)?, vec![0; bytes.len()]);
-        disk::read_exact(disk, &file, bytes.start as u64, &mut buffer)?;
-        let (buffer, mut entries, mut offset) = (Bytes::from(buffer), Vec::new(), bytes.start);
+        let file = disk.open(name)?;
+        let buffer = Bytes::from(disk::read_exact(disk, &file, bytes.start as u64, bytes.len())?);
+        let mut entries = Vec::new();
+        let mut offset = bytes.start;
         while offset < bytes.end {
             let rest = buffer.slice(offset - bytes.start..);
             let (kind, payload) = record_at(&rest, offset, salt).ok_or_else(|| damaged(offset))?;

@@ -1,6 +1,6 @@
 //! Errors from opening a data directory and from writing to it.
 
-use std::io;
+use std::io::{self, ErrorKind};
 
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::DecodeError;
@@ -146,16 +146,14 @@ impl OpenError {
 /// Returns a suggested fix for an I/O error, if there is an obvious one.
 pub(super) fn io_error_hint(cause: &io::Error) -> Option<&'static str> {
     match cause.kind() {
-        io::ErrorKind::PermissionDenied => Some(
+        ErrorKind::PermissionDenied => Some(
             "run as the user who owns it, or change the owner with chown -R (in Kubernetes, set fsGroup)",
         ),
-        io::ErrorKind::NotFound => Some("correct the path"),
-        io::ErrorKind::NotADirectory | io::ErrorKind::AlreadyExists => {
-            Some("move the file that is in the way")
-        }
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Some("free some space"),
-        io::ErrorKind::ReadOnlyFilesystem => Some("mount it for writing"),
-        io::ErrorKind::FileTooLarge => Some("raise the limit on the size of files with `ulimit -f`"),
+        ErrorKind::NotFound => Some("correct the path"),
+        ErrorKind::NotADirectory | ErrorKind::AlreadyExists => Some("move the file that is in the way"),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Some("free some space"),
+        ErrorKind::ReadOnlyFilesystem => Some("mount it for writing"),
+        ErrorKind::FileTooLarge => Some("raise the limit on the size of files with `ulimit -f`"),
         _ if is_out_of_descriptors(cause) => Some("raise the limit on open files with `ulimit -n`"),
         _ => None,
     }

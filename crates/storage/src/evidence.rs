@@ -24,7 +24,7 @@ impl<D: Disk> Storage<D> {
 }
 
 /// Does the work of [`Storage::copy_for_inspection`].
-pub(super) fn replace_copies<D: Disk>(disk: &mut D, options: StorageOptions) {
+pub(super) fn replace_copies(disk: &mut impl Disk, options: StorageOptions) {
     match remove_copies(disk).and_then(|()| copy_files(disk, options)) {
         Ok(bytes) => log::warn!("kept this node's files for inspection as *{SUFFIX} bytes={bytes}"),
         Err(error) => {
@@ -34,11 +34,11 @@ pub(super) fn replace_copies<D: Disk>(disk: &mut D, options: StorageOptions) {
     }
 }
 
-fn remove_copies<D: Disk>(disk: &mut D) -> io::Result<()> {
+fn remove_copies(disk: &mut impl Disk) -> io::Result<()> {
     disk.list()?.iter().filter(|name| name.ends_with(SUFFIX)).try_for_each(|name| disk.remove(name))
 }
 
-fn copy_files<D: Disk>(disk: &mut D, options: StorageOptions) -> io::Result<u64> {
+fn copy_files(disk: &mut impl Disk, options: StorageOptions) -> io::Result<u64> {
     let mut names = disk.list()?;
     names.retain(|name| is_snapshot_name(name) || wal::segment_number(name).is_some());
     let sizes = names.iter().map(|name| disk.open(name).and_then(|file| disk.size(&file)));
@@ -50,8 +50,8 @@ fn copy_files<D: Disk>(disk: &mut D, options: StorageOptions) -> io::Result<u64>
     for (name, size) in names.iter().zip(sizes) {
         let (original, copy) = (disk.open(name)?, disk.create(&format!("{name}{SUFFIX}"))?);
         for offset in (0..size).step_by(options.part_bytes() as usize) {
-            let mut part = vec![0; options.part_bytes().min(size - offset) as usize];
-            disk::read_exact(disk, &original, offset, &mut part)?;
+            let part =
+                disk::read_exact(disk, &original, offset, options.part_bytes().min(size - offset) as usize)?;
             disk::write_all(disk, &copy, offset, &part)?;
             wal::sync(disk, options, name, &copy).map_err(io::Error::other)?;
         }

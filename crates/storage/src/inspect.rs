@@ -28,8 +28,9 @@ pub struct Inspection {
     pub recovered: Option<Recovered>,
     /// The id of the latest snapshot that the log refers to, if there is one.
     pub snapshot: Option<SnapshotId>,
-    /// Whether a node could start from this directory and, if not, the error that it would report.
-    pub verdict: Result<Start, OpenError>,
+    /// Whether a node could start from this directory and, if not, the error that it would report. Success comes
+    /// with the incomplete write that recovery would drop from the last segment, if any.
+    pub verdict: Result<Option<TornTail>, OpenError>,
 }
 
 /// A summary of one log segment.
@@ -83,13 +84,6 @@ pub enum FileUse {
     Ignored,
 }
 
-/// What a node would have to repair when it starts successfully from the inspected directory.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Start {
-    /// The incomplete write that recovery would drop from the last segment, if any.
-    pub torn: Option<TornTail>,
-}
-
 /// The remains of a write that a crash interrupted. The write was never acknowledged, so it is safe to drop.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
@@ -103,7 +97,7 @@ pub struct TornTail {
 
 /// Reads a data directory as recovery would, and reports the result. Writes nothing, so `disk` may be
 /// read-only. Assumes the same segment size as the previous start.
-pub fn inspect<D: Disk>(disk: &mut D) -> Inspection {
+pub fn inspect(disk: &mut impl Disk) -> Inspection {
     let numbers = recovery::segment_numbers(disk).unwrap_or_default();
     let segments = numbers.into_iter().map(|number| {
         let segment = recovery::read_segment(disk, number, None)?;
@@ -117,23 +111,23 @@ pub fn inspect<D: Disk>(disk: &mut D) -> Inspection {
     let files = files(disk, options, snapshot, verdict.is_ok());
     let recovered = survey.map(|mut survey| {
         let (snapshot, entries) = (survey.snapshot.take(), survey.take_entries());
-        recovered(&survey.summary().state, snapshot, entries)
+        recovered(&survey.summary.state, snapshot, entries)
     });
     Inspection { segments, files, recovered, snapshot, verdict }
 }
 
 /// Returns whether the directory is readable and its node has joined a cluster. Unlike [`inspect`], this does not keep the
 /// log in memory.
-pub fn has_joined<D: Disk>(disk: &mut D) -> bool {
+pub fn has_joined(disk: &mut impl Disk) -> bool {
     let mut survey = None;
     // A directory that is partly damaged still shows whether its node has joined.
     _ = recovery::survey(disk, None, StorageOptions::default().versions, 0, None, &mut survey);
-    survey.is_some_and(|survey| survey.summary().state.join_record.is_some())
+    survey.is_some_and(|survey| survey.summary.state.join_record.is_some())
 }
 
 /// Infers the segment size of the node's last run from its spare (preallocated) files, which all have the
 /// configured size. The segments themselves are unreliable, because one may be enlarged for a big batch.
-fn last_options<D: Disk>(disk: &mut D) -> StorageOptions {
+fn last_options(disk: &mut impl Disk) -> StorageOptions {
     let mut names = disk.list().unwrap_or_default();
     names.retain(|name| name == SPARE || is_recycled_name(name));
     let sizes = names.iter().filter_map(|name| disk.open(name).and_then(|file| disk.size(&file)).ok());
@@ -148,18 +142,18 @@ fn begin_start<D: Disk>(
     disk: &mut D,
     options: StorageOptions,
     survey: &mut Option<Survey<D::File>>,
-) -> Result<Start, OpenError> {
+) -> Result<Option<TornTail>, OpenError> {
     recovery::check_restored(disk)?;
     recovery::survey(disk, None, options.versions, usize::MAX, None, survey)?;
     let snapshot = survey.as_ref().and_then(Survey::snapshot_id);
     recovery::sort_files(disk, options, snapshot)?;
     let torn = survey.as_ref().and_then(|survey| {
-        let Segment { name, header, bytes, scan, .. } = survey.last();
+        let Segment { name, header, bytes, scan, .. } = &survey.last;
         let torn = torn_tail(bytes, header, scan)?;
         let (offset, bytes) = (torn.start as u64, torn.len() as u64);
         Some(TornTail { path: disk.path_of(name), offset, bytes })
     });
-    Ok(Start { torn })
+    Ok(torn)
 }
 
 fn report<F>(segment: &Segment<F>) -> SegmentReport {
@@ -193,8 +187,8 @@ fn widen<T: Ord + Copy>(range: &mut Option<(T, T)>, value: T) {
 }
 
 /// Returns a report for each file that is not a segment.
-fn files<D: Disk>(
-    disk: &mut D,
+fn files(
+    disk: &mut impl Disk,
     options: StorageOptions,
     snapshot: Option<SnapshotId>,
     would_start: bool,

@@ -31,7 +31,7 @@ pub struct Job<F> {
 }
 
 /// The queue that a job runs in. Jobs of one kind run in order; different kinds run independently.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum JobKind {
     /// Appends a record to the log and syncs it. At most one such job is in flight.
     Log,
@@ -82,8 +82,6 @@ pub(super) enum JobWork<F> {
     Close(Arc<F>),
     /// Does work without I/O that would take too long on the event loop.
     Compute(JobKind, Box<dyn FnOnce() + Send>),
-    /// Frees a large value. Dropping the job has the same effect as running it.
-    Drop(Box<dyn Send>),
 }
 
 #[derive(Debug)]
@@ -120,49 +118,42 @@ impl<F> Job<F> {
             JobWork::Read(_) | JobWork::ReadEntries(_) => JobKind::Reads,
             JobWork::Compute(kind, _) => kind,
             JobWork::Replay(..) => JobKind::Compute,
-            JobWork::Drop(_) => JobKind::Drops,
         }
     }
 
     /// Runs the job on the calling thread, blocking until it completes.
-    pub fn run<D: Disk<File = F>>(self, disk: &mut D) -> FinishedJob<F> {
+    pub fn run(self, disk: &mut impl Disk<File = F>) -> FinishedJob<F> {
+        FinishedJob(self.try_run(disk))
+    }
+
+    fn try_run(self, disk: &mut impl Disk<File = F>) -> Result<JobOutcome<F>, WriteError> {
         let options = self.options;
-        FinishedJob(match self.work {
-            JobWork::Log(write) => write.run(disk, options).map(JobOutcome::Logged),
-            JobWork::MakeSpare { part_bytes } => spares::make(disk, options, part_bytes)
-                .map(|made| JobOutcome::Spares { expected: 1, made: made.into_iter().collect() }),
-            JobWork::Clear(obsolete) => wal::clear(disk, options, obsolete)
-                .map(|made| JobOutcome::Spares { expected: made.len(), made }),
-            JobWork::Write { draft, needed_bytes } => draft.write(disk, options, needed_bytes),
-            JobWork::Discard(draft) => draft.discard(disk, options).map(|()| JobOutcome::Nothing),
-            JobWork::Read(extract) => extract.read(disk),
-            JobWork::ReadEntries(read) => Ok(read.run(disk)),
-            JobWork::Replay(read, replay) => {
-                replay(&mut read.batches(disk));
-                Ok(JobOutcome::Nothing)
+        match self.work {
+            JobWork::Log(write) => return write.run(disk, options).map(JobOutcome::Logged),
+            JobWork::MakeSpare { part_bytes } => {
+                let made = Vec::from_iter(spares::make(disk, options, part_bytes)?);
+                return Ok(JobOutcome::Spares { expected: 1, made });
             }
-            JobWork::Decode(id, decode) => {
-                loading::decode(disk, id, decode);
-                Ok(JobOutcome::Nothing)
+            JobWork::Clear(obsolete) => {
+                let made = wal::clear(disk, options, obsolete)?;
+                return Ok(JobOutcome::Spares { expected: made.len(), made });
             }
-            JobWork::Reread(rebuild) => loading::reread(disk, rebuild).map(|()| JobOutcome::Nothing),
-            JobWork::CopyFiles => {
-                evidence::replace_copies(disk, options);
-                Ok(JobOutcome::Nothing)
-            }
+            JobWork::Write { draft, needed_bytes } => return draft.write(disk, options, needed_bytes),
+            JobWork::Read(extract) => return extract.read(disk),
+            JobWork::ReadEntries(read) => return Ok(read.run(disk)),
+            JobWork::Discard(draft) => draft.discard(disk, options)?,
+            JobWork::Replay(read, replay) => replay(&mut read.batches(disk)),
+            JobWork::Decode(id, decode) => loading::decode(disk, id, decode),
+            JobWork::Reread(rebuild) => loading::reread(disk, rebuild)?,
+            JobWork::CopyFiles => evidence::replace_copies(disk, options),
             JobWork::Unlink(name, _open) => {
-                wal::clear(disk, options, vec![Obsolete::File(name)]).map(|_| JobOutcome::Nothing)
+                wal::remove(disk, &name)?;
+                wal::sync_names(disk, options)?;
             }
-            JobWork::Close(file) => free(disk, options, &file).map(|()| JobOutcome::Nothing),
-            JobWork::Compute(_, work) => {
-                work();
-                Ok(JobOutcome::Nothing)
-            }
-            JobWork::Drop(unwanted) => {
-                drop(unwanted);
-                Ok(JobOutcome::Nothing)
-            }
-        })
+            JobWork::Close(file) => free(disk, options, &file)?,
+            JobWork::Compute(_, work) => work(),
+        }
+        Ok(JobOutcome::Nothing)
     }
 }
 

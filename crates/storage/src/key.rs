@@ -23,11 +23,8 @@ impl<D: Disk> Storage<D> {
             wal::rename(disk, options, UNFINISHED_KEY, KEY)?;
             return Ok(random);
         }
-        let mut key = [0; 32];
-        recovery::read(disk, KEY, |disk| {
-            let file = disk.open(KEY)?;
-            disk::read_exact(disk, &file, 0, &mut key)
-        })?;
-        Ok(key)
+        let key = disk.open(KEY).and_then(|file| disk::read_exact(disk, &file, 0, random.len()));
+        let key = key.map_err(|cause| recovery::unreadable(disk, KEY, cause))?;
+        Ok(key.try_into().expect("the read has the length of a key"))
     }
 }

@@ -67,7 +67,7 @@ use bytes::Bytes;
 pub use disk::{Disk, FileDisk};
 use entry_index::{EntryIndex, indexes_of};
 pub use error::{OpenError, WriteError};
-pub use inspect::{FileReport, FileUse, Inspection, SegmentReport, Start, TornTail, has_joined, inspect};
+pub use inspect::{FileReport, FileUse, Inspection, SegmentReport, TornTail, has_joined, inspect};
 pub use jobs::{FinishedJob, Job, JobKind};
 use jobs::{JobOutcome, JobWork};
 use kvstore_core::types::{BootNumber, Incarnation, LogIndex, NodeId, Term};
@@ -300,8 +300,8 @@ impl<D: Disk> Storage<D> {
         let ClassifiedFiles { spares, useless } = recovery::sort_files(&mut disk, options, snapshot)?;
         // Remove old snapshots only after `resume` has synced the log. Until then, the log record that refers
         // to the newer snapshot may not be durable, and a crash could make an old snapshot necessary again.
-        let is_last = |name: &String| is_snapshot_name(name);
-        let (replaced, unfinished): (Vec<_>, Vec<_>) = useless.into_iter().partition(is_last);
+        let (replaced, unfinished): (Vec<_>, Vec<_>) =
+            useless.into_iter().partition(|name| is_snapshot_name(name));
         recovery::remove(&mut disk, &unfinished)?;
         let found = survey.as_mut().map(|survey| (survey.snapshot.take(), survey.take_entries()));
         let (snapshot, entries) = found.unwrap_or_default();
@@ -375,9 +375,9 @@ impl<D: Disk> Storage<D> {
     fn append_batch(&mut self, batch: &Batch<'_>) -> Result<LogWrite<D::File>, WriteError> {
         self.usable()?;
         let contradiction = self.summary.contradiction(batch);
-        assert!(contradiction.is_none(), "this must never be stored: {}", contradiction.unwrap_or_default());
+        assert!(contradiction.is_none(), "this must never be stored: {contradiction:?}");
         let payload = state::encode_batch(batch);
-        let write = self.wal.begin_append(&self.summary, (RecordKind::Batch, &payload));
+        let write = self.wal.begin_append(&self.summary, RecordKind::Batch, &payload);
         self.summary.apply(batch);
         self.after_write = Some(AfterWrite::Index(indexes_of(batch.entries), record_bytes(payload.len())));
         Ok(write)
@@ -513,7 +513,7 @@ impl<D: Disk> Storage<D> {
 
     /// Returns the configured size of a log segment, in bytes.
     pub fn segment_bytes(&self) -> u64 {
-        self.wal.segment_bytes()
+        self.wal.options().segment_bytes
     }
 
     fn usable(&self) -> Result<(), WriteError> {
@@ -533,6 +533,6 @@ impl<D: Disk> Storage<D> {
 
 fn recovered(state: &DurableState, snapshot: Option<RecoveredSnapshot>, entries: Vec<Entry>) -> Recovered {
     let DurableState { node, incarnation, boot, hard_state, join_record, .. } = *state;
-    let peers = state.peers.iter().map(|(id, high_water_mark)| (*id, *high_water_mark)).collect();
+    let peers = state.peers.clone().into_iter().collect();
     Recovered { node, incarnation, boot, hard_state, snapshot, entries, peers, join_record }
 }

@@ -40,10 +40,9 @@ pub(super) struct SnapshotRead<F> {
 }
 
 impl<F> SnapshotRead<F> {
-    pub(super) fn read<D: Disk<File = F>>(self, disk: &mut D) -> Result<JobOutcome<F>, WriteError> {
-        let mut bytes = vec![0; self.bytes];
-        let read = disk::read_exact(disk, &self.file, self.offset, &mut bytes);
-        read.map_err(|cause| wal::failed(disk, "read", &snapshot_name(self.index), &cause))?;
+    pub(super) fn read(self, disk: &mut impl Disk<File = F>) -> Result<JobOutcome<F>, WriteError> {
+        let bytes = disk::read_exact(disk, &self.file, self.offset, self.bytes)
+            .map_err(|cause| wal::failed(disk, "read", &snapshot_name(self.index), &cause))?;
         Ok(JobOutcome::Read(self.to, bytes.into()))
     }
 }

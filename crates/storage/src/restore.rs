@@ -4,8 +4,6 @@
 //! to. A marker file exists until the restore is complete. A node does not start in a directory with that
 //! marker, and another restore into it starts from scratch.
 
-use std::io;
-
 use bytes::Bytes;
 use kvstore_core::types::{Incarnation, NodeId};
 use kvstore_core::wire::entry::{HardState, JoinRecord, Snapshot};
@@ -42,8 +40,8 @@ pub enum RestoreError {
 ///
 /// # Errors
 /// See [`RestoreError`]. A node cannot start from a partially restored directory.
-pub fn restore<D: Disk>(
-    mut disk: D,
+pub fn restore(
+    mut disk: impl Disk,
     node: NodeId,
     options: StorageOptions,
     incarnation: Incarnation,
@@ -75,21 +73,19 @@ pub fn restore<D: Disk>(
 
 /// Checks that the directory is empty, and creates the file that marks a restore as unfinished. If that file
 /// already exists, removes the data files that the interrupted restore left behind.
-fn clear<D: Disk>(disk: &mut D) -> Result<(), BackupError> {
+fn clear(disk: &mut impl Disk) -> Result<(), BackupError> {
     let names = disk.list().map_err(|cause| backup::failed(disk, "list", "", cause))?;
     let is_begun = names.iter().any(|name| name == UNFINISHED_RESTORE);
     let is_nothing = |name: &&String| NOTHING.contains(&name.as_str()) || is_begun && is_node_file_name(name);
     if let Some(name) = names.iter().find(|name| !is_nothing(name)) {
         return Err(BackupError::NotEmpty { path: disk.path_of(""), holds: name.clone() });
     }
-    let mut begin = || -> io::Result<()> {
-        if !is_begun {
-            disk.create(UNFINISHED_RESTORE)?;
-            disk.sync_dir()?;
-        }
-        let left = names.iter().filter(|name| is_node_file_name(name) && *name != UNFINISHED_RESTORE);
-        left.into_iter().try_for_each(|name| disk.remove(name))
-    };
-    let begun = begin();
-    begun.map_err(|cause| backup::failed(disk, "create", UNFINISHED_RESTORE, cause))
+    if !is_begun {
+        let created = disk.create(UNFINISHED_RESTORE).and_then(|_| disk.sync_dir());
+        created.map_err(|cause| backup::failed(disk, "create", UNFINISHED_RESTORE, cause))?;
+    }
+    for name in names.iter().filter(|name| is_node_file_name(name) && *name != UNFINISHED_RESTORE) {
+        disk.remove(name).map_err(|cause| backup::failed(disk, "remove", name, cause))?;
+    }
+    Ok(())
 }

@@ -17,7 +17,7 @@ use kvstore_core::wire::entry::{Entry, SnapshotId};
 use kvstore_core::wire::layout::take_whole;
 
 use super::disk::{self, Disk};
-use super::recovery::{list, read, read_snapshot, segment_numbers};
+use super::recovery::{list, open, read_snapshot, segment_numbers, unreadable};
 use super::segment::{PAGE_BYTES, RecordKind, Salt, SegmentHeader, guess_salt, scan_past_damage};
 use super::snapshot_file::snapshot_index;
 use super::state::{DurableState, StoredBatch};
@@ -57,7 +57,6 @@ pub struct Damage {
 }
 
 /// The effect that one record, or its loss, has on the log entries.
-#[derive(Debug)]
 enum Change {
     /// The record's entries replace the log from the first entry's index on. The list is never empty.
     Append(Vec<Entry>),
@@ -68,7 +67,7 @@ enum Change {
 }
 
 /// The readable part of the log.
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct ReadableLog {
     /// The changes to the log in the order written. Each comes with its file and offset, which are reported
     /// as the damage if the change cannot be replayed.
@@ -90,7 +89,7 @@ struct ReadableLog {
 /// # Errors
 /// Fails if the operating system cannot read a file, or if an intact file has a format that this program does
 /// not support.
-pub fn salvage<D: Disk>(disk: &mut D) -> Result<Salvaged, OpenError> {
+pub fn salvage(disk: &mut impl Disk) -> Result<Salvaged, OpenError> {
     let mut remains = ReadableLog::default();
     for number in segment_numbers(disk)? {
         remains.read_segment(disk, number)?;
@@ -159,11 +158,11 @@ impl Salvaged {
 }
 
 impl ReadableLog {
-    fn read_segment<D: Disk>(&mut self, disk: &mut D, number: u64) -> Result<(), OpenError> {
+    fn read_segment(&mut self, disk: &mut impl Disk, number: u64) -> Result<(), OpenError> {
         let name = segment_name(number);
-        let file = read(disk, &name, |disk| disk.open(&name))?;
-        let mut bytes = vec![0; read(disk, &name, |disk| disk.size(&file))? as usize];
-        read(disk, &name, |disk| disk::read_exact(disk, &file, 0, &mut bytes))?;
+        let (file, size_bytes) = open(disk, &name)?;
+        let bytes = disk::read_exact(disk, &file, 0, size_bytes as usize)
+            .map_err(|cause| unreadable(disk, &name, cause))?;
         let path = disk.path_of(&name);
         let at = |offset: usize| Damage { path: path.clone(), offset: offset as u64 };
 

@@ -22,7 +22,6 @@ use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{Snapshot, SnapshotId};
 use kvstore_core::wire::layout::to_bytes;
 
-use super::JobKind;
 use super::disk::Disk;
 use super::draft::Draft;
 use super::entry_index::EntryIndex;
@@ -30,7 +29,7 @@ use super::jobs::JobWork;
 use super::segment::RecordKind;
 use super::snapshot_file::{self, SnapshotCheck, SnapshotFileError, snapshot_name};
 use super::wal::{LogWrite, Obsolete};
-use super::{AfterWrite, Storage, StorageEvent, WriteError};
+use super::{AfterWrite, JobKind, Storage, StorageEvent, WriteError};
 
 /// A node stops accepting snapshot chunks once this many received bytes are waiting to be written to disk.
 /// The last accepted chunk may exceed the limit.
@@ -149,16 +148,6 @@ impl<D: Disk> Storage<D> {
             Err(_) => self.abandon_snapshot(),
         }
         received
-    }
-
-    /// Returns the metadata of the snapshot being received, once its header page and first chunk have
-    /// arrived.
-    pub fn received_snapshot(&self) -> Option<&Snapshot> {
-        match &self.writing.as_ref()?.content {
-            Content::Local(_) => None,
-            Content::Partial(_, check) => check.snapshot(),
-            Content::Whole(_, snapshot) => Some(snapshot),
-        }
     }
 
     /// Returns the id of the snapshot that has been received completely, if there is one.
@@ -280,7 +269,8 @@ impl<D: Disk> Storage<D> {
     /// Drops a large value on a background thread, so that freeing it does not stall the event loop. If that thread
     /// has fallen far behind, the value is dropped immediately instead.
     pub fn drop_in_background(&mut self, unwanted: impl Send + 'static) {
-        self.begin(JobWork::Drop(Box::new(unwanted)));
+        // Dropping this job has the same effect as running it.
+        self.begin(JobWork::Compute(JobKind::Drops, Box::new(move || drop(unwanted))));
     }
 
     /// Runs `work` on a background thread, and returns the channel for its result. The event loop is woken when the
@@ -339,7 +329,7 @@ impl<D: Disk> Storage<D> {
     /// log segments. Space already taken by preallocated segment files and by the pending snapshot is
     /// subtracted.
     pub fn reserve_bytes(&self, snapshot_bytes: u64, segments: u64) -> u64 {
-        let missing_bytes = (segments * self.wal.segment_bytes()).saturating_sub(self.wal.spare_bytes());
+        let missing_bytes = (segments * self.segment_bytes()).saturating_sub(self.wal.spare_bytes());
         let taken_bytes = self.writing.as_ref().map_or(0, |writing| writing.taken_bytes);
         snapshot_bytes.saturating_sub(taken_bytes).saturating_add(missing_bytes)
     }
@@ -348,13 +338,9 @@ impl<D: Disk> Storage<D> {
     fn record_snapshot(&mut self, id: SnapshotId, resets_log: bool) -> Result<LogWrite<D::File>, WriteError> {
         self.usable()?;
         let contradiction = self.summary.snapshot_contradiction(&id, resets_log);
-        assert!(
-            contradiction.is_none(),
-            "this must never be recorded: {}",
-            contradiction.unwrap_or_default()
-        );
+        assert!(contradiction.is_none(), "this must never be recorded: {contradiction:?}");
         let payload = to_bytes(&(id, resets_log));
-        let write = self.wal.begin_append(&self.summary, (RecordKind::Snapshot, &payload));
+        let write = self.wal.begin_append(&self.summary, RecordKind::Snapshot, &payload);
         self.after_write = Some(AfterWrite::Snapshot { id, resets_log });
         Ok(write)
     }
@@ -397,9 +383,4 @@ impl<D: Disk> Storage<D> {
             self.begin(JobWork::Clear(released));
         }
     }
-}
-
-/// Returns whether `snapshot` covers the entry at index `entry`.
-pub(super) fn is_replaced(entry: LogIndex, snapshot: Option<SnapshotId>) -> bool {
-    snapshot.is_some_and(|snapshot| entry <= snapshot.index)
 }

@@ -19,7 +19,7 @@ const PART_BYTES: u64 = 256 << 10;
 /// The maximum number of times that `PART_BYTES` is doubled. At this value, preallocating a 16 MiB file takes
 /// four syncs.
 const MAX_HURRY: u32 = 4;
-pub(super) static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
+static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
 /// Returns the name that the file of `segment` gets when it is kept for reuse as a future segment.
 pub(super) fn recycled_name(segment: u64) -> String {
@@ -98,8 +98,8 @@ impl Spares {
 
 /// Preallocates a zero-filled segment file and returns its name, or `None` if the disk is full. The whole
 /// file is written and synced, so that later syncs do not have to allocate blocks or update its size.
-pub(super) fn make<D: Disk>(
-    disk: &mut D,
+pub(super) fn make(
+    disk: &mut impl Disk,
     options: StorageOptions,
     part_bytes: u64,
 ) -> Result<Option<String>, WriteError> {
@@ -114,15 +114,12 @@ pub(super) fn make<D: Disk>(
     }
 }
 
-fn fill<D: Disk>(disk: &mut D, options: StorageOptions, part_bytes: u64) -> Result<(), WriteError> {
+fn fill(disk: &mut impl Disk, options: StorageOptions, part_bytes: u64) -> Result<(), WriteError> {
     let file = create(disk, UNFINISHED_SPARE)?;
-    let mut written_bytes = 0;
-    while written_bytes < options.segment_bytes {
-        let upto = options.segment_bytes.min(written_bytes + part_bytes);
-        while written_bytes < upto {
-            let count = (upto - written_bytes).min(ZEROES.len() as u64);
-            write(disk, UNFINISHED_SPARE, &file, written_bytes as usize, &ZEROES[..count as usize])?;
-            written_bytes += count;
+    for start in (0..options.segment_bytes).step_by(part_bytes as usize) {
+        let end = options.segment_bytes.min(start + part_bytes) as usize;
+        for offset in (start as usize..end).step_by(ZEROES.len()) {
+            write(disk, UNFINISHED_SPARE, &file, offset, &ZEROES[..ZEROES.len().min(end - offset)])?;
         }
         sync(disk, options, UNFINISHED_SPARE, &file)?;
     }

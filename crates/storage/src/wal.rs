@@ -21,10 +21,10 @@ use kvstore_core::wire::Writer;
 use super::disk::{self, Disk};
 use super::error::io_error_hint;
 use super::segment::{
-    PAGE_BYTES, RecordKind, RecordLink, Salt, SegmentHeader, header_checksum, page_ceil, page_floor,
-    put_record, record_bytes,
+    PAGE_BYTES, RecordKind, RecordLink, SegmentHeader, header_checksum, page_ceil, page_floor, put_record,
+    record_bytes,
 };
-use super::spares::{SPARE, Spares, ZEROES, recycled_name};
+use super::spares::{SPARE, Spares, recycled_name};
 use super::state::LogSummary;
 use super::{StorageOptions, WriteError};
 
@@ -50,7 +50,7 @@ pub(super) fn segment_number(name: &str) -> Option<u64> {
 }
 
 /// The end of the checksum chain, which the next record links to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct RecordChain {
     /// The header checksum of the last record.
     pub(super) checksum: u32,
@@ -91,25 +91,6 @@ impl Tail {
     }
 }
 
-/// The metadata of a segment that is still part of the log. It determines when a snapshot makes the segment
-/// obsolete, and whether the file can then be reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct RetainedSegment {
-    /// The segment number, which determines the file name.
-    pub(super) segment: u64,
-    /// The file size in bytes. Only files of the configured segment size are reused.
-    pub(super) size_bytes: u64,
-    /// The index that the next log entry would get when this segment was created.
-    pub(super) first_index: LogIndex,
-}
-
-impl RetainedSegment {
-    pub(super) fn of(header: &SegmentHeader) -> Self {
-        let SegmentHeader { segment, size_bytes, first_index, .. } = *header;
-        Self { segment, size_bytes, first_index }
-    }
-}
-
 /// A file that the log no longer depends on.
 #[derive(Debug)]
 pub(super) enum Obsolete {
@@ -121,8 +102,8 @@ pub(super) enum Obsolete {
 
 /// Removes obsolete files or renames them for reuse, and returns the new names of the renamed files. Syncs
 /// the directory after each file, so that a crash cannot leave a gap in the segment numbers.
-pub(super) fn clear<D: Disk>(
-    disk: &mut D,
+pub(super) fn clear(
+    disk: &mut impl Disk,
     options: StorageOptions,
     obsolete: Vec<Obsolete>,
 ) -> Result<Vec<String>, WriteError> {
@@ -167,9 +148,9 @@ enum Target<F> {
 
 impl<F> LogWrite<F> {
     /// Writes and syncs the record, and returns the segment's file for [`Wal::on_written`].
-    pub(super) fn run<D: Disk<File = F>>(
+    pub(super) fn run(
         self,
-        disk: &mut D,
+        disk: &mut impl Disk<File = F>,
         options: StorageOptions,
     ) -> Result<F, WriteError> {
         let (file, name) = match self.target {
@@ -211,14 +192,15 @@ pub(super) struct Wal<F> {
     spares: Spares,
     /// The offset in the active segment at which preallocation of the next segment file starts.
     spare_wanted_from: usize,
-    /// All segments, from the oldest to the active one.
-    held: VecDeque<RetainedSegment>,
+    /// The headers of all segments, from the oldest to the active one. They determine when a snapshot makes a segment
+    /// obsolete, and whether its file can then be reused.
+    held: VecDeque<SegmentHeader>,
 }
 
 impl<F> Wal<F> {
     /// Creates the first segment of a new directory.
-    pub(super) fn bootstrap<D: Disk<File = F>>(
-        disk: &mut D,
+    pub(super) fn bootstrap(
+        disk: &mut impl Disk<File = F>,
         options: StorageOptions,
         summary: &LogSummary,
         mut spares: Spares,
@@ -227,8 +209,8 @@ impl<F> Wal<F> {
         let (mut active, chain, write) = opening.begin(&mut spares, summary, None);
         active.file = Some(write.run(disk, options)?);
         let synced = if options.sync { chain.last } else { 0 };
-        let held = VecDeque::from([RetainedSegment::of(&active.header)]);
-        Ok(Self::resume(options, active, chain, synced, (spares, held)))
+        let held = VecDeque::from([active.header.clone()]);
+        Ok(Self::resume(options, active, chain, synced, spares, held))
     }
 
     /// Reopens a log for appending. `synced` is the last record known to be durable, and `held` lists the
@@ -238,7 +220,8 @@ impl<F> Wal<F> {
         active: Active<F>,
         chain: RecordChain,
         synced: u64,
-        (spares, held): (Spares, VecDeque<RetainedSegment>),
+        spares: Spares,
+        held: VecDeque<SegmentHeader>,
     ) -> Self {
         assert!(synced <= chain.last, "record {synced} is durable, but the last is {}", chain.last);
         let nearly_full = (active.header.size_bytes as usize).saturating_sub(GROWTH_BYTES);
@@ -248,11 +231,6 @@ impl<F> Wal<F> {
 
     pub(super) fn options(&self) -> StorageOptions {
         self.options
-    }
-
-    /// Returns the configured segment size in bytes.
-    pub(super) fn segment_bytes(&self) -> u64 {
-        self.options.segment_bytes
     }
 
     /// Returns the tracker of the spare (preallocated) segment files.
@@ -297,15 +275,13 @@ impl<F> Wal<F> {
     pub(super) fn release(&mut self, upto: LogIndex) -> Vec<Obsolete> {
         let mut released = Vec::new();
         while self.held.get(1).is_some_and(|next| next.first_index <= upto.next()) {
-            let RetainedSegment { segment, size_bytes, .. } =
+            let SegmentHeader { segment, size_bytes, .. } =
                 self.held.pop_front().expect("the loop condition found two segments");
-            let is_kept = size_bytes == self.options.segment_bytes && self.spares.is_below_limit();
-            released.push(match is_kept {
-                true => Obsolete::Segment(segment),
-                false => Obsolete::File(segment_name(segment)),
-            });
-            if is_kept {
+            if size_bytes == self.options.segment_bytes && self.spares.is_below_limit() {
                 self.spares.expect_one();
+                released.push(Obsolete::Segment(segment));
+            } else {
+                released.push(Obsolete::File(segment_name(segment)));
             }
         }
         released
@@ -317,9 +293,9 @@ impl<F> Wal<F> {
     /// The previous process may have exited after a failed sync. The records are then readable from the page
     /// cache, but may not be on disk. The kernel considers those pages already written, so another sync would
     /// skip them. Only writing the records again makes them durable.
-    pub(super) fn rewrite<D: Disk<File = F>>(
+    pub(super) fn rewrite(
         &mut self,
-        disk: &mut D,
+        disk: &mut impl Disk<File = F>,
         from: usize,
         records: &[u8],
     ) -> Result<(), WriteError> {
@@ -332,18 +308,12 @@ impl<F> Wal<F> {
         self.run(disk, write)
     }
 
-    /// Appends and syncs one record, starting a new segment if it does not fit.
-    pub(super) fn append<D: Disk<File = F>>(
+    /// Carries out `write` on this thread.
+    pub(super) fn run(
         &mut self,
-        disk: &mut D,
-        summary: &LogSummary,
-        record: (RecordKind, &[u8]),
+        disk: &mut impl Disk<File = F>,
+        write: LogWrite<F>,
     ) -> Result<(), WriteError> {
-        let write = self.begin_append(summary, record);
-        self.run(disk, write)
-    }
-
-    fn run<D: Disk<File = F>>(&mut self, disk: &mut D, write: LogWrite<F>) -> Result<(), WriteError> {
         write.run(disk, self.options).map(|file| self.on_written(file))
     }
 
@@ -361,7 +331,8 @@ impl<F> Wal<F> {
     pub(super) fn begin_append(
         &mut self,
         summary: &LogSummary,
-        (kind, payload): (RecordKind, &[u8]),
+        kind: RecordKind,
+        payload: &[u8],
     ) -> LogWrite<F> {
         assert!(!self.is_writing(), "a log write is already in flight");
         let end = self.active.offset + record_bytes(payload.len());
@@ -393,7 +364,7 @@ impl<F> Wal<F> {
 
     /// Writes a marker record that says how far the log is synced, unless the log already contains that
     /// position. The marker itself is not synced.
-    pub(super) fn mark_synced<D: Disk<File = F>>(&mut self, disk: &mut D) -> Result<(), WriteError> {
+    pub(super) fn mark_synced(&mut self, disk: &mut impl Disk<File = F>) -> Result<(), WriteError> {
         if !self.is_writing()
             && let Some((offset, page)) = self.next_marker()
             && let Some(file) = &self.active.file
@@ -427,7 +398,7 @@ impl<F> Wal<F> {
         if self.options.sync {
             (self.synced, self.marked) = (chain.last, chain.last);
         }
-        self.held.push_back(RetainedSegment::of(&active.header));
+        self.held.push_back(active.header.clone());
         (self.active, self.chain) = (active, chain);
         write
     }
@@ -459,8 +430,8 @@ impl Opening {
         record: Option<(RecordKind, &[u8])>,
     ) -> (Active<F>, RecordChain, LogWrite<F>) {
         let state = summary.state.encode();
-        let records: Vec<(RecordKind, &[u8])> =
-            [(RecordKind::State, &state[..])].into_iter().chain(record).collect();
+        let mut records = vec![(RecordKind::State, &state[..])];
+        records.extend(record);
         let end = PAGE_BYTES + records.iter().map(|(_, payload)| record_bytes(payload.len())).sum::<usize>();
         let needed_bytes = (page_ceil(end) + PAGE_BYTES) as u64;
         let segment_bytes = self.options.segment_bytes;
@@ -502,7 +473,7 @@ impl Opening {
         let mut out = Writer::new();
         out.put(&page);
         for (kind, payload) in records {
-            let place: (Salt, usize) = (header.salt(), out.len());
+            let place = (header.salt(), out.len());
             let link =
                 RecordLink { previous: chain.checksum, number: chain.last + 1, synced_upto: self.synced };
             chain = RecordChain {
@@ -514,15 +485,14 @@ impl Opening {
     }
 }
 
-fn padded_to_page(mut out: Writer) -> Vec<u8> {
-    let padding = page_ceil(out.len()) - out.len();
-    out.put(&ZEROES[..padding]);
-    out.into_bytes().into()
+fn padded_to_page(out: Writer) -> Vec<u8> {
+    let mut bytes = Vec::from(out.into_bytes());
+    bytes.resize(page_ceil(bytes.len()), 0);
+    bytes
 }
 
 pub(super) fn create<D: Disk>(disk: &mut D, name: &str) -> Result<D::File, WriteError> {
-    let created = disk.create(name);
-    created.map_err(|cause| failed(disk, "create", name, &cause))
+    disk.create(name).map_err(|cause| failed(disk, "create", name, &cause))
 }
 
 pub(super) fn write<D: Disk>(
@@ -532,8 +502,7 @@ pub(super) fn write<D: Disk>(
     offset: usize,
     bytes: &[u8],
 ) -> Result<(), WriteError> {
-    let written = disk::write_all(disk, file, offset as u64, bytes);
-    written.map_err(|cause| failed(disk, "write", name, &cause))
+    disk::write_all(disk, file, offset as u64, bytes).map_err(|cause| failed(disk, "write", name, &cause))
 }
 
 pub(super) fn sync<D: Disk>(
@@ -547,7 +516,7 @@ pub(super) fn sync<D: Disk>(
 }
 
 /// Removes a file that the log does not depend on. A missing file is not an error.
-pub(super) fn remove<D: Disk>(disk: &mut D, name: &str) -> Result<(), WriteError> {
+pub(super) fn remove(disk: &mut impl Disk, name: &str) -> Result<(), WriteError> {
     match disk.remove(name) {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(failed(disk, "remove", name, &cause)),
         _ => Ok(()),
@@ -555,24 +524,23 @@ pub(super) fn remove<D: Disk>(disk: &mut D, name: &str) -> Result<(), WriteError
 }
 
 /// Syncs the directory, unless syncing is disabled.
-pub(super) fn sync_names<D: Disk>(disk: &mut D, options: StorageOptions) -> Result<(), WriteError> {
+pub(super) fn sync_names(disk: &mut impl Disk, options: StorageOptions) -> Result<(), WriteError> {
     let synced = if options.sync { disk.sync_dir() } else { Ok(()) };
     synced.map_err(|cause| failed(disk, "sync the directory of", SPARE, &cause))
 }
 
-pub(super) fn rename<D: Disk>(
-    disk: &mut D,
+pub(super) fn rename(
+    disk: &mut impl Disk,
     options: StorageOptions,
     from: &str,
     to: &str,
 ) -> Result<(), WriteError> {
-    let renamed = disk.rename(from, to);
-    renamed.map_err(|cause| failed(disk, "rename", from, &cause))?;
+    disk.rename(from, to).map_err(|cause| failed(disk, "rename", from, &cause))?;
     sync_names(disk, options)
 }
 
 /// Builds the error for a failed disk operation, with a hint if the cause has an obvious fix.
-pub(super) fn failed<D: Disk>(disk: &D, action: &'static str, name: &str, cause: &io::Error) -> WriteError {
+pub(super) fn failed(disk: &impl Disk, action: &'static str, name: &str, cause: &io::Error) -> WriteError {
     let is_full = matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
     let hint = io_error_hint(cause).map(|hint| format!(" ({hint} first)")).unwrap_or_default();
     WriteError { action, path: disk.path_of(name), cause: format!("{cause}{hint}"), is_full }

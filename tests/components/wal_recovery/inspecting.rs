@@ -81,13 +81,13 @@ fn inspect_of_a_torn_tail_names_its_place_and_size() {
     let mut node = Node::new(1, 5, 300);
     node.live().unwrap();
     let last = inspected(&node.disk).segments.pop().unwrap().unwrap();
-    assert_eq!(inspected(&node.disk).verdict.unwrap().torn, None);
+    assert_eq!(inspected(&node.disk).verdict.unwrap(), None);
     let mut content = node.disk.content(&last.name);
     let at = last.used_bytes as usize;
     assert!(!at.is_multiple_of(4096), "the page of the last record has room behind it");
     content[at..at + 3].copy_from_slice(&[7, 0, 9]);
     node.disk.put(&last.name, content);
-    let torn = inspected(&node.disk).verdict.unwrap().torn.unwrap();
+    let torn = inspected(&node.disk).verdict.unwrap().unwrap();
     assert_eq!((torn.offset, torn.bytes), (last.used_bytes, 3));
     assert!(torn.path.ends_with(&last.name));
 }

@@ -7,8 +7,8 @@ mod node_files;
 mod workers;
 
 use std::ffi::OsStr;
-use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
-use std::io::{self, Write};
+use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -48,7 +48,7 @@ pub trait Disk: Sized {
     /// no other process uses the directory.
     fn claim(&mut self, name: &str) -> io::Result<Option<Self::File>> {
         match self.remove(name) {
-            Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(cause),
+            Err(cause) if cause.kind() != ErrorKind::NotFound => Err(cause),
             _ => self.create(name).map(Some),
         }
     }
@@ -109,25 +109,28 @@ pub trait Disk: Sized {
     }
 }
 
-/// Fills `into` with the bytes at `offset`. Fails with `UnexpectedEof` if the file is too short.
+/// Reads `length` bytes at `offset`. Fails with `UnexpectedEof` if the file is too short.
 pub(super) fn read_exact<D: Disk>(
     disk: &mut D,
     file: &D::File,
     mut offset: u64,
-    mut into: &mut [u8],
-) -> io::Result<()> {
+    length: usize,
+) -> io::Result<Vec<u8>> {
+    // Zeroed memory from the allocator is much cheaper than `resize`, above all in the tests' builds.
+    let mut bytes = vec![0; length];
+    let mut into = &mut bytes[..];
     while !into.is_empty() {
         match disk.read_at(file, offset, into) {
-            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
             Ok(count) => {
                 offset += count as u64;
                 into = &mut into[count..];
             }
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
     }
-    Ok(())
+    Ok(bytes)
 }
 
 /// Writes all of `bytes` at `offset`, continuing after short writes.
@@ -139,13 +142,13 @@ pub(super) fn write_all<D: Disk>(
 ) -> io::Result<()> {
     while !bytes.is_empty() {
         match disk.write_at(file, offset, bytes) {
-            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(0) => return Err(ErrorKind::WriteZero.into()),
             Ok(count) => {
                 offset += count as u64;
                 bytes = &bytes[count..];
             }
             // A signal interrupted the call before it wrote anything, so it is safe to retry.
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
     }
@@ -168,7 +171,7 @@ pub struct FileDisk {
     /// file.
     lock: Option<Arc<File>>,
     is_read_only: bool,
-    workers: Option<Box<Workers>>,
+    workers: Option<Workers>,
 }
 
 impl FileDisk {
@@ -192,7 +195,7 @@ impl FileDisk {
     /// - [`OpenError::Read`] if the lock file is not accessible.
     /// - [`OpenError::NoFile`] if something other than a regular file has the name of a data file.
     pub fn open(path: &Path) -> Result<Self, OpenError> {
-        let rejected = |cause: io::Error| directory_error(path, &cause);
+        let rejected = |cause| directory_error(path, &cause);
         create_durably(path).map_err(rejected)?;
         check_access(path).map_err(rejected)?;
         let directory = File::open(path).map_err(rejected)?;
@@ -215,9 +218,9 @@ impl FileDisk {
     /// # Errors
     /// The same as for [`FileDisk::open`].
     pub fn read_only(path: &Path) -> Result<Self, OpenError> {
-        let rejected = |cause: io::Error| directory_error(path, &cause);
-        if !std::fs::metadata(path).map_err(rejected)?.is_dir() {
-            return Err(rejected(io::ErrorKind::NotADirectory.into()));
+        let rejected = |cause| directory_error(path, &cause);
+        if !fs::metadata(path).map_err(rejected)?.is_dir() {
+            return Err(rejected(ErrorKind::NotADirectory.into()));
         }
         let directory = File::open(path).map_err(rejected)?;
         lock_directory(path, directory.try_lock_shared())?;
@@ -225,7 +228,7 @@ impl FileDisk {
         // An unreadable lock file is an error, because another user's process may hold the lock.
         let lock = match File::open(path.join(LOCK)) {
             Ok(lock) => Some(lock),
-            Err(cause) if cause.kind() == io::ErrorKind::NotFound => None,
+            Err(cause) if cause.kind() == ErrorKind::NotFound => None,
             Err(cause) => return Err(lock_error(path, cause)),
         };
         take_lock(path, lock.as_ref().map_or(Ok(()), File::try_lock_shared))?;
@@ -244,8 +247,7 @@ impl FileDisk {
             BackupError::File { action, path, cause }
         };
         let Some(name) = name else {
-            let what =
-                if path.is_dir() { io::ErrorKind::IsADirectory } else { io::ErrorKind::InvalidFilename };
+            let what = if path.is_dir() { ErrorKind::IsADirectory } else { ErrorKind::InvalidFilename };
             return Err(failed("use", path, what.into()));
         };
         let directory = File::open(parent).map_err(|cause| failed("open the directory", parent, cause))?;
@@ -258,7 +260,7 @@ impl FileDisk {
     /// # Errors
     /// Returns the error that a node would report if it started in this directory.
     pub fn check_writable<'a>(path: &Path, names: impl Iterator<Item = &'a str>) -> Result<(), OpenError> {
-        let rejected = |cause: io::Error| directory_error(path, &cause);
+        let rejected = |cause| directory_error(path, &cause);
         check_access(path).map_err(rejected)?;
         // Sync the directory to detect a file system that has switched to read-only after an error, which the
         // access check does not reveal. The sync modifies nothing.
@@ -275,7 +277,7 @@ impl FileDisk {
     }
 
     fn writable(&self) -> io::Result<()> {
-        if self.is_read_only { Err(io::ErrorKind::ReadOnlyFilesystem.into()) } else { Ok(()) }
+        if self.is_read_only { Err(ErrorKind::ReadOnlyFilesystem.into()) } else { Ok(()) }
     }
 }
 
@@ -314,14 +316,14 @@ fn create_durably(path: &Path) -> io::Result<()> {
         return File::open(parent).map_or(Ok(()), |parent| match parent.sync_all() {
             // A read-only file system image does not support syncing. kvstore cannot have created the
             // directory there, so ignore the error.
-            Err(cause) if cause.kind() == io::ErrorKind::InvalidInput => Ok(()),
+            Err(cause) if cause.kind() == ErrorKind::InvalidInput => Ok(()),
             synced => synced,
         });
     }
     create_durably(parent)?;
     match DirBuilder::new().mode(0o700).create(path) {
         // Another node that is starting concurrently may have created the same parent.
-        Err(cause) if cause.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
+        Err(cause) if cause.kind() == ErrorKind::AlreadyExists && path.is_dir() => {}
         created => created?,
     }
     File::open(parent)?.sync_all()
@@ -336,14 +338,14 @@ fn directory_error(path: &Path, cause: &io::Error) -> OpenError {
 /// access was denied, and the directory otherwise.
 fn lock_error(path: &Path, cause: io::Error) -> OpenError {
     let lock = path.join(LOCK);
-    match lock.exists() && cause.kind() == io::ErrorKind::PermissionDenied {
+    match lock.exists() && cause.kind() == ErrorKind::PermissionDenied {
         true => OpenError::Read { path: lock.display().to_string(), cause },
         false => directory_error(path, &cause),
     }
 }
 
 fn locked_error(path: &Path) -> OpenError {
-    let holder = std::fs::read_to_string(path.join(LOCK)).ok();
+    let holder = fs::read_to_string(path.join(LOCK)).ok();
     // Read-only commands also lock the directory, but do not write their process id. The stored id may
     // therefore belong to a node that has exited.
     let is_alive = |pid: &u32| {
@@ -359,7 +361,7 @@ impl Disk for FileDisk {
 
     fn list(&mut self) -> io::Result<Vec<String>> {
         // Skip subdirectories and names that are not UTF-8: kvstore creates neither.
-        let names = std::fs::read_dir(&self.path)?.map(|entry| {
+        let names = fs::read_dir(&self.path)?.map(|entry| {
             let entry = entry?;
             let name = entry.file_name().into_string().ok();
             Ok(name.filter(|_| !entry.file_type().is_ok_and(|kind| kind.is_dir())))
@@ -369,8 +371,7 @@ impl Disk for FileDisk {
 
     fn create(&mut self, name: &str) -> io::Result<File> {
         self.writable()?;
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create_new(true).mode(PRIVATE).open(self.path.join(name))
+        OpenOptions::new().read(true).write(true).create_new(true).mode(PRIVATE).open(self.path.join(name))
     }
 
     fn claim(&mut self, name: &str) -> io::Result<Option<File>> {
@@ -380,13 +381,13 @@ impl Disk for FileDisk {
         options.read(true).write(true).mode(PRIVATE);
         let is_there = |file: &File| {
             let inode = file.metadata().map(|file| file.ino()).ok();
-            std::fs::symlink_metadata(&path).is_ok_and(|found| Some(found.ino()) == inode)
+            fs::symlink_metadata(&path).is_ok_and(|found| Some(found.ino()) == inode)
         };
         let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK;
         match options.clone().custom_flags(flags.bits().cast_signed()).open(&path) {
             Ok(left) => {
                 if !left.metadata()?.is_file() {
-                    return Err(io::ErrorKind::AlreadyExists.into());
+                    return Err(ErrorKind::AlreadyExists.into());
                 }
                 // Leave the existing file alone if another process has locked or replaced it, because that
                 // process may still be writing.
@@ -395,13 +396,13 @@ impl Disk for FileDisk {
                 }
                 // Remove the leftover file instead of reusing it: other users may be able to read it, or have
                 // it open. The new file is accessible only to its owner.
-                std::fs::remove_file(&path)?;
+                fs::remove_file(&path)?;
             }
-            Err(cause) if cause.kind() == io::ErrorKind::NotFound => {}
+            Err(cause) if cause.kind() == ErrorKind::NotFound => {}
             Err(cause) => return Err(cause),
         }
         let file = match options.create_new(true).open(&path) {
-            Err(cause) if cause.kind() == io::ErrorKind::AlreadyExists => return Ok(None),
+            Err(cause) if cause.kind() == ErrorKind::AlreadyExists => return Ok(None),
             created => created?,
         };
         // Between creating and locking the new file, another process may have mistaken it for a leftover, and
@@ -417,7 +418,7 @@ impl Disk for FileDisk {
         let file = options.read(true).write(!self.is_read_only).open(self.path.join(name))?;
         match file.metadata()?.file_type() {
             kind if kind.is_file() => Ok(file),
-            kind if kind.is_dir() => Err(io::ErrorKind::IsADirectory.into()),
+            kind if kind.is_dir() => Err(ErrorKind::IsADirectory.into()),
             _ => Err(io::Error::other("it is not a regular file")),
         }
     }
@@ -441,12 +442,12 @@ impl Disk for FileDisk {
 
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
         self.writable()?;
-        std::fs::rename(self.path.join(from), self.path.join(to))
+        fs::rename(self.path.join(from), self.path.join(to))
     }
 
     fn remove(&mut self, name: &str) -> io::Result<()> {
         self.writable()?;
-        std::fs::remove_file(self.path.join(name))
+        fs::remove_file(self.path.join(name))
     }
 
     fn shorten(&mut self, file: &File, bytes: u64) -> bool {
@@ -463,7 +464,7 @@ impl Disk for FileDisk {
         let file_system = rustix::fs::fstatvfs(&self.directory)?;
         if file_system.f_blocks == 0 {
             // the file system reports no size, as in-memory ones may
-            return Err(io::ErrorKind::Unsupported.into());
+            return Err(ErrorKind::Unsupported.into());
         }
         Ok(file_system.f_bavail.saturating_mul(file_system.f_frsize))
     }
@@ -474,7 +475,7 @@ impl Disk for FileDisk {
     }
 
     fn start_workers(&mut self, wake: &Wake) -> io::Result<()> {
-        self.workers = Some(Box::new(Workers::start(self, wake)?));
+        self.workers = Some(Workers::start(self, wake)?);
         Ok(())
     }
 
@@ -484,7 +485,7 @@ impl Disk for FileDisk {
     }
 
     fn next_done(&mut self) -> Option<FinishedJob<File>> {
-        self.workers.as_deref().and_then(Workers::next_done)
+        self.workers.as_ref()?.next_done()
     }
 }
 
@@ -500,7 +501,7 @@ mod tests {
         let mut disk = FileDisk::open(directory.path()).unwrap();
         let file = disk.create("file").unwrap();
         disk.write_at(&file, 0, b"12345").unwrap();
-        std::fs::hard_link(directory.path().join("file"), directory.path().join("kept")).unwrap();
+        fs::hard_link(directory.path().join("file"), directory.path().join("kept")).unwrap();
         disk.remove("file").unwrap();
         assert!(!disk.shorten(&file, 2));
         disk.remove("kept").unwrap();

@@ -1,5 +1,6 @@
 //! The background threads that run disk jobs.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::time::Duration;
@@ -20,58 +21,44 @@ const LOG_WAIT: Duration = Duration::from_millis(5);
 
 /// One worker thread for each kind of job.
 #[derive(Debug)]
-pub(super) struct Workers {
-    log: Worker<Job<File>, FinishedJob<File>>,
-    snapshots: Worker<Job<File>, FinishedJob<File>>,
-    files: Worker<Job<File>, FinishedJob<File>>,
-    reads: Worker<Job<File>, FinishedJob<File>>,
-    compute: Worker<Job<File>, FinishedJob<File>>,
-    passwords: Worker<Job<File>, FinishedJob<File>>,
-    drops: Worker<Job<File>, FinishedJob<File>>,
-}
+pub(super) struct Workers(BTreeMap<JobKind, Worker<Job<File>, FinishedJob<File>>>);
 
 impl Workers {
     /// Starts the worker threads. Each keeps the directory locked while it runs.
     pub(super) fn start(disk: &FileDisk, wake: &Wake) -> io::Result<Self> {
-        let worker = |name| {
-            let (mut disk, wake) = (disk.share(), Wake::clone(wake));
-            Worker::start(name, MAX_JOBS, move |job: Job<File>| job.run(&mut disk), move || wake())
-        };
-        Ok(Self {
-            log: worker("wal")?,
-            snapshots: worker("snapshots")?,
-            files: worker("files")?,
-            reads: worker("reads")?,
-            compute: worker("compute")?,
-            passwords: worker("passwords")?,
-            drops: worker("drops")?,
-        })
+        let mut workers = BTreeMap::new();
+        for (kind, name) in [
+            (JobKind::Log, "wal"),
+            (JobKind::Snapshots, "snapshots"),
+            (JobKind::Files, "files"),
+            (JobKind::Reads, "reads"),
+            (JobKind::Compute, "compute"),
+            (JobKind::Passwords, "passwords"),
+            (JobKind::Drops, "drops"),
+        ] {
+            let mut disk = disk.share();
+            let wake = Wake::clone(wake);
+            let run = move |job: Job<File>| job.run(&mut disk);
+            workers.insert(kind, Worker::start(name, MAX_JOBS, run, move || wake())?);
+        }
+        Ok(Self(workers))
     }
 
     /// Queues a job on the worker for its kind. Returns the result of a log write that completes within [`LOG_WAIT`].
     pub(super) fn begin(&self, job: Job<File>) -> Option<FinishedJob<File>> {
-        let worker = match job.kind() {
-            JobKind::Log => return self.log.run_within(job, LOG_WAIT),
-            JobKind::Snapshots => &self.snapshots,
-            JobKind::Files => &self.files,
-            JobKind::Reads => &self.reads,
-            JobKind::Compute => &self.compute,
-            JobKind::Passwords => &self.passwords,
+        let worker = &self.0[&job.kind()];
+        match job.kind() {
+            JobKind::Log => return worker.run_within(job, LOG_WAIT),
             // If the queue is full, the caller frees the value. That limits the memory that waits to be freed.
-            JobKind::Drops => {
-                _ = self.drops.submit(job);
-                return None;
-            }
-        };
-        worker.submit(job).expect("the job queue never fills up");
+            JobKind::Drops => _ = worker.submit(job),
+            _ => worker.submit(job).expect("the job queue never fills up"),
+        }
         None
     }
 
     /// Returns the result of a completed job from any worker, if there is one.
     pub(super) fn next_done(&self) -> Option<FinishedJob<File>> {
-        [&self.log, &self.snapshots, &self.files, &self.reads, &self.compute, &self.passwords, &self.drops]
-            .into_iter()
-            .find_map(Worker::next_done)
+        self.0.values().find_map(Worker::next_done)
     }
 }
 

@@ -30,14 +30,12 @@ use super::draft::UNFINISHED_SNAPSHOT;
 use super::entry_index::{EntryIndex, indexes_of};
 use super::restore::UNFINISHED_RESTORE;
 use super::segment::{
-    HeaderError, PAGE_BYTES, Record, RecordKind, Scan, SegmentHeader, page_floor, record_bytes, scan,
+    HeaderError, PAGE_BYTES, RecordKind, Scan, SegmentHeader, page_floor, record_bytes, scan,
 };
 use super::snapshot_file::{SnapshotCheck, SnapshotFileError, is_snapshot_name, snapshot_name};
 use super::spares::{SPARE, Spares, UNFINISHED_SPARE, is_recycled_name};
 use super::state::{DurableState, LogSummary, StoredBatch};
-use super::wal::{
-    self, Active, RecordChain, RetainedSegment, Tail, UNFINISHED_SEGMENT, Wal, segment_name, segment_number,
-};
+use super::wal::{self, Active, RecordChain, Tail, UNFINISHED_SEGMENT, Wal, segment_name, segment_number};
 use super::{Batch, OpenError, RecoveredSnapshot, StorageOptions, WriteError, segment, snapshot_file};
 
 /// The names of temporary files. The log never depends on them, so recovery removes them.
@@ -45,9 +43,9 @@ pub(super) const UNFINISHED: [&str; 4] =
     [super::key::UNFINISHED_KEY, UNFINISHED_SPARE, UNFINISHED_SNAPSHOT, UNFINISHED_SEGMENT];
 
 /// The state that has been replayed from a data directory so far.
-#[derive(Debug)]
 pub(super) struct Survey<F> {
-    summary: LogSummary,
+    /// The replayed state, without the entries and the snapshot's contents.
+    pub(super) summary: LogSummary,
     /// The log entries replayed so far from the segments on disk.
     entries: ReplayedEntries,
     pub(super) index: EntryIndex,
@@ -55,14 +53,14 @@ pub(super) struct Survey<F> {
     base: LogIndex,
     /// The snapshot that precedes the entries, once it has been loaded.
     pub(super) snapshot: Option<RecoveredSnapshot>,
-    held: VecDeque<RetainedSegment>,
-    last: Segment<F>,
+    held: VecDeque<SegmentHeader>,
+    /// The most recently read segment.
+    pub(super) last: Segment<F>,
     /// Segments that were written with syncing disabled, and so may not be durable.
     unproven: Vec<(String, F)>,
 }
 
 /// A segment that has been read into memory and scanned.
-#[derive(Debug)]
 pub(super) struct Segment<F> {
     pub(super) name: String,
     file: F,
@@ -72,7 +70,6 @@ pub(super) struct Segment<F> {
 }
 
 /// The files other than segments, divided into those to keep and those to remove.
-#[derive(Debug)]
 pub(super) struct ClassifiedFiles {
     /// The spare (preallocated) segment files to keep. All have the configured segment size.
     pub(super) spares: Spares,
@@ -83,8 +80,8 @@ pub(super) struct ClassifiedFiles {
 
 /// Decides which snapshots, temporary files and spare (preallocated) segment files to keep and which to
 /// remove.
-pub(super) fn sort_files<D: Disk>(
-    disk: &mut D,
+pub(super) fn sort_files(
+    disk: &mut impl Disk,
     options: StorageOptions,
     snapshot: Option<SnapshotId>,
 ) -> Result<ClassifiedFiles, OpenError> {
@@ -93,8 +90,7 @@ pub(super) fn sort_files<D: Disk>(
     for name in list(disk)? {
         let is_spare = name == SPARE || is_recycled_name(&name);
         if is_spare {
-            let file = read(disk, &name, |disk| disk.open(&name))?;
-            let size_bytes = read(disk, &name, |disk| disk.size(&file))?;
+            let (_, size_bytes) = open(disk, &name)?;
             if size_bytes == options.segment_bytes && spares.is_below_limit() {
                 spares.add(name);
                 continue;
@@ -109,12 +105,12 @@ pub(super) fn sort_files<D: Disk>(
 }
 
 /// Removes the named files, ignoring any that do not exist.
-pub(super) fn remove<D: Disk>(disk: &mut D, names: &[String]) -> Result<(), WriteError> {
+pub(super) fn remove(disk: &mut impl Disk, names: &[String]) -> Result<(), WriteError> {
     names.iter().try_for_each(|name| wal::remove(disk, name))
 }
 
 /// Returns the numbers of all segment files in ascending order.
-pub(super) fn segment_numbers<D: Disk>(disk: &mut D) -> Result<Vec<u64>, OpenError> {
+pub(super) fn segment_numbers(disk: &mut impl Disk) -> Result<Vec<u64>, OpenError> {
     let mut numbers: Vec<u64> = list(disk)?.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();
     Ok(numbers)
@@ -151,14 +147,14 @@ pub(super) fn survey<D: Disk>(
 
 /// Checks that a directory without log segments is really new. A snapshot or an old segment kept for reuse
 /// proves that a log existed, so the directory is then reported as damaged.
-fn check_new<D: Disk>(disk: &mut D) -> Result<(), OpenError> {
+fn check_new(disk: &mut impl Disk) -> Result<(), OpenError> {
     let names = list(disk)?;
     if let Some(name) = names.iter().filter(|name| is_snapshot_name(name)).max() {
         let what = "the log that continues after this snapshot is missing";
-        return Err(damaged(disk, name, 0, what.to_owned()));
+        return Err(damaged(disk, name, 0, what));
     }
     match names.iter().filter(|name| is_recycled_name(name)).max() {
-        Some(name) => Err(damaged(disk, name, 0, "the rest of its log is missing".to_owned())),
+        Some(name) => Err(damaged(disk, name, 0, "the rest of its log is missing")),
         None => Ok(()),
     }
 }
@@ -189,13 +185,14 @@ pub(super) fn resume<D: Disk>(
     let tail = Tail::of(&bytes[..scan.end]);
     let active = Active { file: Some(file), name, header, offset: scan.end, tail };
     let chain = RecordChain { checksum: scan.chain, last: scan.last };
-    let mut wal = Wal::resume(options, active, chain, scan.claimed, (spares, held));
+    let mut wal = Wal::resume(options, active, chain, scan.claimed, spares, held);
     if let Some(record) = first_unproven {
         let from = page_floor(record.offset);
         wal.rewrite(disk, from, &bytes[from..scan.end])?;
     }
     summary.state.boot = summary.state.boot.next(drawn);
-    wal.append(disk, &summary, (RecordKind::State, &summary.state.encode()))?;
+    let write = wal.begin_append(&summary, RecordKind::State, &summary.state.encode());
+    wal.run(disk, write)?;
     wal.mark_synced(disk)?;
     Ok((wal, summary))
 }
@@ -207,15 +204,14 @@ pub(super) fn read_segment<D: Disk>(
     node: Option<NodeId>,
 ) -> Result<Segment<D::File>, OpenError> {
     let name = segment_name(number);
-    let file = read(disk, &name, |disk| disk.open(&name))?;
-    let size_bytes = read(disk, &name, |disk| disk.size(&file))?;
+    let (file, size_bytes) = open(disk, &name)?;
     if size_bytes < PAGE_BYTES as u64 {
-        return Err(damaged(disk, &name, size_bytes as usize, "the file is truncated".to_owned()));
+        return Err(damaged(disk, &name, size_bytes as usize, "the file is truncated"));
     }
-    let mut header_page = vec![0; PAGE_BYTES];
-    read(disk, &name, |disk| disk::read_exact(disk, &file, 0, &mut header_page))?;
+    let header_page =
+        disk::read_exact(disk, &file, 0, PAGE_BYTES).map_err(|cause| unreadable(disk, &name, cause))?;
     let header = SegmentHeader::decode(&header_page).map_err(|error| match error {
-        HeaderError::Damaged => damaged(disk, &name, 0, "its header page is invalid".to_owned()),
+        HeaderError::Damaged => damaged(disk, &name, 0, "its header page is invalid"),
         HeaderError::Version(version) => {
             OpenError::UnknownVersion { path: disk.path_of(&name), version, read: segment::VERSION }
         }
@@ -231,11 +227,8 @@ pub(super) fn read_segment<D: Disk>(
     if let Some(asked) = node.filter(|node| *node != header.node) {
         return Err(OpenError::OtherNode { path: disk.path_of(&name), found: header.node, asked });
     }
-    // Zeroed memory from the allocator is much cheaper than `resize`, above all in the tests' builds.
-    let mut bytes = vec![0; size_bytes as usize];
-    let (start, rest) = bytes.split_at_mut(PAGE_BYTES);
-    start.copy_from_slice(&header_page);
-    read(disk, &name, |disk| disk::read_exact(disk, &file, PAGE_BYTES as u64, rest))?;
+    let bytes = disk::read_exact(disk, &file, 0, size_bytes as usize)
+        .map_err(|cause| unreadable(disk, &name, cause))?;
     let scan = scan(&bytes, &header);
     Ok(Segment { name, file, header, bytes, scan })
 }
@@ -256,7 +249,7 @@ fn begin<D: Disk>(
         entries: ReplayedEntries::new(entry_bytes),
         index: EntryIndex::default(),
         snapshot: None,
-        held: VecDeque::from([RetainedSegment::of(&segment.header)]),
+        held: VecDeque::from([segment.header.clone()]),
         last: segment,
         unproven: Vec::new(),
     })
@@ -269,18 +262,17 @@ fn oldest_state<D: Disk>(disk: &D, segment: &Segment<D::File>) -> Result<LogSumm
     let Some(record) = first else { return Err(stateless(disk, &segment.name)) };
     let payload = Bytes::copy_from_slice(&segment.bytes[record.payload.clone()]);
     let state = DurableState::decode(payload).map_err(|cause| {
-        let (path, offset) = (disk.path_of(&segment.name), record.offset as u64);
-        OpenError::not_understood(path, offset, cause)
+        OpenError::not_understood(disk.path_of(&segment.name), record.offset as u64, cause)
     })?;
     if state.node != segment.header.node || state.incarnation != segment.header.incarnation {
-        let what = "its state record belongs to another directory".to_owned();
+        let what = "its state record belongs to another directory";
         return Err(damaged(disk, &segment.name, record.offset, what));
     }
     Ok(LogSummary::resume(state))
 }
 
-fn stateless<D: Disk>(disk: &D, name: &str) -> OpenError {
-    damaged(disk, name, PAGE_BYTES, "the state record at the start of the segment is missing".to_owned())
+fn stateless(disk: &impl Disk, name: &str) -> OpenError {
+    damaged(disk, name, PAGE_BYTES, "the state record at the start of the segment is missing")
 }
 
 fn follow<D: Disk>(disk: &D, survey: &mut Survey<D::File>, next: Segment<D::File>) -> Result<(), OpenError> {
@@ -298,7 +290,7 @@ fn follow<D: Disk>(disk: &D, survey: &mut Survey<D::File>, next: Segment<D::File
     if next.header.synced_upto < next.header.first_record {
         survey.unproven.push((last.name, last.file));
     }
-    survey.held.push_back(RetainedSegment::of(&survey.last.header));
+    survey.held.push_back(survey.last.header.clone());
     survey.replay(disk)
 }
 
@@ -308,23 +300,13 @@ impl<F> Survey<F> {
         self.summary.state.snapshot
     }
 
-    /// Returns the replayed state, without the entries and the snapshot's contents.
-    pub(super) fn summary(&self) -> &LogSummary {
-        &self.summary
-    }
-
     /// Takes the replayed entries that follow the snapshot.
     pub(super) fn take_entries(&mut self) -> Vec<Entry> {
         self.entries.take_after(self.base)
     }
 
-    /// Returns the most recently read segment.
-    pub(super) fn last(&self) -> &Segment<F> {
-        &self.last
-    }
-
     /// Applies the records of the most recently read segment.
-    fn replay<D: Disk<File = F>>(&mut self, disk: &D) -> Result<(), OpenError> {
+    fn replay(&mut self, disk: &impl Disk) -> Result<(), OpenError> {
         let records = std::mem::take(&mut self.last.scan.records);
         if records.first().is_none_or(|first| first.header.kind != RecordKind::State) {
             return Err(stateless(disk, &self.last.name));
@@ -337,7 +319,12 @@ impl<F> Survey<F> {
                 RecordKind::Snapshot => self.replay_snapshot(payload),
                 RecordKind::Marker => unreachable!("a scan never returns marker records"),
             };
-            self.reject(disk, record, contradiction)?;
+            let name = &self.last.name;
+            let not_understood =
+                |cause| OpenError::not_understood(disk.path_of(name), record.offset as u64, cause);
+            if let Some(what) = contradiction.map_err(not_understood)? {
+                return Err(damaged(disk, name, record.offset, what));
+            }
         }
         self.last.scan.records = records;
         Ok(())
@@ -390,9 +377,9 @@ impl<F> Survey<F> {
 
     /// Loads the snapshot that the log refers to, and skips the entries that it covers. Without a snapshot,
     /// the log must start at index 1.
-    fn join_snapshot<D: Disk<File = F>>(
+    fn join_snapshot(
         &mut self,
-        disk: &mut D,
+        disk: &mut impl Disk,
         known: Option<RecoveredSnapshot>,
     ) -> Result<(), OpenError> {
         let snapshot = self.summary.state.snapshot;
@@ -417,11 +404,7 @@ impl<F> Survey<F> {
 
     /// Checks that this build supports the cluster version in the latest configuration. A build that no
     /// longer supports that version would write data that the other members cannot read.
-    fn check_cluster_version<D: Disk<File = F>>(
-        &self,
-        disk: &D,
-        versions: VersionRange,
-    ) -> Result<(), OpenError> {
+    fn check_cluster_version(&self, disk: &impl Disk, versions: VersionRange) -> Result<(), OpenError> {
         let of_entry = |entry: &Entry| match &entry.payload {
             Payload::Configuration(configuration) => Some(configuration.cluster_version),
             Payload::NoOp { .. } | Payload::Command(_) => None,
@@ -432,26 +415,10 @@ impl<F> Survey<F> {
         let checked = cluster_version.map_or(Ok(()), |cluster_version| versions.check(cluster_version));
         checked.map_err(|cause| OpenError::ClusterVersion { path: disk.path_of(&self.last.name), cause })
     }
-
-    fn reject<D: Disk<File = F>>(
-        &self,
-        disk: &D,
-        record: &Record,
-        contradiction: Result<Option<String>, DecodeError>,
-    ) -> Result<(), OpenError> {
-        match contradiction {
-            Ok(None) => Ok(()),
-            Ok(Some(what)) => Err(damaged(disk, &self.last.name, record.offset, what)),
-            Err(cause) => {
-                let (path, offset) = (disk.path_of(&self.last.name), record.offset as u64);
-                Err(OpenError::not_understood(path, offset, cause))
-            }
-        }
-    }
 }
 
 /// Returns an error if the directory contains `restore.part`, the file that marks an unfinished restore.
-pub(super) fn check_restored<D: Disk>(disk: &mut D) -> Result<(), OpenError> {
+pub(super) fn check_restored(disk: &mut impl Disk) -> Result<(), OpenError> {
     match list(disk)?.iter().any(|name| name == UNFINISHED_RESTORE) {
         true => Err(OpenError::UnfinishedRestore { path: disk.path_of("") }),
         false => Ok(()),
@@ -459,10 +426,10 @@ pub(super) fn check_restored<D: Disk>(disk: &mut D) -> Result<(), OpenError> {
 }
 
 /// Reads the snapshot `id` and checks that the file matches that id.
-fn read_named_snapshot<D: Disk>(disk: &mut D, id: &SnapshotId) -> Result<RecoveredSnapshot, OpenError> {
+fn read_named_snapshot(disk: &mut impl Disk, id: &SnapshotId) -> Result<RecoveredSnapshot, OpenError> {
     let name = snapshot_name(id.index);
     if !list(disk)?.contains(&name) {
-        return Err(damaged(disk, &name, 0, "the snapshot that the log depends on is missing".to_owned()));
+        return Err(damaged(disk, &name, 0, "the snapshot that the log depends on is missing"));
     }
     let (snapshot, found) = read_snapshot(disk, &name)?;
     if found != *id {
@@ -473,18 +440,17 @@ fn read_named_snapshot<D: Disk>(disk: &mut D, id: &SnapshotId) -> Result<Recover
 }
 
 /// Reads and verifies a whole snapshot file.
-pub(super) fn read_snapshot<D: Disk>(
-    disk: &mut D,
+pub(super) fn read_snapshot(
+    disk: &mut impl Disk,
     name: &str,
 ) -> Result<(RecoveredSnapshot, SnapshotId), OpenError> {
     const SLICE_BYTES: u64 = 256 << 10;
-    let file = read(disk, name, |disk| disk.open(name))?;
-    let size_bytes = read(disk, name, |disk| disk.size(&file))?;
-    let (mut check, mut state, mut offset) = (SnapshotCheck::default(), Vec::new(), 0);
-    while offset < size_bytes {
-        let mut slice = vec![0; SLICE_BYTES.min(size_bytes - offset) as usize];
-        read(disk, name, |disk| disk::read_exact(disk, &file, offset, &mut slice))?;
-        offset += slice.len() as u64;
+    let (file, size_bytes) = open(disk, name)?;
+    let mut check = SnapshotCheck::default();
+    let mut state = Vec::new();
+    for offset in (0..size_bytes).step_by(SLICE_BYTES as usize) {
+        let slice = disk::read_exact(disk, &file, offset, SLICE_BYTES.min(size_bytes - offset) as usize)
+            .map_err(|cause| unreadable(disk, name, cause))?;
         let payloads = check.feed(&slice).map_err(|error| snapshot_error(disk, name, error))?;
         // Copy each payload out of the read buffer. A slice would keep the whole buffer allocated until the
         // state machine is built.
@@ -494,7 +460,7 @@ pub(super) fn read_snapshot<D: Disk>(
     Ok((RecoveredSnapshot { snapshot, state }, id))
 }
 
-fn snapshot_error<D: Disk>(disk: &D, name: &str, error: SnapshotFileError) -> OpenError {
+fn snapshot_error(disk: &impl Disk, name: &str, error: SnapshotFileError) -> OpenError {
     let path = disk.path_of(name);
     match error {
         SnapshotFileError::Damaged { offset, what } => {
@@ -508,20 +474,22 @@ fn snapshot_error<D: Disk>(disk: &D, name: &str, error: SnapshotFileError) -> Op
     }
 }
 
-pub(super) fn list<D: Disk>(disk: &mut D) -> Result<Vec<String>, OpenError> {
-    read(disk, "", Disk::list)
+pub(super) fn list(disk: &mut impl Disk) -> Result<Vec<String>, OpenError> {
+    disk.list().map_err(|cause| unreadable(disk, "", cause))
 }
 
-pub(super) fn read<D: Disk, T>(
-    disk: &mut D,
-    name: &str,
-    act: impl FnOnce(&mut D) -> std::io::Result<T>,
-) -> Result<T, OpenError> {
-    act(disk).map_err(|cause| OpenError::Read { path: disk.path_of(name), cause })
+/// Opens the file `name`, and returns it with its size in bytes.
+pub(super) fn open<D: Disk>(disk: &mut D, name: &str) -> Result<(D::File, u64), OpenError> {
+    let opened = disk.open(name).and_then(|file| disk.size(&file).map(|size_bytes| (file, size_bytes)));
+    opened.map_err(|cause| unreadable(disk, name, cause))
 }
 
-fn damaged<D: Disk>(disk: &D, name: &str, offset: usize, what: String) -> OpenError {
-    OpenError::Damaged { path: disk.path_of(name), offset: offset as u64, what }
+pub(super) fn unreadable(disk: &impl Disk, name: &str, cause: std::io::Error) -> OpenError {
+    OpenError::Read { path: disk.path_of(name), cause }
+}
+
+fn damaged(disk: &impl Disk, name: &str, offset: usize, what: impl Into<String>) -> OpenError {
+    OpenError::Damaged { path: disk.path_of(name), offset: offset as u64, what: what.into() }
 }
 
 #[cfg(test)]

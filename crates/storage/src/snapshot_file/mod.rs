@@ -28,9 +28,9 @@ use std::iter;
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
 use kvstore_core::types::{ClusterTime, LogIndex, Term};
-use kvstore_core::wire::entry::{Configuration, Snapshot, SnapshotId};
-use kvstore_core::wire::layout::layout;
-use kvstore_core::wire::{DecodeError, Reader, Writer};
+use kvstore_core::wire::entry::{Snapshot, SnapshotId};
+use kvstore_core::wire::layout::{layout, take_whole, to_bytes};
+use kvstore_core::wire::{DecodeError, Writer};
 use thiserror::Error;
 
 use super::segment::{HeaderError, PAGE_BYTES, header_checksum, header_page, read_header};
@@ -76,11 +76,9 @@ pub fn encode<S: Iterator<Item = Bytes>>(
     let Snapshot { index, term, timestamp, .. } = *snapshot;
     let page = header_page(MAGIC, VERSION, &Header { index, term, timestamp });
     let mut checksum = header_checksum(&page);
-    let mut configuration = Writer::new();
-    snapshot.configuration.encode(&mut configuration);
     let state = state.filter(|slice| !slice.is_empty());
     // An empty chunk marks the end of the file.
-    let payloads = iter::once(configuration.into_bytes()).chain(state).chain([Bytes::new()]);
+    let payloads = iter::once(to_bytes(&snapshot.configuration)).chain(state).chain([Bytes::new()]);
     let chunks = payloads.map(move |payload| {
         let mut out = Writer::with_capacity(CHUNK_HEADER_BYTES + payload.len());
         checksum = put_chunk(&mut out, checksum, &payload);
@@ -168,11 +166,6 @@ impl SnapshotCheck {
         self.offset + self.partial.len() as u64
     }
 
-    /// Returns the snapshot's metadata, once the header page and the first chunk have been parsed.
-    pub(super) fn snapshot(&self) -> Option<&Snapshot> {
-        self.snapshot.as_ref()
-    }
-
     /// Finishes parsing, and returns the snapshot's metadata and id.
     ///
     /// # Errors
@@ -204,7 +197,7 @@ impl SnapshotCheck {
         payloads: &mut Vec<Bytes>,
     ) -> Result<Option<usize>, SnapshotFileError> {
         let damaged = |what| Err(SnapshotFileError::Damaged { offset: self.offset, what });
-        let Some(header) = self.header else {
+        let Some(Header { index, term, timestamp }) = self.header else {
             if bytes.len() < PAGE_BYTES {
                 return Ok(None);
             }
@@ -241,7 +234,8 @@ impl SnapshotCheck {
         }
         self.checksum = checksum;
         if self.snapshot.is_none() {
-            self.snapshot = Some(header.with(payload)?);
+            let configuration = take_whole(payload).map_err(SnapshotFileError::NotUnderstood)?;
+            self.snapshot = Some(Snapshot { index, term, timestamp, configuration });
         } else if payload.is_empty() {
             self.is_ended = true;
         } else {
@@ -260,17 +254,6 @@ struct Header {
 }
 
 layout! { struct Header { index, term, timestamp } }
-
-impl Header {
-    /// Builds the snapshot's metadata from this header and the configuration in the file's first chunk.
-    fn with(self, first_chunk: Bytes) -> Result<Snapshot, SnapshotFileError> {
-        let mut bytes = Reader::new(first_chunk);
-        let configuration = Configuration::decode(&mut bytes).and_then(|read| bytes.finish().map(|()| read));
-        let configuration = configuration.map_err(SnapshotFileError::NotUnderstood)?;
-        let Self { index, term, timestamp } = self;
-        Ok(Snapshot { index, term, timestamp, configuration })
-    }
-}
 
 #[cfg(test)]
 mod tests;

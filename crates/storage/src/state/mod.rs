@@ -11,7 +11,6 @@ use kvstore_core::wire::layout::{layout, put, take_whole, to_bytes};
 use kvstore_core::wire::{DecodeError, Writer};
 
 use super::Batch;
-use super::snapshots::is_replaced;
 
 /// All durable state except the log entries.
 ///
@@ -164,7 +163,7 @@ impl LogSummary {
         if first.index == LogIndex::ZERO || first.index > self.next_index() {
             return Some(format!("entry {} does not follow entry {}", first.index, self.state.last.0));
         }
-        if is_replaced(first.index, self.state.snapshot) {
+        if self.state.snapshot.is_some_and(|snapshot| first.index <= snapshot.index) {
             return Some(format!("entry {} is already covered by the snapshot", first.index));
         }
         let mut term = self.term_at(first.index.prev());

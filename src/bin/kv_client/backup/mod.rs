@@ -160,8 +160,7 @@ impl Target<'_> {
         match fill(&mut |chunk| writer.write(chunk)) {
             Ok(()) => Ok(writer.finish()?),
             Err(failure) => {
-                // Ignore cleanup errors: the original failure is the one to report.
-                _ = writer.abandon();
+                writer.abandon();
                 Err(failure)
             }
         }

@@ -8,7 +8,7 @@ use kvstore::kv::StateMachine;
 use kvstore_core::types::{ClientId, ClusterId, Incarnation};
 use kvstore_core::wire::client::Command;
 use kvstore_core::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload};
-use kvstore_storage::{FileReport, FileUse, Inspection, Recovered, SegmentReport};
+use kvstore_storage::{FileReport, FileUse, Inspection, Recovered, SegmentReport, TornTail};
 use kvstore_support::status_json;
 use kvstore_support::terminal::write_table;
 use serde_json::{Value, json};
@@ -72,10 +72,7 @@ impl<'a> Report<'a> {
         let (node, boot) = (recovered.node, recovered.boot);
         let mut words =
             format!("would start as node {node}, with a boot number above {boot}, at index {last}: {begins}");
-        if let Ok(start) = &self.inspection().verdict
-            && let Some(torn) = &start.torn
-        {
-            let (bytes, path, offset) = (torn.bytes, &torn.path, torn.offset);
+        if let Ok(Some(TornTail { path, offset, bytes })) = &self.inspection().verdict {
             words += &format!(
                 "; dropping a torn tail of {bytes} bytes at {path}:{offset}, which was never \
                      acknowledged"

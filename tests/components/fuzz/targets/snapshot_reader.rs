@@ -12,7 +12,7 @@ use kvstore_core::wire::client::users::{Access, Author, Grant, ROOT, Secret, Use
 use kvstore_core::wire::client::{Command, KeyRange, Operation, Write};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Entry, HardState, Member, Payload, Snapshot, SnapshotId};
-use kvstore_storage::{Batch, Storage, StorageEvent, StorageOptions};
+use kvstore_storage::{Batch, SnapshotCheck, Storage, StorageEvent, StorageOptions};
 use testkit::memory_disk::Memory;
 
 use super::source::Source;
@@ -139,7 +139,9 @@ fn read_file(bytes: &[u8], intact: &[u8]) {
                 Err(error) => return (state, Err(error)),
             }
         }
-        let snapshot = storage.received_snapshot().cloned();
+        let mut check = SnapshotCheck::begin(Some(id));
+        let fed = bytes.chunks(piece).try_for_each(|piece| check.feed(piece).map(drop));
+        let snapshot = fed.and_then(|()| check.finish()).ok();
         (state, Ok(snapshot))
     };
     let whole = read(bytes.len().max(1));
