@@ -14,7 +14,7 @@ use super::segment::{RecordKind, torn_tail};
 use super::snapshot_file::is_snapshot_name;
 use super::spares::{SPARE, is_recycled_name};
 use super::state::StoredBatch;
-use super::{OpenError, Recovered, StorageOptions, recovered, wal};
+use super::{MAX_SEGMENT_BYTES, OpenError, Recovered, StorageOptions, recovered, wal};
 
 /// The report that [`inspect`] returns.
 #[derive(Debug)]
@@ -131,10 +131,7 @@ fn last_options(disk: &mut impl Disk) -> StorageOptions {
     let mut names = disk.list().unwrap_or_default();
     names.retain(|name| name == SPARE || is_recycled_name(name));
     let sizes = names.iter().filter_map(|name| disk.open(name).and_then(|file| disk.size(&file)).ok());
-    sizes.max().map_or_else(StorageOptions::default, |segment_bytes| StorageOptions {
-        segment_bytes,
-        ..StorageOptions::default()
-    })
+    StorageOptions { segment_bytes: sizes.max().unwrap_or(MAX_SEGMENT_BYTES), ..StorageOptions::default() }
 }
 
 /// Runs the read-only part of recovery, to find out whether a node could start from this directory.
@@ -193,14 +190,14 @@ fn files(
     snapshot: Option<SnapshotId>,
     would_start: bool,
 ) -> Vec<FileReport> {
-    let useless = recovery::sort_files(disk, options, snapshot).map(|sorted| sorted.useless);
+    let useless =
+        recovery::sort_files(disk, options, snapshot).map(|sorted| sorted.useless).unwrap_or_default();
     let mut names = disk.list().unwrap_or_default();
     names.retain(|name| wal::segment_number(name).is_none());
     names.sort_unstable();
     let report = |name: String| {
         let size_bytes = disk.open(&name).and_then(|file| disk.size(&file)).ok();
-        let is_useless = useless.as_ref().is_ok_and(|useless| useless.contains(&name));
-        let is_useless = is_useless || recovery::UNFINISHED.contains(&name.as_str());
+        let is_useless = useless.contains(&name);
         let used_as = match name.as_str() {
             // A node that fails to start removes nothing, so even an obsolete file would stay.
             _ if is_useless && !would_start => FileUse::Ignored,

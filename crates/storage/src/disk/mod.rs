@@ -176,15 +176,25 @@ pub struct FileDisk {
 
 impl FileDisk {
     fn of(path: &Path, directory: File, lock: Option<File>, is_read_only: bool) -> Self {
-        let (directory, lock) = (Arc::new(directory), lock.map(Arc::new));
-        Self { path: path.to_owned(), directory, lock, is_read_only, workers: None }
+        Self {
+            path: path.to_owned(),
+            directory: Arc::new(directory),
+            lock: lock.map(Arc::new),
+            is_read_only,
+            workers: None,
+        }
     }
 
     /// Returns a second handle to this directory, for a worker thread. The directory stays locked until all
     /// handles are dropped.
     fn share(&self) -> Self {
-        let (directory, lock) = (Arc::clone(&self.directory), self.lock.clone());
-        Self { path: self.path.clone(), directory, lock, is_read_only: self.is_read_only, workers: None }
+        Self {
+            path: self.path.clone(),
+            directory: Arc::clone(&self.directory),
+            lock: self.lock.clone(),
+            is_read_only: self.is_read_only,
+            workers: None,
+        }
     }
 
     /// Opens and locks the directory `path`, creating it and its parents if needed.
@@ -361,12 +371,14 @@ impl Disk for FileDisk {
 
     fn list(&mut self) -> io::Result<Vec<String>> {
         // Skip subdirectories and names that are not UTF-8: kvstore creates neither.
-        let names = fs::read_dir(&self.path)?.map(|entry| {
+        let mut names = Vec::new();
+        for entry in fs::read_dir(&self.path)? {
             let entry = entry?;
-            let name = entry.file_name().into_string().ok();
-            Ok(name.filter(|_| !entry.file_type().is_ok_and(|kind| kind.is_dir())))
-        });
-        names.filter_map(Result::transpose).collect()
+            if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                names.extend(entry.file_name().into_string());
+            }
+        }
+        Ok(names)
     }
 
     fn create(&mut self, name: &str) -> io::Result<File> {

@@ -217,10 +217,9 @@ pub(super) fn read_segment<D: Disk>(
         }
     })?;
     if header.segment != number || header.size_bytes != size_bytes || size_bytes % PAGE_BYTES as u64 != 0 {
-        let (was, of) = (header.segment, header.size_bytes);
         let what = format!(
-            "the file's name or size ({size_bytes} bytes) does not match its header (segment {was}, {of} \
-             bytes)"
+            "the file's name or size ({size_bytes} bytes) does not match its header (segment {}, {} bytes)",
+            header.segment, header.size_bytes
         );
         return Err(damaged(disk, &name, 0, what));
     }
@@ -386,8 +385,11 @@ impl<F> Survey<F> {
         let start = snapshot.map_or(LogIndex::ZERO, |snapshot| snapshot.index);
         let oldest = segment_name(self.held[0].segment);
         if self.base > start {
-            let (first, last) = (start.next(), self.base);
-            let what = format!("entries {first} to {last} are missing: they were in earlier segments");
+            let what = format!(
+                "entries {} to {} are missing: they were in earlier segments",
+                start.next(),
+                self.base
+            );
             return Err(damaged(disk, &oldest, 0, what));
         }
         if start > self.summary.state.last.0 {
@@ -463,10 +465,8 @@ pub(super) fn read_snapshot(
 fn snapshot_error(disk: &impl Disk, name: &str, error: SnapshotFileError) -> OpenError {
     let path = disk.path_of(name);
     match error {
-        SnapshotFileError::Damaged { offset, what } => {
-            OpenError::Damaged { path, offset, what: what.to_owned() }
-        }
-        SnapshotFileError::NotASnapshot => OpenError::Damaged { path, offset: 0, what: error.to_string() },
+        SnapshotFileError::Damaged { offset, what } => damaged(disk, name, offset as usize, what),
+        SnapshotFileError::NotASnapshot => damaged(disk, name, 0, error.to_string()),
         SnapshotFileError::UnknownVersion(version) => {
             OpenError::UnknownVersion { path, version, read: snapshot_file::VERSION }
         }

@@ -346,9 +346,9 @@ pub(super) fn scan(bytes: &[u8], header: &SegmentHeader) -> Scan {
         scan.claimed = scan.claimed.max(record.header.link.synced_upto);
         scan.records.push(record);
     }
-    let later = (scan.end..bytes.len()).step_by(8);
-    let claims = later.filter_map(|offset| header_at(bytes, offset, header.salt()));
-    scan.claimed = claims.map(|claim| claim.link.synced_upto).fold(scan.claimed, u64::max);
+    for (_, later) in headers(bytes, scan.end, header.salt()) {
+        scan.claimed = scan.claimed.max(later.link.synced_upto);
+    }
     scan
 }
 
@@ -385,16 +385,16 @@ pub(super) struct DamagedScan {
     pub(super) claimed: u64,
 }
 
-/// Returns every intact record header in a segment, with its offset.
-fn headers(bytes: &[u8], salt: Salt) -> impl Iterator<Item = (usize, RecordHeader)> {
-    let offsets = (PAGE_BYTES..bytes.len()).step_by(8);
+/// Returns every intact record header in a segment from offset `start` on, with its offset.
+fn headers(bytes: &[u8], start: usize, salt: Salt) -> impl Iterator<Item = (usize, RecordHeader)> {
+    let offsets = (start..bytes.len()).step_by(8);
     offsets.filter_map(move |offset| Some((offset, header_at(bytes, offset, salt)?)))
 }
 
 /// Reads a segment like [`scan`], but continues after damage. `synced_upto` is the sync position from the
 /// header page, or 0 if that page is damaged.
 pub(super) fn scan_past_damage(bytes: &[u8], salt: Salt, synced_upto: u64) -> DamagedScan {
-    let headers: Vec<_> = headers(bytes, salt).collect();
+    let headers: Vec<_> = headers(bytes, PAGE_BYTES, salt).collect();
     let claimed = headers.iter().map(|(_, header)| header.link.synced_upto).fold(synced_upto, u64::max);
     let mut records: Vec<Remnant> = Vec::new();
     for (offset, header) in headers.into_iter().filter(|(_, header)| header.kind != RecordKind::Marker) {
@@ -430,7 +430,7 @@ pub(super) fn guess_salt(bytes: &[u8], segment: u64, expected: Option<Salt>) -> 
     let previous = [previous, expected.map_or(0, |salt| salt.previous)];
     let mut salts =
         incarnations.flat_map(|incarnation| previous.map(|previous| Salt { incarnation, segment, previous }));
-    salts.find(|salt| headers(bytes, *salt).next().is_some())
+    salts.find(|salt| headers(bytes, PAGE_BYTES, *salt).next().is_some())
 }
 
 /// Returns the byte range of an incomplete write after the last valid record, if there is one. If that write
