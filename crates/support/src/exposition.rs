@@ -28,8 +28,7 @@ impl Exposition {
 
     /// Starts a metric family. `kind` is `counter`, `gauge` or `histogram`.
     pub fn family(&mut self, kind: &str, name: &str, help: &str) {
-        self.name.clear();
-        self.name.extend([self.prefix, name]);
+        self.name = [self.prefix, name].concat();
         let name = &self.name;
         writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}").expect(NO_ERROR);
     }
@@ -106,7 +105,9 @@ impl Exposition {
             ("process_max_fds", "Limit on the open file descriptors of this process.", max_descriptors()),
         ] {
             self.family("gauge", name, help);
-            value.into_iter().for_each(|value| self.sample("", value));
+            if let Some(value) = value {
+                self.sample("", value);
+            }
         }
         self.text
     }

@@ -5,16 +5,24 @@ use std::time::Duration;
 
 /// Inclusive upper bounds of the default buckets, in nanoseconds: a 1-2-5 series from 50 us (fine enough to
 /// compare fast disks) to 5 s. Integer bounds keep recording cheap.
-const BOUNDS: [u64; 16] = {
-    let mut bounds = [50_000; 16];
-    let mut at = 1;
-    while at < bounds.len() {
-        // The series is 50, 100, 200, 500, 1000 and so on.
-        bounds[at] = if at % 3 == 0 { bounds[at - 1] / 2 * 5 } else { bounds[at - 1] * 2 };
-        at += 1;
-    }
-    bounds
-};
+const BOUNDS: [u64; 16] = [
+    50_000,
+    100_000,
+    200_000,
+    500_000,
+    1_000_000,
+    2_000_000,
+    5_000_000,
+    10_000_000,
+    20_000_000,
+    50_000_000,
+    100_000_000,
+    200_000_000,
+    500_000_000,
+    1_000_000_000,
+    2_000_000_000,
+    5_000_000_000,
+];
 
 /// Returns bounds for [`Histogram::with_bounds`] that start at `first` nanoseconds, and double each time.
 pub const fn doubling_bounds(first: u64) -> [u64; BOUNDS.len()] {

@@ -96,11 +96,9 @@ impl TrackedChange<'_> {
             }
             MemberChange::Remove { ids, .. } => (None, &ids[..], Goal::Leave),
         };
-        let records = reply.value.members.iter().map(|member| &member.record);
         let departures =
-            records.filter(|record| leaving.contains(&record.id)).map(|record| match record.goal {
-                found if found == Some(goal) => GoalStatus::InProgress,
-                _ => GoalStatus::GivenUp,
+            reply.value.members.iter().filter(|member| leaving.contains(&member.record.id)).map(|member| {
+                if member.record.goal == Some(goal) { GoalStatus::InProgress } else { GoalStatus::GivenUp }
             });
         let arrival = comes.map(|id| self.arrival(reply, id));
         departures.chain(arrival).max().unwrap_or(GoalStatus::Reached)

@@ -25,7 +25,6 @@ use std::io;
 use std::process::ExitCode;
 
 use arguments::{Arguments, asks_for_json};
-use clap::error::ErrorKind;
 use kvstore::client;
 use kvstore_core::types::{LeaseId, NodeId};
 use kvstore_storage::BackupError;
@@ -175,12 +174,11 @@ fn main() -> ExitCode {
 /// Handles a clap error, and returns the exit status. Help and version output succeed, and anything else is a
 /// one-line usage error.
 fn on_usage(error: &clap::Error) -> u8 {
-    let failure = match error.kind() {
-        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => match print_help(error) {
-            Ok(()) => return 0,
-            Err(error) => Failure::Output(error),
-        },
-        _ => Failure::Usage(one_line(error)),
+    let failure = if error.use_stderr() {
+        Failure::Usage(one_line(error))
+    } else {
+        let Err(error) = print_help(error) else { return 0 };
+        Failure::Output(error)
     };
     Output::new(asks_for_json(), false).failure(&failure)
 }

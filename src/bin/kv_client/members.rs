@@ -16,47 +16,43 @@ use kvstore_support::terminal::write_table;
 use serde_json::{Value, json};
 
 use crate::Failure;
-use crate::arguments::MemberCommand;
+use crate::arguments::{MemberCommand, Wait};
 
 impl MemberCommand {
     /// Returns the requested change and whether to wait for it, or `None` for `member list`.
     pub(crate) fn change(&self) -> Result<Option<(MemberChange, bool)>, Failure> {
-        let id = |id: &NodeId| match id {
+        let check = |id: NodeId| match id {
             NodeId(0) => Err(Failure::Usage("a node id must be 1 or more".to_owned())),
-            id => Ok(*id),
+            id => Ok(id),
         };
         let reachable = |text: &str| {
             let wrong =
                 || Failure::Usage(format!("{text:?} is not a HOST:PORT at which a node can be reached"));
             address::parse_reachable(text).ok_or_else(wrong)
         };
-        Ok(Some(match self {
+        let (change, Wait { wait }) = match *self {
             Self::List => return Ok(None),
-            Self::Add { id: new, address: None, read_only, wait } => {
-                (MemberChange::Add { id: id(new)?, read_only: *read_only }, wait.wait)
+            Self::Add { id, address: None, read_only, wait } => {
+                (MemberChange::Add { id: check(id)?, read_only }, wait)
             }
-            Self::Add { id: new, address: Some(at), read_only, wait } => {
-                let change = MemberChange::Invite {
-                    id: id(new)?,
-                    read_only: *read_only,
-                    address: reachable(at)?,
-                    metadata: Bytes::new(),
-                };
-                (change, wait.wait)
+            Self::Add { id, address: Some(ref at), read_only, wait } => {
+                let metadata = Bytes::new();
+                (MemberChange::Invite { id: check(id)?, read_only, address: reachable(at)?, metadata }, wait)
             }
-            Self::Promote { id: reader, wait } => (MemberChange::Promote { id: id(reader)? }, wait.wait),
+            Self::Promote { id, wait } => (MemberChange::Promote { id: check(id)? }, wait),
             Self::Replace { old, new, wait } => {
-                let new = new.as_ref().filter(|new| *new != old).map(id).transpose()?;
-                (MemberChange::Replace { old: id(old)?, new }, wait.wait)
+                let new = new.filter(|new| *new != old).map(check).transpose()?;
+                (MemberChange::Replace { old: check(old)?, new }, wait)
             }
-            Self::Move { id: moved, address: to, wait } => {
-                (MemberChange::Move { id: id(moved)?, address: reachable(to)? }, wait.wait)
+            Self::Move { id, ref address, wait } => {
+                (MemberChange::Move { id: check(id)?, address: reachable(address)? }, wait)
             }
-            Self::Remove { ids, force, wait } => {
-                let ids = ids.iter().flatten().map(id).collect::<Result<_, _>>()?;
-                (MemberChange::Remove { ids, force: *force }, wait.wait)
+            Self::Remove { ref ids, force, wait } => {
+                let ids = ids.concat().into_iter().map(check).collect::<Result<_, _>>()?;
+                (MemberChange::Remove { ids, force }, wait)
             }
-        }))
+        };
+        Ok(Some((change, wait)))
     }
 }
 

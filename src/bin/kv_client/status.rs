@@ -6,13 +6,12 @@ use std::io::{self, Write};
 use kvstore::client::unstable::NodeView;
 use kvstore_core::types::{ClusterId, LogIndex, NodeId, Term, in_words};
 use kvstore_core::wire::client::{NodeStatus, RoleName};
-use kvstore_net::tls::{NOTICE_SECONDS, day};
+use kvstore_net::tls::{NOTICE_SECONDS, day, unix_now};
 use kvstore_support::status_json;
 use kvstore_support::terminal::{print_error, write_table};
 use serde_json::{Value, json};
 
-use crate::arguments::seconds_left;
-use crate::output::{Object, no_fields, object};
+use crate::output::no_fields;
 
 const HEAD: [&str; 11] =
     ["ID", "ADDRESS", "ROLE", "TERM", "LEADER", "COMMIT", "APPLIED", "LAST", "LAG", "FREE", "VERSION"];
@@ -77,9 +76,10 @@ impl<'a> ClusterStatus<'a> {
                 let last_error = security.last_error.replace(char::is_control, " ");
                 writeln!(out, "WARNING: node {id}: {last_error}")?;
             }
-            let expires = security.certificate_expires.and_then(|expires| expires.try_into().ok());
-            if let Some(expires) = expires.filter(|expires| seconds_left(*expires) < NOTICE_SECONDS) {
-                let ends = if seconds_left(expires) > 0 { "expires on" } else { "expired on" };
+            if let Some(Ok(expires)) = security.certificate_expires.map(i64::try_from)
+                && expires < unix_now() + NOTICE_SECONDS
+            {
+                let ends = if expires > unix_now() { "expires on" } else { "expired on" };
                 let certificate = match security.expiring_ca.replace(char::is_control, " ").as_str() {
                     "" => format!("the certificate of node {id}"),
                     ca => format!("{ca} in the chain of node {id}"),
@@ -94,12 +94,11 @@ impl<'a> ClusterStatus<'a> {
         Ok(())
     }
 
-    pub(crate) fn json(&self) -> Object {
+    pub(crate) fn json(&self) -> Value {
         let nodes: Vec<Value> = self.nodes.iter().map(|node| self.node_json(node)).collect();
         let (leader, message) = (self.leader.map(status_json::id), self.sentence());
-        let object = object(
-            json!({ "ok": true, "leader": leader, "term": self.term.0, "message": message, "nodes": nodes }),
-        );
+        let object =
+            json!({ "ok": true, "leader": leader, "term": self.term.0, "message": message, "nodes": nodes });
         if self.has_leader() { object } else { no_fields(object, "no_leader", &message) }
     }
 
@@ -140,7 +139,7 @@ impl<'a> ClusterStatus<'a> {
     /// Describes one of several clusters by its node addresses, leader and id.
     fn describe(&self, cluster: ClusterId) -> String {
         let is_of_it = |status: &NodeStatus| status.cluster == Ok(cluster);
-        let nodes = self.nodes.iter().filter(|node| node.status.as_ref().is_ok_and(is_of_it));
+        let nodes = self.nodes.iter().filter(|node| node.status.iter().any(is_of_it));
         let addresses: Vec<&str> = nodes.map(|node| node.address.as_str()).collect();
         let leader = newest_leader(self.statuses().filter(|status| is_of_it(status)));
         let leader = leader.map_or_else(|| "no leader".to_owned(), |leader| format!("node {leader} leads"));
@@ -198,14 +197,15 @@ impl<'a> ClusterStatus<'a> {
         match &node.status {
             Err(_) => row.push("unreachable".into()),
             Ok(status) if status.cluster.is_err() => row.push("no-cluster".into()),
-            Ok(status) => {
-                row.push(status.role.as_str().into());
-                row.push(status.term.to_string());
-                row.push(or_nothing(status.leader));
-                let indexes = [status.commit, status.applied, status.last_index];
-                row.extend(indexes.map(|index| index.to_string()));
-                row.push(self.commit(status).0.saturating_sub(status.applied.0).to_string());
-            }
+            Ok(status) => row.extend([
+                status.role.as_str().into(),
+                status.term.to_string(),
+                or_nothing(status.leader),
+                status.commit.to_string(),
+                status.applied.to_string(),
+                status.last_index.to_string(),
+                self.commit(status).0.saturating_sub(status.applied.0).to_string(),
+            ]),
         }
         if let Ok(status) = &node.status {
             row.resize(HEAD.len() - 2, String::new());
@@ -221,9 +221,11 @@ impl<'a> ClusterStatus<'a> {
             Ok(status) => status_json::node(status, &node.warnings, address, self.commit(status)),
             Err(why) => {
                 let id = id.map(status_json::id);
-                let who = json!({ "id": id, "addr": address, "reachable": false, "message": why });
-                let unknown = FIELDS.map(|field| (field.to_owned(), Value::Null));
-                Value::Object(object(who).into_iter().chain(unknown).collect())
+                let mut object = json!({ "id": id, "addr": address, "reachable": false, "message": why });
+                for field in FIELDS {
+                    object[field] = Value::Null;
+                }
+                object
             }
         }
     }

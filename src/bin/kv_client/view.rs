@@ -126,12 +126,26 @@ impl ViewProxy {
     fn pass_on(&self, nodes: &[String], request: &str, browser: &mut TcpStream) -> io::Result<()> {
         let mut why = String::new();
         for node in nodes {
-            match NodeResponse::begin(node, &self.credential, request) {
-                Ok(response) => return response.pass_on(&self.origin, browser),
+            match self.ask(node, request) {
+                Ok((status_line, mut rest)) => {
+                    browser.write_all(&status_line)?;
+                    // Let the proxy's page read the response. The node cannot, because it does not know that origin.
+                    write!(browser, "Access-Control-Allow-Origin: {}\r\n", self.origin)?;
+                    return io::copy(&mut rest, browser).map(drop);
+                }
                 Err(error) => why += &format!("{node}: {error}\n"),
             }
         }
         respond(browser, &Response::line(502, why.trim_end()), &[])
+    }
+
+    /// Sends `request` to a node, trying each of its addresses in order.
+    fn ask(&self, node: &str, request: &str) -> io::Result<NodeResponse> {
+        let mut response = Err(io::Error::other("the name has no address"));
+        for address in node.to_socket_addrs()? {
+            response = response.or_else(|_| send(&address, self.credential.dial(node)?, request));
+        }
+        response
     }
 }
 
@@ -179,51 +193,23 @@ fn request(head: &Head) -> Result<(String, Option<String>), Response> {
     Ok((http1::get("localhost", &target, &headers), node))
 }
 
-/// A node's HTTP response, streamed over TLS.
-struct NodeResponse {
-    status_line: Vec<u8>,
-    rest: BufReader<BlockingTls<TcpStream>>,
-}
+/// The status line of a node's HTTP response, and the stream with the rest.
+type NodeResponse = (Vec<u8>, BufReader<BlockingTls<TcpStream>>);
 
-impl NodeResponse {
-    /// Sends `request` to a node, trying each of its addresses in order.
-    fn begin(node: &str, credential: &Credential, request: &str) -> io::Result<Self> {
-        let mut response = Err(io::Error::other("the name has no address"));
-        for address in node.to_socket_addrs()? {
-            response = Self::from(&address, credential.dial(node)?, request);
-            if response.is_ok() {
-                break;
-            }
-        }
-        response
+/// Sends `request` to `address`, and waits for the status line. Until that arrives, the caller can still
+/// try another address.
+fn send(address: &SocketAddr, tls: Tls, request: &str) -> io::Result<NodeResponse> {
+    let socket = TcpStream::connect_timeout(address, TIMEOUT)?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    let mut node = BlockingTls::new(socket, tls)?;
+    node.write_all(request.as_bytes())?;
+    let mut rest = BufReader::new(node);
+    let mut status_line = Vec::new();
+    rest.by_ref().take(http1::MAX_HEAD_BYTES as u64).read_until(b'\n', &mut status_line)?;
+    if !status_line.ends_with(b"\n") {
+        return Err(io::ErrorKind::UnexpectedEof.into());
     }
-
-    /// Sends `request` to `address`, and waits for the status line. Until that arrives, the caller can still
-    /// try another address.
-    fn from(address: &SocketAddr, tls: Tls, request: &str) -> io::Result<Self> {
-        let socket = TcpStream::connect_timeout(address, TIMEOUT)?;
-        socket.set_read_timeout(Some(TIMEOUT))?;
-        let mut node = BlockingTls::new(socket, tls)?;
-        node.write_all(request.as_bytes())?;
-        let mut response = Self { status_line: Vec::new(), rest: BufReader::new(node) };
-        response
-            .rest
-            .by_ref()
-            .take(http1::MAX_HEAD_BYTES as u64)
-            .read_until(b'\n', &mut response.status_line)?;
-        if !response.status_line.ends_with(b"\n") {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        Ok(response)
-    }
-
-    /// Relays the node's response to the browser. Adds a CORS header that lets the origin `reader` (the
-    /// proxy's page) read it, because the node does not know that origin.
-    fn pass_on(mut self, reader: &str, browser: &mut TcpStream) -> io::Result<()> {
-        browser.write_all(&self.status_line)?;
-        write!(browser, "Access-Control-Allow-Origin: {reader}\r\n")?;
-        io::copy(&mut self.rest, browser).map(drop)
-    }
+    Ok((status_line, rest))
 }
 
 #[cfg(test)]

@@ -18,7 +18,6 @@ use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use anyhow::Context;
-use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use kvstore::server::config::{Flags, ServerConfig};
 use kvstore::server::{self, Ports, Server, StartError, prepare_process};
@@ -91,29 +90,22 @@ fn main() -> ExitCode {
     let matches = command.clone().try_get_matches_from(&invocation.words);
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
-        Err(error) => return on_usage(&error, &invocation),
+        Err(error) if error.use_stderr() => return wrong_usage(&invocation.explain(&one_line(&error))),
+        // clap reports the help and the version as errors, but they go to stdout and succeed.
+        Err(help) => return after_printing(print_help(&help), ExitCode::SUCCESS),
     };
-    match cli {
-        Cli { command: Some(ServerCommand::Demo(flags)), .. } => demo::run(&flags),
-        Cli { command: Some(ServerCommand::Inspect(flags)), .. } => inspect::run(&flags),
-        Cli { command: Some(ServerCommand::Restore(flags)), .. } => restore::run(*flags),
-        Cli { command: Some(ServerCommand::Certs(flags)), .. } => certs::run(&flags),
-        Cli { command: Some(ServerCommand::Probe(flags)), .. } => probe::run(&flags),
-        Cli { command: Some(ServerCommand::Generate(flags)), .. } => {
-            exit_status(flags.run(command), &invocation)
-        }
-        Cli { node: Some(flags), ends_with, .. } => run_node(flags, ends_with, &invocation),
-        Cli { node: None, .. } => wrong_usage("--id and --port are required"),
+    match cli.command {
+        Some(ServerCommand::Demo(flags)) => demo::run(&flags),
+        Some(ServerCommand::Inspect(flags)) => inspect::run(&flags),
+        Some(ServerCommand::Restore(flags)) => restore::run(*flags),
+        Some(ServerCommand::Certs(flags)) => certs::run(&flags),
+        Some(ServerCommand::Probe(flags)) => probe::run(&flags),
+        Some(ServerCommand::Generate(flags)) => exit_status(flags.run(command), &invocation),
+        None => match cli.node {
+            Some(flags) => run_node(flags, cli.ends_with, &invocation),
+            None => wrong_usage("--id and --port are required"),
+        },
     }
-}
-
-/// Handles a clap error. Help and version output go to stdout and succeed, and anything else is a one-line
-/// usage error.
-fn on_usage(error: &clap::Error, invocation: &Invocation) -> ExitCode {
-    if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {
-        return after_printing(print_help(error), ExitCode::SUCCESS);
-    }
-    wrong_usage(&invocation.explain(&one_line(error)))
 }
 
 /// Flushes standard output and returns `status`. Returns a failure instead if printing failed for any reason

@@ -48,12 +48,9 @@ pub(crate) struct RestoreFlags {
     node: Flags,
 }
 
-/// The state machine to restore, after the term of its last entry.
-type RestoredState = (Term, StateMachine);
-
-/// Damage in the source data directory that prevents a restore.
+/// A reason not to restore from a source that could be read.
 #[derive(Debug, thiserror::Error)]
-enum DamageError {
+enum SourceError {
     #[error(
         "{}. Nothing was restored. Use the directory of another node or a newer backup if there is one, or add \
          --up-to-damage to restore up to log index {}",
@@ -68,17 +65,12 @@ enum DamageError {
         .0.offset
     )]
     NothingLeft(Damage),
-}
-
-/// The new cluster would start at a revision that the old one has already used.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "the data is at revision {old}, so the new cluster cannot start at revision {new}. Nothing was restored. Check \
+    /// The new cluster would start at a revision that the old one has already used.
+    #[error(
+        "the data is at revision {old}, so the new cluster cannot start at revision {new}. Nothing was restored. Check \
      this machine's clock, or pass --revision with a number above every revision that the old cluster has reached"
-)]
-struct RevisionError {
-    old: Revision,
-    new: Revision,
+    )]
+    Revision { old: Revision, new: Revision },
 }
 
 /// Verifies the source, creates the data directory, and prints the commands to run next.
@@ -92,22 +84,23 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
         true => read_directory(&file, up_to_damage),
         false => BackupFile::read(&file, skip_hash_check).map(|backup| {
             let notes = backup.notes();
-            (backup.cluster, (backup.term, backup.state), notes)
+            (backup.cluster, backup.term, backup.state, notes)
         }),
     };
     let typed = Cli::command().get_matches();
     let typed = typed.subcommand_matches("restore").expect("the subcommand is `restore`");
-    let made = found.and_then(|(origin, (term, state), mut notes)| {
+    let made = found.and_then(|(origin, term, state, mut notes)| {
         let (old, new) =
             (state.revision(), revision.map_or_else(|| revision_at(SystemTime::now()), Revision));
-        ensure!(old < new, RevisionError { old, new });
+        ensure!(old < new, SourceError::Revision { old, new });
         if state.has_unfinished_move() {
- notes += "\nWARNING: the data is from an unfinished live move, so it may lack keys and writes that etcd has.";
+            notes += "\nWARNING: the data is from an unfinished live move, so it may lack keys and writes \
+                      that etcd has.";
         }
         let cluster = origin.restored(rand::random());
-        let found = (term, state.into_restored(cluster, new));
-        let report = summary(&found, &notes, &config, &start_command(typed, &config.data_dir));
-        make(found, cluster, &config).map(|()| report)
+        let state = state.into_restored(cluster, new);
+        let report = summary(&state, &notes, &config, &start_command(typed, &config.data_dir));
+        make(term, state, cluster, &config).map(|()| report)
     });
     match made {
         Ok(report) => {
@@ -121,20 +114,19 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(error) => {
-            let is_complete = error.is::<DamageError>() || error.is::<RevisionError>();
-            let why = if is_complete { error.to_string() } else { rejection(&file, &error) };
+            let why = if error.is::<SourceError>() { error.to_string() } else { rejection(&file, &error) };
             print_error(format_args!("kvstore: {why}"));
             ExitCode::FAILURE
         }
     }
 }
 
-/// Reads a stopped node's snapshot and log, including uncommitted entries. Returns its cluster, its state, and
-/// text for the final report that says how complete the data is.
+/// Reads a stopped node's snapshot and log, including uncommitted entries. Returns its cluster, its last term,
+/// its state, and text for the final report that says how complete the data is.
 fn read_directory(
     directory: &Path,
     up_to_damage: bool,
-) -> anyhow::Result<(ClusterId, RestoredState, String)> {
+) -> anyhow::Result<(ClusterId, Term, StateMachine, String)> {
     let _progress = watch_reading();
     let mut disk = FileDisk::read_only(directory)?;
     let inspection = inspect(&mut disk);
@@ -155,7 +147,7 @@ fn read_directory(
         whole_state(snapshot, entries, SessionLimits::STANDARD)?
     else {
         let damage = first_damage.context("the directory contains no cluster data")?;
-        return Err(DamageError::NothingLeft(damage).into());
+        return Err(SourceError::NothingLeft(damage).into());
     };
     let whole_log = format!(
         "\nThe whole log was restored, up to index {index} of term {term}. Writes that this node had \
@@ -169,13 +161,13 @@ fn read_directory(
             describe_loss(&loss)
         ),
         (Some(loss), _) if up_to_damage => format!("\nWARNING: {}.", describe_loss(&loss)),
-        (Some(loss), _) => return Err(DamageError::NeedsConsent(loss).into()),
+        (Some(loss), _) => return Err(SourceError::NeedsConsent(loss).into()),
         (None, Some(Damage { path, offset })) => {
             format!("\n{path} is damaged at offset {offset}, but no data is lost.{whole_log}")
         }
         (None, None) => whole_log,
     };
-    Ok((state.cluster(), (term, state), notes))
+    Ok((state.cluster(), term, state, notes))
 }
 
 fn describe_loss(Loss { damage: Damage { path, offset }, last_kept, last_known }: &Loss) -> String {
@@ -190,7 +182,7 @@ fn describe_loss(Loss { damage: Damage { path, offset }, last_kept, last_known }
 
 /// Writes the new data directory from a source that has been fully verified. On failure, removes the
 /// directory if this call created it, unless a concurrent restore filled it first.
-fn make((term, state): RestoredState, cluster: ClusterId, config: &ServerConfig) -> anyhow::Result<()> {
+fn make(term: Term, state: StateMachine, cluster: ClusterId, config: &ServerConfig) -> anyhow::Result<()> {
     reject_directories_in(&config.data_dir)?;
     let member = Member { id: config.node, incarnation: Incarnation(rand::random()) };
     let voter = (member, config.advertise.clone());
@@ -222,7 +214,7 @@ fn reject_directories_in(place: &Path) -> Result<(), BackupError> {
     }
 }
 
-fn summary((_, state): &RestoredState, notes: &str, config: &ServerConfig, start: &str) -> String {
+fn summary(state: &StateMachine, notes: &str, config: &ServerConfig, start: &str) -> String {
     let (node, directory) = (config.node, config.data_dir.display());
     let revision = state.revision();
     let (keys, sessions) = (state.key_count(), state.session_count());

@@ -148,9 +148,11 @@ impl Cluster {
             }
         });
         let line = self.wait_for_line(node, since, |line| line.contains("listening on") || line == end)?;
-        let last = self.log.iter().rfind(|line| line.node == node && line.text != end);
-        let last = last.map_or("it logged nothing", |line| line.text.as_str());
-        ensure!(line.text != end, "node {} did not start: {last}", node + 1);
+        if line.text == end {
+            let lines = self.lines_since(since, |text| text != end);
+            let last = lines.iter().rfind(|line| line.node == node);
+            bail!("node {} did not start: {}", node + 1, last.map_or("it logged nothing", |line| &line.text));
+        }
         Ok(())
     }
 
@@ -227,7 +229,7 @@ impl Cluster {
 
     /// Connects a client that has all nodes as endpoints.
     pub fn client(&self) -> Result<Client> {
-        let endpoints: Vec<String> = (0..self.nodes.len()).map(|node| self.endpoint(node)).collect();
+        let endpoints = self.nodes.iter().map(|node| node.port.address());
         Ok(Client::connect(Options::new(endpoints).with_timeout(TIMEOUT))?)
     }
 

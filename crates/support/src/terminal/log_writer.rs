@@ -9,7 +9,7 @@
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
-use std::sync::mpsc::{self, Receiver, SyncSender, TrySendError};
+use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::time::Duration;
 use std::{env, panic, thread};
 
@@ -194,7 +194,7 @@ impl Write for LogWriter {
         }
         match self.queue.try_send(Order::Line(bytes)) {
             Ok(()) => self.dropped = 0,
-            Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => self.dropped += 1,
+            Err(_) => self.dropped += 1,
         }
         Ok(line.len())
     }

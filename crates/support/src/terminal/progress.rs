@@ -12,8 +12,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Prints progress to stderr once per second, starting after two seconds, until it is dropped.
 pub struct ProgressReporter {
-    /// Dropping this sender stops the thread.
-    end: Option<Sender<()>>,
+    /// A message on this channel stops the thread.
+    end: Sender<()>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -40,13 +40,13 @@ impl ProgressReporter {
                 _ = writeln!(stderr());
             }
         });
-        Self { end: Some(end), thread: Some(thread) }
+        Self { end, thread: Some(thread) }
     }
 }
 
 impl Drop for ProgressReporter {
     fn drop(&mut self) {
-        drop(self.end.take());
+        _ = self.end.send(());
         if let Some(thread) = self.thread.take() {
             _ = thread.join();
         }

@@ -8,6 +8,7 @@ mod user;
 
 use std::env;
 use std::ffi::OsString;
+use std::fmt::Display;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::time::Duration;
 
@@ -55,51 +56,50 @@ const USAGE: &str = "kv_client --port P[,P...] [OPTIONS] COMMAND";
 /// The help heading that separates the global options from those of a subcommand.
 const COMMON: &str = "Global options";
 
-/// Makes the options for TLS available after the subcommand too.
-fn make_tls_global(option: Arg) -> Arg {
-    let is_for_tls = matches!(option.get_id().as_str(), "cacert" | "cert" | "key_of_cert");
-    if is_for_tls { option.global(true).help_heading(COMMON) } else { option }
+/// Makes an option available after the subcommand too.
+fn make_global(option: Arg) -> Arg {
+    option.global(true).help_heading(COMMON)
 }
 
 /// Sends one request to a kvstore cluster.
 #[derive(Debug, Parser)]
 #[command(name = "kv_client", version, after_help = AFTER_HELP, override_usage = USAGE)]
 #[command(arg_required_else_help = false)]
-#[command(mut_args = make_tls_global)]
+#[command(mut_args = make_global)]
 pub(crate) struct Arguments {
     /// Ports of nodes on --host. One live node is enough; list more to tolerate failures. Reads go to the
     /// first reachable node
-    #[arg(long, value_name = "P[,P...]", global = true, help_heading = COMMON)]
+    #[arg(long, value_name = "P[,P...]")]
     port: Vec<String>,
     /// The host that --port refers to [default: 127.0.0.1]
-    #[arg(long, global = true, help_heading = COMMON)]
+    #[arg(long)]
     host: Option<String>,
     /// Node addresses or URLs, instead of or in addition to --port [default: $KVSTORE_ENDPOINTS]
-    #[arg(long, value_name = "URL[,...]", global = true, help_heading = COMMON)]
+    #[arg(long, value_name = "URL[,...]")]
     endpoints: Vec<String>,
     #[command(flatten)]
     tls: DialFlags,
     /// Your user, for a cluster that has authentication on. Without a password, asks for it [default: $KVSTORE_USER]
-    #[arg(long, value_name = "NAME[:PASSWORD]", global = true, help_heading = COMMON)]
+    #[arg(long, value_name = "NAME[:PASSWORD]")]
     user: Option<String>,
     /// Timeout in milliseconds for the whole command, including retries and failover. It applies to each
     /// request of a command that sends several, and does not limit a watch or the wait for a lock [default:
     /// 20000; 60000 for `snapshot` and `backup`]
-    #[arg(long, value_name = "T", global = true, help_heading = COMMON)]
+    #[arg(long, value_name = "T")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400_000))]
     timeout_ms: Option<u64>,
     /// Client id for this write (1 to 64 bytes). Together with --seq, it makes the write safe to repeat
-    #[arg(long, value_name = "C", global = true, help_heading = COMMON)]
+    #[arg(long, value_name = "C")]
     client_id: Option<OsString>,
     /// Sequence number of this write under --client-id, 1 or more
-    #[arg(long, value_name = "S", global = true, help_heading = COMMON)]
+    #[arg(long, value_name = "S")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     seq: Option<u64>,
     /// Read KEY, PREFIX, NAME or a session ID as hexadecimal, which is how --json prints binary data
-    #[arg(long, global = true, help_heading = COMMON)]
+    #[arg(long)]
     hex: bool,
     /// Print one JSON object per line instead of text
-    #[arg(long, global = true, help_heading = COMMON)]
+    #[arg(long)]
     pub(crate) json: bool,
     #[command(subcommand)]
     pub(crate) command: ClientCommand,
@@ -190,7 +190,7 @@ pub(crate) enum ClientCommand {
     History {
         /// First set how long a revision is kept after the next one, such as 1h [initially 10m]
         #[arg(long, value_name = "D", value_parser = coordination::duration, conflicts_with = "max_bytes")]
-        max_age: Option<std::time::Duration>,
+        max_age: Option<Duration>,
         /// First limit the history to N bytes [initially only the quota limits it]
         #[arg(long, value_name = "N")]
         max_bytes: Option<u64>,
@@ -397,7 +397,6 @@ impl Arguments {
     /// Parses the command line and the environment. Returns an error for invalid usage, and also for `--help`
     /// and `--version`.
     pub(crate) fn from_command_line() -> Result<Self, clap::Error> {
-        let invalid = |message| Self::command().error(ErrorKind::InvalidValue, message);
         if let Some(message) = removed_tls_setting("--tls", &["KVSTORE_TLS"], "--cacert, --cert and --key") {
             return Err(invalid(message));
         }
@@ -412,12 +411,15 @@ impl Arguments {
     fn read(words: Vec<OsString>, environment: Option<OsString>) -> Result<Self, clap::Error> {
         let last_is_literal =
             words.iter().position(|word| word == "--").is_some_and(|at| at + 1 < words.len());
-        let arguments = Self::try_parse_from(words)?.check()?;
+        let arguments = Self::try_parse_from(words)?;
+        if let Some(message) = arguments.conflict() {
+            return Err(invalid(message));
+        }
         if matches!(arguments.command, ClientCommand::Generate(_)) {
             return Ok(arguments);
         }
-        let nodes = find_nodes(&arguments.port, arguments.host.as_deref(), &arguments.endpoints, environment);
-        let nodes = nodes.map_err(|message| Self::command().error(ErrorKind::InvalidValue, message))?;
+        let nodes = find_nodes(&arguments.port, arguments.host.as_deref(), &arguments.endpoints, environment)
+            .map_err(invalid)?;
         Ok(Self { nodes, last_is_literal, ..arguments })
     }
 
@@ -460,10 +462,8 @@ impl Arguments {
         if !self.hex {
             return Ok(bytes.to_vec());
         }
-        let pair = |pair: &[u8]| {
-            let digits = std::str::from_utf8(pair).ok().filter(|digits| !digits.starts_with('+'))?;
-            u8::from_str_radix(digits, 16).ok().filter(|_| pair.len() == 2)
-        };
+        let digit = |byte: &u8| char::from(*byte).to_digit(16);
+        let pair = |pair: &[u8]| Some((digit(&pair[0])? * 16 + digit(pair.get(1)?)?) as u8);
         let name: Option<Vec<u8>> = bytes.chunks(2).map(pair).collect();
         let shown = String::from_utf8_lossy(bytes);
         name.ok_or_else(|| format!("--hex: {shown} does not consist of pairs of hexadecimal digits"))
@@ -488,38 +488,28 @@ impl Arguments {
         matches!(&self.command, ClientCommand::Backup { file, .. } if self.is_stream(file))
     }
 
-    /// Returns a usage error if the options conflict with each other or do not apply to the subcommand.
-    fn check(self) -> Result<Self, clap::Error> {
-        use ErrorKind::{ArgumentConflict, MissingRequiredArgument, WrongNumberOfValues};
-        let wrong = |kind, message: &str| Err(Self::command().error(kind, message));
+    /// Returns an error message if the options conflict with each other or do not apply to the subcommand.
+    fn conflict(&self) -> Option<&'static str> {
         if self.hex && !self.command.has_name() {
-            return wrong(
-                ArgumentConflict,
-                "--hex applies only to commands that take a key, a prefix, a name or a session id",
-            );
+            return Some("--hex applies only to commands that take a key, a prefix, a name or a session id");
         }
         if self.client_id.is_some() != self.seq.is_some() {
-            return wrong(MissingRequiredArgument, "--client-id and --seq must be given together");
+            return Some("--client-id and --seq must be given together");
         }
         if self.client_id.is_some() && !self.command.is_write() {
-            return wrong(
-                ArgumentConflict,
+            return Some(
                 "--client-id and --seq apply only to single writes, such as put, delete, cas and txn",
             );
         }
         match &self.command {
             ClientCommand::Cas(cas) if cas.absent == cas.third.is_some() => {
-                wrong(WrongNumberOfValues, "cas takes KEY OLD NEW, or --absent KEY NEW")
+                Some("cas takes KEY OLD NEW, or --absent KEY NEW")
             }
-            ClientCommand::Backup { keep: Some(_), .. } => wrong(
-                ArgumentConflict,
+            ClientCommand::Backup { keep: Some(_), .. } => Some(
                 "--keep was removed: give each backup its own file name, and delete old files with `find -mtime`",
             ),
-            ClientCommand::Bench(load) => match load.conflict() {
-                Some(message) => wrong(ArgumentConflict, message),
-                None => Ok(self),
-            },
-            _ => Ok(self),
+            ClientCommand::Bench(load) => load.conflict(),
+            _ => None,
         }
     }
 }
@@ -534,9 +524,8 @@ impl Cas {
     }
 }
 
-/// Returns the seconds from now to the Unix time `until`. The result is negative if that time has passed.
-pub(crate) fn seconds_left(until: i64) -> i64 {
-    until.saturating_sub(unix_now())
+fn invalid(message: impl Display) -> clap::Error {
+    Arguments::command().error(ErrorKind::InvalidValue, message)
 }
 
 /// Returns whether `--json` is on the command line, even if the rest of it cannot be parsed.
@@ -551,7 +540,7 @@ pub(crate) fn bytes(argument: &OsString) -> Vec<u8> {
 
 /// Parses a client id: either a name, or an ephemeral id in the form that [`ClientId`] displays.
 pub(crate) fn parse_client_id(bytes: &[u8]) -> Result<ClientId, Error> {
-    if let Some(ephemeral) = std::str::from_utf8(bytes).ok().and_then(parse_ephemeral_id) {
+    if let Some(ephemeral) = str::from_utf8(bytes).ok().and_then(parse_ephemeral_id) {
         return Ok(ephemeral);
     }
     let name = ClientName::new(bytes).ok_or_else(|| {

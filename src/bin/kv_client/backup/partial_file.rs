@@ -15,8 +15,10 @@ pub(super) struct PartialFile(Arc<Mutex<Option<PathBuf>>>);
 impl PartialFile {
     /// Installs signal handlers that remove the unfinished file before the process exits.
     pub(super) fn removed_if_killed() -> io::Result<Self> {
-        let path = Arc::new(Mutex::new(None::<PathBuf>));
-        let mut signals = Signals::new(deadly_signals())?;
+        let path = Arc::default();
+        // Leave out the signals that this process was started to ignore, such as SIGHUP under `nohup`.
+        let deadly = [SIGHUP, SIGINT, SIGQUIT, SIGTERM].into_iter().filter(|signal| !ignores_signal(*signal));
+        let mut signals = Signals::new(deadly)?;
         pid_one::stop_exiting_on_signal();
         let leftover = Self(Arc::clone(&path));
         thread::Builder::new().name("signals".to_owned()).spawn(move || {
@@ -45,10 +47,4 @@ impl PartialFile {
         *path = Some(path_of(&begun));
         Ok(begun)
     }
-}
-
-/// Returns the common termination signals, except those that this process was started to ignore (such as
-/// SIGHUP under `nohup`).
-fn deadly_signals() -> Vec<i32> {
-    [SIGHUP, SIGINT, SIGQUIT, SIGTERM].into_iter().filter(|signal| !ignores_signal(*signal)).collect()
 }

@@ -27,7 +27,6 @@ const MAX_CONCURRENT_DIALS: usize = 256;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One client, with its own connections.
-#[derive(Debug)]
 struct BenchClient {
     driver: Driver,
     requests: BTreeMap<CallId, InFlightRequest>,
@@ -38,7 +37,6 @@ struct BenchClient {
 }
 
 /// A request in flight.
-#[derive(Debug)]
 struct InFlightRequest {
     task: Task,
     /// When the request was scheduled to be sent. Its latency is measured from this time.
@@ -59,13 +57,6 @@ pub(super) struct Load<'a> {
     pub(super) on_interval: &'a mut dyn FnMut(&Interval, Option<NodeId>),
 }
 
-/// The number of clients, and the number of requests in flight per client.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Concurrency {
-    pub(super) clients: usize,
-    pub(super) pipeline: usize,
-}
-
 /// The benchmark's clients, and the event loop that drives them.
 ///
 /// Invariants: `free` names each working client once for every further request that it may have in flight.
@@ -75,7 +66,10 @@ pub(super) struct Clients {
     registry: Arc<Registry>,
     clock: Clock,
     options: Options,
-    size: Concurrency,
+    /// The number of clients that send requests.
+    working: usize,
+    /// The number of requests in flight per working client.
+    pipeline: usize,
     /// The working clients, followed by one client for each idle connection.
     clients: Vec<BenchClient>,
     free: VecDeque<usize>,
@@ -91,22 +85,23 @@ pub(super) struct Clients {
 impl Clients {
     /// Creates the clients. Each starts at a different endpoint, which spreads reads over all of the given
     /// nodes.
-    pub(super) fn new(options: &Options, size: Concurrency) -> io::Result<Self> {
+    pub(super) fn new(options: &Options, working: usize, pipeline: usize) -> io::Result<Self> {
         let socket_poll = SocketPoll::new()?;
         let mut this = Self {
             registry: Arc::new(socket_poll.registry().try_clone()?),
             socket_poll,
             clock: Clock::start(),
             options: options.clone(),
-            size,
+            working,
+            pipeline,
             clients: Vec::new(),
-            free: (0..size.clients * size.pipeline).map(|request| request / size.pipeline).collect(),
+            free: (0..working * pipeline).map(|request| request / pipeline).collect(),
             ready: Vec::new(),
             next_due: Instant::MAX,
             finished: Vec::new(),
             leader: None,
         };
-        for client in 0..size.clients {
+        for client in 0..working {
             let mut endpoints = options.endpoints.clone();
             endpoints.rotate_left(client % options.endpoints.len());
             this.add(&endpoints);
@@ -133,9 +128,9 @@ impl Clients {
     /// nodes, and could otherwise measure different clusters.
     pub(super) fn use_one_cluster(&mut self) {
         let (first, others) = self.clients.split_first_mut().expect("there is at least one client");
-        others
-            .iter_mut()
-            .for_each(|other| other.driver.dispatcher_mut().use_cluster_of(first.driver.dispatcher()));
+        for other in others {
+            other.driver.dispatcher_mut().use_cluster_of(first.driver.dispatcher());
+        }
     }
 
     pub(super) fn now(&mut self) -> Instant {
@@ -156,7 +151,7 @@ impl Clients {
                 (load.on_interval)(load.measurements.end_interval(now), self.leader);
                 next_interval += load.interval;
             }
-            let all_are_free = self.free.len() == self.size.clients * self.size.pipeline;
+            let all_are_free = self.free.len() == self.working * self.pipeline;
             if next_request.is_none() && all_are_free && self.finished.is_empty() {
                 load.measurements.on_end(now);
                 if load.measurements.interval_has_responses() {
@@ -190,7 +185,7 @@ impl Clients {
 
     /// Returns the number of open idle connections.
     pub(super) fn idle(&self) -> usize {
-        self.dispatchers(self.size.clients).filter(|dispatcher| dispatcher.is_connected()).count()
+        self.dispatchers(self.working).filter(|dispatcher| dispatcher.is_connected()).count()
     }
 
     /// Returns the dispatchers of the clients from index `first` on.

@@ -13,7 +13,6 @@ use super::arguments::DistributionName;
 const THETA: f64 = 0.99;
 
 /// Chooses the key of each request. Keys are numbered from 0.
-#[derive(Debug)]
 pub(super) enum Distribution {
     /// Every key is equally likely.
     Uniform { keys: u64 },
@@ -59,7 +58,6 @@ impl Distribution {
 }
 
 /// A generator of zipfian ranks. Rank 0 is the most likely.
-#[derive(Debug)]
 pub(super) struct Zipfian {
     items: u64,
     zeta: f64,

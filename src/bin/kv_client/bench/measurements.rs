@@ -42,10 +42,6 @@ impl Latencies {
     pub(super) fn max(&self) -> f64 {
         self.0.max() as f64 / 1e3
     }
-
-    fn clear(&mut self) {
-        self.0.reset();
-    }
 }
 
 /// The measurements of one progress interval.
@@ -64,6 +60,8 @@ pub(super) struct Interval {
 }
 
 /// The measurements of a whole run.
+///
+/// Invariant: `began` is no later than the last response, which is no later than `ended`.
 #[derive(Debug, Default)]
 pub(super) struct Measurements {
     pub(super) latencies: Latencies,
@@ -79,34 +77,21 @@ pub(super) struct Measurements {
     /// The number of retries of requests that eventually succeeded.
     pub(super) resent: u64,
     pub(super) intervals: Vec<Interval>,
-    clock: Timestamps,
     recent: Latencies,
-}
-
-/// The timestamps of a run. Invariant: `began` is no later than the last response, which is no later than
-/// `ended`.
-#[derive(Debug, Default)]
-struct Timestamps {
     began: Instant,
     /// When the latest response arrived, or the start of the run if none has.
     last_response: Instant,
     /// When the run ended, or the time of the latest response while it is still running.
     ended: Instant,
-    longest_gap: Duration,
+    /// The longest time in which no client got a response, including the gaps at the start and end of the run.
+    pub(super) longest_gap: Duration,
     interval_began: Instant,
     failures_before: u64,
 }
 
 impl Measurements {
     pub(super) fn new(now: Instant) -> Self {
-        let clock = Timestamps {
-            began: now,
-            last_response: now,
-            ended: now,
-            interval_began: now,
-            ..Timestamps::default()
-        };
-        Self { clock, ..Self::default() }
+        Self { began: now, last_response: now, ended: now, interval_began: now, ..Self::default() }
     }
 
     pub(super) fn on_response(&mut self, now: Instant, latency: Duration, outcome: Outcome, attempts: u32) {
@@ -120,15 +105,15 @@ impl Measurements {
         self.latencies.record(latency);
         self.recent.record(latency);
         self.on_end(now);
-        self.clock.last_response = now;
+        self.last_response = now;
     }
 
     /// Records `now` as the end of the run. The time since the last response counts towards the longest gap
     /// between responses.
     pub(super) fn on_end(&mut self, now: Instant) {
-        let gap = now.since(self.clock.last_response);
-        self.clock.longest_gap = self.clock.longest_gap.max(gap);
-        self.clock.ended = now;
+        let gap = now.since(self.last_response);
+        self.longest_gap = self.longest_gap.max(gap);
+        self.ended = now;
     }
 
     pub(super) fn on_error(&mut self, error: Error) {
@@ -143,18 +128,18 @@ impl Measurements {
     pub(super) fn end_interval(&mut self, now: Instant) -> &Interval {
         let failures = self.failures();
         let interval = Interval {
-            at: now.since(self.clock.began),
-            length: now.since(self.clock.interval_began),
+            at: now.since(self.began),
+            length: now.since(self.interval_began),
             responses: self.recent.count(),
             p50_us: self.recent.at(0.5),
             p99_us: self.recent.at(0.99),
             max_us: self.recent.max(),
-            failures: failures - self.clock.failures_before,
+            failures: failures - self.failures_before,
         };
-        self.recent.clear();
-        (self.clock.interval_began, self.clock.failures_before) = (now, failures);
-        self.intervals.push(interval);
-        &self.intervals[self.intervals.len() - 1]
+        self.recent.0.reset();
+        self.interval_began = now;
+        self.failures_before = failures;
+        self.intervals.push_mut(interval)
     }
 
     pub(super) fn interval_has_responses(&self) -> bool {
@@ -167,17 +152,11 @@ impl Measurements {
 
     /// Returns the time from the start of the run to its end.
     pub(super) fn duration(&self) -> Duration {
-        self.clock.ended.since(self.clock.began)
+        self.ended.since(self.began)
     }
 
     pub(super) fn responses_per_second(&self) -> f64 {
         self.responses as f64 / self.duration().as_secs_f64().max(1e-9)
-    }
-
-    /// Returns the longest time in which no client got a response, including the gaps at the start and end of
-    /// the run.
-    pub(super) fn longest_gap(&self) -> Duration {
-        self.clock.longest_gap
     }
 }
 
@@ -203,11 +182,11 @@ mod tests {
         for millis in [1_010, 1_020, 1_320, 1_330] {
             measurements.on_response(at(millis), Duration::from_millis(1), Outcome::Done, 1);
         }
-        assert_eq!(measurements.longest_gap(), Duration::from_millis(300));
+        assert_eq!(measurements.longest_gap, Duration::from_millis(300));
         assert_eq!(measurements.duration(), Duration::from_millis(330));
         measurements.on_end(at(2_000));
         assert_eq!(
-            measurements.longest_gap(),
+            measurements.longest_gap,
             Duration::from_millis(670),
             "the gap at the end of the run counts"
         );

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use arguments::{BenchArguments, Op};
-use clients::{Clients, Concurrency, Load};
+use clients::{Clients, Load};
 use kvstore::client::{Client, Error, Options};
 use kvstore_core::time::Duration;
 use kvstore_net as net;
@@ -44,7 +44,7 @@ const MAX_FAILED_TIMEOUTS: u32 = 12;
 
 /// How many requests the warm-up sends at a time. TLS handshakes are slow on both sides, so if all
 /// clients connected together, many dials would time out and be repeated.
-const MAX_CONCURRENT_CONNECTS: usize = 64;
+const MAX_CONCURRENT_CONNECTS: u64 = 64;
 
 /// Runs the benchmark, and returns whether every request succeeded.
 pub(crate) fn run(arguments: &BenchArguments, options: &Options, json: bool) -> Result<bool, Failure> {
@@ -57,12 +57,12 @@ pub(crate) fn run(arguments: &BenchArguments, options: &Options, json: bool) -> 
         print(report::Result { arguments, measurements, deliveries: None, unsent: 0, idle: 0 }, json)?;
         return Ok(measurements.failures() == 0);
     }
-    let size = Concurrency { clients: arguments.clients as usize, pipeline: arguments.pipeline as usize };
-    let mut clients = Clients::new(options, size).map_err(cannot_run)?;
+    let clients =
+        Clients::new(options, arguments.clients as usize, arguments.pipeline as usize).map_err(cannot_run)?;
     let workload = Workload::new(arguments.op, &arguments.data, rand::random());
     let timeout = options.timeout * MAX_FAILED_TIMEOUTS;
-    let mut bench = Bench { arguments, clients: &mut clients, workload, is_over, timeout };
-    bench.connect(size.clients * size.pipeline)?;
+    let mut bench = Bench { arguments, clients, workload, is_over, timeout };
+    bench.connect((arguments.clients * arguments.pipeline).into())?;
     bench.open_idle()?;
     if arguments.data.fill {
         bench.fill()?;
@@ -70,11 +70,13 @@ pub(crate) fn run(arguments: &BenchArguments, options: &Options, json: bool) -> 
     let watchers =
         (arguments.op == Op::Watch).then(|| Watchers::start(options, arguments.watchers.unwrap_or(1)));
     let watchers = watchers.transpose()?;
-    let (mut measurements, unsent) = bench.measure(until)?;
+    report::heading(&report::describe(arguments));
+    let (mut measurements, unsent) =
+        bench.load(arguments.rate, until, &mut Workload::next, &mut report::progress)?;
     let deliveries = watchers.map(|watchers| watchers.finish(|error| measurements.on_error(error)));
     let (deliveries, idle) = (deliveries.as_ref(), bench.clients.idle());
     print(report::Result { arguments, measurements: &measurements, deliveries, unsent, idle }, json)?;
-    clients.close_sessions().map_err(cannot_run)?;
+    bench.clients.close_sessions().map_err(cannot_run)?;
     Ok(measurements.failures() == 0)
 }
 
@@ -98,7 +100,7 @@ fn connect_blocking(options: &Options, count: u32) -> Result<Vec<Client>, Error>
 /// The state shared by the benchmark's three phases.
 struct Bench<'a> {
     arguments: &'a BenchArguments,
-    clients: &'a mut Clients,
+    clients: Clients,
     workload: Workload,
     is_over: Arc<AtomicBool>,
     /// How long a benchmark phase may go without a successful request before it is stopped.
@@ -108,17 +110,18 @@ struct Bench<'a> {
 impl Bench<'_> {
     /// Warms up by sending as many requests as can be in flight. Capacity is used in FIFO order, so every
     /// client opens its connections. The first request goes alone, and decides which cluster is measured.
-    fn connect(&mut self, requests: usize) -> Result<(), Failure> {
-        let batches = (1..requests).step_by(MAX_CONCURRENT_CONNECTS);
-        let mut sizes = batches.map(|begun| MAX_CONCURRENT_CONNECTS.min(requests - begun));
+    fn connect(&mut self, requests: u64) -> Result<(), Failure> {
         self.warm_up(1)?;
         self.clients.use_one_cluster();
-        sizes.try_for_each(|size| self.warm_up(size))
+        for begun in (1..requests).step_by(MAX_CONCURRENT_CONNECTS as usize) {
+            self.warm_up(MAX_CONCURRENT_CONNECTS.min(requests - begun))?;
+        }
+        Ok(())
     }
 
-    fn warm_up(&mut self, requests: usize) -> Result<(), Failure> {
-        let pace = (None, StopCondition::Count(requests as u64));
-        let (measurements, _) = self.load(pace, &mut Workload::next, &mut |_, _| {})?;
+    fn warm_up(&mut self, requests: u64) -> Result<(), Failure> {
+        let (measurements, _) =
+            self.load(None, StopCondition::Count(requests), &mut Workload::next, &mut |_, _| {})?;
         all_answered(measurements)
     }
 
@@ -141,21 +144,15 @@ impl Bench<'_> {
             workload.put(next_key - 1)
         };
         let (measurements, _) =
-            self.load((None, StopCondition::Count(keys)), &mut put_next, &mut report::progress)?;
+            self.load(None, StopCondition::Count(keys), &mut put_next, &mut report::progress)?;
         all_answered(measurements)
     }
 
-    /// Runs the measured phase. Returns its measurements, and the number of requests that were due but never
-    /// sent.
-    fn measure(&mut self, until: StopCondition) -> Result<(Measurements, u64), Failure> {
-        let arguments = self.arguments;
-        report::heading(&report::describe(arguments));
-        self.load((arguments.rate, until), &mut Workload::next, &mut report::progress)
-    }
-
+    /// Runs one phase. Returns its measurements, and the number of requests that were due but never sent.
     fn load(
         &mut self,
-        (rate, until): (Option<u64>, StopCondition),
+        rate: Option<u64>,
+        until: StopCondition,
         next: &mut dyn FnMut(&mut Workload) -> Task,
         on_interval: &mut dyn FnMut(&Interval, Option<kvstore_core::types::NodeId>),
     ) -> Result<(Measurements, u64), Failure> {

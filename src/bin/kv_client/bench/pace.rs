@@ -16,7 +16,6 @@ pub(super) enum StopCondition {
 /// In a closed loop, a request is due as soon as a client has capacity for it. In an open loop (`--rate`),
 /// request n is due n / rate seconds after the start, and any wait for capacity counts towards its
 /// latency.
-#[derive(Debug)]
 pub(super) struct Pace {
     began: Instant,
     /// Requests per second for an open loop, or `None` for a closed loop.

@@ -13,7 +13,6 @@ use super::measurements::{Interval, Measurements};
 use super::watchers::Deliveries;
 
 /// Everything that the benchmark's summary reports.
-#[derive(Clone, Copy, Debug)]
 pub(super) struct Result<'a> {
     pub(super) arguments: &'a BenchArguments,
     pub(super) measurements: &'a Measurements,
@@ -55,11 +54,12 @@ impl Result<'_> {
         writeln!(out, "{}", describe(self.arguments))?;
         writeln!(out, "  {responses} responses in {seconds:.3} s, {rate:.0} per second")?;
         let latencies = &measurements.latencies;
-        let shown = [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999)];
-        let mut columns: Vec<String> =
-            shown.iter().map(|(name, share)| format!("{name} {:.0}", latencies.at(*share))).collect();
-        columns.push(format!("max {:.0}", latencies.max()));
-        writeln!(out, "  latency in us: {}", columns.join(", "))?;
+        let [p50, p90, p99, p999] = [0.5, 0.9, 0.99, 0.999].map(|share| latencies.at(share));
+        let max = latencies.max();
+        writeln!(
+            out,
+            "  latency in us: p50 {p50:.0}, p90 {p90:.0}, p99 {p99:.0}, p99.9 {p999:.0}, max {max:.0}"
+        )?;
         if let Some(deliveries @ Deliveries { latencies, .. }) = self.deliveries {
             let (events, rate) = (latencies.count(), deliveries.per_second());
             let (p50, p99) = (latencies.at(0.5), latencies.at(0.99));
@@ -68,7 +68,7 @@ impl Result<'_> {
                 "  {events} events, {rate:.0} per second; put to event in us: p50 {p50:.0}, p99 {p99:.0}"
             )?;
         }
-        let gap = measurements.longest_gap().as_secs_f64() * 1e3;
+        let gap = measurements.longest_gap.as_secs_f64() * 1e3;
         writeln!(out, "  longest gap between two acknowledgements: {gap:.1} ms")?;
         let errors = measurements.errors.iter().map(|(word, count)| format!(" {word} {count}"));
         let errors = errors.collect::<Vec<_>>().join(",");
@@ -89,7 +89,7 @@ impl Result<'_> {
         let BenchArguments { op, clients, pipeline, rate, data, .. } = self.arguments;
         let measurements = self.measurements;
         let latencies = &measurements.latencies;
-        let curve = curve_shares().map(|share| json!([share, latencies.at(share)])).collect::<Vec<Value>>();
+        let curve = curve_shares().map(|share| json!([share, latencies.at(share)])).collect::<Value>();
         let intervals = measurements.intervals.iter().map(|interval| {
             json!({
                 "at_s": interval.at.as_secs_f64(),
@@ -117,12 +117,12 @@ impl Result<'_> {
             "p99_us": latencies.at(0.99),
             "p999_us": latencies.at(0.999),
             "max_us": latencies.max(),
-            "longest_gap_ms": measurements.longest_gap().as_secs_f64() * 1e3,
+            "longest_gap_ms": measurements.longest_gap.as_secs_f64() * 1e3,
             "errors": measurements.errors.values().sum::<u64>(),
             "errors_by_word": measurements.errors,
             "unknown": measurements.unknown,
             "curve_us": curve,
-            "intervals": intervals.collect::<Vec<Value>>(),
+            "intervals": intervals.collect::<Value>(),
         });
         if let Some(deliveries) = self.deliveries {
             object["watchers"] = json!(self.arguments.watchers.unwrap_or(1));

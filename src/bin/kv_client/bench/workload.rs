@@ -17,7 +17,6 @@ use super::watchers::with_timestamp;
 const VALUES: usize = 4096;
 
 /// One benchmark request.
-#[derive(Debug)]
 pub(super) struct Task {
     /// The number of the key, counted from 0.
     pub(super) key: u64,
@@ -32,7 +31,6 @@ pub(super) enum TaskKind {
 }
 
 /// A generator of benchmark requests.
-#[derive(Debug)]
 pub(super) struct Workload {
     op: Op,
     /// The percentage of requests that are reads, for `Op::Mixed`.

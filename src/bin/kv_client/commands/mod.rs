@@ -98,8 +98,7 @@ impl Runner<'_> {
             ClientCommand::Lock(lock) => self.lock(lock),
             ClientCommand::Elect(elect) => self.elect(elect),
             ClientCommand::Compact { revision } => {
-                let reply = self.write(Operation::Compact { revision: Revision(*revision) })?;
-                done(self.output.done(&reply))
+                done(self.output.done(&self.write(Operation::Compact { revision: Revision(*revision) })?))
             }
             ClientCommand::History { max_age, max_bytes } => self.history(*max_age, *max_bytes),
             ClientCommand::Status => self.status(),
@@ -118,7 +117,7 @@ impl Runner<'_> {
                     {
                         Ok(NOT_DONE)
                     }
-                    backup => done(self.output.backup(&backup?)),
+                    backup => done(self.output.snapshot(&backup?)),
                 }
             }
             ClientCommand::Transfer { id } => done(self.output.done(&self.client.transfer(*id)?)),
@@ -255,11 +254,10 @@ impl Runner<'_> {
     fn delete_prefix(&mut self, prefix: &OsString) -> Result<u8, Failure> {
         let keys = KeyRange::prefix(self.arguments.name(prefix)?);
         let reply = self.transact(Txn::default().then(DeleteRange::new(keys)))?;
-        let deleted = reply.value.results.iter().map(|result| match result {
-            OpResult::Delete { deleted, .. } => *deleted,
-            _ => 0,
-        });
-        done(self.output.deleted(deleted.sum(), &reply))
+        let [OpResult::Delete { deleted, .. }] = reply.value.results[..] else {
+            return Err(Error::unexpected_result().into());
+        };
+        done(self.output.deleted(deleted, &reply))
     }
 
     fn delete(&mut self, key: &OsString) -> Result<u8, Failure> {
@@ -307,6 +305,7 @@ impl Runner<'_> {
                     Ok(reply) if reported.contains(&(reply.node, reply.value)) => {}
                     Ok(reply) => {
                         reported.push((reply.node, reply.value));
+                        let reply = reply.map(|id| (id.index, id.bytes));
                         ignore_broken_pipe(self.output.snapshot(&reply).and_then(|()| self.output.flush()))?;
                     }
                     Err(error) => {

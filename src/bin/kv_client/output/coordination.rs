@@ -10,7 +10,7 @@ use kvstore_core::wire::client::{
 };
 use serde_json::{Value, json};
 
-use super::{Object, Output, fields, no_fields, object, put_bytes, put_pair, scan_field};
+use super::{Output, fields, no_fields, put_bytes, scan_field, with_pair};
 
 impl Output {
     /// Prints which branch of a transaction ran, and then one line for each of its operations.
@@ -19,8 +19,8 @@ impl Output {
         let summary = if *succeeded { "OK" } else { "mismatch: a condition does not hold" };
         if self.json {
             let mut object = fields(reply);
-            object.insert("succeeded".into(), json!(succeeded));
-            object.insert("results".into(), results.iter().map(result_object).map(Value::Object).collect());
+            object["succeeded"] = json!(succeeded);
+            object["results"] = results.iter().map(result_object).collect();
             return self.object(if *succeeded { object } else { no_fields(object, "mismatch", summary) });
         }
         writeln!(self.out, "{summary}{}", if reply.cached { " (cached)" } else { "" })?;
@@ -39,9 +39,9 @@ impl Output {
         let (revision, is_put) = (pair.mod_revision.0, *kind == EventKind::Put);
         let name = if is_put { "put" } else { "delete" };
         if self.json {
-            let mut object = object(json!({ "ok": true, "type": name, "revision": revision }));
+            let mut object = json!({ "ok": true, "type": name, "revision": revision });
             match is_put {
-                true => put_pair(&mut object, pair, true),
+                true => object = with_pair(object, pair, true),
                 false => put_bytes(&mut object, "key", &pair.key),
             }
             if let Some(previous) = previous {
@@ -59,9 +59,7 @@ impl Output {
     /// Prints the value that the leader of an election has published, and flushes it.
     pub(crate) fn leader(&mut self, leader: &KeyValue) -> io::Result<()> {
         if self.json {
-            let mut object = object(json!({ "ok": true, "token": leader.create_revision.0 }));
-            put_pair(&mut object, leader, true);
-            self.object(object)?;
+            self.object(with_pair(json!({ "ok": true, "token": leader.create_revision.0 }), leader, true))?;
         } else {
             writeln!(self.out, "{}", scan_field(&leader.value))?;
         }
@@ -98,8 +96,13 @@ impl Output {
     /// Prints the range of revisions in the history, and its size and age.
     pub(crate) fn history(&mut self, reply: &Reply<HistoryInfo>) -> io::Result<()> {
         let HistoryInfo { oldest, bytes, max_bytes, age_ms, max_age_ms, .. } = reply.value;
-        let more = json!({ "oldest_revision": oldest.0, "bytes": bytes, "max_bytes": max_bytes, "age_ms": age_ms,
- "max_age_ms": max_age_ms });
+        let more = json!({
+            "oldest_revision": oldest.0,
+            "bytes": bytes,
+            "max_bytes": max_bytes,
+            "age_ms": age_ms,
+            "max_age_ms": max_age_ms,
+        });
         let revision = reply.revision;
         let words = format_args!(
             "oldest_revision={oldest} revision={revision} bytes={bytes} max_bytes={max_bytes} age_ms={age_ms} \
@@ -118,15 +121,12 @@ fn operation_name(result: &OpResult) -> &'static str {
     }
 }
 
-fn result_object(result: &OpResult) -> Object {
-    let mut object = object(json!({ "type": operation_name(result) }));
-    match result {
-        OpResult::Range(range) => {
-            object.insert("found".into(), json!(!range.pairs.is_empty()));
-            range.pairs.iter().for_each(|pair| put_pair(&mut object, pair, true));
-        }
-        OpResult::Delete { deleted, .. } => _ = object.insert("deleted".into(), json!(deleted)),
-        _ => {}
+fn result_object(result: &OpResult) -> Value {
+    let name = operation_name(result);
+    match (result, result.pairs()) {
+        (OpResult::Range(_), [pair]) => with_pair(json!({ "type": name, "found": true }), pair, true),
+        (OpResult::Range(_), _) => json!({ "type": name, "found": false }),
+        (OpResult::Delete { deleted, .. }, _) => json!({ "type": name, "deleted": deleted }),
+        _ => json!({ "type": name }),
     }
-    object
 }

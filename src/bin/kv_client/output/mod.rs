@@ -14,16 +14,13 @@ use std::io::{self, BufWriter, Write};
 use kvstore::client::{Error, Rejection, Reply, WriteId};
 use kvstore_core::types::{ClientId, LeaseId};
 use kvstore_core::wire::client::{KeyValue, MemberList, Outcome, RangeResult, SessionInfo, StoreError};
-use kvstore_core::wire::entry::SnapshotId;
 use kvstore_support::status_json;
 use kvstore_support::terminal::{print_error, shell_word, stderr, stdout, write_table};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::backup::Summary;
 use crate::status::ClusterStatus;
 use crate::{Failure, members};
-
-pub(crate) type Object = Map<String, Value>;
 
 /// Prints results in the requested format.
 pub(crate) struct Output {
@@ -50,9 +47,7 @@ impl Output {
         if !self.json {
             return writeln!(self.out, "{words}");
         }
-        let mut reported = fields(reply);
-        reported.extend(object(more));
-        self.object(reported)
+        self.object(with_fields(fields(reply), more))
     }
 
     /// Prints `OK` for a put, or `OK (cached)` if it had already been applied. JSON also has the key's lease.
@@ -89,9 +84,7 @@ impl Output {
     /// Prints a key's value. With `raw`, omits the trailing newline.
     pub(crate) fn value<T>(&mut self, pair: &KeyValue, raw: bool, reply: &Reply<T>) -> io::Result<()> {
         if self.json {
-            let mut object = fields(reply);
-            put_pair(&mut object, pair, true);
-            return self.object(object);
+            return self.object(with_pair(fields(reply), pair, true));
         }
         self.out.write_all(&pair.value)?;
         if raw { Ok(()) } else { self.out.write_all(b"\n") }
@@ -123,7 +116,7 @@ impl Output {
             let mut object = no_fields(fields(reply), "mismatch", &format!("mismatch: {shown}"));
             if let Some(value) = current {
                 put_bytes(&mut object, "value", value);
-                object.insert("truncated".into(), json!(truncated));
+                object["truncated"] = json!(truncated);
             }
             return self.object(object);
         }
@@ -141,9 +134,7 @@ impl Output {
     pub(crate) fn pairs(&mut self, page: &Reply<RangeResult>, with_values: bool) -> io::Result<()> {
         for pair in &page.value.pairs {
             if self.json {
-                let mut object = fields(page);
-                put_pair(&mut object, pair, with_values);
-                self.object(object)?;
+                self.object(with_pair(fields(page), pair, with_values))?;
             } else if with_values {
                 writeln!(self.out, "{}\t{}", scan_field(&pair.key), scan_field(&pair.value))?;
             } else {
@@ -170,9 +161,9 @@ impl Output {
         for session in &reply.value {
             let mut object = fields(reply);
             put_bytes(&mut object, "client_id", session.name.as_bytes());
-            object.insert("last_seq".into(), json!(session.last_sequence.0));
-            object.insert("kept_results".into(), json!(session.kept_results));
-            object.insert("last_write".into(), json!(session.last_write.0));
+            object["last_seq"] = json!(session.last_sequence.0);
+            object["kept_results"] = json!(session.kept_results);
+            object["last_write"] = json!(session.last_write.0);
             self.object(object)?;
         }
         Ok(())
@@ -181,7 +172,7 @@ impl Output {
     /// Prints the member list.
     pub(crate) fn members(&mut self, reply: &Reply<MemberList>) -> io::Result<()> {
         match self.json {
-            true => writeln!(self.out, "{}", members::json(reply)),
+            true => self.object(members::json(reply)),
             false => members::print(&reply.value, &mut self.out),
         }
     }
@@ -192,15 +183,8 @@ impl Output {
         self.print_result(reply, json!({ "message": reply.value }), format_args!("OK{colon}{}", reply.value))
     }
 
-    /// Prints the index and size of a snapshot that a node has saved.
-    pub(crate) fn snapshot(&mut self, reply: &Reply<SnapshotId>) -> io::Result<()> {
-        let SnapshotId { index, bytes, .. } = reply.value;
-        let words = format_args!("OK node={} index={index} bytes={bytes}", reply.node);
-        self.print_result(reply, json!({ "index": index.0, "bytes": bytes }), words)
-    }
-
-    /// Prints the log index and size of a completed backup.
-    pub(crate) fn backup(&mut self, reply: &Reply<Summary>) -> io::Result<()> {
+    /// Prints the log index and size of a snapshot that a node has saved, or of a completed backup.
+    pub(crate) fn snapshot(&mut self, reply: &Reply<Summary>) -> io::Result<()> {
         let (index, bytes) = reply.value;
         let words = format_args!("OK node={} index={index} bytes={bytes}", reply.node);
         self.print_result(reply, json!({ "index": index.0, "bytes": bytes }), words)
@@ -209,10 +193,10 @@ impl Output {
     /// Prints an error, and returns the exit status for it.
     pub(crate) fn failure(&mut self, failure: &Failure) -> u8 {
         let (status, word) = match failure {
-            Failure::Client(error) | Failure::Node { error, .. } | Failure::ChangeUnknown(error) => {
-                (exit_status(error), error.code())
-            }
-            Failure::LeasedPutUnknown { error, .. } => (exit_status(error), error.code()),
+            Failure::Client(error)
+            | Failure::Node { error, .. }
+            | Failure::ChangeUnknown(error)
+            | Failure::LeasedPutUnknown { error, .. } => (exit_status(error), error.code()),
             Failure::Preparation { error, .. } => {
                 (4, if error.is_definite() { error.code() } else { "timed_out" })
             }
@@ -233,31 +217,36 @@ impl Output {
             | Failure::Torn
             | Failure::Signals(_) => (4, "backup"),
         };
-        let identity = match failure {
-            Failure::Client(Error::Unknown { identity, .. })
-            | Failure::LeasedPutUnknown { error: Error::Unknown { identity, .. }, .. } => identity.as_ref(),
-            _ => None,
-        };
+        let mut message = failure.to_string();
+        let mut object = details(failure);
+        if let Failure::Client(error) | Failure::LeasedPutUnknown { error, .. } = failure
+            && let Error::Unknown { reason, identity: Some(WriteId { client, sequence }), .. } = error
+        {
+            let client = client_id_bytes(client);
+            put_bytes(&mut object, "client_id", &client);
+            object["seq"] = json!(sequence.0);
+            message = format!(
+                "outcome unknown: {reason}; to retry, send the same command with --client-id {} --seq {sequence}",
+                shell_word(&client)
+            );
+            if let Failure::LeasedPutUnknown { lease, .. } = failure {
+                message += &format!(", and --lease {lease} in place of --ttl");
+            }
+        }
         // The message may contain text from a node, which must not be able to send escape sequences to the
         // terminal.
-        let message = message(failure, identity).replace(char::is_control, " ");
+        let message = message.replace(char::is_control, " ");
         print_error(format_args!("kv_client: {message}"));
         if self.json {
-            let mut object = no_fields(Object::new(), word, &message);
-            if let Some(WriteId { client, sequence }) = identity {
-                put_bytes(&mut object, "client_id", &client_id_bytes(client));
-                object.insert("seq".into(), json!(sequence.0));
-            }
-            object.extend(details(failure));
             // Ignore a failure to write the JSON object, because the error has already been printed on
             // stderr.
-            let _ = self.object(object).and_then(|()| self.flush());
+            _ = self.object(no_fields(object, word, &message)).and_then(|()| self.flush());
         }
         status
     }
 
-    fn object(&mut self, object: Object) -> io::Result<()> {
-        writeln!(self.out, "{}", Value::Object(object))
+    fn object(&mut self, object: Value) -> io::Result<()> {
+        writeln!(self.out, "{object}")
     }
 }
 
@@ -293,29 +282,9 @@ fn exit_status(error: &Error) -> u8 {
     }
 }
 
-/// Returns the error message for stderr. For an unknown outcome, it includes the options that retry the
-/// write.
-fn message(failure: &Failure, identity: Option<&WriteId>) -> String {
-    let (error, lease) = match failure {
-        Failure::Client(error) => (error, String::new()),
-        Failure::LeasedPutUnknown { lease, error } => {
-            (error, format!(", and --lease {lease} in place of --ttl"))
-        }
-        _ => return failure.to_string(),
-    };
-    let (Error::Unknown { reason, .. }, Some(WriteId { client, sequence })) = (error, identity) else {
-        return failure.to_string();
-    };
-    let client = shell_word(&client_id_bytes(client));
-    format!(
-        "outcome unknown: {reason}; to retry, send the same command with --client-id {client} --seq \
-         {sequence}{lease}"
-    )
-}
-
 /// Returns the JSON fields that a script needs to recover from this failure.
-fn details(failure: &Failure) -> Object {
-    object(match failure {
+fn details(failure: &Failure) -> Value {
+    match failure {
         Failure::Client(Error::Store(StoreError::Compacted { oldest })) => {
             json!({ "oldest_revision": oldest.0 })
         }
@@ -327,7 +296,7 @@ fn details(failure: &Failure) -> Object {
         }
         Failure::LeasedPutUnknown { lease, .. } => json!({ "lease": lease.to_string() }),
         _ => json!({}),
-    })
+    }
 }
 
 /// Returns a client id in the form that `--client-id` accepts.
@@ -338,51 +307,50 @@ fn client_id_bytes(client: &ClientId) -> Vec<u8> {
     }
 }
 
-fn fields<T>(reply: &Reply<T>) -> Object {
-    object(json!({
+fn fields<T>(reply: &Reply<T>) -> Value {
+    json!({
         "ok": true,
         "revision": reply.revision.0,
         "index": reply.index.0,
         "node": status_json::id(reply.node),
         "attempts": reply.attempts,
         "cached": reply.cached,
-    }))
+    })
 }
 
-pub(crate) fn no_fields(mut object: Object, word: &str, message: &str) -> Object {
-    object.insert("ok".into(), json!(false));
-    object.insert("error".into(), json!(word));
-    object.insert("message".into(), json!(message));
-    object
+pub(crate) fn no_fields(object: Value, word: &str, message: &str) -> Value {
+    with_fields(object, json!({ "ok": false, "error": word, "message": message }))
 }
 
 /// Adds a key and its metadata to `object`. `lease` is null if the key has none.
-fn put_pair(object: &mut Object, pair: &KeyValue, with_value: bool) {
-    put_bytes(object, "key", &pair.key);
+fn with_pair(mut object: Value, pair: &KeyValue, with_value: bool) -> Value {
+    put_bytes(&mut object, "key", &pair.key);
     if with_value {
-        put_bytes(object, "value", &pair.value);
+        put_bytes(&mut object, "value", &pair.value);
     }
-    object.insert("create_revision".into(), json!(pair.create_revision.0));
-    object.insert("mod_revision".into(), json!(pair.mod_revision.0));
-    object.insert("version".into(), json!(pair.version));
-    object.insert("lease".into(), json!((pair.lease != LeaseId::NONE).then(|| pair.lease.to_string())));
+    object["create_revision"] = json!(pair.create_revision.0);
+    object["mod_revision"] = json!(pair.mod_revision.0);
+    object["version"] = json!(pair.version);
+    object["lease"] = json!((pair.lease != LeaseId::NONE).then(|| pair.lease.to_string()));
+    object
 }
 
-fn put_bytes(object: &mut Object, name: &str, bytes: &[u8]) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => object.insert(name.into(), json!(text)),
+fn put_bytes(object: &mut Value, name: &str, bytes: &[u8]) {
+    match str::from_utf8(bytes) {
+        Ok(text) => object[name] = json!(text),
         Err(_) => {
             let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-            object.insert(format!("{name}_hex"), json!(hex))
+            object[format!("{name}_hex")] = json!(hex);
         }
-    };
+    }
 }
 
-pub(crate) fn object(value: Value) -> Object {
-    match value {
-        Value::Object(object) => object,
-        other => unreachable!("json! with braces makes an object, not {other}"),
+/// Adds the fields of the object `more` to `object`, and replaces those of the same name.
+fn with_fields(mut object: Value, more: Value) -> Value {
+    if let (Value::Object(fields), Value::Object(more)) = (&mut object, more) {
+        fields.extend(more);
     }
+    object
 }
 
 #[cfg(test)]
@@ -391,9 +359,9 @@ mod tests {
 
     #[test]
     fn bytes_in_json_are_text_or_hexadecimal() {
-        let mut object = Object::new();
+        let mut object = json!({});
         put_bytes(&mut object, "value", "grün".as_bytes());
         put_bytes(&mut object, "key", b"\xff\x00");
-        assert_eq!(Value::Object(object), json!({ "value": "grün", "key_hex": "ff00" }));
+        assert_eq!(object, json!({ "value": "grün", "key_hex": "ff00" }));
     }
 }

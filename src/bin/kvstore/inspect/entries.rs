@@ -1,8 +1,8 @@
 //! Formats log entries for `kvstore inspect --entries`.
 
-use std::str::FromStr;
+use std::ops::RangeInclusive;
 
-use kvstore_core::types::{LeaseId, LogIndex, in_words};
+use kvstore_core::types::{LeaseId, in_words};
 use kvstore_core::wire::client::{
     Command, Compare, CompareTarget, KeyRange, Op, Operation, RangeEnd, Relation, StorageLimits, Txn, Write,
 };
@@ -15,33 +15,15 @@ const SHOWN_BYTES: usize = 40;
 const SHOWN_ITEMS: usize = 4;
 
 /// An inclusive range of log indexes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Span {
-    first: u64,
-    last: u64,
-}
+pub(super) type Span = RangeInclusive<u64>;
 
-impl Span {
-    pub(super) fn contains(self, index: LogIndex) -> bool {
-        (self.first..=self.last).contains(&index.0)
-    }
-}
-
-impl FromStr for Span {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let malformed = || format!("{text:?} is not a range of indexes: use A..B, A.., ..B or A");
-        let end = |text: &str, open: u64| match text {
-            "" => Ok(open),
-            text => text.parse().map_err(|_| malformed()),
-        };
-        let (first, last) = match text.split_once("..") {
-            _ if text.is_empty() => return Err(malformed()),
-            Some((first, last)) => (end(first, 0)?, end(last, u64::MAX)?),
-            None => (end(text, 0)?, end(text, 0)?),
-        };
-        if last < first { Err(malformed()) } else { Ok(Self { first, last }) }
+/// Parses `A..B`, `A..`, `..B` or `A`.
+pub(super) fn parse_span(text: &str) -> Result<Span, String> {
+    let end = |text: &str, open| if text.is_empty() { Ok(open) } else { text.parse() };
+    let (first, last) = text.split_once("..").unwrap_or((text, text));
+    match (end(first, 0), end(last, u64::MAX)) {
+        (Ok(first), Ok(last)) if first <= last && !text.is_empty() => Ok(first..=last),
+        _ => Err(format!("{text:?} is not a range of indexes: use A..B, A.., ..B or A")),
     }
 }
 
@@ -199,7 +181,7 @@ mod tests {
 
     #[test]
     fn span_parses_every_range_form() {
-        let span = |text: &str| text.parse::<Span>().map(|span| (span.first, span.last)).ok();
+        let span = |text: &str| parse_span(text).map(Span::into_inner).ok();
         assert_eq!(span("3..7"), Some((3, 7)));
         assert_eq!(span("3.."), Some((3, u64::MAX)));
         assert_eq!(span("..7"), Some((0, 7)));

@@ -32,7 +32,7 @@ pub(crate) struct InspectFlags {
     #[arg(value_name = "DIR|FILE")]
     path: PathBuf,
     /// Also prints the log entries in this inclusive range of indexes. Either end may be omitted.
-    #[arg(long, value_name = "A..B")]
+    #[arg(long, value_name = "A..B", value_parser = entries::parse_span)]
     entries: Option<Span>,
     /// Accepts a file in etcd's format that has no checksum, such as member/snap/db.
     #[arg(long)]
@@ -62,12 +62,12 @@ pub(crate) fn run(flags: &InspectFlags) -> ExitCode {
             if !flags.json {
                 return ExitCode::FAILURE;
             }
-            let (directory, message) = (flags.path.display().to_string(), error.to_string());
-            let object = json!({ "directory": directory, "would_start": null, "message": message });
+            let directory = flags.path.to_string_lossy();
+            let object = json!({ "directory": directory, "would_start": null, "message": error.to_string() });
             return after_printing(writeln!(stdout(), "{object}"), ExitCode::FAILURE);
         }
     };
-    let report = Report::new(&flags.path, &findings, flags.entries);
+    let report = Report { path: &flags.path, findings: &findings, span: flags.entries.clone() };
     let printed = match flags.json {
         true => writeln!(stdout(), "{}", report.json()),
         false => report.print(&mut stdout()),
@@ -112,14 +112,12 @@ impl Findings {
         };
         let recovered = inspection.recovered.as_ref();
         let state = recovered.and_then(|found| found.snapshot.as_ref()).map(read);
-        let commands =
-            recovered.map(|found| check_commands(&found.entries).map_err(|error| error.to_string()));
         let writable = FileDisk::check_writable(path, used_files(&inspection));
         let rejections = [
             inspection.verdict.as_ref().err().map(|error| with_advice(error)),
             recovered.and_then(|found| StartError::of_removed(found, path)).map(|error| with_advice(&error)),
             state.as_ref().and_then(|state| state.as_ref().err().cloned()),
-            commands.and_then(Result::err),
+            recovered.and_then(|found| check_commands(&found.entries).err()).map(|error| error.to_string()),
             writable.err().map(|error| error.to_string()),
         ];
         Ok(Self { inspection, state, rejection: rejections.into_iter().flatten().next() })

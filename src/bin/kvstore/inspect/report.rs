@@ -7,7 +7,7 @@ use std::path::Path;
 use kvstore::kv::StateMachine;
 use kvstore_core::types::{ClientId, ClusterId, Incarnation};
 use kvstore_core::wire::client::Command;
-use kvstore_core::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload};
+use kvstore_core::wire::entry::{Configuration, Entry, Member, Payload};
 use kvstore_storage::{FileReport, FileUse, Inspection, Recovered, SegmentReport, TornTail};
 use kvstore_support::status_json;
 use kvstore_support::terminal::write_table;
@@ -18,9 +18,9 @@ use super::entries::{FIELDS, Span, describe};
 
 /// The report on one data directory.
 pub(super) struct Report<'a> {
-    path: &'a Path,
-    findings: &'a Findings,
-    span: Option<Span>,
+    pub(super) path: &'a Path,
+    pub(super) findings: &'a Findings,
+    pub(super) span: Option<Span>,
 }
 
 /// A named session's last sequence number in the snapshot, and its writes in the log after the snapshot.
@@ -28,14 +28,10 @@ pub(super) struct Report<'a> {
 struct Named {
     in_snapshot: Option<u64>,
     writes: u64,
-    last_sequence: u64,
+    in_log: Option<u64>,
 }
 
 impl<'a> Report<'a> {
-    pub(super) fn new(path: &'a Path, findings: &'a Findings, span: Option<Span>) -> Self {
-        Self { path, findings, span }
-    }
-
     fn inspection(&self) -> &'a Inspection {
         &self.findings.inspection
     }
@@ -63,11 +59,14 @@ impl<'a> Report<'a> {
         let Some(recovered) = self.recovered() else {
             return "would start as a new node: the directory holds no node data".to_owned();
         };
-        let snapshot = recovered.snapshot.as_ref().map(|found| found.snapshot.index.0);
         let last = last_index(recovered);
-        let begins = match snapshot {
-            Some(index) => format!("the snapshot at index {index} and {} after it", self.count_entries()),
-            None => self.count_entries(),
+        let entries = match recovered.entries.len() {
+            1 => "1 entry".to_owned(),
+            count => format!("{count} entries"),
+        };
+        let begins = match &recovered.snapshot {
+            Some(found) => format!("the snapshot at index {} and {entries} after it", found.snapshot.index),
+            None => entries,
         };
         let (node, boot) = (recovered.node, recovered.boot);
         let mut words =
@@ -86,17 +85,8 @@ impl<'a> Report<'a> {
         words
     }
 
-    fn count_entries(&self) -> String {
-        match self.recovered().map_or(0, |recovered| recovered.entries.len()) {
-            1 => "1 entry".to_owned(),
-            count => format!("{count} entries"),
-        }
-    }
-
-    fn entries(&self) -> impl Iterator<Item = &'a Entry> {
-        let all = self.recovered().map(|recovered| recovered.entries.as_slice()).unwrap_or_default();
-        let span = self.span;
-        all.iter().filter(move |entry| span.is_some_and(|span| span.contains(entry.index)))
+    fn entries(&self) -> &'a [Entry] {
+        self.recovered().map_or(&[], |recovered| &recovered.entries)
     }
 
     /// Returns the named sessions found in the snapshot and in the log, sorted by name.
@@ -108,8 +98,7 @@ impl<'a> Report<'a> {
                     Some(session.last_sequence.0);
             }
         }
-        let entries = self.recovered().map(|recovered| recovered.entries.as_slice()).unwrap_or_default();
-        for entry in entries {
+        for entry in self.entries() {
             let Payload::Command(command) = &entry.payload else { continue };
             if let Ok(command) = Command::decode(command.clone())
                 && let Some(write) = command.as_write()
@@ -117,13 +106,10 @@ impl<'a> Report<'a> {
             {
                 let session = named.entry(name.to_string()).or_default();
                 session.writes += 1;
-                session.last_sequence = session.last_sequence.max(write.sequence.0);
+                session.in_log = session.in_log.max(Some(write.sequence.0));
             }
         }
-        let session = |(name, Named { in_snapshot, writes, last_sequence })| {
-            let in_log = (writes > 0).then_some(last_sequence);
-            json!({ "name": name, "last_seq": in_snapshot, "writes_in_log": writes, "last_seq_in_log": in_log })
-        };
+        let session = |(name, Named { in_snapshot, writes, in_log })| json!({ "name": name, "last_seq": in_snapshot, "writes_in_log": writes, "last_seq_in_log": in_log });
         named.into_iter().map(session).collect()
     }
 
@@ -133,9 +119,10 @@ impl<'a> Report<'a> {
     }
 
     fn peers_json(&self) -> Value {
-        let high_water_mark = |(member, seen): &(Member, HighWaterMark)| json!({ "id": status_json::id(member.id), "boot": seen.boot.0, "index": seen.index.0 });
-        let peers = self.recovered().map(|recovered| recovered.peers.as_slice()).unwrap_or_default();
-        peers.iter().map(high_water_mark).collect()
+        let peers = self.recovered().into_iter().flat_map(|recovered| &recovered.peers);
+        peers.map(|(member, seen)| {
+json!({ "id": status_json::id(member.id), "boot": seen.boot.0, "index": seen.index.0 })
+}).collect()
     }
 
     fn snapshot_json(&self) -> Value {
@@ -161,7 +148,7 @@ impl<'a> Report<'a> {
         let header = self.inspection().segments.iter().flatten().next();
         let recovered = self.recovered();
         let member = |m: Member| json!({ "id": status_json::id(m.id), "incarnation": hex(m.incarnation) });
-        let members = self.configuration().map(|all| all.members().map(member).collect::<Vec<_>>());
+        let members = self.configuration().map(|all| all.members().map(member).collect::<Value>());
         let file = |file: &FileReport| json!({ "name": file.name, "size_bytes": file.size_bytes, "state": word(file.used_as) });
         let mut object = json!({
             "directory": self.path.display().to_string(),
@@ -178,12 +165,13 @@ impl<'a> Report<'a> {
             "last_index": recovered.map(last_index),
             "would_start": self.findings.rejection.is_none(),
             "verdict": self.verdict(),
-            "segments": self.inspection().segments.iter().map(segment_json).collect::<Vec<_>>(),
-            "files": self.inspection().files.iter().map(file).collect::<Vec<_>>(),
+            "segments": self.inspection().segments.iter().map(segment_json).collect::<Value>(),
+            "files": self.inspection().files.iter().map(file).collect::<Value>(),
             "named_sessions": self.named_sessions(),
         });
-        if self.span.is_some() {
-            object["entries"] = self.entries().map(describe).collect();
+        if let Some(span) = &self.span {
+            object["entries"] =
+                self.entries().iter().filter(|entry| span.contains(&entry.index.0)).map(describe).collect();
         }
         object
     }
@@ -226,15 +214,16 @@ impl<'a> Report<'a> {
     /// indexes that it does have.
     fn write_entries(&self, entries: &Value, out: &mut impl Write) -> io::Result<()> {
         if each(entries).next().is_some() {
-            let heads = FIELDS.map(str::to_uppercase);
-            let heads: Vec<&str> = heads.iter().map(String::as_str).collect();
+            let heads = ["INDEX", "TERM", "KIND", "CLIENT", "SEQ", "CONTENT"];
             return write_table(out, &heads, each(entries).map(|entry| row(entry, &FIELDS)));
         }
-        let all = self.recovered().map(|recovered| recovered.entries.as_slice()).unwrap_or_default();
-        match (all.first(), all.last()) {
+        match (self.entries().first(), self.entries().last()) {
             (Some(first), Some(last)) => {
-                let (first, last) = (first.index, last.index);
-                writeln!(out, "none of these entries is in the log, which has {first} to {last}")
+                writeln!(
+                    out,
+                    "none of these entries is in the log, which has {} to {}",
+                    first.index, last.index
+                )
             }
             _ => writeln!(out, "the log has no entries"),
         }
@@ -267,13 +256,16 @@ fn facts(reported: &Value) -> Vec<Vec<String>> {
         ),
         (error, _) => cell(error),
     };
-    let known = || {
-        format!(
-            "index {}, term {}, {} bytes, {content}",
-            snapshot["index"], snapshot["term"], snapshot["size_bytes"]
-        )
-    };
-    facts.push(("snapshot", if snapshot.is_null() { "-".to_owned() } else { known() }));
+    facts.push((
+        "snapshot",
+        match snapshot {
+            Value::Null => "-".to_owned(),
+            _ => format!(
+                "index {}, term {}, {} bytes, {content}",
+                snapshot["index"], snapshot["term"], snapshot["size_bytes"]
+            ),
+        },
+    ));
     facts.into_iter().map(|(name, value)| vec![name.to_owned(), value]).collect()
 }
 
@@ -283,7 +275,7 @@ fn last_index(recovered: &Recovered) -> u64 {
     recovered.entries.last().map_or(snapshot, |entry| entry.index.0)
 }
 
-fn segment_json<E: ToString>(segment: &Result<SegmentReport, E>) -> Value {
+fn segment_json(segment: &Result<SegmentReport, impl ToString>) -> Value {
     match segment {
         Ok(segment) => json!({
             "name": segment.name,
