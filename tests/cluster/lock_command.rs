@@ -88,6 +88,20 @@ fn lock_serves_waiters_in_order_and_an_interrupted_waiter_leaves_the_queue() -> 
 }
 
 #[test]
+fn waiter_ignores_the_exit_of_an_inherited_child() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    let lock = client.lock("job", TIMEOUT, &Deadline::never())?;
+    let mut waiter = Background::start(locked(&cluster, 0, "1h", "echo ran"))?;
+    wait_for_contenders(&cluster, 2)?;
+    waiter.signal(Signal::CHILD)?;
+    wait_for_contenders(&cluster, 2)?;
+    lock.release()?;
+    waiter.expect("ran")?;
+    waiter.expect_exit(0).map(drop)
+}
+
+#[test]
 fn waiter_whose_lease_ended_joins_the_queue_again() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let client = cluster.client()?;

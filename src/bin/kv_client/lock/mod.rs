@@ -156,7 +156,8 @@ fn acquire(
                 Ok(lock) => return Ok(Acquisition::Acquired(Box::new(lock))),
                 Err(error) => break Err(error),
             },
-            Event::Signal(Signal::CONT | Signal::WINCH) => {}
+            // This process can have children before it starts the command: it inherits them through `exec`, or as PID 1.
+            Event::Signal(Signal::CHILD | Signal::CONT | Signal::WINCH) => {}
             Event::Signal(Signal::TSTP) => _ = kill_process(getpid(), terminal::SUSPEND),
             Event::Signal(signal) => break Ok(Acquisition::Interrupted(signal)),
         }
