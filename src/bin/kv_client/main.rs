@@ -82,9 +82,9 @@ enum Failure {
     /// Too few members respond to commit a membership change.
     #[error(
         "no majority of the members responds: {missing}. Start the missing nodes, or if their \
-         addresses have changed, restart all nodes with the new --peers. If their data is permanently \
-         lost, stop {answering} and run `kvstore restore` on a surviving data directory (see \
-         docs/operating/operations.md)"
+         addresses have changed, restart all nodes with the new addresses in kvstore's --peers. If their data \
+         is permanently lost, stop {answering} and run `kvstore restore` on a surviving data directory, or \
+         start one kv_etcd with --force-new-cluster (see docs/operating/operations.md)"
     )]
     NoMajority {
         /// The members that respond, as text.

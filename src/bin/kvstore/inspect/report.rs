@@ -243,7 +243,7 @@ fn facts(reported: &Value) -> Vec<Vec<String>> {
     let member = |member: &Value| format!("{} ({})", cell(&member["id"]), cell(&member["incarnation"]));
     let members: Vec<String> = each(&reported["members"]).map(member).collect();
     let high_water_mark =
-        |peer: &Value| format!("node {}: boot {}, index {}", peer["id"], peer["boot"], peer["index"]);
+        |peer: &Value| format!("node {}: boot {}, index {}", cell(&peer["id"]), peer["boot"], peer["index"]);
     let peers: Vec<String> = each(&reported["peers_reached"]).map(high_water_mark).collect();
     let lists = [("members", members.join(", ")), ("peers had reached", peers.join("; "))];
     facts.extend(lists.into_iter().filter(|(_, list)| !list.is_empty()));
