@@ -1,14 +1,16 @@
 //! `kv_client status`: prints each node's status and a summary of the cluster's health.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
-use kvstore::client::unstable::NodeView;
+use kvstore::client::Client;
+use kvstore::client::unstable::{Admin, NodeView};
 use kvstore_core::types::{ClusterId, LogIndex, NodeId, Term, in_words};
 use kvstore_core::wire::client::{NodeStatus, RoleName};
 use kvstore_net::tls::{NOTICE_SECONDS, day, unix_now};
 use kvstore_support::status_json;
 use kvstore_support::terminal::{print_error, write_table};
+use prost::Message;
 use serde_json::{Value, json};
 
 use crate::output::no_fields;
@@ -19,6 +21,13 @@ const HEAD: [&str; 11] =
 const FIELDS: [&str; 9] =
     ["cluster", "role", "term", "leader", "commit", "applied", "last_index", "first_index", "version"];
 
+/// The first field of the metadata that `kv_etcd` stores for a member.
+#[derive(Message)]
+struct Attributes {
+    #[prost(string, tag = 1)]
+    name: String,
+}
+
 /// The state of the cluster, derived from the statuses of its nodes.
 pub(crate) struct ClusterStatus<'a> {
     nodes: &'a [NodeView],
@@ -27,6 +36,8 @@ pub(crate) struct ClusterStatus<'a> {
     /// if two nodes both act as leader and neither will step down.
     leader: Option<NodeId>,
     term: Term,
+    /// The names of the members that have one.
+    names: BTreeMap<NodeId, String>,
 }
 
 impl<'a> ClusterStatus<'a> {
@@ -36,7 +47,23 @@ impl<'a> ClusterStatus<'a> {
             statuses().filter_map(|status| status.cluster.clone().ok()).collect();
         let term = statuses().map(|status| status.term).max().unwrap_or(Term::ZERO);
         let leader = newest_leader(statuses()).filter(|_| clusters.len() == 1 && rivals(nodes).is_none());
-        Self { nodes, clusters, leader, term }
+        Self { nodes, clusters, leader, term, names: BTreeMap::new() }
+    }
+
+    /// Asks for the members' names, which are omitted if the request fails.
+    pub(crate) fn fetch_names(&mut self, client: &Client) {
+        // Only `kv_etcd` has names, and its ids are hexadecimal.
+        if self.statuses().all(|status| status.id.is_decimal()) {
+            return;
+        }
+        let Ok(reply) = client.roster() else { return };
+        for record in reply.value.configuration.records() {
+            if let Ok(Attributes { name }) = Attributes::decode(&record.metadata[..])
+                && !name.is_empty()
+            {
+                self.names.insert(record.id, name);
+            }
+        }
     }
 
     fn statuses(&self) -> impl Iterator<Item = &'a NodeStatus> {
@@ -54,7 +81,11 @@ impl<'a> ClusterStatus<'a> {
             true => writeln!(out, "{}", self.sentence())?,
             false => print_error(format_args!("kv_client: {}", self.sentence())),
         }
-        write_table(out, &HEAD, self.nodes.iter().map(|node| self.row(node)))?;
+        let mut head = HEAD.to_vec();
+        if !self.names.is_empty() {
+            head.push("NAME");
+        }
+        write_table(out, &head, self.nodes.iter().map(|node| self.row(node)))?;
         warning_lines(self.nodes).iter().try_for_each(|line| writeln!(out, "{line}"))?;
         // The node that has applied the most has the most recent view.
         if let Some(status) =
@@ -212,6 +243,9 @@ impl<'a> ClusterStatus<'a> {
             row.extend([free_space(status), status.version.clone()]);
         }
         row.resize(HEAD.len(), String::new());
+        if !self.names.is_empty() {
+            row.push(node.id.and_then(|id| self.names.get(&id)).cloned().unwrap_or_default());
+        }
         row
     }
 

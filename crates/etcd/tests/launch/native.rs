@@ -90,6 +90,10 @@ fn client_that_is_given_one_url_learns_only_client_addresses() -> Result<()> {
     assert_eq!(members[0].get("colour")?.as_deref(), Some("blue"));
     // A linearizable read makes the follower apply every member's publication.
     follower(&members)?.get("colour")?;
+    eventually("the status shows every member's name", || {
+        let table = kv_client(port, &["status"]).ok()?;
+        members.iter().all(|member| table.contains(&format!("  {}\n", member.name))).then_some(())
+    })?;
     for command in [&["status"][..], &["member", "list"]] {
         let output = kv_client(port, command)?;
         assert!(!output.contains("unreachable"), "{output}");

@@ -40,6 +40,9 @@ const NOT_DONE: u8 = 4;
 /// The longest time for which a command that has timed out asks the nodes for their warnings.
 const MAX_DIAGNOSIS_TIME: Duration = Duration::from_millis(500);
 
+/// How long `status` waits for the members' names.
+const NAMES_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Runs the command in `arguments`, and returns its exit status.
 pub(crate) fn run(arguments: &Arguments, output: &mut Output) -> Result<u8, Failure> {
     if let ClientCommand::Generate(flags) = &arguments.command {
@@ -144,7 +147,10 @@ impl Runner<'_> {
     fn status(&mut self) -> Result<u8, Failure> {
         match self.client.cluster_status() {
             Ok(nodes) => {
-                let cluster = ClusterStatus::of(&nodes);
+                let mut cluster = ClusterStatus::of(&nodes);
+                if !self.arguments.json {
+                    cluster.fetch_names(&self.client.with_timeout(NAMES_TIMEOUT));
+                }
                 ended(if cluster.has_leader() { DONE } else { NO }, self.output.status(&cluster))
             }
             Err(error @ (Error::Rejected { reason: Rejection::Invalid, .. } | Error::Unauthenticated(_))) => {
