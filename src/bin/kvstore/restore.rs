@@ -68,7 +68,7 @@ enum SourceError {
     /// The new cluster would start at a revision that the old one has already used.
     #[error(
         "the data is at revision {old}, so the new cluster cannot start at revision {new}. Nothing was restored. Check \
-     this machine's clock, or pass --revision with a number above every revision that the old cluster has reached"
+         this machine's clock, or pass --revision with a number above every revision that the old cluster has reached"
     )]
     Revision { old: Revision, new: Revision },
 }
