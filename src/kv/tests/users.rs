@@ -460,6 +460,18 @@ fn snapshots_keep_the_users_and_only_a_restore_ends_the_tokens() {
 }
 
 #[test]
+fn backup_keeps_users_and_roles_with_the_longest_names() {
+    let mut driver = Driver::with_users();
+    // This many names need two levels of branches.
+    for number in 0..120 {
+        let name = format!("{number:0256}");
+        driver.change(AddUser(name.clone(), None)).unwrap();
+        driver.change(AddRole(name)).unwrap();
+    }
+    assert_eq!(through_etcd_snapshot(&driver.state).users.digest(), driver.state.users.digest());
+}
+
+#[test]
 fn damaged_snapshot_never_yields_other_users() {
     let mut state = StateMachine::new(SessionLimits::STANDARD);
     let mut driver = Driver::with_users();

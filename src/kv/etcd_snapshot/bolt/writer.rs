@@ -13,10 +13,10 @@ use super::{
 };
 
 const PAGE_BYTES: usize = 4096;
-/// The maximum size of a key, in bytes.
-const MAX_KEY_BYTES: usize = 24;
-/// The number of children for which a branch always has space.
-const MAX_CHILDREN: usize = (PAGE_BYTES - PAGE_HEADER_BYTES) / (ELEMENT_BYTES + MAX_KEY_BYTES);
+/// The maximum size of a key, in bytes. The longest keys are the names of users and roles.
+const MAX_KEY_BYTES: usize = 256;
+/// A branch leaves at least this many bytes for each key, which is enough for a revision or the id of a lease.
+const USUAL_KEY_BYTES: usize = 24;
 /// The flag of a leaf element whose value is a bucket.
 const IS_BUCKET: u32 = 0x01;
 
@@ -101,9 +101,11 @@ impl BoltWriter {
     fn add_bucket(&mut self, bucket: Bucket) {
         let (position, first_leaf) = (self.buckets.len(), self.pages.len());
         let (mut start, mut bytes) = (0, PAGE_HEADER_BYTES);
+        let mut longest_key = USUAL_KEY_BYTES;
         for at in 0..bucket.len {
             let (key, value) = (bucket.entry)(at);
             assert!(key.len() <= MAX_KEY_BYTES, "a branch has no space for keys of {} bytes", key.len());
+            longest_key = longest_key.max(key.len());
             let entry_bytes = ELEMENT_BYTES + key.len() + value.len();
             if at > start && bytes + entry_bytes > PAGE_BYTES {
                 self.add_page(Content::Leaf(position, start..at), bytes);
@@ -114,10 +116,11 @@ impl BoltWriter {
         self.add_page(Content::Leaf(position, start..bucket.len), bytes);
         self.buckets.push(bucket);
 
+        let max_children = (PAGE_BYTES - PAGE_HEADER_BYTES) / (ELEMENT_BYTES + longest_key);
         let mut level = first_leaf..self.pages.len();
         while level.len() > 1 {
             // Divide the children evenly, because bbolt panics when it deletes below a branch with only one.
-            let branches = level.len().div_ceil(MAX_CHILDREN);
+            let branches = level.len().div_ceil(max_children);
             let boundary = |branch: usize| level.start + level.len() * branch / branches;
             for branch in 0..branches {
                 self.add_page(Content::Branch(boundary(branch)..boundary(branch + 1)), PAGE_BYTES);
