@@ -20,6 +20,8 @@ use super::{ClientConnection, Replica};
 const LOGIN_TIMEOUT_MS: u32 = 10_000;
 /// The message of each ticket's HMAC.
 const PURPOSE: &[u8] = b"kvstore live view";
+/// The size of the salt and the digest in a bcrypt hash. No password matches a shorter hash.
+const MIN_HASH_BYTES: usize = 53;
 
 /// A browser's connection, and its ticket or the reason why its login has failed.
 pub(crate) type ViewerLogin = (ClientConnection, Result<String, RequestError>);
@@ -36,8 +38,7 @@ impl<D: Disk> Replica<D> {
     fn verify_ticket(&self, ticket: &str) -> Option<()> {
         let (name, tag) = ticket.split_once('.')?;
         let name = String::from_utf8(URL_SAFE_NO_PAD.decode(name).ok()?).ok()?;
-        let key = key_of(self.state.users().hash_of(&name)?);
-        hmac::verify(&key, PURPOSE, &URL_SAFE_NO_PAD.decode(tag).ok()?).ok()
+        verify_tag(self.state.users().hash_of(&name)?, &URL_SAFE_NO_PAD.decode(tag).ok()?)
     }
 
     /// Queues the check of a browser's password, under the same limits as any login.
@@ -79,6 +80,28 @@ impl<D: Disk> Replica<D> {
     }
 }
 
+fn verify_tag(hash: &Secret, tag: &[u8]) -> Option<()> {
+    // Clearing a password leaves an empty hash, under which any client could compute the tag.
+    if hash.expose().len() < MIN_HASH_BYTES {
+        return None;
+    }
+    hmac::verify(&key_of(hash), PURPOSE, tag).ok()
+}
+
 fn key_of(hash: &Secret) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, hash.expose())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::hash_password;
+
+    #[test]
+    fn user_whose_password_is_cleared_has_no_valid_ticket() {
+        let verify = |hash| verify_tag(&hash, hmac::sign(&key_of(&hash), PURPOSE).as_ref());
+        assert!(verify(hash_password(b"secret", 4, 1).unwrap()).is_some());
+        assert!(verify(Secret::default()).is_none());
+        assert!(verify(Secret::new("!")).is_none());
+    }
 }
