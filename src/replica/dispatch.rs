@@ -218,7 +218,7 @@ impl<D: Disk> Replica<D> {
         let asking = UnresponsiveLeader { id: leader.id, term: self.raft.term(), relay: true };
         let is_asked = pending.request.unresponsive_leader == Some(asking) && !body.has(Flag::Direct);
         let is_wanted = body.is_for_leader() && (is_asked || self.relays_unasked(pending));
-        (is_wanted && self.membership.is_linked(leader)).then_some(leader)
+        (is_wanted && self.membership.members.is_linked(leader)).then_some(leader)
     }
 
     /// Returns whether the sender of a request can reach the leader only through this node. A request that has
@@ -657,7 +657,7 @@ impl<D: Disk> Replica<D> {
     /// entries will be committed.
     pub(super) fn reject_lost(&mut self, waiters: Vec<Waiter>) {
         for waiter in waiters {
-            self.membership.finish_change(waiter);
+            self.membership.reconfiguration.take_notice(waiter);
             self.reject(waiter, RequestError::LeadershipLost);
         }
     }

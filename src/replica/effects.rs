@@ -109,11 +109,11 @@ impl<D: Disk> Replica<D> {
         if is_empty {
             return Ok(());
         }
-        let peers = self.membership.take_unstored_progress();
-        let join_record = self.membership.unstored_join_record().filter(|_| !entries.is_empty());
+        let peers = self.membership.members.take_unstored();
+        let join_record = self.membership.join.unstored().filter(|_| !entries.is_empty());
         self.storage.begin_persist(&Batch { hard_state, join_record, entries, peers: &peers })?;
         if !entries.is_empty() {
-            self.membership.on_join_record_stored();
+            self.membership.join.on_stored();
         }
         Ok(())
     }
@@ -190,7 +190,7 @@ impl<D: Disk> Replica<D> {
     /// so this step comes after the measurement.
     fn report_to_peers(&mut self, now: Instant, transport: &mut impl Transport) {
         self.membership.note_acknowledged(&self.raft);
-        self.membership.forward_join_requests(&self.raft, transport);
+        self.membership.reconfiguration.forward_join_requests(&self.raft, transport);
         let is_lagging = self.pacer.is_lagging() && !self.raft.is_quarantined();
         self.membership.send_status(now, &self.space, is_lagging, &self.raft, transport);
     }
@@ -213,7 +213,7 @@ impl<D: Disk> Replica<D> {
     /// last, because the others can move a deadline or append an entry.
     fn end_turn(&mut self, now: Instant) {
         self.event_log.record(now, &mut self.raft, &self.membership, &mut self.counters);
-        for event in self.event_log.events() {
+        for event in &self.event_log.events {
             self.slowness.on_event(now, &self.raft, *event);
         }
         self.extend_clock(now);

@@ -19,18 +19,13 @@ pub(super) struct EventLog {
     /// The earliest time at which another protocol violation is logged.
     no_warning_before: Instant,
     /// The Raft events from the last turn of the event loop.
-    events: Vec<RaftEvent>,
+    pub(super) events: Vec<RaftEvent>,
     members: ChangeLog,
 }
 
 impl EventLog {
     pub(super) fn new(now: Instant, raft: &Raft) -> Self {
         Self { started: now, no_warning_before: now, events: Vec::new(), members: ChangeLog::new(raft.log()) }
-    }
-
-    /// Returns the Raft events from the last turn of the event loop.
-    pub(super) fn events(&self) -> &[RaftEvent] {
-        &self.events
     }
 
     /// Takes this turn's events from Raft, logs them, and updates `counters`.
@@ -49,17 +44,24 @@ impl EventLog {
                 RaftEvent::ElectionStarted { term, cause } => {
                     let cause = cause.as_str();
                     *counters.elections.entry(cause).or_default() += 1;
-                    let port = membership.port(id, raft);
+                    let port = membership.members.port(id, raft);
                     log::info!("election started id={id} port={port} term={term} cause=\"{cause}\"");
                 }
                 RaftEvent::Won { .. } => {}
                 RaftEvent::Elected { term, timeline, committed } => {
                     counters.leader_changes += 1;
-                    self.announce_elected(id, membership.port(id, raft), term, timeline, committed, counters);
+                    self.announce_elected(
+                        id,
+                        membership.members.port(id, raft),
+                        term,
+                        timeline,
+                        committed,
+                        counters,
+                    );
                 }
                 RaftEvent::NewLeader { leader, term } => {
                     counters.leader_changes += 1;
-                    let port = membership.port(leader, raft);
+                    let port = membership.members.port(leader, raft);
                     log::info!("new leader id={leader} port={port} term={term}");
                 }
                 RaftEvent::SteppingDown { from, to, cause } => {
@@ -69,7 +71,7 @@ impl EventLog {
                         StepDown::NoQuorum { missing, .. } => format!("no quorum without node {missing}"),
                         StepDown::HungDisk(_) => "hung disk".to_owned(),
                     };
-                    let port = membership.port(id, raft);
+                    let port = membership.members.port(id, raft);
                     log::info!(
                         "stepping down id={id} port={port} term={from} new_term={to} cause=\"{cause}\""
                     );

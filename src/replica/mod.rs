@@ -79,7 +79,7 @@ use kvstore_core::wire::peer::{JoinRequest, PeerMessage};
 use kvstore_storage::{self as storage, Disk, Recovered, Storage, WriteError};
 use leases::LeaseKeeper;
 pub use membership::{Contact, ContactOf};
-use membership::{LeadershipTransfers, LocalNode, Membership, Removal};
+use membership::{LeadershipTransfers, Membership, Removal};
 pub use recovered::{StateError, check_commands, state_of, whole_state};
 use relay::Relay;
 use requests::{Pacer, Requests};
@@ -215,7 +215,7 @@ impl<D: Disk> Replica<D> {
     pub(crate) fn with_state(
         options: ReplicaOptions,
         storage: Storage<D>,
-        recovered: Recovered,
+        mut recovered: Recovered,
         state: Option<StateMachine>,
         clock: impl FnOnce() -> Instant,
     ) -> Result<Self, StateError> {
@@ -224,22 +224,16 @@ impl<D: Disk> Replica<D> {
         let snapshots =
             Snapshots::new(options.snapshots, options.sessions, options.memory_bytes, storage.snapshot_id());
         let (state, snapshot) = match state {
-            Some(state) => (state, recovered.snapshot.map(|found| found.snapshot)),
-            None => recovered::state_and_snapshot(recovered.snapshot, options.sessions)?,
+            Some(state) => (state, recovered.snapshot.take().map(|found| found.snapshot)),
+            None => recovered::state_and_snapshot(recovered.snapshot.take(), options.sessions)?,
         };
         check_commands(&recovered.entries)?;
         let now = clock();
-        let local = LocalNode {
-            member: this_node,
-            address: options.address,
-            contact_of: options.contact_of,
-            boot: recovered.boot,
-            versions: options.versions,
-        };
+        let membership = Membership::new(now, this_node, &options, &recovered);
         let budget = Budget::for_memory(options.memory_bytes);
         let space =
             Space::new(options.fsync, storage.segment_bytes(), options.memory_bytes, options.max_data_bytes);
-        let Recovered { hard_state, entries, join_record, peers, .. } = recovered;
+        let Recovered { hard_state, entries, .. } = recovered;
         let raft = Raft::recover(config, hard_state, snapshot, storage.term_starts(), entries, now);
         Ok(Self {
             event_log: EventLog::new(now, &raft),
@@ -256,7 +250,7 @@ impl<D: Disk> Replica<D> {
             retention: Retention::default(),
             defragmentation: Defragmentation::default(),
             watches: Watches::new(options.max_watches),
-            membership: Membership::new(now, local, join_record, peers, options.upgrade_after),
+            membership,
             leadership_transfer: LeadershipTransfers::default(),
             snapshots,
             integrity: Integrity::new(now),
@@ -312,7 +306,7 @@ impl<D: Disk> Replica<D> {
             PeerMessage::Raft(Message::AppendEntries(_)) if !self.snapshots.has_state() => {}
             PeerMessage::Raft(message) => {
                 if let Message::AppendEntries(append) = &message {
-                    self.membership.on_append_entries(append.leader_commit);
+                    self.membership.join.on_append_entries(append.leader_commit);
                 }
                 self.raft.step(now, from, message);
             }
@@ -364,7 +358,7 @@ impl<D: Disk> Replica<D> {
         self.relay.on_client_gone(client);
         self.leadership_transfer.on_client_gone(client);
         self.snapshots.on_client_gone(client);
-        self.membership.on_client_gone(client);
+        self.membership.reconfiguration.on_client_gone(client);
         self.watches.on_client_gone(client);
     }
 
@@ -382,8 +376,9 @@ impl<D: Disk> Replica<D> {
         address: &str,
         versions: VersionRange,
     ) {
-        self.membership.on_link_up(now, peer, boot, address, versions);
-        self.space.on_link_up(peer);
+        self.membership.members.on_link_up(now, peer, boot, address, versions);
+        self.membership.announcements.on_link_up(peer);
+        self.space.peers.on_link_up(peer);
         self.raft.on_link_up(now, peer);
         self.snapshots.on_link_up(now, peer);
         // The new link may replace one that was carrying relayed requests.
@@ -397,8 +392,9 @@ impl<D: Disk> Replica<D> {
     /// Handles the loss of the connection to `peer`. The peer is not considered dead yet; the next connection
     /// attempt decides that.
     pub fn on_link_down(&mut self, now: Instant, peer: Member) {
-        self.membership.on_link_down(peer);
-        self.space.on_link_down(now, peer);
+        self.membership.members.on_link_down(peer);
+        self.membership.announcements.on_link_down(peer);
+        self.space.peers.on_link_down(now, peer);
         self.raft.on_link_down(now, peer);
         self.reject_relayed(|leader| leader == peer);
     }
@@ -412,7 +408,7 @@ impl<D: Disk> Replica<D> {
     /// Queues a join request from a node that a `member` command has invited. The request is handled, or
     /// forwarded to the leader, in this turn of the event loop.
     pub fn on_join_request(&mut self, now: Instant, join_request: JoinRequest) {
-        self.membership.on_join_request(now, join_request);
+        self.membership.reconfiguration.on_join_request(now, join_request);
     }
 
     /// Sets the keys that members have proven and that the configuration lacks. As the leader, this node records them,
@@ -423,7 +419,7 @@ impl<D: Disk> Replica<D> {
         keys: Vec<(Member, PublicKey)>,
         secret: ClusterSecret,
     ) {
-        self.membership.set_unrecorded_keys(now, keys, secret);
+        self.membership.reconfiguration.set_unrecorded_keys(now, keys, secret);
     }
 
     /// Handles a notification that the configuration at `index` does not contain this node.
@@ -438,7 +434,7 @@ impl<D: Disk> Replica<D> {
     /// # Panics
     /// If a log write is in flight. Wait until [`Replica::has_unsynced`] returns `false`.
     pub fn on_removed(&mut self, index: LogIndex) -> Result<Option<LogIndex>, WriteError> {
-        match self.membership.on_removed(index, &mut self.storage)? {
+        match self.membership.join.on_removed(index, &mut self.storage)? {
             Removal::Ignored => Ok(None),
             Removal::JoinCancelled => {
                 self.snapshots.stop(&mut self.storage);
@@ -502,7 +498,7 @@ impl<D: Disk> Replica<D> {
     /// Returns the members' high-water marks (furthest known progress) that have risen since the last call.
     /// The server uses them to reject a peer that reconnects with outdated data.
     pub fn take_high_water_marks(&mut self) -> Vec<(Member, HighWaterMark)> {
-        self.membership.take_unpublished_progress()
+        self.membership.members.take_unpublished()
     }
 
     /// Sends the queued responses, and then events. In this order, `WatchCreated` precedes a watch's events,
@@ -587,7 +583,7 @@ impl<D: Disk> Replica<D> {
                 self.state.apply_configuration(index, entry.timestamp, configuration.cluster);
                 self.membership.forget_removed(index, &configuration, &self.raft, &mut self.storage);
                 for waiter in self.requests.writes.on_applied(index, entry.term) {
-                    let description = self.membership.finish_change(waiter).unwrap_or_default();
+                    let description = self.membership.reconfiguration.take_notice(waiter).unwrap_or_default();
                     self.respond(waiter, ResponseBody::MembersChanged(description));
                 }
             }
@@ -740,7 +736,7 @@ impl<D: Disk> Replica<D> {
                 &mut self.raft,
                 &mut self.storage,
                 &mut self.state,
-                |storage| self.membership.store_join_record(storage),
+                |storage| self.membership.join.store(storage),
             )?;
         }
         if self.snapshots.is_due(now, &self.raft, &self.storage, &self.state, &self.space) {

@@ -72,6 +72,6 @@ impl<D: Disk> Replica<D> {
     /// Returns whether a snapshot may replace the log although no majority has confirmed it. A node that is short of
     /// disk space may be unable to reach the next checkpoint before it has done so.
     pub(super) fn may_save_unconfirmed(&self) -> bool {
-        self.space.disk_space().level != SpaceLevel::Enough && !self.integrity.has_alarm(&self.raft)
+        self.space.disk_space.level != SpaceLevel::Enough && !self.integrity.has_alarm(&self.raft)
     }
 }

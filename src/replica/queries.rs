@@ -111,19 +111,19 @@ impl<D: Disk> Replica<D> {
 
     /// Returns the cluster that this node belongs to, or `None` before it has joined one.
     pub fn join_record(&self) -> Option<JoinRecord> {
-        self.membership.join_record()
+        self.membership.join.join_record()
     }
 
     /// Returns the configurations whose members this node stays connected to: the last committed one and all
     /// later ones. The configuration received when joining is included until the log catches up with it.
     pub fn configurations(&self) -> Vec<Configuration> {
-        self.membership.configurations(&self.raft)
+        self.membership.join.configurations(&self.raft)
     }
 
     /// Returns the nodes to which other members report having a connection. Only reports from current members
     /// and connected peers count.
     pub fn vouched(&self) -> BTreeSet<Member> {
-        self.membership.vouched(&self.raft)
+        self.membership.members.vouched(&self.raft)
     }
 
     /// Returns a number that increases whenever the result of [`Replica::configurations`] or
@@ -134,7 +134,7 @@ impl<D: Disk> Replica<D> {
 
     /// Returns the members whose removal this process has applied, each with the index of that removal.
     pub fn removed_members(&self) -> &BTreeMap<Member, LogIndex> {
-        self.membership.removed_members()
+        self.membership.join.removed_members()
     }
 
     /// Returns the version of the current configuration, which a client must include in a membership change.
@@ -145,13 +145,13 @@ impl<D: Disk> Replica<D> {
     /// Returns this node's high-water mark: its boot number, and the last index that is both committed and on
     /// its disk.
     pub fn high_water_mark(&self) -> HighWaterMark {
-        self.membership.high_water_mark(&self.raft)
+        self.membership.announcements.high_water_mark(&self.raft)
     }
 
     /// Returns the high-water mark of `member`: the highest boot number and log index that this node knows it
     /// to have reached.
     pub fn seen(&self, member: Member) -> HighWaterMark {
-        self.membership.seen(member)
+        self.membership.members.seen(member)
     }
 
     /// Returns the last log index that is synced to this node's disk.
@@ -172,7 +172,7 @@ impl<D: Disk> Replica<D> {
             index: self.state.index(),
             term: self.raft.term(),
             leader: self.raft.leader().map(|leader| leader.id),
-            members: self.membership.addresses(&self.raft),
+            members: self.membership.members.all_addresses(&self.raft),
             cluster_version: self.configuration().map_or(0, |configuration| configuration.cluster_version),
         }
     }
@@ -199,7 +199,7 @@ impl<D: Disk> Replica<D> {
             following: self.state.following().cloned(),
             security: SecurityStatus::default(), // Filled in by the transport.
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            members: self.membership.addresses(&self.raft),
+            members: self.membership.members.all_addresses(&self.raft),
             resources: self.resources(),
         }
     }
@@ -264,7 +264,7 @@ impl<D: Disk> Replica<D> {
 
     /// Returns the Raft events from the last turn of the event loop.
     pub fn events(&self) -> &[RaftEvent] {
-        self.event_log.events()
+        &self.event_log.events
     }
 
     /// Returns the approximate on-disk size of the entries applied since the last snapshot.

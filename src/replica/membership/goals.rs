@@ -12,7 +12,7 @@ use kvstore_core::wire::client::MemberChange;
 use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
 
 use super::member_list::few;
-use super::next_step::{ClusterFacts, is_voter, stay, with_addresses, with_record, with_records};
+use super::next_step::{ClusterFacts, ids_of, is_voter, stay, with_addresses, with_record, with_records};
 
 /// The effect of a membership command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -283,8 +283,7 @@ fn remove(
     ids: &[NodeId],
     force: bool,
 ) -> Result<ChangePlan, String> {
-    let leaving: Vec<NodeId> =
-        now.records().iter().map(|record| record.id).filter(|id| ids.contains(id)).collect();
+    let leaving = ids_of(now.records().iter().filter(|record| ids.contains(&record.id)));
     let has_goal = |id: &NodeId| now.record(*id).is_some_and(|record| record.goal == Some(Goal::Leave));
     if leaving.iter().all(has_goal) {
         return Ok(ChangePlan::Nothing);
@@ -363,7 +362,7 @@ fn check_removal(
     let is_other = |record: &&MemberRecord| {
         record.role == MemberRole::Voter && record.goal == Some(Goal::Leave) && !ids.contains(&record.id)
     };
-    let others: Vec<NodeId> = now.records().iter().filter(is_other).map(|record| record.id).collect();
+    let others = ids_of(now.records().iter().filter(is_other));
     if leaves_no_spare && let Some(other) = others.first() {
         let all: Vec<String> = ids.iter().chain(&others).map(ToString::to_string).collect();
         let all = all.join(" ");

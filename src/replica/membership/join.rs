@@ -28,7 +28,7 @@ const MAX_REMOVED: usize = 256;
 
 /// Which cluster this node belongs to, and which members that cluster has removed.
 #[derive(Debug, Default)]
-pub(super) struct JoinState {
+pub(crate) struct JoinState {
     /// The cluster that this data directory belongs to, as stored on disk.
     join_record: Option<JoinRecord>,
     /// The last message that confirmed this node's membership: its join record, its configuration and its
@@ -45,7 +45,7 @@ pub(super) struct JoinState {
     removed: BTreeMap<Member, LogIndex>,
     /// A counter that is incremented whenever the configuration in `joined` or the `removed` map changes, or
     /// the join record is first stored, so that callers can detect these changes cheaply.
-    version: u64,
+    pub(super) version: u64,
 }
 
 /// What happens to this node when it learns of a configuration that does not contain it.
@@ -67,27 +67,31 @@ impl JoinState {
     }
 
     /// Returns the cluster that this node belongs to, or `None` before it has joined one.
-    pub(super) fn join_record(&self) -> Option<JoinRecord> {
+    pub(crate) fn join_record(&self) -> Option<JoinRecord> {
         self.join_record.or(self.unstored())
     }
 
     /// Returns the join record (which cluster this node belongs to) if it is not on disk yet. It is stored
     /// together with the node's first log entries.
-    pub(super) fn unstored(&self) -> Option<JoinRecord> {
+    pub(crate) fn unstored(&self) -> Option<JoinRecord> {
         let (join_record, ..) = self.joined.as_ref().filter(|_| self.join_record.is_none())?;
         Some(JoinRecord { index: self.member_at, ..*join_record })
     }
 
     /// Notes that the join record, which names this node's cluster, has been written to disk.
-    pub(super) fn on_stored(&mut self) {
+    pub(crate) fn on_stored(&mut self) {
         if let Some(join_record) = self.unstored() {
             self.join_record = Some(join_record);
             self.version += 1;
         }
     }
 
-    pub(super) fn version(&self) -> u64 {
-        self.version
+    /// Writes to disk which cluster this node belongs to. That record is normally stored with the first log
+    /// entries, so this call is needed when the node's first data arrives as a snapshot.
+    pub(crate) fn store(&mut self, storage: &mut Storage<impl Disk>) -> Result<(), WriteError> {
+        storage.persist(&Batch { join_record: self.unstored(), ..Batch::default() })?;
+        self.on_stored();
+        Ok(())
     }
 
     pub(super) fn join(&mut self, by: Member, index: LogIndex, configuration: Configuration) {
@@ -138,7 +142,7 @@ impl JoinState {
     /// Notes that a leader with the commit index `leader_commit` replicates to this node. A leader stops
     /// replicating to a member when it commits the member's removal, so any removal up to that index is
     /// outdated.
-    pub(super) fn on_append_entries(&mut self, leader_commit: LogIndex) {
+    pub(crate) fn on_append_entries(&mut self, leader_commit: LogIndex) {
         self.member_at = self.member_at.max(leader_commit);
     }
 
@@ -158,7 +162,7 @@ impl JoinState {
 
     /// Returns the configurations whose members this node stays connected to: the last committed one and all
     /// later ones. The configuration received when joining is included until the log catches up with it.
-    pub(super) fn configurations(&self, raft: &Raft) -> Vec<Configuration> {
+    pub(crate) fn configurations(&self, raft: &Raft) -> Vec<Configuration> {
         let log = raft.log();
         let mut all: Vec<Configuration> = log.configurations().cloned().collect();
         if let Some((JoinRecord { index, .. }, received, _)) = &self.joined
@@ -176,7 +180,7 @@ impl JoinState {
     }
 
     /// Returns the members whose removal this process has applied, each with the index of that removal.
-    pub(super) fn removed_members(&self) -> &BTreeMap<Member, LogIndex> {
+    pub(crate) fn removed_members(&self) -> &BTreeMap<Member, LogIndex> {
         &self.removed
     }
 
@@ -191,7 +195,7 @@ impl JoinState {
     }
 
     /// Handles a notification that the configuration at `index` does not contain this node.
-    pub(super) fn on_removed(
+    pub(crate) fn on_removed(
         &mut self,
         index: LogIndex,
         storage: &mut Storage<impl Disk>,

@@ -67,21 +67,16 @@ impl LeadershipTransfers {
     fn resign(&mut self, now: Instant, raft: &mut Raft, membership: &Membership) {
         if let Some(to) = raft.resign(now) {
             self.in_flight = Some(to);
-            log::info!("transferring leadership to id={to} port={}", membership.port(to, raft));
+            log::info!("transferring leadership to id={to} port={}", membership.members.port(to, raft));
         }
     }
 
     /// Returns whether the process may exit. `is_idle` means that no client is waiting for a response.
     pub(crate) fn may_exit(&self, now: Instant, is_idle: bool, raft: &Raft) -> bool {
         let Some(exit_at) = self.exit_at else { return false };
-        let may_leave = if raft.is_leader() {
-            // A leader waits until it has transferred leadership, unless it is the only voter and so has no
-            // successor.
-            raft.log().voters().len() == 1 && is_idle
-        } else {
-            is_idle
-        };
-        may_leave || now >= exit_at
+        // A leader waits until it has transferred leadership, unless it is the only voter and so has no successor.
+        let awaits_successor = raft.is_leader() && raft.log().voters().len() != 1;
+        is_idle && !awaits_successor || now >= exit_at
     }
 
     /// Returns the shutdown deadline, or `None` if this node is not shutting down.

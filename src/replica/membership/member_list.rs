@@ -9,7 +9,7 @@ use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRecord, Membe
 use kvstore_core::wire::peer::{DiskSpace, SpaceLevel};
 
 use super::members::Members;
-use super::next_step::ClusterFacts;
+use super::next_step::{ClusterFacts, ids_of};
 use super::upgrade::describe_cluster_version;
 use crate::replica::space::Space;
 
@@ -44,7 +44,11 @@ pub(super) fn member_list(
             record: MemberRecord { address, ..record.clone() },
             state: state_of(configuration, facts, record, place),
             lag,
-            version: member.map(|member| version_of(member, facts, members)).unwrap_or_default(),
+            version: match member {
+                Some(member) if member == facts.local => env!("CARGO_PKG_VERSION").to_owned(),
+                Some(member) => members.version_of(member),
+                None => String::new(),
+            },
         }
     };
     Some(MemberList {
@@ -60,13 +64,6 @@ pub(super) fn member_list(
 /// leader can reject a change based on an outdated list.
 pub(crate) fn seen_members(raft: &Raft) -> SeenMembers {
     SeenMembers { term: raft.term(), index: raft.log().configured_at() }
-}
-
-fn version_of(member: Member, facts: &ClusterFacts, members: &Members) -> String {
-    if member == facts.local {
-        return env!("CARGO_PKG_VERSION").to_owned();
-    }
-    members.version_of(member)
 }
 
 /// Returns a member's state for `member list`. `place` describes its replication progress, or is `None` if it
@@ -102,8 +99,14 @@ fn summary(now: &Configuration, facts: &ClusterFacts, space: &Space) -> String {
     let learners =
         now.records().iter().filter(|record| record.role != MemberRole::Voter && record.goal.is_none());
     let lacking = learners.filter_map(|record| describe_lag(now, facts, record, space)).next();
-    let remarks = [unresponsive_voters(now, facts), unresponsive_learner(now, facts), awaited(now), lacking];
-    [may_fail(now, facts)].into_iter().chain(remarks.into_iter().flatten()).collect::<Vec<_>>().join("; ")
+    let remarks = [
+        Some(may_fail(now, facts)),
+        unresponsive_voters(now, facts),
+        unresponsive_learner(now, facts),
+        awaited(now),
+        lacking,
+    ];
+    remarks.into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
 /// Explains why a responsive member is not a voter yet, or why a read-only member is not ready yet.
@@ -117,7 +120,7 @@ fn describe_lag(
     if !facts.is_responsive(Some(member)) {
         return None;
     }
-    let DiskSpace { free_bytes, reserve_bytes, level } = space.peer_space(member);
+    let DiskSpace { free_bytes, reserve_bytes, level } = space.peers.disk_space(member);
     if level != SpaceLevel::Enough {
         let (free, needed) = (mebibytes(free_bytes), mebibytes(reserve_bytes));
         return Some(format!(
@@ -161,12 +164,11 @@ pub(super) fn describe_next_steps(
             format!("node {new} {is_invited}will replace node {old}")
         }
         MemberChange::Remove { ids, .. } => {
-            let leaving = now.records().iter().map(|record| record.id).filter(|id| ids.contains(id));
-            let leaving: Vec<NodeId> = leaving.collect();
+            let leaving = ids_of(now.records().iter().filter(|record| ids.contains(&record.id)));
             let stays = |record: &&MemberRecord| {
                 record.goal.is_some() && next.record(record.id).is_some_and(|record| record.goal.is_none())
             };
-            let staying: Vec<NodeId> = now.records().iter().filter(stays).map(|record| record.id).collect();
+            let staying = ids_of(now.records().iter().filter(stays));
             let staying = (!staying.is_empty())
                 .then(|| format!(". No longer being replaced: {}", nodes_in_words(&staying)));
             format!(
@@ -181,24 +183,26 @@ pub(super) fn describe_next_steps(
 
 /// Describes a membership command that changes nothing.
 pub(super) fn describe_no_change(now: &Configuration, facts: &ClusterFacts, change: &MemberChange) -> String {
-    let more = match change {
+    match change {
         // Point out unknown ids, since they may be typos.
         MemberChange::Remove { ids, .. } if ids.iter().all(|id| now.record(*id).is_none()) => {
-            Some(format!("Not in the cluster: {}", nodes_in_words(ids)))
+            format!("nothing to change. Not in the cluster: {}", nodes_in_words(ids))
         }
         MemberChange::Replace { old, .. } if now.record(*old).is_none() => {
-            Some(format!("Not in the cluster: node {old}"))
+            format!("nothing to change. Not in the cluster: node {old}")
         }
         MemberChange::Replace { old, new: None }
             if now
                 .record(*old)
                 .is_some_and(|record| record.goal.is_none() && facts.is_responsive(record.member())) =>
         {
-            Some(format!("Node {old} responds from its new directory. To replace it again, stop it first"))
+            format!(
+                "nothing to change. Node {old} responds from its new directory. To replace it again, \
+                 stop it first"
+            )
         }
-        _ => None,
-    };
-    ["nothing to change".to_owned()].into_iter().chain(more).collect::<Vec<_>>().join(". ")
+        _ => "nothing to change".to_owned(),
+    }
 }
 
 /// Describes how many more voters may fail before the cluster loses its majority.
@@ -215,7 +219,7 @@ fn unresponsive_voters(now: &Configuration, facts: &ClusterFacts) -> Option<Stri
         |record: &&MemberRecord| record.role == MemberRole::Voter && !facts.is_responsive(record.member());
     let unresponsive: Vec<&MemberRecord> = now.records().iter().filter(is_unresponsive).collect();
     if unresponsive.len() > 1 && unresponsive.iter().all(|record| record.goal.is_none()) {
-        let ids: Vec<NodeId> = unresponsive.iter().map(|record| record.id).collect();
+        let ids = ids_of(unresponsive);
         return Some(format!(
             "{} are unresponsive: start them, or check their logs if they are running. If a data \
              directory is lost: member replace ID. If an address has changed: member move ID ADDRESS",
@@ -242,7 +246,7 @@ fn unresponsive_voters(now: &Configuration, facts: &ClusterFacts) -> Option<Stri
 fn awaited(now: &Configuration) -> Option<String> {
     let may_come = |record: &&MemberRecord| record.is_awaited() && record.goal != Some(Goal::Leave);
     let awaited = now.records().iter().filter(|record| record.role != MemberRole::Voter).filter(may_come);
-    let ids: Vec<NodeId> = awaited.map(|record| record.id).collect();
+    let ids = ids_of(awaited);
     let is = if ids.len() == 1 { "is" } else { "are" };
     (!ids.is_empty()).then(|| format!("{} {is} expected to join", nodes_in_words(&ids)))
 }

@@ -7,7 +7,7 @@ use kvstore_core::raft::Raft;
 use kvstore_core::time::Instant;
 use kvstore_core::types::{BootNumber, LogIndex};
 use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::entry::{HighWaterMark, Member, MemberRecord};
+use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member, MemberRecord};
 use kvstore_core::wire::hello::MemberAddress;
 
 use super::contact::{Contact, ContactOf};
@@ -16,33 +16,27 @@ use kvstore_core::wire::peer::PeerStatus;
 /// What this node has learned about the members over its peer connections. This does not determine who is a
 /// member; only the configuration does.
 #[derive(Debug, Default)]
-pub(super) struct Members {
+pub(crate) struct Members {
     /// The addresses of this node and of connected members. A member's address is empty unless this node has
     /// reached the member at the address that it advertises.
     addresses: BTreeMap<Member, String>,
     /// `None` if clients use the same addresses as the members.
     pub(super) contact_of: Option<ContactOf>,
-    seen: BTreeMap<Member, MemberSighting>,
+    /// The high-water mark (furthest known progress) of each other member.
+    seen: BTreeMap<Member, HighWaterMark>,
+    /// The marks that have risen since they were last passed to storage.
+    unstored: BTreeMap<Member, HighWaterMark>,
+    /// The marks that have risen since they were last passed to the link layer.
+    unpublished: BTreeMap<Member, HighWaterMark>,
     /// For each member, the peers that it is connected to and its program version, from its last status
     /// message.
     notices: BTreeMap<Member, (Vec<Member>, String)>,
     /// For each connected member, when it connected and which cluster versions it supports.
     linked: BTreeMap<Member, (Instant, VersionRange)>,
     /// A counter that is incremented whenever a member reports a different set of peer connections.
-    links_version: u64,
+    pub(super) links_version: u64,
     /// A counter that is incremented whenever a member's high-water mark (its known progress) rises.
-    progress_version: u64,
-}
-
-/// A member's high-water mark (its furthest known progress), and whether that mark still has to be stored or
-/// passed to the link layer.
-#[derive(Debug, Default)]
-struct MemberSighting {
-    high_water_mark: HighWaterMark,
-    /// Whether the member's high-water mark has risen since it was last passed to storage.
-    is_unstored: bool,
-    /// Whether the member's high-water mark has risen since it was last passed to the link layer.
-    is_unpublished: bool,
+    pub(super) progress_version: u64,
 }
 
 impl Members {
@@ -51,22 +45,16 @@ impl Members {
     pub(super) fn new(
         local: Member,
         local_address: String,
-        high_water_mark: Vec<(Member, HighWaterMark)>,
+        contact_of: Option<ContactOf>,
+        marks: &[(Member, HighWaterMark)],
     ) -> Self {
         let addresses = BTreeMap::from([(local, local_address)]);
-        let seen = high_water_mark.into_iter().map(|(id, high_water_mark)| {
-            (id, MemberSighting { high_water_mark, ..MemberSighting::default() })
-        });
-        Self { addresses, seen: seen.collect(), ..Self::default() }
-    }
-
-    pub(super) fn with_contacts(self, contact_of: Option<ContactOf>) -> Self {
-        Self { contact_of, ..self }
+        Self { addresses, contact_of, seen: marks.iter().copied().collect(), ..Self::default() }
     }
 
     /// Records a new link to `peer`, and notes in the peer's high-water mark that it has reached boot number
     /// `boot`.
-    pub(super) fn on_link_up(
+    pub(crate) fn on_link_up(
         &mut self,
         now: Instant,
         peer: Member,
@@ -82,7 +70,7 @@ impl Members {
     }
 
     /// Records that the link to `peer` was lost.
-    pub(super) fn on_link_down(&mut self, peer: Member) {
+    pub(crate) fn on_link_down(&mut self, peer: Member) {
         self.linked.remove(&peer);
         self.addresses.remove(&peer);
     }
@@ -91,6 +79,8 @@ impl Members {
     /// log entry may add the member again.
     pub(super) fn forget(&mut self, member: Member) {
         self.seen.remove(&member);
+        self.unstored.remove(&member);
+        self.unpublished.remove(&member);
         self.notices.remove(&member);
     }
 
@@ -100,17 +90,17 @@ impl Members {
         self.links_version += u64::from(before.is_none_or(|(links, _)| links != status.links));
     }
 
-    pub(super) fn links_version(&self) -> u64 {
-        self.links_version
+    /// Returns the nodes to which other members report having a connection. Only reports from current members
+    /// and connected peers count.
+    pub(crate) fn vouched(&self, raft: &Raft) -> BTreeSet<Member> {
+        let members = raft.configuration().into_iter().flat_map(Configuration::members);
+        members.chain(self.linked()).flat_map(|member| self.links_of(member)).collect()
     }
 
-    pub(super) fn progress_version(&self) -> u64 {
-        self.progress_version
-    }
-
-    /// Returns every node to which at least one member in `by` reports having a connection.
-    pub(super) fn vouched(&self, by: &[Member]) -> BTreeSet<Member> {
-        by.iter().flat_map(|member| self.links_of(*member)).collect()
+    /// Returns the high-water mark of `member`: the highest boot number and log index that it is known to
+    /// have reached.
+    pub(crate) fn seen(&self, member: Member) -> HighWaterMark {
+        self.seen.get(&member).copied().unwrap_or_default()
     }
 
     /// Returns the members with which this node has an established link (peer connection).
@@ -119,7 +109,7 @@ impl Members {
     }
 
     /// Returns whether this node currently has an established link (peer connection) to `member`.
-    pub(super) fn is_linked(&self, member: Member) -> bool {
+    pub(crate) fn is_linked(&self, member: Member) -> bool {
         self.linked.contains_key(&member)
     }
 
@@ -147,8 +137,9 @@ impl Members {
     /// Raises the high-water mark (furthest known progress) of `member`. A lower value is ignored.
     pub(super) fn on_high_water_mark(&mut self, member: Member, high_water_mark: HighWaterMark) {
         let seen = self.seen.entry(member).or_default();
-        if seen.high_water_mark.raise_to(high_water_mark) {
-            (seen.is_unstored, seen.is_unpublished) = (true, true);
+        if seen.raise_to(high_water_mark) {
+            self.unstored.insert(member, *seen);
+            self.unpublished.insert(member, *seen);
             self.progress_version += 1;
         }
     }
@@ -157,37 +148,26 @@ impl Members {
     /// acknowledgement is attributed to its latest known boot number.
     pub(super) fn on_acknowledged(&mut self, member: Member, index: LogIndex) {
         // Ignore a late acknowledgement from a removed member.
-        if let Some(boot) = self.seen.get(&member).map(|seen| seen.high_water_mark.boot) {
+        if let Some(&HighWaterMark { boot, .. }) = self.seen.get(&member) {
             self.on_high_water_mark(member, HighWaterMark { boot, index, ..HighWaterMark::default() });
         }
     }
 
     /// Returns the high-water mark (furthest known progress) of each other member, ordered by id.
     pub(super) fn high_water_mark(&self) -> impl Iterator<Item = (Member, HighWaterMark)> {
-        self.seen.iter().map(|(id, seen)| (*id, seen.high_water_mark))
+        self.seen.iter().map(|(id, seen)| (*id, *seen))
     }
 
     /// Returns the members' high-water marks that have risen since the last call. The caller must store them
     /// with the next log write.
-    pub(super) fn take_unstored(&mut self) -> Vec<(Member, HighWaterMark)> {
-        self.take_news(|seen| &mut seen.is_unstored)
+    pub(crate) fn take_unstored(&mut self) -> Vec<(Member, HighWaterMark)> {
+        Vec::from_iter(std::mem::take(&mut self.unstored))
     }
 
     /// Returns the members' high-water marks that have risen since the last call. The link layer uses them to
     /// reject a peer that reconnects with outdated data.
-    pub(super) fn take_unpublished(&mut self) -> Vec<(Member, HighWaterMark)> {
-        self.take_news(|seen| &mut seen.is_unpublished)
-    }
-
-    fn take_news(
-        &mut self,
-        is_news: impl Fn(&mut MemberSighting) -> &mut bool,
-    ) -> Vec<(Member, HighWaterMark)> {
-        let news = self.seen.iter_mut().filter_map(|(id, seen)| {
-            let is_news = std::mem::take(is_news(seen));
-            is_news.then_some((*id, seen.high_water_mark))
-        });
-        news.collect()
+    pub(crate) fn take_unpublished(&mut self) -> Vec<(Member, HighWaterMark)> {
+        Vec::from_iter(std::mem::take(&mut self.unpublished))
     }
 
     /// Returns a member's name and client address, or `None` if clients use the same addresses as the members.
@@ -206,7 +186,7 @@ impl Members {
     }
 
     /// Returns a member's port for log lines, or `?` if it is unknown.
-    pub(super) fn port<'a>(&'a self, member: Member, raft: &'a Raft) -> &'a str {
+    pub(crate) fn port<'a>(&'a self, member: Member, raft: &'a Raft) -> &'a str {
         let noted = || Some(&raft.configuration()?.record(member.id)?.address);
         let address = self.found_address(member).or_else(noted);
         address.and_then(|address| Some(address.rsplit_once(':')?.1)).unwrap_or("?")
@@ -214,7 +194,7 @@ impl Members {
 
     /// Returns the addresses of all members that have joined, including this node, ordered by id. Before
     /// bootstrap, returns this node and its connected peers, unless clients use other addresses.
-    pub(super) fn all_addresses(&self, raft: &Raft) -> Vec<MemberAddress> {
+    pub(crate) fn all_addresses(&self, raft: &Raft) -> Vec<MemberAddress> {
         let Some(configuration) = raft.configuration() else {
             if self.contact_of.is_some() {
                 return Vec::new();
@@ -246,7 +226,7 @@ mod tests {
     #[test]
     fn high_water_mark_only_rises_and_each_consumer_takes_it_once() {
         let mut members =
-            Members::new(member(1), "a:1".to_owned(), vec![(member(2), high_water_mark(3, 0, 70))]);
+            Members::new(member(1), "a:1".to_owned(), None, &[(member(2), high_water_mark(3, 0, 70))]);
         members.on_high_water_mark(member(2), high_water_mark(2, 0, 80));
         members.on_high_water_mark(member(2), high_water_mark(3, 0, 60));
         assert_eq!(members.take_unstored(), [(member(2), high_water_mark(3, 80, 80))]);
@@ -260,7 +240,7 @@ mod tests {
 
     #[test]
     fn address_of_a_linked_member_outlasts_an_old_removal_that_is_applied_again() {
-        let mut members = Members::new(member(1), "a:1".to_owned(), Vec::new());
+        let mut members = Members::new(member(1), "a:1".to_owned(), None, &[]);
         members.on_link_up(Instant::ZERO, member(2), BootNumber(1), "b:2", VersionRange::SUPPORTED);
         members.forget(member(2));
         assert!(members.found_address(member(2)).is_some());

@@ -33,12 +33,10 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, LogIndex, NodeId};
 use kvstore_core::wire::client::{MemberChange, MemberList, RequestError, Roster, SeenMembers};
 use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::entry::{
-    ClusterSecret, Configuration, HighWaterMark, JoinRecord, Member, MemberRole, PublicKey,
-};
+use kvstore_core::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member, MemberRole, PublicKey};
 use kvstore_core::wire::hello::MemberAddress;
 use kvstore_core::wire::peer::{JoinAccept, JoinRequest, PeerStatus};
-use kvstore_storage::{Batch, Disk, Storage, WriteError};
+use kvstore_storage::{Disk, Recovered, Storage, WriteError};
 pub(super) use leadership_transfer::LeadershipTransfers;
 use member_list::member_list;
 pub(super) use member_list::seen_members;
@@ -46,47 +44,31 @@ use members::Members;
 use peer_status::Announcements;
 use reconfiguration::Reconfiguration;
 
+use super::ReplicaOptions;
 use super::space::Space;
 use super::transport::{ClientConnection, Transport, Waiter};
 
-/// This process's identity, address, boot number and supported cluster versions, as announced to the other
-/// members.
-#[derive(Debug)]
-pub(super) struct LocalNode {
-    pub(super) member: Member,
-    pub(super) address: String,
-    pub(super) contact_of: Option<ContactOf>,
-    pub(super) boot: BootNumber,
-    pub(super) versions: VersionRange,
-}
-
-/// This node's view of the cluster's members.
+/// This node's view of the cluster's members. Its methods are those that involve several of its parts.
 #[derive(Debug)]
 pub(super) struct Membership {
-    join: JoinState,
-    members: Members,
-    announcements: Announcements,
-    reconfiguration: Reconfiguration,
+    pub(super) join: JoinState,
+    pub(super) members: Members,
+    pub(super) announcements: Announcements,
+    pub(super) reconfiguration: Reconfiguration,
     /// The response to `member list`, cached for the current turn of the event loop.
     listed: Option<MemberList>,
 }
 
 // Joining and leaving a cluster.
 impl Membership {
-    /// Creates the membership state from what storage has recovered: this node's cluster (`join_record`) and
-    /// each peer's furthest known progress (`peers`).
-    pub(super) fn new(
-        now: Instant,
-        local: LocalNode,
-        join_record: Option<JoinRecord>,
-        peers: Vec<(Member, HighWaterMark)>,
-        upgrade_after: Duration,
-    ) -> Self {
+    /// Creates the state of the member `local` from what storage has recovered: its cluster, and each peer's furthest
+    /// known progress.
+    pub(super) fn new(now: Instant, local: Member, options: &ReplicaOptions, recovered: &Recovered) -> Self {
         Self {
-            join: JoinState::new(join_record),
-            members: Members::new(local.member, local.address, peers).with_contacts(local.contact_of),
-            announcements: Announcements::new(local.boot),
-            reconfiguration: Reconfiguration::new(now, local.versions, upgrade_after),
+            join: JoinState::new(recovered.join_record),
+            members: Members::new(local, options.address.clone(), options.contact_of, &recovered.peers),
+            announcements: Announcements::new(recovered.boot),
+            reconfiguration: Reconfiguration::new(now, options.versions, options.upgrade_after),
             listed: None,
         }
     }
@@ -103,75 +85,15 @@ impl Membership {
         self.join.on_join_accept(from, join_accept, raft, &self.members);
     }
 
-    /// Notes that a leader with the commit index `leader_commit` treats this node as a member.
-    pub(super) fn on_append_entries(&mut self, leader_commit: LogIndex) {
-        self.join.on_append_entries(leader_commit);
-    }
-
-    /// Returns the cluster that this node belongs to, or `None` before it has joined one.
-    pub(super) fn join_record(&self) -> Option<JoinRecord> {
-        self.join.join_record()
-    }
-
     /// Returns whether this node handles messages from `peer`. A node that is not in a cluster ignores all
     /// peers.
     pub(super) fn accepts_messages_from(&self, peer: Member, raft: &Raft) -> bool {
-        self.join_record().is_some() && self.join.is_heard(peer, raft)
-    }
-
-    /// Returns whether this node has a link to `peer`.
-    pub(super) fn is_linked(&self, peer: Member) -> bool {
-        self.members.is_linked(peer)
-    }
-
-    /// Handles a notification that the configuration at `index` does not contain this node.
-    pub(super) fn on_removed(
-        &mut self,
-        index: LogIndex,
-        storage: &mut Storage<impl Disk>,
-    ) -> Result<Removal, WriteError> {
-        self.join.on_removed(index, storage)
-    }
-
-    /// Returns the join record (which cluster this node belongs to) if it is not on disk yet. It is stored
-    /// together with the node's first log entries.
-    pub(super) fn unstored_join_record(&self) -> Option<JoinRecord> {
-        self.join.unstored()
-    }
-
-    pub(super) fn on_join_record_stored(&mut self) {
-        self.join.on_stored();
-    }
-
-    /// Writes to disk which cluster this node belongs to. That record is normally stored with the first log
-    /// entries, so this call is needed when the node's first data arrives as a snapshot.
-    pub(super) fn store_join_record(&mut self, storage: &mut Storage<impl Disk>) -> Result<(), WriteError> {
-        let join_record = self.join.unstored();
-        storage.persist(&Batch { join_record, ..Batch::default() })?;
-        self.join.on_stored();
-        Ok(())
+        self.join.join_record().is_some() && self.join.is_heard(peer, raft)
     }
 }
 
 // Tracking the connections, status and progress of the other members.
 impl Membership {
-    pub(super) fn on_link_up(
-        &mut self,
-        now: Instant,
-        peer: Member,
-        boot: BootNumber,
-        address: &str,
-        versions: VersionRange,
-    ) {
-        self.members.on_link_up(now, peer, boot, address, versions);
-        self.announcements.on_link_up(peer);
-    }
-
-    pub(super) fn on_link_down(&mut self, peer: Member) {
-        self.members.on_link_down(peer);
-        self.announcements.on_link_down(peer);
-    }
-
     /// Handles a peer's status message: records the peer's connections, its free disk space, and the members'
     /// progress (high-water marks) that it reports.
     pub(super) fn on_peer_status(
@@ -226,62 +148,10 @@ impl Membership {
         self.join.known_members(raft).map(|_| self.announcements.deadline(space, raft, &self.members))
     }
 
-    /// Returns this node's high-water mark: its boot number, and the last index that is both committed and on
-    /// its disk.
-    pub(super) fn high_water_mark(&self, raft: &Raft) -> HighWaterMark {
-        self.announcements.high_water_mark(raft)
-    }
-
-    /// Returns the high-water mark of `member`: the highest boot number and log index that it is known to
-    /// have reached.
-    pub(super) fn seen(&self, member: Member) -> HighWaterMark {
-        let found = self.members.high_water_mark().find(|(id, _)| *id == member);
-        found.map(|(_, high_water_mark)| high_water_mark).unwrap_or_default()
-    }
-
-    /// Returns the members' high-water marks (furthest known progress) that have risen since the last call,
-    /// for the caller to store.
-    pub(super) fn take_unstored_progress(&mut self) -> Vec<(Member, HighWaterMark)> {
-        self.members.take_unstored()
-    }
-
-    /// Returns the members' high-water marks that have risen since the last call. The link layer uses them to
-    /// reject a peer that reconnects with outdated data.
-    pub(super) fn take_unpublished_progress(&mut self) -> Vec<(Member, HighWaterMark)> {
-        self.members.take_unpublished()
-    }
-
-    /// Returns the configurations whose members this node must stay connected to.
-    pub(super) fn configurations(&self, raft: &Raft) -> Vec<Configuration> {
-        self.join.configurations(raft)
-    }
-
-    /// Returns the nodes to which other members report having a connection. Only reports from current members
-    /// and connected peers count.
-    pub(super) fn vouched(&self, raft: &Raft) -> BTreeSet<Member> {
-        let members = raft.configuration().into_iter().flat_map(Configuration::members);
-        let members: Vec<Member> = members.chain(self.members.linked()).collect();
-        self.members.vouched(&members)
-    }
-
-    pub(super) fn removed_members(&self) -> &BTreeMap<Member, LogIndex> {
-        self.join.removed_members()
-    }
-
     /// Returns a number that increases whenever the configurations, the peers' reported connections or the
     /// removed members may have changed.
     pub(super) fn version(&self, raft: &Raft) -> u64 {
-        raft.log().configuration_version() + self.join.version() + self.members.links_version()
-    }
-
-    /// Returns a member's port for log lines, or `?` if it is unknown.
-    pub(super) fn port<'a>(&'a self, member: Member, raft: &'a Raft) -> &'a str {
-        self.members.port(member, raft)
-    }
-
-    /// Returns the addresses at which clients reach the members.
-    pub(super) fn addresses(&self, raft: &Raft) -> Vec<MemberAddress> {
-        self.members.all_addresses(raft)
+        raft.log().configuration_version() + self.join.version + self.members.links_version
     }
 
     /// Returns the name and the client address of the member `id`, or `None` if clients use the same addresses as the
@@ -319,33 +189,6 @@ impl Membership {
         }
         let facts = self.reconfiguration.facts(now, raft, &self.members, space);
         self.reconfiguration.begin_change(now, waiter, change, &facts, raft)
-    }
-
-    /// Forgets the change that `waiter` has asked for, and returns its description for the operator.
-    pub(super) fn finish_change(&mut self, waiter: Waiter) -> Option<String> {
-        self.reconfiguration.take_notice(waiter)
-    }
-
-    pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
-        self.reconfiguration.on_client_gone(client);
-    }
-
-    pub(super) fn on_join_request(&mut self, now: Instant, join_request: JoinRequest) {
-        self.reconfiguration.on_join_request(now, join_request);
-    }
-
-    pub(super) fn set_unrecorded_keys(
-        &mut self,
-        now: Instant,
-        keys: Vec<(Member, PublicKey)>,
-        secret: ClusterSecret,
-    ) {
-        self.reconfiguration.set_unrecorded_keys(now, keys, secret);
-    }
-
-    /// Forwards the join requests that this node has received to the leader, if another node is the leader.
-    pub(super) fn forward_join_requests(&mut self, raft: &Raft, transport: &mut impl Transport) {
-        self.reconfiguration.forward_join_requests(raft, transport);
     }
 
     /// Takes the next step of any pending membership change, if this node is the leader and a step is due.

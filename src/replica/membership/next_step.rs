@@ -90,7 +90,7 @@ impl ClusterFacts {
     pub(super) fn may_fail(&self, configuration: &Configuration) -> i64 {
         let all = configuration.voters().count();
         let answering = configuration.voters().filter(|voter| self.is_responsive(Some(*voter))).count();
-        count(answering) - count(all / 2 + 1)
+        answering as i64 - (all / 2 + 1) as i64
     }
 
     /// Returns the responsive voters that do not report a connection to `member`.
@@ -101,10 +101,6 @@ impl ClusterFacts {
         let answering = configuration.voters().filter(|voter| self.is_responsive(Some(*voter)));
         answering.filter(|voter| *voter != member && !has_link(voter)).collect()
     }
-}
-
-fn count(members: usize) -> i64 {
-    i64::try_from(members).expect("the number of members fits in an i64")
 }
 
 /// Returns the configuration `now` with `change` applied to its members, or `None` if the result is not a
@@ -151,17 +147,14 @@ pub(super) fn next_step(now: &Configuration, facts: &ClusterFacts) -> Option<Mem
         .chain(newcomers_are_filled_in(now, facts))
         .chain(addresses_are_noted(now, facts))
         .chain(note_versions(now, facts))
-        .chain(raise_cluster_version(now, facts))
-        .chain(leader_leaves(now, facts));
-    steps.find(|step| match step {
-        MembershipStep::Change(next) => now.voters().eq(next.voters()) || facts.has_majority(next),
-        MembershipStep::LeadershipTransfer => true,
-    })
+        .chain(raise_cluster_version(now, facts));
+    let safe = steps.find(|next| now.voters().eq(next.voters()) || facts.has_majority(next));
+    safe.map(MembershipStep::Change).or_else(|| leader_leaves(now, facts))
 }
 
 /// Yields the removal of each leaving member that is unresponsive. These come first, because an unresponsive
 /// voter makes a majority harder to reach.
-fn unresponsive_leavers(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<Item = MembershipStep> {
+fn unresponsive_leavers(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<Item = Configuration> {
     let may_leave = |record: &&MemberRecord| {
         let is_due = match record.goal {
             Some(Goal::Leave) => true,
@@ -172,11 +165,11 @@ fn unresponsive_leavers(now: &Configuration, facts: &ClusterFacts) -> impl Itera
         };
         is_due && !facts.is_responsive(record.member())
     };
-    now.records()
-        .iter()
-        .filter(may_leave)
-        .filter_map(|record| without(now, record.id))
-        .map(MembershipStep::Change)
+    now.records().iter().filter(may_leave).filter_map(|record| without(now, record.id))
+}
+
+pub(super) fn ids_of<'a>(records: impl IntoIterator<Item = &'a MemberRecord>) -> Vec<NodeId> {
+    records.into_iter().map(|record| record.id).collect()
 }
 
 pub(super) fn is_voter(now: &Configuration, id: NodeId) -> bool {
@@ -185,27 +178,23 @@ pub(super) fn is_voter(now: &Configuration, id: NodeId) -> bool {
 
 /// Yields the promotion of each joining member that has caught up and that all responsive voters can reach.
 /// An unresponsive voter does not delay this, because launchers wait for the new member before they remove the old one.
-fn votes_are_given(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<Item = MembershipStep> {
+fn votes_are_given(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<Item = Configuration> {
     now.records().iter().filter_map(|record| {
         let is_due =
             record.role == MemberRole::Joining && record.goal.is_none() && facts.is_ready(record.member());
         if !is_due || !facts.cut_off(now, record.member()?).is_empty() {
             return None;
         }
-        with_record(now, record.id, |record| record.role = MemberRole::Voter).map(MembershipStep::Change)
+        with_record(now, record.id, |record| record.role = MemberRole::Voter)
     })
 }
 
 /// Yields the removal of each leaving member other than the leader. The leader goes last, so that one leader
 /// can complete all the other steps.
-fn responsive_leavers(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<Item = MembershipStep> {
+fn responsive_leavers(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<Item = Configuration> {
     let is_other =
         |record: &&MemberRecord| record.member() != Some(facts.local) && may_leave(now, facts, record);
-    now.records()
-        .iter()
-        .filter(is_other)
-        .filter_map(|record| without(now, record.id))
-        .map(MembershipStep::Change)
+    now.records().iter().filter(is_other).filter_map(|record| without(now, record.id))
 }
 
 /// Returns a leadership transfer if the leader itself is due to leave, and is not the last voter.
@@ -232,33 +221,32 @@ fn may_leave(now: &Configuration, facts: &ClusterFacts, record: &MemberRecord) -
 /// Yields a step for each join request from an invited node or a replacement node. The step records the
 /// requester's data directory for that node id. If the data directory that is being replaced responds again,
 /// the step cancels the replacement instead.
-fn newcomers_are_filled_in(
-    now: &Configuration,
-    facts: &ClusterFacts,
-) -> impl Iterator<Item = MembershipStep> {
+fn newcomers_are_filled_in(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<Item = Configuration> {
     now.records().iter().filter_map(|record| {
         let is_lost = record.goal == Some(Goal::ReplacedBy(record.id));
         if is_lost && facts.is_responsive(record.member()) {
-            return with_record(now, record.id, |record| record.goal = None).map(MembershipStep::Change);
+            return with_record(now, record.id, |record| record.goal = None);
         }
         let JoinRequest { member, address } = facts.join_requests.get(&record.id)?;
-        let takes_it = (record.directory.is_none() || is_lost) && record.member() != Some(*member);
+        if !record.is_awaited() || record.member() == Some(*member) {
+            return None;
+        }
         // The invitation's address may have changed since the request was checked against it.
         if record.invited_at().is_some_and(|invited_at| invited_at != address) {
             return None;
         }
         // Another member may have the same address until the new node is linked, and shown to be the one there.
-        let come = with_record(now, record.id, |record| {
+        with_record(now, record.id, |record| {
             record.directory = Some(member.incarnation);
             record.key = None;
             record.address.clone_from(address);
             if is_lost {
                 record.goal = None;
-                record.role =
-                    if record.role == MemberRole::Voter { MemberRole::Joining } else { record.role };
+                if record.role == MemberRole::Voter {
+                    record.role = MemberRole::Joining;
+                }
             }
-        });
-        come.filter(|_| takes_it).map(MembershipStep::Change)
+        })
     })
 }
 
@@ -298,14 +286,13 @@ pub(super) fn with_keys(
 
 /// Returns a step that updates all changed member addresses. It uses a single entry, because members may have
 /// swapped addresses.
-fn addresses_are_noted(now: &Configuration, facts: &ClusterFacts) -> Option<MembershipStep> {
+fn addresses_are_noted(now: &Configuration, facts: &ClusterFacts) -> Option<Configuration> {
     let found = |record: &MemberRecord| match record.member()? {
         local if local == facts.local => facts.local_address.clone(),
         other => facts.members.get(&other)?.address.clone(),
     };
     let found = now.records().iter().filter_map(|record| Some((record.id, found(record)?))).collect();
-    let next = with_addresses(now, &found)?;
-    (next != *now).then_some(MembershipStep::Change(next))
+    with_addresses(now, &found).filter(|next| next != now)
 }
 
 /// Returns the configuration `now` with the member addresses in `found`. If another member had one of those

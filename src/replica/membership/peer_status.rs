@@ -28,7 +28,7 @@ const REPEATED_AFTER_HEARTBEATS: u32 = 10;
 
 /// Decides when to send this node's status, and to which peers.
 #[derive(Debug, Default)]
-pub(super) struct Announcements {
+pub(crate) struct Announcements {
     /// The boot number of this process, which increases each time the node starts.
     boot: BootNumber,
     /// This node's high-water mark (boot number and log progress), disk space and capacity, as last sent to all
@@ -46,17 +46,17 @@ impl Announcements {
         Self { boot, ..Self::default() }
     }
 
-    pub(super) fn on_link_up(&mut self, peer: Member) {
+    pub(crate) fn on_link_up(&mut self, peer: Member) {
         self.newcomers.insert(peer);
     }
 
-    pub(super) fn on_link_down(&mut self, peer: Member) {
+    pub(crate) fn on_link_down(&mut self, peer: Member) {
         self.newcomers.remove(&peer);
     }
 
     /// Returns this node's high-water mark: its boot number, and the last index that is both committed and on
     /// its disk.
-    pub(super) fn high_water_mark(&self, raft: &Raft) -> HighWaterMark {
+    pub(crate) fn high_water_mark(&self, raft: &Raft) -> HighWaterMark {
         let log = raft.log();
         let index = log.committed().min(log.stable());
         HighWaterMark { boot: self.boot, index, ..HighWaterMark::default() }
@@ -66,10 +66,10 @@ impl Announcements {
     /// broadcast if the status has changed, and otherwise after [`REPEATED_AFTER_HEARTBEATS`] intervals.
     pub(super) fn deadline(&self, space: &Space, raft: &Raft, members: &Members) -> Instant {
         let Some((sent_mark, sent_space, sent_capacity)) = self.last_sent else { return Instant::ZERO };
-        let has_update = members.progress_version() != self.sent_progress_version
+        let has_update = members.progress_version != self.sent_progress_version
             || self.high_water_mark(raft) != sent_mark
             || sent_capacity.is_low_on_memory != space.capacity().is_low_on_memory
-            || is_worth_reporting(sent_space, space.disk_space());
+            || is_worth_reporting(sent_space, space.disk_space);
         let heartbeats = if has_update { 1 } else { REPEATED_AFTER_HEARTBEATS };
         self.sent_at + raft.config().heartbeat * heartbeats
     }
@@ -87,29 +87,14 @@ impl Announcements {
     ) {
         if self.deadline(space, raft, members) <= now {
             self.newcomers.extend(configuration.members().filter(|member| *member != raft.member()));
-            self.last_sent = Some((self.high_water_mark(raft), space.disk_space(), space.capacity()));
+            self.last_sent = Some((self.high_water_mark(raft), space.disk_space, space.capacity()));
             self.sent_at = now;
-            self.sent_progress_version = members.progress_version();
+            self.sent_progress_version = members.progress_version;
             report_address_to_leader(raft, members, transport);
         }
         if self.newcomers.is_empty() {
             return;
         }
-        let message =
-            PeerMessage::PeerStatus(self.peer_status(space, is_lagging, configuration, raft, members));
-        for to in std::mem::take(&mut self.newcomers) {
-            transport.send(to, &message);
-        }
-    }
-
-    fn peer_status(
-        &self,
-        space: &Space,
-        is_lagging: bool,
-        configuration: &Configuration,
-        raft: &Raft,
-        members: &Members,
-    ) -> PeerStatus {
         let local = (raft.member(), self.high_water_mark(raft));
         let is_member = |member: &Member| configuration.member(member.id) == Some(*member);
         let others = members.high_water_mark().filter(|(member, _)| is_member(member));
@@ -119,13 +104,16 @@ impl Announcements {
         // nodes in this list.
         let links = members.linked().into_iter().filter(is_member).collect();
         let version = env!("CARGO_PKG_VERSION").to_owned();
-        PeerStatus {
-            disk_space: space.disk_space(),
+        let message = PeerMessage::PeerStatus(PeerStatus {
+            disk_space: space.disk_space,
             high_water_mark,
             links,
             version,
             is_lagging,
             capacity: space.capacity(),
+        });
+        for to in std::mem::take(&mut self.newcomers) {
+            transport.send(to, &message);
         }
     }
 }

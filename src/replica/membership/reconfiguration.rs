@@ -34,7 +34,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state that a leader needs to change the configuration.
 #[derive(Debug)]
-pub(super) struct Reconfiguration {
+pub(crate) struct Reconfiguration {
     /// When this process started.
     started: Instant,
     /// The cluster versions that this program supports.
@@ -104,13 +104,8 @@ impl Reconfiguration {
         };
         // Drop the pending join requests for the node ids that this change affects. Such a request may come
         // from a data directory that has since been removed from the cluster.
-        let unchanged: Vec<MemberRecord> = next
-            .records()
-            .iter()
-            .filter(|record| configuration.record(record.id) == Some(record))
-            .cloned()
-            .collect();
-        self.join_requests.retain(|id, _| unchanged.iter().any(|record| record.id == *id));
+        self.join_requests
+            .retain(|id, _| next.record(*id).is_some_and(|record| configuration.record(*id) == Some(record)));
         let index = raft.change_configuration(now, next).map_err(|error| match error {
             ChangeError::NotLeader | ChangeError::NotYet(_) => RequestError::MembersMoved,
             ChangeError::NoStep => RequestError::Members(error.to_string()),
@@ -122,24 +117,24 @@ impl Reconfiguration {
     }
 
     /// Forgets the change that `waiter` requested, and returns its success message.
-    pub(super) fn take_notice(&mut self, waiter: Waiter) -> Option<String> {
+    pub(crate) fn take_notice(&mut self, waiter: Waiter) -> Option<String> {
         let at = self.awaited.iter().position(|(other, _)| *other == waiter)?;
         Some(self.awaited.swap_remove(at).1)
     }
 
     /// Drops the success messages that were waiting for a closed connection.
-    pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
+    pub(crate) fn on_client_gone(&mut self, client: ClientConnection) {
         self.awaited.retain(|(waiter, _)| waiter.client != client);
     }
 
     /// Queues a join request from a node that a `member` command has invited. The request is handled, or
     /// forwarded to the leader, in this turn of the event loop.
-    pub(super) fn on_join_request(&mut self, now: Instant, join_request: JoinRequest) {
+    pub(crate) fn on_join_request(&mut self, now: Instant, join_request: JoinRequest) {
         self.look_at = now;
         self.join_requests.insert(join_request.member.id, (join_request, now));
     }
 
-    pub(super) fn set_unrecorded_keys(
+    pub(crate) fn set_unrecorded_keys(
         &mut self,
         now: Instant,
         keys: Vec<(Member, PublicKey)>,
@@ -149,7 +144,8 @@ impl Reconfiguration {
         self.unrecorded_keys = Some((keys, secret));
     }
 
-    pub(super) fn forward_join_requests(&mut self, raft: &Raft, transport: &mut impl Transport) {
+    /// Forwards the join requests that this node has received to the leader, if another node is the leader.
+    pub(crate) fn forward_join_requests(&mut self, raft: &Raft, transport: &mut impl Transport) {
         if let Some(leader) = raft.leader().filter(|leader| *leader != raft.member()) {
             for (join_request, _) in std::mem::take(&mut self.join_requests).into_values() {
                 transport.send(leader, &PeerMessage::JoinRequest(join_request));
@@ -206,16 +202,17 @@ impl Reconfiguration {
         }
         match step {
             Some(MembershipStep::Change(next)) => {
-                let raised = Some(next.cluster_version)
-                    .filter(|cluster_version| *cluster_version > configuration.cluster_version);
-                let is_begun = raft.change_configuration(now, next).is_ok();
-                if let Some(cluster_version) = raised.filter(|_| is_begun) {
-                    log::info!(
-                        "all members support cluster version {}: upgrading the cluster",
-                        Release(cluster_version)
-                    );
+                let version = next.cluster_version;
+                let is_upgrade = version > configuration.cluster_version;
+                if raft.change_configuration(now, next).is_ok() {
+                    self.look_at = now;
+                    if is_upgrade {
+                        log::info!(
+                            "all members support cluster version {}: upgrading the cluster",
+                            Release(version)
+                        );
+                    }
                 }
-                self.look_at = if is_begun { now } else { self.look_at };
             }
             Some(MembershipStep::LeadershipTransfer) => self.transfer_before_leaving(now, raft, members),
             None => {}
@@ -258,7 +255,7 @@ impl Reconfiguration {
         let second_ago = self.commits.front().map_or(LogIndex::ZERO, |(_, length)| *length);
         let fact = |member: Member| {
             let progress = raft.progress_of(member)?;
-            let has_space = space.peer_space(member).level == SpaceLevel::Enough
+            let has_space = space.peers.disk_space(member).level == SpaceLevel::Enough
                 && space.insufficient_quota(member).is_none();
             let was_heard = now.since(progress.heard_at) < raft.election_min();
             let fact = MemberFacts {
@@ -277,7 +274,8 @@ impl Reconfiguration {
         let join_requests: BTreeMap<NodeId, JoinRequest> = join_requests.collect();
         // Trust this node's advertised address if a peer has reached this node there. Also trust it if no
         // peer is responsive, because a wrong address then misleads no running peer. Metadata can name the
-        // recorded address, so a member that has any does not replace that address on its own word.
+        // recorded address, so a member that has any does not replace that address on its own word. It would
+        // otherwise undo a `member update` of the only member, whose flags keep the old address.
         let (local, address) = (raft.member(), members.found_address(raft.member()));
         let is_found =
             join_requests.get(&local.id).is_some_and(|join_request| Some(&join_request.address) == address);

@@ -8,7 +8,7 @@ use kvstore_core::types::{NodeId, nodes_in_words};
 use kvstore_core::wire::cluster_version::{Release, VersionRange};
 use kvstore_core::wire::entry::{Configuration, Member, MemberRecord};
 
-use super::next_step::{ClusterFacts, MembershipStep, with_record};
+use super::next_step::{ClusterFacts, ids_of, with_record};
 
 /// The cluster versions that a connected member supports, and how long it has been running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,22 +47,21 @@ impl ClusterFacts {
 }
 
 /// Returns a step that records a member's highest supported version in the configuration, if it has changed.
-pub(super) fn note_versions(now: &Configuration, facts: &ClusterFacts) -> Option<MembershipStep> {
+pub(super) fn note_versions(now: &Configuration, facts: &ClusterFacts) -> Option<Configuration> {
     let changed = now.records().iter().find(|record| facts.highest(record) != record.cluster_version)?;
     with_record(now, changed.id, |record| record.cluster_version = facts.highest(changed))
-        .map(MembershipStep::Change)
 }
 
 /// Returns a step that raises the cluster version, once every member that has joined has supported the next
 /// version for long enough.
-pub(super) fn raise_cluster_version(now: &Configuration, facts: &ClusterFacts) -> Option<MembershipStep> {
+pub(super) fn raise_cluster_version(now: &Configuration, facts: &ClusterFacts) -> Option<Configuration> {
     let next = facts.upgrade.next?;
     let is_tried =
         |program: Program| program.versions.check(next).is_ok() && program.runs_for >= facts.upgrade.after;
     let all_have = now.members().all(|member| facts.program(member).is_some_and(is_tried));
     let mut raised = now.clone();
     raised.cluster_version = next;
-    all_have.then_some(MembershipStep::Change(raised))
+    all_have.then_some(raised)
 }
 
 /// Describes the cluster version for `member list`, and what the next upgrade is waiting for.
@@ -74,25 +73,21 @@ pub(super) fn describe_cluster_version(now: &Configuration, facts: &ClusterFacts
     else {
         return format!("Cluster version {cluster_version}");
     };
-    let names = |records: Vec<&MemberRecord>| {
-        let ids: Vec<NodeId> = records.iter().map(|record| record.id).collect();
-        nodes_in_words(&ids)
-    };
     let next_name = Release(next);
-    let old: Vec<&MemberRecord> = come().filter(|record| facts.highest(record) < next).collect();
+    let old = ids_of(come().filter(|record| facts.highest(record) < next));
     if !old.is_empty() {
-        let old = names(old);
+        let old = nodes_in_words(&old);
         return format!(
             "Cluster version {cluster_version}; to upgrade to {next_name}, install kvstore \
              {next_name} or later on {old}"
         );
     }
     let program = |record: &MemberRecord| facts.program(record.member()?);
-    let unresponsive: Vec<&MemberRecord> = come().filter(|record| program(record).is_none()).collect();
+    let unresponsive = ids_of(come().filter(|record| program(record).is_none()));
     if !unresponsive.is_empty() {
         return format!(
             "Cluster version {cluster_version}; the upgrade to {next_name} is waiting for {}",
-            names(unresponsive)
+            nodes_in_words(&unresponsive)
         );
     }
     let shortest = come().filter_map(program).map(|program| program.runs_for).min().unwrap_or_default();
@@ -112,6 +107,7 @@ mod tests {
     use kvstore_core::wire::entry::MemberRole;
 
     use super::*;
+    use crate::replica::membership::next_step::MembershipStep;
     use crate::replica::membership::next_step::{MemberFacts, next_step};
 
     const OLD: VersionRange = VersionRange { lowest: 1, highest: 1 };

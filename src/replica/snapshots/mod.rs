@@ -281,7 +281,7 @@ impl<D: Disk> Snapshots<D> {
     ///   less than the snapshot's size if the follower can keep up.
     pub(super) fn compact_log(&self, now: Instant, raft: &mut Raft, storage: &mut Storage<D>, space: &Space) {
         let SnapshotOptions { floor_bytes, kept_log_percent, .. } = self.options;
-        let disk = space.disk_space();
+        let disk = space.disk_space;
         let latest_bytes = match disk.free_bytes / 2 >= disk.reserve_bytes {
             true => self.last_bytes.max(floor_bytes / 4).saturating_mul(kept_log_percent) / 100,
             false => 0,

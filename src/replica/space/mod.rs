@@ -53,9 +53,9 @@ pub(super) struct Space {
     fsync: bool,
     /// The size of a log segment.
     segment_bytes: u64,
-    disk_space: DiskSpace,
+    pub(super) disk_space: DiskSpace,
     quota: QuotaState,
-    peers: PeerReports,
+    pub(super) peers: PeerReports,
     looked_at: Option<Instant>,
     /// The bytes of writes that this leader accepted in the current and the previous measurement period. The
     /// peers' disk space reports may not reflect these writes yet. Older writes count while they wait for slow disks.
@@ -77,33 +77,15 @@ impl Space {
         Self { fsync, segment_bytes, quota: QuotaState::new(memory_bytes, max_data_bytes), ..Self::default() }
     }
 
-    pub(super) fn disk_space(&self) -> DiskSpace {
-        self.disk_space
-    }
-
-    /// Returns the disk space that `peer` last reported. A peer that has not reported counts as having enough
-    /// space.
-    pub(super) fn peer_space(&self, peer: Member) -> DiskSpace {
-        self.peers.disk_space(peer)
-    }
-
     /// Returns the disk information shown in `status`.
     pub(super) fn disk_status(&self) -> DiskStatus {
         let DiskSpace { free_bytes, reserve_bytes, .. } = self.disk_space;
         DiskStatus { fsync: self.fsync, free_bytes, reserve_bytes }
     }
 
-    pub(super) fn on_link_up(&mut self, peer: Member) {
-        self.peers.on_link_up(peer);
-    }
-
-    pub(super) fn on_link_down(&mut self, now: Instant, peer: Member) {
-        self.peers.on_link_down(now, peer);
-    }
-
     pub(super) fn on_peer_report(&mut self, peer: Member, status: &PeerStatus) {
         self.peers.on_report(peer, status.disk_space, status.capacity);
-        self.quota.on_peer_report();
+        self.quota.is_check_due = true;
     }
 
     /// Records that this leader appended a write with `bytes` of keys and values.
@@ -308,7 +290,11 @@ impl Space {
         raft: &Raft,
         has_space: impl Fn(DiskSpace) -> bool + Copy,
     ) -> Option<(Member, DiskSpace)> {
-        let quorum = quorum(raft)?;
+        let voters = raft.log().voters();
+        if voters.is_empty() {
+            return None;
+        }
+        let quorum = voters.majority();
         let (with_space, without) = self.count_by_space(raft, has_space);
         let is_local = !has_space(self.disk_space) && raft.transferring_to().is_none();
         let is_majority = with_space < quorum && with_space + without >= quorum;
@@ -317,7 +303,6 @@ impl Space {
         }
         // Consider only disks that cause the rejection: never a non-voter's, and a follower's only if a
         // majority lacks space.
-        let voters = raft.log().voters();
         let others = self.peers.rooms().filter(|(member, _)| is_majority && voters.contains(*member));
         let rooms = [(raft.member(), self.disk_space)].into_iter().chain(others);
         rooms.filter(|(_, space)| !has_space(*space)).min_by_key(|(_, space)| space.free_bytes)
@@ -340,8 +325,9 @@ impl Space {
         if !is_low || is_early || raft.transferring_to().is_some() {
             return;
         }
-        let Some(quorum) = quorum(raft) else { return };
-        if self.count_by_space(raft, |space| space.level == SpaceLevel::Enough).0 < quorum {
+        if self.count_by_space(raft, |space| space.level == SpaceLevel::Enough).0
+            < raft.log().voters().majority()
+        {
             return;
         }
         let has_space = |id: Member| self.peer_has_space(id);
@@ -367,11 +353,6 @@ impl Space {
             false => (with_space, without + 1),
         })
     }
-}
-
-fn quorum(raft: &Raft) -> Option<usize> {
-    let voters = raft.log().voters();
-    (!voters.is_empty()).then(|| voters.majority())
 }
 
 fn announce_space(space: DiskSpace, state: &StateMachine) {

@@ -8,7 +8,7 @@ use kvstore_core::wire::peer::{Capacity, DiskSpace};
 
 /// The last report of each peer that is connected, or was connected recently.
 #[derive(Debug, Default)]
-pub(super) struct PeerReports {
+pub(crate) struct PeerReports {
     /// The disk space of each peer, assumed sufficient until the peer reports. A report is kept briefly after
     /// a disconnect, because the disk is unlikely to have changed if the peer reconnects soon.
     rooms: BTreeMap<Member, DiskSpace>,
@@ -19,12 +19,12 @@ pub(super) struct PeerReports {
 }
 
 impl PeerReports {
-    pub(super) fn on_link_up(&mut self, peer: Member) {
+    pub(crate) fn on_link_up(&mut self, peer: Member) {
         self.unlinked.remove(&peer);
         self.rooms.entry(peer).or_default();
     }
 
-    pub(super) fn on_link_down(&mut self, now: Instant, peer: Member) {
+    pub(crate) fn on_link_down(&mut self, now: Instant, peer: Member) {
         self.unlinked.entry(peer).or_insert(now);
     }
 
@@ -43,7 +43,7 @@ impl PeerReports {
 
     /// Returns the disk space that `member` last reported. A member that has not reported counts as having
     /// enough space.
-    pub(super) fn disk_space(&self, member: Member) -> DiskSpace {
+    pub(crate) fn disk_space(&self, member: Member) -> DiskSpace {
         self.rooms.get(&member).copied().unwrap_or_default()
     }
 

@@ -41,7 +41,7 @@ pub(super) struct QuotaState {
     /// The live data at the last measurement, or the quota if that is smaller.
     needed_bytes: u64,
     /// Whether a measurement or a report has arrived since this node, as the leader, last checked the limits.
-    is_check_due: bool,
+    pub(super) is_check_due: bool,
     /// The last entry in which this node has proposed limits.
     proposed: (Term, LogIndex),
     /// Whether the last log line said that the store is full.
@@ -53,10 +53,6 @@ impl QuotaState {
     pub(super) fn new(memory_bytes: u64, max_data_bytes: u64) -> Self {
         let capacity = Capacity { max_data_bytes, ..Capacity::default() };
         Self { memory_bytes, capacity, is_check_due: true, ..Self::default() }
-    }
-
-    pub(super) fn on_peer_report(&mut self) {
-        self.is_check_due = true;
     }
 }
 
@@ -148,7 +144,7 @@ impl Space {
         let capacities =
             self.voter_capacities(raft).filter_map(|(_, capacity)| Some(capacity?.max_history_bytes));
         // A disk that would be too full even without the history counts only if it blocks writes.
-        let is_blocked = self.blocking_disk(raft, |space| space.level == SpaceLevel::Enough).is_some();
+        let is_blocked = !self.has_space_for_all(raft);
         let capacity = capacities.filter(|bytes| *bytes > 0 || is_blocked).min().unwrap_or(u64::MAX);
         let (limit, lowered) = (state.storage_limits().history_bytes, MIN_HISTORY_BYTES.max(capacity / 2));
         if state.changes().bytes().min(limit) > lowered.max(capacity / 4 * 3) {

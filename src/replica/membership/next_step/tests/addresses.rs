@@ -102,8 +102,7 @@ fn key_is_recorded_once_and_does_not_pass_to_a_replacement() {
 
     let lost =
         with_record(&now, NodeId(3), |record| record.goal = Some(Goal::ReplacedBy(record.id))).unwrap();
-    let Some(MembershipStep::Change(replaced)) = newcomers_are_filled_in(&lost, &come(&lost, &[2])).next()
-    else {
+    let Some(replaced) = newcomers_are_filled_in(&lost, &come(&lost, &[2])).next() else {
         panic!("the replacement has not joined")
     };
     assert_eq!(replaced.record(NodeId(3)).unwrap().key, None);
