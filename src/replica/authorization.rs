@@ -168,7 +168,7 @@ impl<D: Disk> Replica<D> {
         };
         // A login may use the disk's reserve, because the operator needs one to delete keys.
         self.space.check_renewal(&self.raft, &self.state)?;
-        self.requests.check_write_limit(waiter.account)?;
+        self.requests.writes.check_limit(waiter.account)?;
         let login = UserCommand::LogIn {
             name,
             hash,

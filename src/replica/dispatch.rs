@@ -109,7 +109,7 @@ impl<D: Disk> Replica<D> {
             Timing::Now => self.execute(now, waiter, pending, &mut 0)?,
             Timing::Read => self.on_read(now, pending)?,
             Timing::Stale => self.on_stale_read(now, pending)?,
-            Timing::Clock => self.leases.push(pending),
+            Timing::Clock => self.leases.arrived.push(pending),
         }
         Ok(())
     }
@@ -138,10 +138,11 @@ impl<D: Disk> Replica<D> {
                 self.page_response(now, &range, page)
             }
             R::Read { txn, .. } => self.txn_response(now, &txn, max_bytes, work_bytes)?,
-            R::Watch { keys, from, previous, credit, resumed } => self.start_watch(
-                waiter,
-                NewWatch { keys, author: pending.author, from, previous, credit, resumed },
-            ),
+            R::Watch { keys, from, previous, credit, resumed } => {
+                let watch = NewWatch { keys, author: pending.author, from, previous, credit, resumed };
+                self.watches.start(waiter, watch, self.state.changes())?;
+                ResponseBody::WatchCreated { oldest: self.state.oldest_revision() }
+            }
             R::WatchCredit { watch, bytes } => {
                 self.watches.add_credit(waiter.client, watch, bytes);
                 return Ok(());
@@ -171,7 +172,7 @@ impl<D: Disk> Replica<D> {
             R::ChangeMembers { seen, change } => {
                 let index =
                     self.membership.begin_change(now, waiter, seen, &change, &mut self.raft, &self.space)?;
-                self.requests.wait_for_entry(waiter, index, self.raft.log());
+                self.requests.writes.wait_for_entry(waiter, index, self.raft.log());
                 return Ok(());
             }
             R::Transfer { to } if to == self.raft.member().id => ResponseBody::Transferred,
@@ -238,7 +239,8 @@ impl<D: Disk> Replica<D> {
         self.identify(&mut pending);
         if !self.is_member(from) {
             self.reject(pending.waiter(), RequestError::NoLeader);
-        } else if matches!(pending.request.body, RequestBody::Write(_)) && !self.requests.takes_requests(now)
+        } else if matches!(pending.request.body, RequestBody::Write(_))
+            && !self.requests.back_pressure.takes_requests(now)
         {
             // The server is not reading from its own clients now, and relayed writes must not overtake them.
             self.reject(pending.waiter(), busy(LOG_FULL));
@@ -270,12 +272,6 @@ impl<D: Disk> Replica<D> {
                     || self.raft.hears_leader(now))
         };
         self.raft.is_leader() || unresponsive.is_none_or(is_news)
-    }
-
-    fn start_watch(&mut self, waiter: Waiter, watch: NewWatch) -> ResponseBody {
-        let started = self.watches.start(waiter, watch, self.state.changes());
-        let oldest = self.state.changes().oldest();
-        started.map_or_else(ResponseBody::Error, |()| ResponseBody::WatchCreated { oldest })
     }
 
     /// Reports the progress of a connection's watches: after their events, or immediately if it has none.
@@ -345,10 +341,10 @@ impl<D: Disk> Replica<D> {
             self.respond_with_recorded(now, &write, pending);
             return Ok(());
         }
-        self.requests.check_write_limit(waiter.account)?;
+        self.requests.writes.check_limit(waiter.account)?;
         if let Some(index) = self.requests.writes.find_in_flight(self.raft.log(), &write) {
             waiter.trace.start(now, Progress::Proposed(index));
-            self.requests.wait_for_entry(waiter, index, self.raft.log());
+            self.requests.writes.wait_for_entry(waiter, index, self.raft.log());
             return Ok(());
         }
         self.space.check_write(&write.operation, waiter.bytes, &self.raft, &self.state)?;
@@ -393,7 +389,7 @@ impl<D: Disk> Replica<D> {
 
     /// Handles the lease grants and renewals that arrived in this turn. `now` must be from after they were read.
     pub(super) fn serve_lease_arrivals(&mut self, now: Instant) {
-        for pending in self.leases.take_arrivals() {
+        for pending in std::mem::take(&mut self.leases.arrived) {
             let waiter = pending.waiter();
             let result = match self.raft.is_leader() {
                 true => self.execute(now, waiter, pending, &mut 0),
@@ -411,7 +407,7 @@ impl<D: Disk> Replica<D> {
         self.space.check_renewal(&self.raft, &self.state)?;
         let mut waiter = pending.waiter();
         waiter.trace.start(now, Progress::Proposed(self.raft.log().last_index().next()));
-        self.leases.add_renewal(waiter, id)
+        self.leases.renewals.add(waiter, id)
     }
 
     /// Rejects a request that has waited too long for a usable leader.
@@ -425,10 +421,12 @@ impl<D: Disk> Replica<D> {
             .request
             .unresponsive_leader
             .is_some_and(|unresponsive| unresponsive.term > self.raft.term());
-        match self.raft.hears_leader(now) && !is_outdated {
-            true => self.reject(pending.waiter(), self.not_leader()),
-            false => self.reject(pending.waiter(), RequestError::NoLeader),
-        }
+        let error = if self.raft.hears_leader(now) && !is_outdated {
+            self.not_leader()
+        } else {
+            RequestError::NoLeader
+        };
+        self.reject(pending.waiter(), error);
     }
 
     /// Collects the read indexes that Raft has confirmed. If the leader changed before a read got its index,
@@ -436,7 +434,7 @@ impl<D: Disk> Replica<D> {
     pub(super) fn take_read_indexes(&mut self, now: Instant) {
         for state in self.raft.take_reads() {
             self.catch_up.on_read_state(&state);
-            self.watches.on_read_state(&state);
+            self.watches.leader_check.on_read_state(&state);
             for read in self.requests.reads.on_read_state(now, state) {
                 self.serve(now, read);
             }
@@ -530,7 +528,7 @@ impl<D: Disk> Replica<D> {
 
     /// Responds with the leader's view of the members.
     fn on_members(&mut self, now: Instant, waiter: Waiter) -> Result<(), RequestError> {
-        let progress = |member| self.snapshots.progress(member);
+        let progress = |member| self.snapshots.sender.progress(member);
         if let Some(list) = self.membership.list(now, &self.raft, &self.space, progress) {
             self.respond(waiter, ResponseBody::Members(list));
         }
@@ -638,11 +636,12 @@ impl<D: Disk> Replica<D> {
     pub fn dismiss_clients(&mut self, transport: &mut impl Transport) {
         let writes = self.requests.writes.take_overwritten(LogIndex(u64::MAX));
         self.reject_lost(writes);
-        let renewals = self.leases.take_waiters();
+        let renewals = self.leases.renewals.take_if(|_, _| true);
         self.reject_lost(renewals);
         self.reject_relayed(|_| true);
         let parked = self.requests.parking.take_all(&mut self.timers);
-        let unproposed = parked.into_iter().chain(self.pacer.reset()).chain(self.leases.take_arrivals());
+        let unproposed =
+            parked.into_iter().chain(self.pacer.reset()).chain(std::mem::take(&mut self.leases.arrived));
         for pending in unproposed.chain(self.requests.reads.take_all()) {
             self.reject(pending.waiter(), self.not_leader());
         }
@@ -673,7 +672,7 @@ impl<D: Disk> Replica<D> {
     }
 
     pub(super) fn reject(&mut self, waiter: Waiter, error: RequestError) {
-        self.responses.at(self.header()).reject(waiter, error);
+        self.respond(waiter, ResponseBody::Error(error));
     }
 
     pub(super) fn not_leader(&self) -> RequestError {

@@ -52,12 +52,12 @@ impl<D: Disk> Replica<D> {
 
     /// Gives Raft the last proposals and reads of this turn, and takes its output.
     fn begin_turn(&mut self, now: Instant, mut clock: impl FnMut() -> Instant) -> Turn {
-        self.requests.drop_abandoned_reads();
+        self.requests.reads.forget_gone();
         self.check_leader_change(now);
         let now = self.propose_lease_entries(now, &mut clock);
         self.serve_paced_writes(now);
         self.catch_up.request(&mut self.raft);
-        self.requests.request_read_index(&mut self.raft);
+        self.requests.reads.request_read_index(&mut self.raft);
         self.counters.on_log(now, self.raft.is_leader(), self.raft.log().last_index());
         let mut ready = (!self.is_writing()).then(|| self.raft.ready(now));
         let messages = match &mut ready {
@@ -180,7 +180,10 @@ impl<D: Disk> Replica<D> {
     /// Measures the free space, fits the storage limits to it, and prepares the log's next segment.
     fn manage_space(&mut self, now: Instant) {
         if self.snapshots.has_state() {
-            self.check_disk_space(now);
+            let offered_bytes = self.snapshots.offered_bytes(now);
+            if self.space.measure(now, offered_bytes, &mut self.raft, &mut self.storage, &self.state) {
+                self.snapshots.on_space_changed();
+            }
         }
         self.space.propose_limits(now, &self.clock, &mut self.raft, &self.state);
         self.space.prepare_segment(now, &self.raft, &mut self.storage);

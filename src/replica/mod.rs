@@ -76,7 +76,7 @@ use kvstore_core::wire::entry::{
     ClusterSecret, Configuration, Entry, HighWaterMark, Member, Payload, PublicKey,
 };
 use kvstore_core::wire::peer::{JoinRequest, PeerMessage};
-use kvstore_storage::{self as storage, Disk, Recovered, Storage, WriteError};
+use kvstore_storage::{Disk, Recovered, Storage, StorageEvent, WriteError};
 use leases::LeaseKeeper;
 pub use membership::{Contact, ContactOf};
 use membership::{LeadershipTransfers, Membership, Removal};
@@ -380,7 +380,7 @@ impl<D: Disk> Replica<D> {
         self.membership.announcements.on_link_up(peer);
         self.space.peers.on_link_up(peer);
         self.raft.on_link_up(now, peer);
-        self.snapshots.on_link_up(now, peer);
+        self.snapshots.sender.on_link_up(now, peer);
         // The new link may replace one that was carrying relayed requests.
         self.reject_relayed(|leader| leader == peer);
         if self.leader() == Some(peer) {
@@ -514,7 +514,7 @@ impl<D: Disk> Replica<D> {
     }
 
     fn release_memory(&mut self, now: Instant) {
-        if let Some(revision) = self.watches.take_compacted_read() {
+        if let Some(revision) = self.watches.compacted_read.take() {
             self.retention.hold_for_watch(now, revision);
         }
         let circumstances = Circumstances {
@@ -607,7 +607,7 @@ impl<D: Disk> Replica<D> {
         }
         let entry = self.raft.next_to_apply().expect("the applied entry is the next committed one");
         self.snapshots.on_applied(&entry);
-        self.integrity.on_applied(&entry, &self.state, &self.raft);
+        self.integrity.comparison.on_applied(&entry, &self.state, &self.raft);
         let overwritten = self.requests.writes.take_overwritten(index);
         self.reject_lost(overwritten);
     }
@@ -677,7 +677,7 @@ impl<D: Disk> Replica<D> {
     /// The clock is read again first. The turn's `now` may be from before a request was sent, and a TTL that
     /// started then would end early.
     fn propose_lease_entries(&mut self, mut now: Instant, mut clock: impl FnMut() -> Instant) -> Instant {
-        let has_arrivals = self.leases.has_arrivals();
+        let has_arrivals = !self.leases.arrived.is_empty();
         if has_arrivals {
             now = now.max(clock());
             self.serve_lease_arrivals(now);
@@ -694,13 +694,6 @@ impl<D: Disk> Replica<D> {
     fn extend_clock(&mut self, now: Instant) {
         if self.raft.is_leader() {
             self.clock.extend(now, &self.raft, leases::lease_state(&self.raft, &self.state, &self.space));
-        }
-    }
-
-    fn check_disk_space(&mut self, now: Instant) {
-        let offered_bytes = self.snapshots.offered_bytes(now);
-        if self.space.measure(now, offered_bytes, &mut self.raft, &mut self.storage, &self.state) {
-            self.snapshots.on_space_changed();
         }
     }
 
@@ -745,22 +738,20 @@ impl<D: Disk> Replica<D> {
         Ok(())
     }
 
-    fn on_storage_event(&mut self, now: Instant, event: storage::StorageEvent) {
+    fn on_storage_event(&mut self, now: Instant, event: StorageEvent) {
         match event {
-            storage::StorageEvent::SnapshotWritten if self.snapshots.being_written().is_some() => {
+            StorageEvent::SnapshotWritten if self.snapshots.being_written().is_some() => {
                 self.snapshots.on_written();
             }
-            storage::StorageEvent::SnapshotWritten => {
+            StorageEvent::SnapshotWritten => {
                 if let Some(received) = self.snapshots.take_received(&self.raft, &mut self.storage) {
                     self.integrity.forget_state(now, &mut self.storage);
                     self.snapshots.begin_loading(received, &self.raft, &mut self.storage, &mut self.state);
                 }
             }
-            storage::StorageEvent::EntriesRead(entries) => self.raft.on_entries_read(&entries),
-            storage::StorageEvent::NoSpaceForSegment => {
-                self.space.on_no_space_for_segment(now, self.raft.member().id)
-            }
-            storage::StorageEvent::NoSpaceForSnapshot => {
+            StorageEvent::EntriesRead(entries) => self.raft.on_entries_read(&entries),
+            StorageEvent::NoSpaceForSegment => self.space.on_no_space_for_segment(now, self.raft.member().id),
+            StorageEvent::NoSpaceForSnapshot => {
                 let responder = &mut self.responses.at(self.header());
                 self.snapshots.on_disk_full(now, &self.raft, &mut self.storage, responder);
             }

@@ -54,11 +54,11 @@ impl<D: Disk> Replica<D> {
     /// Returns whether `process_ready` has work that it can do immediately.
     pub fn has_work(&self, now: Instant) -> bool {
         let has_work_on_state = self.raft.log().peek_to_apply().is_some()
-            || self.requests.has_work(self.raft.log().applied())
+            || self.requests.reads.has_work(self.raft.log().applied())
             || self.watches.has_work(self.state.changes());
         (has_work_on_state && self.has_state())
             || self.pacer.has_work(now)
-            || self.leases.has_arrivals()
+            || !self.leases.arrived.is_empty()
             || !self.responses.is_empty()
             || self.relay.has_work()
             || self.has_snapshot_work(now)
@@ -83,7 +83,7 @@ impl<D: Disk> Replica<D> {
     /// Reading pauses while the uncommitted log is full, since a commit usually frees space quickly. After
     /// 150 ms without a commit, reading resumes so that clients get a `Busy` response.
     pub fn takes_requests(&self, now: Instant) -> bool {
-        self.requests.takes_requests(now)
+        self.requests.back_pressure.takes_requests(now)
     }
 
     /// Returns whether a process that is shutting down may exit now.
@@ -96,7 +96,7 @@ impl<D: Disk> Replica<D> {
             now,
             self.requests.is_empty()
                 && self.pacer.is_empty()
-                && !self.leases.has_arrivals()
+                && self.leases.arrived.is_empty()
                 && !self.leases.has_waiters()
                 && self.responses.is_empty(),
             &self.raft,
@@ -259,7 +259,7 @@ impl<D: Disk> Replica<D> {
 
     /// Returns what this node has sent to watches since the process started.
     pub fn watch_counters(&self) -> WatchCounters {
-        self.watches.counters()
+        self.watches.counters
     }
 
     /// Returns the Raft events from the last turn of the event loop.
@@ -269,7 +269,7 @@ impl<D: Disk> Replica<D> {
 
     /// Returns the approximate on-disk size of the entries applied since the last snapshot.
     pub fn log_bytes(&self) -> u64 {
-        self.snapshots.log_bytes()
+        self.snapshots.log_bytes
     }
 
     /// Returns the last log index covered by the snapshot on disk, or 0 if there is no snapshot.
@@ -279,6 +279,6 @@ impl<D: Disk> Replica<D> {
 
     /// Returns the size of the last snapshot in bytes, or 0 if there is none.
     pub fn snapshot_bytes(&self) -> u64 {
-        self.snapshots.last_bytes()
+        self.snapshots.last_bytes
     }
 }

@@ -40,13 +40,13 @@ pub enum StateError {
 /// # Errors
 /// Returns an error for the first command that cannot be decoded.
 pub fn check_commands(entries: &[Entry]) -> Result<(), StateError> {
-    entries.iter().try_for_each(|entry| match &entry.payload {
-        Payload::Command(command) => match Command::decode(command.clone()) {
-            Ok(_) => Ok(()),
-            Err(cause) => Err(StateError::Command { index: entry.index, cause }),
-        },
-        Payload::NoOp { .. } | Payload::Configuration(_) => Ok(()),
-    })
+    for entry in entries {
+        if let Payload::Command(command) = &entry.payload {
+            Command::decode(command.clone())
+                .map_err(|cause| StateError::Command { index: entry.index, cause })?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the state machine and metadata from the recovered snapshot, or an empty state machine if there is

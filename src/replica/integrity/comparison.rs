@@ -43,7 +43,7 @@ struct Peer {
 
 /// The recent digests of one local state, and the verdicts on them. A new state needs a new value.
 #[derive(Default)]
-pub(super) struct Comparison {
+pub(crate) struct Comparison {
     samples: BTreeMap<LogIndex, Sample>,
     /// The latest checkpoint's index, and its timestamp divided by [`CHECKPOINT_MS`].
     checkpoint: (LogIndex, u64),
@@ -56,7 +56,7 @@ pub(super) struct Comparison {
 
 impl Comparison {
     /// Remembers the digest of `state` if `entry`, which it has just applied, is a checkpoint.
-    pub(super) fn on_applied(&mut self, entry: &Entry, state: &StateMachine, raft: &Raft) {
+    pub(crate) fn on_applied(&mut self, entry: &Entry, state: &StateMachine, raft: &Raft) {
         let interval = entry.timestamp.0 / CHECKPOINT_MS;
         if interval > self.checkpoint.1 {
             self.checkpoint = (entry.index, interval);

@@ -29,7 +29,7 @@ const REPORT_PERIOD: Duration = Duration::from_millis(250);
 
 /// The checks of the local state, and their schedule.
 pub(super) struct Integrity {
-    comparison: Comparison,
+    pub(super) comparison: Comparison,
     scan: Scan,
     next_report: Instant,
     /// When entries next leave memory, and up to which index. That index was applied one report period earlier.
@@ -57,10 +57,6 @@ impl Integrity {
         if let Scan::Running(job) = std::mem::replace(self, Self::new(now)).scan {
             storage.drop_in_background(job);
         }
-    }
-
-    pub(super) fn on_applied(&mut self, entry: &Entry, state: &StateMachine, raft: &Raft) {
-        self.comparison.on_applied(entry, state, raft);
     }
 
     /// Handles a report. `state` is `None` while this node has no state to compare.

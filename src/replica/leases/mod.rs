@@ -46,9 +46,9 @@ const MAX_SLOW_EXPIRIES: usize = 16_384;
 #[derive(Debug, Default)]
 pub(super) struct LeaseKeeper {
     /// The grants and renewals that arrived in this turn and wait for a timestamp. The turn's read budget
-    /// limits their number.
-    arrived: Vec<PendingRequest>,
-    renewals: Renewals,
+    /// limits their number. The clock must be read again before they are served.
+    pub(super) arrived: Vec<PendingRequest>,
+    pub(super) renewals: Renewals,
     /// The index and term of the last `ExpireLeases` entry that this node proposed. It proposes no more
     /// until that one is applied, which limits the log space that expiry uses.
     last_expiry: Option<(LogIndex, Term)>,
@@ -59,29 +59,9 @@ impl LeaseKeeper {
         Self { renewals: Renewals::new(max_renewals), ..Self::default() }
     }
 
-    /// Queues a grant or renewal until the end of this turn.
-    pub(super) fn push(&mut self, pending: PendingRequest) {
-        self.arrived.push(pending);
-    }
-
-    /// Returns whether any grant or renewal waits for a timestamp.
-    pub(super) fn has_arrivals(&self) -> bool {
-        !self.arrived.is_empty()
-    }
-
-    /// Takes the grants and renewals that wait for a timestamp. The caller must read the clock again first.
-    pub(super) fn take_arrivals(&mut self) -> Vec<PendingRequest> {
-        std::mem::take(&mut self.arrived)
-    }
-
     /// Returns whether any client waits for a renewal entry to be applied.
     pub(super) fn has_waiters(&self) -> bool {
         self.renewals.len() > 0
-    }
-
-    /// Adds a renewal to this turn's entry, unless too many are waiting.
-    pub(super) fn add_renewal(&mut self, waiter: Waiter, id: LeaseId) -> Result<(), RequestError> {
-        self.renewals.add(waiter, id)
     }
 
     /// Proposes one entry with this turn's renewals, and then the `ExpireLeases` entries that are due. In this
@@ -172,11 +152,6 @@ impl LeaseKeeper {
     pub(super) fn take_lost(&mut self, raft: &Raft) -> Vec<Waiter> {
         let log = raft.log();
         self.renewals.take_if(|index, term| index <= log.applied() || log.term_at(index) != Some(term))
-    }
-
-    /// Takes all clients that wait for a renewal entry.
-    pub(super) fn take_waiters(&mut self) -> Vec<Waiter> {
-        self.renewals.take_if(|_, _| true)
     }
 
     /// Returns the name, current usage and maximum of the limit on waiting renewals.

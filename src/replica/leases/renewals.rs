@@ -16,7 +16,7 @@ type Batch = Vec<(Waiter, LeaseId)>;
 ///
 /// Invariants: `usage` counts `next` and `proposed`. `next` is empty between turns.
 #[derive(Debug, Default)]
-pub(super) struct Renewals {
+pub(crate) struct Renewals {
     next: Batch,
     /// The proposed entries with their index and term, oldest first.
     proposed: VecDeque<(LogIndex, Term, Batch)>,
@@ -36,7 +36,7 @@ impl Renewals {
     }
 
     /// Adds a renewal to the next entry, unless its identity has used its share of `max_waiting`.
-    pub(super) fn add(&mut self, waiter: Waiter, id: LeaseId) -> Result<(), RequestError> {
+    pub(crate) fn add(&mut self, waiter: Waiter, id: LeaseId) -> Result<(), RequestError> {
         if !self.usage.allows(waiter.account, 1, self.max_waiting) {
             return Err(busy("too many lease renewals are in progress"));
         }
@@ -67,7 +67,7 @@ impl Renewals {
 
     /// Takes the clients of the entries whose index and term satisfy `is_lost`. Lost entries are always the
     /// oldest or the newest, so only the two ends of the queue are checked.
-    pub(super) fn take_if(&mut self, is_lost: impl Fn(LogIndex, Term) -> bool) -> Vec<Waiter> {
+    pub(crate) fn take_if(&mut self, is_lost: impl Fn(LogIndex, Term) -> bool) -> Vec<Waiter> {
         let is_lost = |entry: &mut (LogIndex, Term, Batch)| is_lost(entry.0, entry.1);
         let mut waiters = Vec::new();
         while let Some((_, _, batch)) =

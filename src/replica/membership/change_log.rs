@@ -9,7 +9,7 @@ use kvstore_core::wire::entry::{Configuration, Goal, MemberRecord, MemberRole};
 /// A node applies its log again after a restart, and does not know how far it got before. So it logs nothing for the
 /// entries that it has found on its disk. A snapshot from the leader counts as one change.
 #[derive(Debug)]
-pub(in crate::replica) struct ChangeLog {
+pub(crate) struct ChangeLog {
     /// The last entry of the log when this process started.
     recovered: Position,
     /// The latest applied configuration, and the index of its entry or snapshot.
@@ -17,12 +17,12 @@ pub(in crate::replica) struct ChangeLog {
 }
 
 impl ChangeLog {
-    pub(in crate::replica) fn new(log: &Log) -> Self {
+    pub(crate) fn new(log: &Log) -> Self {
         Self { recovered: log.last(), applied: None }
     }
 
     /// Logs the changes that have been applied since the last call.
-    pub(in crate::replica) fn record(&mut self, log: &Log) {
+    pub(crate) fn record(&mut self, log: &Log) {
         let latest = log.configured_by(log.applied());
         let known = self.applied.as_ref().map_or(LogIndex::ZERO, |(index, _)| *index);
         if latest <= known {

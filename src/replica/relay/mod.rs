@@ -59,7 +59,7 @@ struct Received {
 /// - Ids increase, so the first request in `sent` expires first. `usage` counts `sent`.
 /// - Each request in `received` waits elsewhere in the replica as a request of [`ClientConnection::RELAY`], under
 ///   its key as the request id. The limits of those places therefore limit `received`.
-#[derive(Debug)]
+#[derive(Default)]
 pub(super) struct Relay {
     boot: BootNumber,
     last_id: u64,
@@ -180,17 +180,7 @@ impl Relay {
 impl Relay {
     /// Creates the state of the process with this boot number.
     pub(super) fn new(boot: BootNumber, limit: QueueLimit) -> Self {
-        let (sent, received) = (BTreeMap::new(), BTreeMap::new());
-        Self {
-            boot,
-            last_id: 0,
-            sent,
-            usage: Usage::default(),
-            max_sent: limit.requests,
-            received,
-            outbox: Outbox::new(limit.bytes),
-            confined: BTreeSet::new(),
-        }
+        Self { boot, max_sent: limit.requests, outbox: Outbox::new(limit.bytes), ..Self::default() }
     }
 
     /// Takes the responses to relayed requests out of `responses`, and sends what the links have capacity for.

@@ -10,14 +10,14 @@ const LOG_FULL_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// Tracks how long the leader's uncommitted entries have been at their size limit without any commit.
 #[derive(Debug, Default)]
-pub(super) struct BackPressure {
+pub(crate) struct BackPressure {
     /// When the uncommitted entries reached their size limit, and the commit index at that time.
     full_since: Option<(Instant, LogIndex)>,
 }
 
 impl BackPressure {
     /// Returns whether the server should read requests from its clients.
-    pub(super) fn takes_requests(&self, now: Instant) -> bool {
+    pub(crate) fn takes_requests(&self, now: Instant) -> bool {
         self.full_since.is_none_or(|(since, _)| now.since(since) >= LOG_FULL_TIMEOUT)
     }
 

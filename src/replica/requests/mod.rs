@@ -31,6 +31,7 @@ use parking::Parking;
 pub(super) use pending::{PendingRequest, digest_of};
 use reads::Reads;
 use writes::Writes;
+pub(super) use writes::command_of;
 
 use super::Budget;
 use super::time::Timers;
@@ -41,7 +42,7 @@ use crate::kv::Applied;
 const MAX_COPIED_BYTES: usize = 1 << 10;
 
 /// The waiting requests of all clients.
-#[derive(Debug)]
+#[derive(Default)]
 pub(super) struct Requests {
     /// The account of each connection that has a certificate.
     accounts: BTreeMap<ClientConnection, Account>,
@@ -50,7 +51,7 @@ pub(super) struct Requests {
     pub(super) parking: Parking,
     pub(super) reads: Reads,
     pub(super) writes: Writes,
-    back_pressure: BackPressure,
+    pub(super) back_pressure: BackPressure,
     /// The leader and term at the last call to `observe_leader`.
     leader_seen: (Option<Member>, Term),
 }
@@ -59,13 +60,10 @@ pub(super) struct Requests {
 impl Requests {
     pub(super) fn new(budget: &Budget) -> Self {
         Self {
-            accounts: BTreeMap::new(),
-            machines: BTreeMap::new(),
             parking: Parking::new(budget.parked),
             reads: Reads::new(budget.reads),
             writes: Writes::new(budget.waiting_writes),
-            back_pressure: BackPressure::default(),
-            leader_seen: (None, Term::ZERO),
+            ..Self::default()
         }
     }
 
@@ -95,9 +93,7 @@ impl Requests {
         self.accounts.remove(&client);
         self.machines.remove(&client);
         self.reads.on_client_gone(client);
-        for timer in self.parking.take_of(client) {
-            timers.cancel_parked(timer);
-        }
+        self.parking.on_client_gone(client, timers);
     }
 
     /// Returns whether the leader or the term has changed since the last call.
@@ -124,16 +120,6 @@ impl Requests {
         !self.has_reads_or_writes() && self.parking.len() == 0
     }
 
-    /// Returns whether a read can make progress immediately, with the log applied up to `applied`.
-    pub(super) fn has_work(&self, applied: LogIndex) -> bool {
-        self.reads.has_turn() || self.reads.has_answerable(applied)
-    }
-
-    /// Returns whether the server should read requests from its clients.
-    pub(super) fn takes_requests(&self, now: Instant) -> bool {
-        self.back_pressure.takes_requests(now)
-    }
-
     /// Records whether the uncommitted log is full at the end of a turn.
     pub(super) fn update_back_pressure(&mut self, now: Instant, raft: &Raft) {
         let free_bytes = free_uncommitted_bytes(raft);
@@ -148,35 +134,15 @@ impl Requests {
         [
             ("waiting_writes", self.writes.waiters(), self.writes.max_waiters),
             ("waiting_reads", self.reads.len(), self.reads.limit.requests),
-            ("waiting_read_bytes", self.reads.bytes(), self.reads.limit.bytes),
+            ("waiting_read_bytes", self.reads.backlog.bytes.total(), self.reads.limit.bytes),
             ("parked_requests", self.parking.len(), self.parking.limit.requests),
-            ("parked_bytes", self.parking.bytes(), self.parking.limit.bytes),
+            ("parked_bytes", self.parking.backlog.bytes.total(), self.parking.limit.bytes),
         ]
-    }
-}
-
-// Reads.
-impl Requests {
-    /// Drops the reads of the connections that closed in this turn.
-    pub(super) fn drop_abandoned_reads(&mut self) {
-        self.reads.forget_gone();
-    }
-
-    /// Asks Raft for one read index that covers all reads queued in this turn of the event loop.
-    pub(super) fn request_read_index(&mut self, raft: &mut Raft) {
-        if let Some(batch) = self.reads.begin_batch() {
-            raft.read_index(batch);
-        }
     }
 }
 
 // Writes.
 impl Requests {
-    /// Rejects a write if its account has too many writes waiting.
-    pub(super) fn check_write_limit(&self, account: Account) -> Result<(), RequestError> {
-        if self.writes.allows(account) { Ok(()) } else { Err(busy("too many writes are in progress")) }
-    }
-
     /// Rejects a write that exceeds its account's share of the uncommitted log.
     pub(super) fn check_log_share(&mut self, waiter: Waiter, raft: &Raft) -> Result<(), RequestError> {
         if self.writes.throttle(waiter, free_uncommitted_bytes(raft)) {
@@ -197,14 +163,8 @@ impl Requests {
     ) -> Result<LogIndex, ProposeError> {
         let index = raft.propose(timestamp, command.to_bytes())?;
         self.writes.on_proposed(index, command);
-        self.wait_for_entry(waiter, index, raft.log());
+        self.writes.wait_for_entry(waiter, index, raft.log());
         Ok(index)
-    }
-
-    /// Makes `waiter` wait until the entry at `index` is applied.
-    pub(super) fn wait_for_entry(&mut self, waiter: Waiter, index: LogIndex, log: &Log) {
-        let term = log.term_at(index).expect("the entry is in the log");
-        self.writes.wait_for(index, term, waiter);
     }
 
     /// Responds to the clients that wait for the command that was just applied: the entry of `term` at

@@ -80,7 +80,7 @@ impl Pacer {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.backlog.requests().total() == 0
+        self.backlog.requests.total() == 0
     }
 
     /// Returns whether a new write with this estimated work must wait for its turn.
@@ -158,12 +158,11 @@ impl Pacer {
 
     /// Returns the name, current usage and maximum of each limit.
     pub(crate) fn limits(&self) -> [(&'static str, usize, usize); 3] {
-        let unapplied_bytes =
-            usize::try_from(self.unapplied_bytes.min(MAX_UNAPPLIED_BYTES)).unwrap_or(usize::MAX);
+        let unapplied_bytes = self.unapplied_bytes.min(MAX_UNAPPLIED_BYTES) as usize;
         [
             ("unapplied_work_bytes", unapplied_bytes, MAX_UNAPPLIED_BYTES as usize),
-            ("paced_writes", self.backlog.requests().total(), self.limit.requests),
-            ("paced_write_bytes", self.backlog.bytes().total(), self.limit.bytes),
+            ("paced_writes", self.backlog.requests.total(), self.limit.requests),
+            ("paced_write_bytes", self.backlog.bytes.total(), self.limit.bytes),
         ]
     }
 }

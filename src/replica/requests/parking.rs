@@ -23,7 +23,7 @@ use crate::replica::transport::{ClientConnection, busy};
 pub(crate) struct Parking {
     parked: Slab<(PendingRequest, TimerKey)>,
     of_clients: BTreeSet<(ClientConnection, usize)>,
-    backlog: Backlog,
+    pub(super) backlog: Backlog,
     pub(super) limit: QueueLimit,
 }
 
@@ -34,11 +34,6 @@ impl Parking {
 
     pub(super) fn len(&self) -> usize {
         self.parked.len()
-    }
-
-    /// Returns the total size of the keys and values in all parked requests.
-    pub(super) fn bytes(&self) -> usize {
-        self.backlog.bytes().total()
     }
 
     /// Parks a request until a leader is known. Rejects it if too many are parked or its deadline has passed.
@@ -78,11 +73,13 @@ impl Parking {
         self.parked.drain().map(|(pending, _)| pending).collect()
     }
 
-    /// Removes the requests of a closed connection, and returns their timers.
-    pub(super) fn take_of(&mut self, client: ClientConnection) -> Vec<TimerKey> {
+    /// Removes the requests of a closed connection, and cancels their timers.
+    pub(super) fn on_client_gone(&mut self, client: ClientConnection, timers: &mut Timers) {
         let of_client = self.of_clients.range((client, 0)..=(client, usize::MAX));
         let slots: Vec<usize> = of_client.map(|(_, slot)| *slot).collect();
-        slots.into_iter().map(|slot| self.remove(slot).1).collect()
+        for slot in slots {
+            timers.cancel_parked(self.remove(slot).1);
+        }
     }
 
     fn remove(&mut self, slot: usize) -> (PendingRequest, TimerKey) {

@@ -48,18 +48,16 @@ pub(crate) struct PendingRequest {
 impl PendingRequest {
     pub(crate) fn new(now: Instant, client: ClientConnection, account: Account, request: Request) -> Self {
         let (requester, body) = Requester::split(request.body);
-        let request = Request { body, ..request };
         let author = match &requester.proof {
             None | Some(Proof::Missing) => Author::Anonymous,
             Some(Proof::Token(token)) => Author::Token(digest_of(token.expose())),
             Some(Proof::Certificate(name)) => Author::Name(name.clone()),
         };
-        let (max_result_bytes, request) = match request.body {
-            RequestBody::Limited { max_bytes, body } => {
-                (max_bytes as usize, Request { body: *body, ..request })
-            }
-            _ => (usize::MAX, request),
+        let (max_result_bytes, body) = match body {
+            RequestBody::Limited { max_bytes, body } => (max_bytes as usize, *body),
+            body => (usize::MAX, body),
         };
+        let request = Request { body, ..request };
         let trace = Trace::new(now, &request.body);
         Self {
             client,
@@ -157,19 +155,11 @@ pub(crate) fn digest_of(bytes: &[u8]) -> u128 {
 /// The number of waiting requests and the bytes of their keys and values, in total and by account.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
-    requests: Usage,
-    bytes: Usage,
+    pub(super) requests: Usage,
+    pub(super) bytes: Usage,
 }
 
 impl Backlog {
-    pub(super) fn requests(&self) -> &Usage {
-        &self.requests
-    }
-
-    pub(super) fn bytes(&self) -> &Usage {
-        &self.bytes
-    }
-
     /// Returns whether `waiter` can be added without exceeding its account's share of `limit`.
     pub(super) fn allows(&self, waiter: Waiter, limit: QueueLimit) -> bool {
         self.requests.allows(waiter.account, 1, limit.requests)

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use kvstore_core::raft::ReadState;
+use kvstore_core::raft::{Raft, ReadState};
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::client::RequestError;
@@ -38,7 +38,7 @@ pub(crate) struct Reads {
     /// The connections that closed in this turn of the event loop, whose reads still have to be dropped.
     gone: BTreeSet<ClientConnection>,
     last_batch: u64,
-    backlog: Backlog,
+    pub(super) backlog: Backlog,
     pub(super) limit: QueueLimit,
 }
 
@@ -48,12 +48,7 @@ impl Reads {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.backlog.requests().total()
-    }
-
-    /// Returns the total size of the keys, prefixes and values in all pending reads.
-    pub(super) fn bytes(&self) -> usize {
-        self.backlog.bytes().total()
+        self.backlog.requests.total()
     }
 
     /// Queues a linearizable read. All reads queued in one turn of the event loop share one read index.
@@ -79,20 +74,13 @@ impl Reads {
         self.confirmed[usize::from(read.is_scan())].entry(index).or_default().push_back(read);
     }
 
-    /// Returns whether any read still needs a read index to be requested.
-    pub(super) fn has_turn(&self) -> bool {
-        !self.turn.is_empty()
-    }
-
-    /// Groups the newly queued reads into a batch that will share one read index. Returns the batch's number,
-    /// or `None` if there are no new reads.
-    pub(super) fn begin_batch(&mut self) -> Option<u64> {
-        if self.turn.is_empty() {
-            return None;
+    /// Asks Raft for one read index that covers all reads queued in this turn of the event loop.
+    pub(crate) fn request_read_index(&mut self, raft: &mut Raft) {
+        if !self.turn.is_empty() {
+            self.last_batch += 1;
+            self.asked.insert(self.last_batch, std::mem::take(&mut self.turn));
+            raft.read_index(self.last_batch);
         }
-        self.last_batch += 1;
-        self.asked.insert(self.last_batch, std::mem::take(&mut self.turn));
-        Some(self.last_batch)
     }
 
     /// Records the read index that Raft confirmed for a batch of reads. If Raft could not confirm one,
@@ -121,7 +109,7 @@ impl Reads {
 
     /// Drops the reads of all connections that closed in this turn. It uses a single pass, because thousands
     /// of clients may disconnect together.
-    pub(super) fn forget_gone(&mut self) {
+    pub(crate) fn forget_gone(&mut self) {
         let clients = std::mem::take(&mut self.gone);
         if clients.is_empty() {
             return;
@@ -147,10 +135,10 @@ impl Reads {
         }
     }
 
-    /// Returns whether any pending read has a read index of at most `applied`, and so can be served.
-    pub(super) fn has_answerable(&self, applied: LogIndex) -> bool {
+    /// Returns whether any read needs a read index to be requested, or can be served with the log applied up to `applied`.
+    pub(crate) fn has_work(&self, applied: LogIndex) -> bool {
         let mut first = self.confirmed.iter().filter_map(BTreeMap::first_key_value);
-        !self.scans.is_empty() || first.any(|(index, _)| *index <= applied)
+        !self.turn.is_empty() || !self.scans.is_empty() || first.any(|(index, _)| *index <= applied)
     }
 
     /// Removes and returns the next read whose read index is at most `applied`. Scans are returned only after

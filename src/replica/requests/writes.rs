@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, VecDeque};
 use kvstore_core::raft::Log;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClientId, LogIndex, Term};
-use kvstore_core::wire::client::{Command, Write};
+use kvstore_core::wire::client::{Command, RequestError, Write};
 use kvstore_core::wire::entry::{Entry, Payload};
 use smallvec::{SmallVec, smallvec};
 
 use super::pending::Backlog;
-use crate::replica::transport::Waiter;
+use crate::replica::transport::{Waiter, busy};
 
 /// The clients that wait for one entry. Usually there is exactly one.
 pub(crate) type Waiters = SmallVec<[Waiter; 1]>;
@@ -64,19 +64,22 @@ impl Writes {
     }
 
     pub(super) fn waiters(&self) -> usize {
-        self.backlog.requests().total()
+        self.backlog.requests.total()
     }
 
-    /// Returns whether one more write from `account` can wait without exceeding `max_waiters`, or that
-    /// account's share of it.
-    pub(super) fn allows(&self, account: Account) -> bool {
-        self.backlog.requests().allows(account, 1, self.max_waiters)
+    /// Rejects a write that would exceed `max_waiters`, or its account's share of that.
+    pub(crate) fn check_limit(&self, account: Account) -> Result<(), RequestError> {
+        if self.backlog.requests.allows(account, 1, self.max_waiters) {
+            Ok(())
+        } else {
+            Err(busy("too many writes are in progress"))
+        }
     }
 
     /// Returns whether a write exceeds its client identity's share of the uncommitted log, which has
     /// `free_bytes` left. Only the share is checked here, because Raft enforces the limit on the total size.
     pub(super) fn throttle(&mut self, waiter: Waiter, free_bytes: usize) -> bool {
-        let held = self.backlog.bytes().held_by(waiter.account);
+        let held = self.backlog.bytes.held_by(waiter.account);
         let is_throttled = held > 0 && !waiter.account.may_take(waiter.bytes, held, free_bytes);
         if is_throttled {
             self.throttled = Some(waiter);
@@ -102,8 +105,13 @@ impl Writes {
         }
     }
 
+    /// Makes `waiter` wait until the entry at `index` is applied.
+    pub(crate) fn wait_for_entry(&mut self, waiter: Waiter, index: LogIndex, log: &Log) {
+        self.wait_for(index, log.term_at(index).expect("the entry is in the log"), waiter);
+    }
+
     /// Makes `waiter` wait for the entry with this `index` and `term`.
-    pub(super) fn wait_for(&mut self, index: LogIndex, term: Term, waiter: Waiter) {
+    fn wait_for(&mut self, index: LogIndex, term: Term, waiter: Waiter) {
         self.backlog.add(waiter);
         let at = match self.awaited.back() {
             Some(last) if last.entry() >= (index, term) => self.find(index, term),
@@ -197,7 +205,8 @@ impl Writes {
     }
 }
 
-fn command_of(entry: &Entry) -> Option<Command> {
+/// Returns the command in `entry`, if it has one.
+pub(crate) fn command_of(entry: &Entry) -> Option<Command> {
     let Payload::Command(command) = &entry.payload else { return None };
     Command::decode(command.clone()).ok()
 }

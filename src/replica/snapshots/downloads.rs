@@ -34,12 +34,9 @@ const MAX_UNCONFIRMED: Duration = Duration::from_secs(10);
 /// After a pause of this length, a download is the first to be cancelled when memory is short.
 const IDLE: Duration = Duration::from_secs(1);
 
-/// The channel for the result of a background job.
-type Job = Receiver<Result<Encoder, RequestError>>;
-
 enum Stage {
     /// A background job has the encoder.
-    Encoding(Job),
+    Encoding(Receiver<Result<Encoder, RequestError>>),
     Ready(Encoder),
 }
 
@@ -56,6 +53,7 @@ struct Download {
     used_at: Option<Instant>,
     /// Whether memory has been short during this download. No other can begin then, unless this one is idle.
     is_short_of_memory: bool,
+    /// Whether the download no longer needs its clone of the state.
     is_ended: bool,
     /// What the state stored when it was cloned, and how much had left its history by then.
     stored_bytes: u64,
@@ -83,9 +81,14 @@ impl Downloads {
         self.running.is_empty()
     }
 
+    /// Returns the downloads that have not ended, oldest first.
+    fn open(&self) -> impl Iterator<Item = &Download> {
+        self.running.iter().filter(|download| !download.is_ended)
+    }
+
     /// Returns the index of the newest download that still needs its clone.
     pub(super) fn newest_index(&self) -> Option<LogIndex> {
-        self.running.iter().filter(|download| download.is_open()).map(|download| download.index).max()
+        self.open().map(|download| download.index).max()
     }
 
     /// Returns the name, current use and maximum of the limit on downloads.
@@ -96,7 +99,7 @@ impl Downloads {
     /// Returns the account of each download that holds a slot.
     fn slots(&self) -> impl Iterator<Item = Account> {
         let holds_slot =
-            |download: &&Download| download.is_open() || matches!(download.stage, Stage::Encoding(_));
+            |download: &&Download| !download.is_ended || matches!(download.stage, Stage::Encoding(_));
         self.running.iter().filter(holds_slot).map(|download| download.account)
     }
 
@@ -159,9 +162,7 @@ impl Downloads {
                 "this node is already serving {count} exports: try another node, or try again later"
             )));
         }
-        let needs_the_memory =
-            |other: &Download| other.is_open() && other.is_short_of_memory && other.pause(now) < IDLE;
-        if self.running.iter().any(needs_the_memory) {
+        if self.open().any(|other| other.is_short_of_memory && other.pause(now) < IDLE) {
             return Err(busy(
                 "this node has no memory for another download: try another node, or try again later",
             ));
@@ -217,19 +218,19 @@ impl Downloads {
     pub(crate) fn limit_memory(&mut self, now: Instant, state: &StateMachine, is_low_on_memory: bool) {
         let dropped_bytes = state.changes().dropped_bytes();
         loop {
-            let open = || self.running.iter().filter(|download| download.is_open());
             let since = |download: &Download| dropped_bytes.saturating_sub(download.dropped_bytes);
-            let separate_bytes: u64 = open().map(|download| since(download).min(download.stored_bytes)).sum();
+            let separate_bytes: u64 =
+                self.open().map(|download| since(download).min(download.stored_bytes)).sum();
             // The clones share their old versions, and all of those were dropped after the oldest clone was taken.
-            let held_bytes = separate_bytes.min(open().next().map_or(0, since));
+            let held_bytes = separate_bytes.min(self.open().next().map_or(0, since));
             if held_bytes <= state.quota_bytes() && !is_low_on_memory {
                 return;
             }
             self.running.iter_mut().for_each(|download| download.is_short_of_memory = true);
-            if self.running.iter().filter(|download| download.is_open()).count() <= 1 {
+            if self.open().count() <= 1 {
                 return;
             }
-            let open = self.running.iter_mut().filter(|download| download.is_open());
+            let open = self.running.iter_mut().filter(|download| !download.is_ended);
             let pause = |download: &&mut Download| Some(download.pause(now)).filter(|pause| *pause >= IDLE);
             let Some(cancelled) = open.max_by_key(pause) else { return };
             cancelled.is_ended = true;
@@ -264,11 +265,6 @@ impl Downloads {
 }
 
 impl Download {
-    /// Returns whether the download still needs its clone of the state.
-    fn is_open(&self) -> bool {
-        !self.is_ended
-    }
-
     /// Returns the position of the latest chunk, if this is a download of `id` that `waiter` may continue.
     fn chunk_of(&self, waiter: Waiter, id: ExportId) -> Option<&Range<u64>> {
         let (file, chunk) = self.position.as_ref()?;
@@ -328,9 +324,9 @@ impl Download {
             }
             return Some(Self { stage: Stage::Ready(encoder), ..self });
         }
-        self.position = Some((encoder.id, encoder.offset()..encoder.end()));
+        self.position = Some((encoder.id, encoder.offset..encoder.end()));
         match self.request {
-            Some((waiter, offset)) if offset == encoder.offset() => {
+            Some((waiter, offset)) if offset == encoder.offset => {
                 responder.respond(waiter, encoder.response());
                 (self.request, self.used_at) = (None, Some(now));
             }

@@ -18,7 +18,8 @@ pub(super) struct Encoder {
     last_check: Parts,
     verification: Verification,
     chunk_bytes: usize,
-    offset: u64,
+    /// The position of the latest chunk in the file.
+    pub(super) offset: u64,
     chunk: Bytes,
 }
 
@@ -47,11 +48,6 @@ impl Encoder {
             self.last_check.by_ref().for_each(drop);
         }
         self
-    }
-
-    /// Returns the position of the latest chunk in the file.
-    pub(super) fn offset(&self) -> u64 {
-        self.offset
     }
 
     /// Returns the position of the next chunk.

@@ -91,7 +91,7 @@ pub(super) struct Snapshots<D: Disk> {
     /// A snapshot from the leader that was unusable, and the time until which it is ignored.
     rejected: Option<(SnapshotId, Instant)>,
     /// The approximate on-disk size of the entries applied since the last snapshot.
-    log_bytes: u64,
+    pub(super) log_bytes: u64,
     /// The work of applying those entries.
     work_bytes: u64,
     /// The earliest time to retry after a snapshot did not fit on disk. Cleared when a snapshot succeeds.
@@ -100,13 +100,13 @@ pub(super) struct Snapshots<D: Disk> {
     /// time is extended whenever the leader offers the snapshot again.
     offered: Option<(u64, Instant)>,
     /// The size of the last snapshot.
-    last_bytes: u64,
+    pub(super) last_bytes: u64,
     /// When snapshot or compaction work started in this turn of the event loop, or `None` if there was none.
     busy_since: Option<Instant>,
     /// The longest time that snapshot work has delayed a turn of the event loop since the last `snapshot
     /// saved` log line.
     longest_turn: Duration,
-    sender: Sender<D::File>,
+    pub(super) sender: Sender<D::File>,
     /// The clients that have requested a snapshot, each with the log index that it must cover.
     waiters: Vec<(Waiter, LogIndex)>,
     pub(super) downloads: Downloads,
@@ -172,14 +172,6 @@ impl<D: Disk> Snapshots<D> {
             downloads: Downloads::new(slice_bytes),
             verification: Verification::default(),
         }
-    }
-
-    pub(super) fn log_bytes(&self) -> u64 {
-        self.log_bytes
-    }
-
-    pub(super) fn last_bytes(&self) -> u64 {
-        self.last_bytes
     }
 
     pub(super) fn on_applied(&mut self, entry: &Entry) {
@@ -468,7 +460,7 @@ impl<D: Disk> Snapshots<D> {
 
     /// Returns whether snapshots are paused because one recently did not fit on disk.
     fn is_waiting_for_space(&self, now: Instant) -> bool {
-        self.no_space_until.is_some_and(|until| now < until)
+        self.deadline(now).is_some()
     }
 
     /// Rejects the clients that wait for a snapshot, unless one is currently being written.
@@ -482,17 +474,8 @@ impl<D: Disk> Snapshots<D> {
     }
 }
 
-// Followers and clients that want a snapshot.
+// Clients that want a snapshot.
 impl<D: Disk> Snapshots<D> {
-    pub(super) fn on_link_up(&mut self, now: Instant, peer: Member) {
-        self.sender.on_link_up(now, peer);
-    }
-
-    /// Returns the bytes received, total bytes and start time of the snapshot that is being sent to `member`.
-    pub(super) fn progress(&self, member: Member) -> Option<(u64, u64, Instant)> {
-        self.sender.progress(member)
-    }
-
     /// Makes `waiter` wait for a snapshot of the current state, or for the snapshot that is already being
     /// written.
     pub(super) fn request_snapshot(&mut self, waiter: Waiter, applied: LogIndex) -> Result<(), RequestError> {

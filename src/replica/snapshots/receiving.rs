@@ -77,11 +77,13 @@ impl<D: Disk> Snapshots<D> {
             let received = InstallResult::Received { chunk: offset, offset: id.bytes };
             return turn.raft.respond_to_chunk(from, id, received);
         }
-        if !self.is_receiving(&id) && self.would_reject(turn.now, &id) {
-            return; // Do not respond, or the leader would retain log entries for this node.
-        }
-        if offset == 0 && !self.is_receiving(&id) && !self.begin_receiving(id, turn) {
-            return;
+        if !self.is_receiving(&id) {
+            if self.would_reject(turn.now, &id) {
+                return; // Do not respond, or the leader would retain log entries for this node.
+            }
+            if offset == 0 && !self.begin_receiving(id, turn) {
+                return;
+            }
         }
         let expected = match &self.work {
             SnapshotWork::Receiving { id: expected, offset, .. } if *expected == id => *offset,

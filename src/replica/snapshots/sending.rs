@@ -67,7 +67,7 @@ impl<F> OutgoingSnapshot<F> {
 }
 
 /// The snapshots that this leader is sending, at most one per follower.
-pub(super) struct Sender<F> {
+pub(crate) struct Sender<F> {
     chunk_bytes: usize,
     transfers: BTreeMap<Member, OutgoingSnapshot<F>>,
 }
@@ -79,7 +79,7 @@ impl<F> Sender<F> {
 
     /// Schedules an empty chunk that asks `peer` for its snapshot progress after it reconnects, because
     /// chunks in flight may have been lost.
-    pub(super) fn on_link_up(&mut self, now: Instant, peer: Member) {
+    pub(crate) fn on_link_up(&mut self, now: Instant, peer: Member) {
         if let Some(transfer) = self.transfers.get_mut(&peer) {
             transfer.ask_at = now;
         }
@@ -96,7 +96,7 @@ impl<F> Sender<F> {
     }
 
     /// Returns the bytes received, total bytes and start time of the snapshot that is being sent to `member`.
-    pub(super) fn progress(&self, member: Member) -> Option<(u64, u64, Instant)> {
+    pub(crate) fn progress(&self, member: Member) -> Option<(u64, u64, Instant)> {
         let transfer = self.transfers.get(&member)?;
         Some((transfer.received, transfer.snapshot.id().bytes, transfer.began))
     }

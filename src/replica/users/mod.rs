@@ -14,6 +14,7 @@ use kvstore_core::wire::entry::{Entry, Payload};
 
 pub(super) use self::passwords::Passwords;
 pub use self::passwords::hash_password;
+use super::requests::command_of;
 use crate::kv::{MAX_TOKENS, Users};
 
 /// A node reports the tokens that were used at most this many times per TTL.
@@ -45,6 +46,7 @@ impl Default for UserOptions {
 /// Decides which [`UserCommand`]s this node sends to the leader. None of them is acknowledged.
 ///
 /// Invariants: `options.root_hash` is cleared once it has served its purpose. `used` has at most [`MAX_TOKENS`] tokens.
+#[derive(Default)]
 pub(super) struct UserUpkeep {
     options: UserOptions,
     /// The tokens that were used since the last report.
@@ -56,12 +58,7 @@ pub(super) struct UserUpkeep {
 
 impl UserUpkeep {
     pub(super) fn new(options: UserOptions) -> Self {
-        Self {
-            options,
-            used: BTreeSet::new(),
-            next_report: Instant::ZERO,
-            inherited_change: Default::default(),
-        }
+        Self { options, ..Self::default() }
     }
 
     /// Returns the TTL for log entries, in milliseconds. It allows for a use that is reported late.
@@ -101,7 +98,11 @@ impl UserUpkeep {
 
     /// Returns the commands to send. `users` must include all that was committed before this node started.
     pub(super) fn take_commands(&mut self, now: Instant, users: &Users) -> Vec<UserCommand> {
-        let set_root = self.root_command(users);
+        let set_root = self
+            .options
+            .root_hash
+            .clone()
+            .map(|hash| UserCommand::SetRoot { hash, revision: users.revision() });
         self.next_report = now + if set_root.is_some() { RETRY_PAUSE } else { self.report_period() };
         let used = Vec::from_iter(std::mem::take(&mut self.used));
         let renew =
@@ -130,10 +131,6 @@ impl UserUpkeep {
         self.options.root_hash = None;
     }
 
-    fn root_command(&self, users: &Users) -> Option<UserCommand> {
-        Some(UserCommand::SetRoot { hash: self.options.root_hash.clone()?, revision: users.revision() })
-    }
-
     /// Returns whether the leader of `term` has applied every change of the users that an earlier leader may have
     /// acknowledged. Waiting for all inherited entries instead would delay lease renewals after every election.
     pub(super) fn is_leader_current(&mut self, term: Term, log: &Log) -> bool {
@@ -154,8 +151,7 @@ impl UserUpkeep {
 }
 
 fn may_change_users(entry: &Entry) -> bool {
-    let Payload::Command(command) = &entry.payload else { return false };
-    let Ok(command) = Command::decode(command.clone()) else { return false };
+    let Some(command) = command_of(entry) else { return false };
     matches!(command, Command::Users(UserCommand::SetRoot { .. }))
         || command.as_write().is_some_and(|write| matches!(write.operation, Operation::ChangeUsers(_)))
 }

@@ -88,7 +88,7 @@ impl Check {
 /// Invariants: each host in `waiting` is also in exactly one of `ready`, `running` and `paused`. `count` is the number of
 /// requests in `waiting`.
 #[derive(Default)]
-pub(in crate::replica) struct Passwords {
+pub(crate) struct Passwords {
     cost: u32,
     waiting: BTreeMap<Account, VecDeque<PendingRequest>>,
     count: usize,
@@ -101,12 +101,12 @@ pub(in crate::replica) struct Passwords {
 }
 
 impl Passwords {
-    pub(in crate::replica) fn new(cost: u32) -> Self {
+    pub(crate) fn new(cost: u32) -> Self {
         Self { cost, ..Self::default() }
     }
 
     /// Queues a `LogIn` or a `HashPassword`, unless that would exceed a limit.
-    pub(in crate::replica) fn push(&mut self, pending: PendingRequest) -> Result<(), RequestError> {
+    pub(crate) fn push(&mut self, pending: PendingRequest) -> Result<(), RequestError> {
         let caller = caller_of(&pending);
         if self.is_full_for(&pending) {
             return Err(busy("too many logins are waiting"));
@@ -129,7 +129,7 @@ impl Passwords {
             || is_login && self.count.max(self.waiting.len()) >= MAX_WAITING
     }
 
-    pub(in crate::replica) fn on_client_gone(&mut self, client: ClientConnection) {
+    pub(crate) fn on_client_gone(&mut self, client: ClientConnection) {
         for queue in self.waiting.values_mut() {
             queue.retain(|pending| pending.client != client);
         }
@@ -137,12 +137,12 @@ impl Passwords {
     }
 
     /// Returns when the next pause ends. The worker wakes the event loop by itself.
-    pub(in crate::replica) fn deadline(&self) -> Option<Instant> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         self.paused.front().map(|(until, _)| *until)
     }
 
     /// Returns the next request that is finished, with its verdict. If there is none, starts the next check.
-    pub(in crate::replica) fn next_finished(
+    pub(crate) fn next_finished(
         &mut self,
         now: Instant,
         users: &Users,

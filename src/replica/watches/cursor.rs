@@ -61,11 +61,11 @@ pub(super) struct Cursor {
     pub(super) author: Author,
     /// All events before this position have been sent. It is not updated while the watch waits in the index.
     pub(super) next: Position,
-    with_previous: bool,
+    pub(super) with_previous: bool,
     /// The bytes of events that the client is ready to receive. Negative after a revision that exceeded it.
-    credit: i64,
+    pub(super) credit: i64,
     /// The revision of the last event sent, or 0 if none was sent.
-    last_sent: Revision,
+    pub(super) last_sent: Revision,
 }
 
 /// How much a watch may send in its turn.
@@ -87,25 +87,6 @@ pub(super) struct Read {
 }
 
 impl Cursor {
-    pub(super) fn new(
-        keys: Interval,
-        account: Account,
-        author: Author,
-        from: Revision,
-        with_previous: bool,
-        credit: u32,
-    ) -> Self {
-        Self {
-            keys,
-            account,
-            author,
-            next: Position::start_of(from),
-            with_previous,
-            credit: credit.into(),
-            last_sent: Revision(0),
-        }
-    }
-
     pub(super) fn add_credit(&mut self, bytes: u32) {
         self.credit = self.credit.saturating_add(bytes.into());
     }

@@ -26,7 +26,7 @@ enum Stage {
 
 /// The state of the check. At most one of its read index requests is in flight.
 #[derive(Debug, Default)]
-pub(super) struct LeaderCheck {
+pub(crate) struct LeaderCheck {
     stage: Stage,
     /// When the first attempt after the last success began.
     trying_since: Option<Instant>,
@@ -39,7 +39,7 @@ impl LeaderCheck {
     }
 
     /// Records the result of the check's request. Ignores the results of other batches.
-    pub(super) fn on_read_state(&mut self, state: &ReadState) {
+    pub(crate) fn on_read_state(&mut self, state: &ReadState) {
         if state.batch == BATCH {
             self.stage = state.read_index.map_or(Stage::Idle, Stage::Confirmed);
         }

@@ -124,8 +124,8 @@ pub(super) struct Watches {
     /// No watch reads below this revision. It is meaningless without subscribers.
     needed: Revision,
     /// The oldest compacted revision from which a watch has read since this was last taken.
-    compacted_read: Option<Revision>,
-    leader_check: LeaderCheck,
+    pub(super) compacted_read: Option<Revision>,
+    pub(super) leader_check: LeaderCheck,
     /// The revision of the users against which all watches have been checked while authentication was on.
     checked_users: Option<u64>,
     next_tick: Instant,
@@ -135,7 +135,7 @@ pub(super) struct Watches {
     max_watches: usize,
     count: Usage,
     key_bytes: Usage,
-    counters: WatchCounters,
+    pub(super) counters: WatchCounters,
 }
 
 // Requests and connections.
@@ -189,8 +189,17 @@ impl Watches {
         }
         self.needed = self.needed.min(from);
         self.leader_check.on_read_served();
+        let cursor = Cursor {
+            keys,
+            account,
+            author,
+            next: Position::start_of(from),
+            with_previous: previous,
+            credit: credit.into(),
+            last_sent: Revision(0),
+        };
         let subscriber = self.subscribers.entry(client).or_insert_with(|| Subscriber::new(client));
-        subscriber.insert(request, Cursor::new(keys, account, author, from, previous, credit));
+        subscriber.insert(request, cursor);
         self.ready.insert(client);
         Ok(())
     }
@@ -267,11 +276,6 @@ impl Watches {
         (!self.is_empty()).then_some(self.needed)
     }
 
-    /// Takes the oldest compacted revision from which a watch has read since the last call.
-    pub(super) fn take_compacted_read(&mut self) -> Option<Revision> {
-        self.compacted_read.take()
-    }
-
     /// Returns the token of each watch that has one.
     pub(super) fn tokens(&self) -> impl Iterator<Item = TokenId> {
         self.cursors().filter_map(
@@ -281,11 +285,6 @@ impl Watches {
 
     fn cursors(&self) -> impl Iterator<Item = (WatchId, &Cursor)> {
         self.subscribers.values().flat_map(Subscriber::cursors)
-    }
-
-    /// Takes note of the result of a read index request, in case `tick` made that request.
-    pub(super) fn on_read_state(&mut self, state: &ReadState) {
-        self.leader_check.on_read_state(state);
     }
 
     /// Does the periodic work: checks that this node still receives commits, finds the slowest watch, and
@@ -313,10 +312,6 @@ impl Watches {
             ("watches", self.count.total(), self.max_watches),
             ("watch_key_bytes", self.key_bytes.total(), self.max_key_bytes()),
         ]
-    }
-
-    pub(super) fn counters(&self) -> WatchCounters {
-        self.counters
     }
 }
 
@@ -420,7 +415,7 @@ impl Watches {
     ) {
         out.work += STEP_WORK;
         let subscriber = subscriber_of(&mut self.subscribers, client);
-        let ending = subscriber.ending().cloned();
+        let ending = subscriber.ending.clone();
         if !matches!(ending, Some(Ending::Closed)) && !out.may_stream(client) {
             return;
         }

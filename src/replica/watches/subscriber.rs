@@ -44,7 +44,7 @@ pub(super) struct Subscriber {
     fresh: RoundRobin<u64>,
     fresh_turns: u32,
     runnable: RoundRobin<u64>,
-    ending: Option<Ending>,
+    pub(super) ending: Option<Ending>,
     is_notice_due: bool,
     /// The ids of the progress requests that have no response yet.
     progress_requests: Vec<u64>,
@@ -68,10 +68,6 @@ impl Subscriber {
 
     pub(super) fn is_empty(&self) -> bool {
         self.cursors.is_empty()
-    }
-
-    pub(super) fn ending(&self) -> Option<&Ending> {
-        self.ending.as_ref()
     }
 
     /// Begins to end all watches. Thousands of them take several turns, so they are removed one at a time.
