@@ -367,7 +367,6 @@ impl StateMachine {
 
     /// Performs `step`, or its next part if it deletes several keys. Returns whether the step is complete.
     fn perform(&mut self, step: &Step) -> bool {
-        let limits = self.keyspace.history.limits();
         match step {
             Step::Put { key, value, lease } => self.put_key(key, value, *lease),
             Step::Delete(key) => return self.delete_some(key, 1, |_| true),
@@ -385,14 +384,10 @@ impl StateMachine {
             }
             Step::SetUsers(table) => self.users.set_table(Arc::clone(table)),
             Step::RemoveLease(id) => self.leases.remove(*id),
-            Step::SetLeaseLimit(max_leases) => self.leases.set_limit(*max_leases),
+            Step::SetLeaseLimit(max_leases) => self.leases.limit = *max_leases,
             Step::Compact(revision) => self.keyspace.history.compact(*revision),
-            &Step::SetHistoryLimit(max_bytes) => {
-                self.keyspace.history.set_limits(HistoryLimits { max_bytes, ..limits })
-            }
-            &Step::SetHistoryAge(max_age_ms) => {
-                self.keyspace.history.set_limits(HistoryLimits { max_age_ms, ..limits })
-            }
+            &Step::SetHistoryLimit(max_bytes) => self.keyspace.history.limits.max_bytes = max_bytes,
+            &Step::SetHistoryAge(max_age_ms) => self.keyspace.history.limits.max_age_ms = max_age_ms,
             Step::Follow(owner, step) => self.follow(*owner, step),
             Step::CloseSession(client) => self.sessions.close(client, self.cluster_time),
         }

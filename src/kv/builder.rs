@@ -89,7 +89,7 @@ impl StateBuilder {
     /// be granted more.
     #[must_use]
     pub fn finish(mut self) -> StateMachine {
-        self.0.leases.set_limit(DEFAULT_MAX_LEASES.max(2 * self.0.leases.len() as u64));
+        self.0.leases.limit = DEFAULT_MAX_LEASES.max(2 * self.0.leases.len() as u64);
         self.0
     }
 }

@@ -89,12 +89,8 @@ pub fn check_txn(txn: &Txn) -> Result<(), RequestError> {
     Writes::of_txn(txn).map(drop)
 }
 
-/// Validates a range without looking at the state.
-pub(super) fn check_range(range: &Range) -> Result<(), StoreError> {
-    check_not_empty(&range.keys)
-}
-
-fn check_not_empty(keys: &KeyRange) -> Result<(), StoreError> {
+/// Rejects a range that consists of the empty key.
+pub(crate) fn check_not_empty(keys: &KeyRange) -> Result<(), StoreError> {
     if keys.end == RangeEnd::Single && keys.start.is_empty() { Err(StoreError::EmptyKey) } else { Ok(()) }
 }
 

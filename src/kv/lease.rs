@@ -82,7 +82,7 @@ pub struct Leases {
     grants: Tree<Vec<Grants>>,
     digest: u64,
     /// The number of leases at which grants fail.
-    limit: u64,
+    pub(super) limit: u64,
 }
 
 impl Default for Leases {
@@ -202,11 +202,6 @@ impl Leases {
         self.attached_bytes
     }
 
-    /// Returns the number of leases at which grants fail.
-    pub(super) fn limit(&self) -> u64 {
-        self.limit
-    }
-
     /// Rejects a grant if the table is full or has `max_leases`, or `payer` has used one of its shares.
     pub(super) fn check_capacity(&self, payer: Payer, max_leases: u64) -> Result<(), StoreError> {
         let limit = self.limit.min(max_leases);
@@ -263,10 +258,6 @@ impl Leases {
 
 // Changes.
 impl Leases {
-    pub(super) fn set_limit(&mut self, limit: u64) {
-        self.limit = limit;
-    }
-
     /// Removes all leases, and keeps the limit.
     pub(super) fn clear(&mut self) {
         *self = Self { limit: self.limit, ..Self::default() };
@@ -357,12 +348,6 @@ impl Leases {
     /// Consumes the table and returns the leaves that hold its leases, in order of id, for a snapshot.
     pub(super) fn into_leaves(self) -> Leaves<Vec<LeaseRecord>> {
         self.records.into_leaves()
-    }
-}
-
-impl std::fmt::Debug for Leases {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Leases").field("len", &self.len()).finish_non_exhaustive()
     }
 }
 

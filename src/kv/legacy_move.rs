@@ -45,7 +45,7 @@ impl StateMachine {
 
     /// Returns whether old revisions leave the history because of their age.
     pub(super) fn is_history_ageing(&self) -> bool {
-        let max_age = Duration::from_millis(self.changes().limits().max_age_ms);
+        let max_age = Duration::from_millis(self.changes().limits.max_age_ms);
         self.following().is_none_or(|following| {
             following.stage == FollowStage::Ended && self.cluster_time.since(following.reported_at) >= max_age
         })
@@ -169,7 +169,7 @@ impl StateMachine {
                     self.renew_all_leases();
                 }
                 // Clients must still be granted leases after the move.
-                self.leases.set_limit(self.leases.limit().max(2 * self.leases.len() as u64));
+                self.leases.limit = self.leases.limit.max(2 * self.leases.len() as u64);
             }
         }
         // An owner that fails after each claim must not look as if it kept up.

@@ -55,6 +55,7 @@ use std::fmt;
 use apply::Unfinished;
 pub use builder::{BuildError, StateBuilder};
 use bytes::Bytes;
+pub(crate) use check::check_not_empty;
 pub use check::{check_txn, check_write, check_write_size};
 pub use etcd_snapshot::{
     ETCD_MAGIC_END, EtcdSnapshot, EtcdSnapshotError, EtcdSnapshotWriter, is_etcd_snapshot,
@@ -374,7 +375,7 @@ impl StateMachine {
         let pairs = self.keyspace.store.stored_bytes() + self.staged.stored_bytes();
         let following = self.following().map_or(0, |following| to_bytes(following).len() as u64);
         let sessions = self.sessions.kept_bytes() + SESSION_OVERHEAD_BYTES * self.sessions.count() as u64;
-        let closed = CLOSED_ID_BYTES * self.sessions.ended().len() as u64;
+        let closed = CLOSED_ID_BYTES * self.sessions.ended.len() as u64;
         // Pairs and changes take fewer bytes in a snapshot than they count as stored.
         FILE_OVERHEAD_BYTES
             + pairs
@@ -386,22 +387,18 @@ impl StateMachine {
             + closed
     }
 
-    /// Returns the recorded result of `write`, so that a retry can get its response without a new log entry.
-    /// A transaction's results are recomputed from the history, and are an [`Outcome::Outline`] if it is gone.
-    ///
-    /// `None` proves nothing: the write may be new, in flight, or one that its session will reject. Only
-    /// [`StateMachine::apply`] can decide.
-    pub fn recorded(&self, write: &Write) -> Option<Recorded> {
-        self.recorded_counted(write, &mut 0)
-    }
-
     /// Returns whether `write` has a recorded result or is the entry in progress, without computing that result.
     pub(crate) fn is_recorded(&self, write: &Write) -> bool {
         self.sessions.recorded(write).is_some()
     }
 
-    /// Does the same as [`StateMachine::recorded`], and adds the work that it takes to `work_bytes`.
-    pub(crate) fn recorded_counted(&self, write: &Write, work_bytes: &mut u64) -> Option<Recorded> {
+    /// Returns the recorded result of `write`, so that a retry can get its response without a new log entry.
+    /// A transaction's results are recomputed from the history, and are an [`Outcome::Outline`] if it is gone.
+    /// Adds the work that this takes to `work_bytes`.
+    ///
+    /// `None` proves nothing: the write may be new, in flight, or one that its session will reject. Only
+    /// [`StateMachine::apply`] can decide.
+    pub fn recorded(&self, write: &Write, work_bytes: &mut u64) -> Option<Recorded> {
         // The session already has the receipt of an entry in progress.
         let receipt = self.sessions.recorded(write).filter(|_| !self.is_busy())?.clone();
         let revision = receipt.revision;
@@ -422,11 +419,6 @@ impl StateMachine {
     /// Returns the number of open sessions, ephemeral and named.
     pub fn session_count(&self) -> usize {
         self.sessions.count()
-    }
-
-    /// Returns the total size of the write results that sessions keep for retries, in bytes.
-    pub fn kept_bytes(&self) -> u64 {
-        self.sessions.kept_bytes()
     }
 
     /// Returns the current usage of the limits on sessions and leases, for `status`.
@@ -450,7 +442,7 @@ impl StateMachine {
     /// Clients create their ids from that clock, but a new leader resumes from the log's last timestamp. If
     /// the two were far apart, the new leader would reject those ids as too far in the future.
     pub fn next_expiry(&self) -> ClusterTime {
-        let idle = self.cluster_time.plus(self.sessions.lifetime() / 4);
+        let idle = self.cluster_time.plus(self.sessions.limits.lifetime / 4);
         self.sessions
             .next_expiry()
             .into_iter()

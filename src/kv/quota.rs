@@ -75,9 +75,7 @@ impl StateMachine {
     /// Rejects `plan` if it grows the live data, and the result exceeds the quota.
     pub(super) fn check_quota(&self, plan: &Plan) -> Result<(), StoreError> {
         let added = plan.steps.iter().map(|step| match step {
-            Step::Put { key, value, lease } => {
-                pair_bytes(Pair { key, value, lease: *lease, ..Pair::default() })
-            }
+            Step::Put { key, value, lease } => quota::pair_bytes(key, value, *lease),
             Step::GrantLease { .. } => LEASE_BYTES,
             Step::Follow(_, step) => self.followed_bytes(step),
             _ => 0,
@@ -88,7 +86,8 @@ impl StateMachine {
         }
         // The search stops once enough is freed, so its cost depends on the puts and not on the size of a delete.
         let mut suffices = |freed: Pair<'_>| {
-            missing_bytes = missing_bytes.saturating_sub(pair_bytes(freed));
+            missing_bytes =
+                missing_bytes.saturating_sub(quota::pair_bytes(freed.key, freed.value, freed.lease));
             missing_bytes == 0
         };
         let store = &self.keyspace.store;
@@ -115,10 +114,7 @@ impl StateMachine {
             leases.extend(ttls.iter().filter(|(_, ttl_ms)| *ttl_ms > 0).map(|(id, _)| *id));
         }
         let new_leases = leases.into_iter().filter(|id| *id != LeaseId::NONE && !self.leases.contains(*id));
-        puts.map(|pair| pair_bytes(Pair::of(pair))).sum::<u64>() + LEASE_BYTES * new_leases.count() as u64
+        puts.map(|pair| quota::pair_bytes(&pair.key, &pair.value, pair.lease)).sum::<u64>()
+            + LEASE_BYTES * new_leases.count() as u64
     }
-}
-
-fn pair_bytes(pair: Pair<'_>) -> u64 {
-    quota::pair_bytes(pair.key, pair.value, pair.lease)
 }

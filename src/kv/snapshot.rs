@@ -46,11 +46,12 @@ use bytes::Bytes;
 use kvstore_core::types::{ClusterTime, LogIndex, Revision};
 use kvstore_core::wire::client::SESSION_WINDOW;
 use kvstore_core::wire::client::users::TokenId;
-use kvstore_core::wire::layout::{put, take, to_bytes};
+use kvstore_core::wire::layout::{layout, put, take, to_bytes};
 use kvstore_core::wire::{DecodeError, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer};
 use thiserror::Error;
 
 use super::keyspace::HistoryLimits;
+use super::sessions::closed_ids::ClosedId;
 use super::sessions::{MAX_TRACE_BYTES, SessionLeaves, SessionLimits, SessionState, Sessions};
 use super::store::{KeyValues, Leaf, Leaves, Pair, SharedLeaf, SharedValue, Store};
 use super::users::{Table, Tokens};
@@ -98,9 +99,9 @@ pub struct SnapshotWriter {
     /// The lowest id that an unwritten token can have.
     next_token: Option<TokenId>,
     leases: Leaves<Vec<LeaseRecord>>,
-    /// The session trees that remain to be written, in reverse order.
-    sessions: Vec<SessionLeaves>,
-    written: SnapshotTrailer,
+    sessions: SessionLeaves,
+    closed_ids: Leaves<Vec<ClosedId>>,
+    trailer: SnapshotTrailer,
     /// The sum of all items' hashes according to the state's digests, minus the hashes of the items written so far.
     /// Each item is hashed after it is copied, so a bit that flips before the copy cannot go unnoticed.
     unwritten: Wrapping<u64>,
@@ -113,11 +114,20 @@ pub struct SnapshotWriter {
 }
 
 /// The counts and digest in a snapshot's last item, with which the reader verifies the rebuilt state.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(PartialEq)]
 struct SnapshotTrailer {
     pairs: u64,
     sessions: u64,
     digest: u64,
+}
+
+layout! { struct SnapshotTrailer { pairs, sessions, digest } }
+
+impl SnapshotTrailer {
+    fn of(state: &StateMachine) -> Self {
+        let sessions = state.sessions.count() + state.sessions.ended.len();
+        Self { pairs: state.key_count() as u64, sessions: sessions as u64, digest: state.digest() }
+    }
 }
 
 impl SnapshotWriter {
@@ -127,9 +137,9 @@ impl SnapshotWriter {
     /// If an entry is in progress.
     pub fn new(state: StateMachine) -> Self {
         let history = &state.readable().history;
-        let (watchable, limits) = (history.watchable(), history.limits());
+        let (watchable, limits) = (history.watchable(), history.limits);
         let first_change = first_change(history);
-        let written = SnapshotTrailer { digest: state.digest(), ..SnapshotTrailer::default() };
+        let trailer = SnapshotTrailer::of(&state);
         let sums = [
             history.sum_of_hashes(),
             state.keyspace.store.digest(),
@@ -143,21 +153,20 @@ impl SnapshotWriter {
             out.u32(VERSION);
             out.u64(state.index.0);
             out.u64(state.cluster_time.0);
-            out.u64(state.sessions.ended().forgotten().0);
+            out.u64(state.sessions.ended.forgotten().0);
             out.u64(state.revision().0);
             out.u64(state.changes().compacted().0);
             out.u64(watchable.0);
             out.u64(limits.max_bytes);
             out.u64(limits.max_age_ms);
-            out.u64(state.leases.limit());
+            out.u64(state.leases.limit);
             put(&state.cluster, out);
         });
         put_item(&mut pending, LIMITS, |out| put(&state.storage_limits, out));
         if let Some(following) = state.following() {
             put_item(&mut pending, SOURCE, |out| put(following, out));
         }
-        let mut sessions: Vec<SessionLeaves> = state.sessions.into_leaves().into();
-        sessions.reverse();
+        let (sessions, closed_ids) = state.sessions.into_leaves();
         Self {
             changes: Some((state.keyspace.history, first_change, 0)),
             first_change,
@@ -170,7 +179,8 @@ impl SnapshotWriter {
             next_token: Some(0),
             leases: state.leases.into_leaves(),
             sessions,
-            written,
+            closed_ids,
+            trailer,
             unwritten: sums.into_iter().map(Wrapping).sum(),
             rest: Bytes::new(),
             pending,
@@ -209,9 +219,7 @@ impl SnapshotWriter {
             *written = if change.revision() == *revision { *written + 1 } else { 1 };
             *revision = change.revision();
             if *written == 1 {
-                put_item(&mut self.pending, REVISION, |out| {
-                    [revision.0, change.timestamp().0].map(|n| out.u64(n))
-                });
+                put_item(&mut self.pending, REVISION, |out| put(&(*revision, change.timestamp()), out));
             }
             let hashes = put_item(&mut self.pending, CHANGE, |out| {
                 let previous = with_length(out, |out| {
@@ -236,7 +244,7 @@ impl SnapshotWriter {
             while at < leaf.len() && self.pending.len() < end {
                 self.unwritten -=
                     put_item(&mut self.pending, PAIR, |out| put_pair(out, leaf.pair(at), self.first_change));
-                (at, self.written.pairs) = (at + 1, self.written.pairs + 1);
+                at += 1;
             }
             self.leaf = (at < leaf.len()).then_some((leaf, at));
             return;
@@ -266,29 +274,22 @@ impl SnapshotWriter {
             }
             return;
         }
-        match self.sessions.last_mut() {
-            Some(SessionLeaves::Sessions(leaves)) => {
-                let Some(leaf) = leaves.next() else { return drop(self.sessions.pop()) };
-                for session in leaf.iter() {
-                    put_item(&mut self.pending, SESSION, |out| session.encode(out));
-                    self.unwritten -= session.recomputed_hash();
-                }
-                self.written.sessions += leaf.len() as u64;
+        if let Some(leaf) = self.sessions.next() {
+            for session in leaf.iter() {
+                put_item(&mut self.pending, SESSION, |out| session.encode(out));
+                self.unwritten -= session.recomputed_hash();
             }
-            Some(SessionLeaves::Closed(leaves)) => {
-                let Some(leaf) = leaves.next() else { return drop(self.sessions.pop()) };
-                for id in leaf.iter() {
-                    put_item(&mut self.pending, CLOSED, |out| put(id, out));
-                    self.unwritten -= id.hash();
-                }
-                self.written.sessions += leaf.len() as u64;
-            }
-            None => {
-                let SnapshotTrailer { pairs, sessions, digest } = self.written;
-                put_item(&mut self.pending, END, |out| [pairs, sessions, digest].map(|n| out.u64(n)));
-                self.is_ended = true;
-            }
+            return;
         }
+        if let Some(leaf) = self.closed_ids.next() {
+            for id in leaf.iter() {
+                put_item(&mut self.pending, CLOSED, |out| put(id, out));
+                self.unwritten -= id.hash();
+            }
+            return;
+        }
+        put_item(&mut self.pending, END, |out| put(&self.trailer, out));
+        self.is_ended = true;
     }
 }
 
@@ -358,7 +359,6 @@ pub enum SnapshotError {
 /// Incrementally rebuilds a state machine from the output of a [`SnapshotWriter`].
 pub struct SnapshotReader {
     state: StateMachine,
-    read: SnapshotTrailer,
     /// The position and the timestamp of the next change, once a revision has begun.
     next_change: Option<((Revision, u32), ClusterTime)>,
     /// See [`first_change`], for the revisions that have begun.
@@ -378,7 +378,6 @@ impl SnapshotReader {
         let state = StateMachine::new(limits);
         Self {
             state,
-            read: SnapshotTrailer::default(),
             next_change: None,
             first_change: Revision::FIRST,
             partial: Vec::new(),
@@ -437,18 +436,16 @@ impl SnapshotReader {
         let kind = item.u8()?;
         self.check_place(kind)?;
         match kind {
-            HEADER => return self.take_header(item),
+            HEADER => self.take_header(item)?,
             SESSION => {
                 if !self.state.sessions.restore(SessionState::decode(item)?) {
                     return Err(SnapshotError::Contradiction("it contains a duplicate session"));
                 }
-                self.read.sessions += 1;
             }
             CLOSED => {
                 if !self.state.sessions.add_closed(take(item, "id")?) {
                     return Err(SnapshotError::Contradiction("it contains a duplicate closed session"));
                 }
-                self.read.sessions += 1;
             }
             LEASE => {
                 if !self.state.leases.insert(take(item, "lease")?) {
@@ -471,7 +468,12 @@ impl SnapshotReader {
                 self.first_change = self.first_change.min(revision);
                 self.next_change = Some(((revision, 0), timestamp));
             }
-            END => return self.take_end(item),
+            END => {
+                if SnapshotTrailer::of(&self.state) != take(item, "end")? {
+                    return Err(SnapshotError::Contradiction("its digest does not match"));
+                }
+                self.is_ended = true;
+            }
             tag => return Err(DecodeError::UnknownTag { what: "item", tag }.into()),
         }
         Ok(item.clone().finish()?)
@@ -492,7 +494,6 @@ impl SnapshotReader {
             return Err(SnapshotError::Contradiction("its keys are not in ascending order"));
         }
         self.state.leases.attach(pair.lease, pair.key);
-        self.read.pairs += 1;
         Ok(())
     }
 
@@ -551,22 +552,10 @@ impl SnapshotReader {
         let limits = HistoryLimits { max_bytes: item.u64()?, max_age_ms: item.u64()? };
         self.state.keyspace.history = History::new(compacted, watchable, revision, limits);
         self.first_change = revision.next();
-        self.state.leases.set_limit(item.u64()?);
+        self.state.leases.limit = item.u64()?;
         self.state.cluster = take(item, "cluster id")?;
         self.is_begun = true;
-        Ok(item.clone().finish()?)
-    }
-
-    fn take_end(&mut self, item: &mut Reader) -> Result<(), SnapshotError> {
-        let expected = SnapshotTrailer { pairs: item.u64()?, sessions: item.u64()?, digest: item.u64()? };
-        let digest = self.state.digest();
-        if (SnapshotTrailer { digest, ..self.read }) != expected
-            || self.state.key_count() as u64 != expected.pairs
-        {
-            return Err(SnapshotError::Contradiction("its digest does not match"));
-        }
-        self.is_ended = true;
-        Ok(item.clone().finish()?)
+        Ok(())
     }
 }
 
@@ -580,18 +569,6 @@ fn next_item<'a>(bytes: &mut &'a [u8]) -> Result<Option<&'a [u8]>, DecodeError> 
     let Some((item, rest)) = rest.split_at_checked(length) else { return Ok(None) };
     *bytes = rest;
     Ok(Some(item))
-}
-
-impl std::fmt::Debug for SnapshotWriter {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SnapshotWriter").field("written", &self.written).finish_non_exhaustive()
-    }
-}
-
-impl std::fmt::Debug for SnapshotReader {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SnapshotReader").field("read", &self.read).finish_non_exhaustive()
-    }
 }
 
 #[cfg(test)]

@@ -621,7 +621,7 @@ impl<D: Disk> Replica<D> {
     /// the session was closed while the retry waited, routes the write again.
     fn respond_with_recorded(&mut self, now: Instant, write: &Write, pending: PendingRequest) -> u64 {
         let mut work_bytes = 0;
-        let Some(Recorded { revision, outcome }) = self.state.recorded_counted(write, &mut work_bytes) else {
+        let Some(Recorded { revision, outcome }) = self.state.recorded(write, &mut work_bytes) else {
             self.serve(now, pending);
             return 0;
         };

@@ -149,7 +149,7 @@ impl EtcdSnapshot {
         let member_ids = database.keys(members)?.iter().filter_map(|key| parse_id(key)).collect();
         let mut state = builder.finish();
         state.users.table = users::read(&mut database, user_buckets)?.into();
-        let (count, limit) = (state.leases.len(), state.leases.limit());
+        let (count, limit) = (state.leases.len(), state.leases.limit);
         if limit > DEFAULT_MAX_LEASES {
             warnings.push(format!(
                 "etcd had {count} leases, so the lease limit is {limit} instead of {DEFAULT_MAX_LEASES}"

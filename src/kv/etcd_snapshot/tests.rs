@@ -205,7 +205,7 @@ fn lease_limit_leaves_space_for_as_many_leases_again() {
     let count = DEFAULT_MAX_LEASES / 2 + 1;
     let leases = (1..=count.cast_signed()).map(|id| lease(id, 60)).collect();
     let read = read(&database(Vec::new(), leases, Vec::new())).unwrap();
-    assert_eq!(read.state.leases.limit(), 2 * count);
+    assert_eq!(read.state.leases.limit, 2 * count);
     assert!(read.warnings[1].contains("the lease limit is 262146"), "{:?}", read.warnings);
 }
 

@@ -86,12 +86,6 @@ impl EtcdSnapshotWriter {
     }
 }
 
-impl std::fmt::Debug for EtcdSnapshotWriter {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("EtcdSnapshotWriter").field("total_bytes", &self.total_bytes()).finish_non_exhaustive()
-    }
-}
-
 /// Returns a bucket with the latest put of each key, in the order of their revisions, and an empty record at `current`.
 ///
 /// `etcdutl snapshot restore --bump-revision` counts from the last record, and overwrites the compacted revision. Without

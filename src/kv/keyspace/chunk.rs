@@ -51,7 +51,7 @@ pub(super) struct Mark {
 /// Invariants:
 /// - `changes` is not empty, and `marks` has one element for each of their revisions.
 /// - `by_key[kind]` lists the changes of that kind, sorted by key and then by age.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct Chunk {
     pub(super) first: Position,
     /// What the changes have added to the store's digest, as a wrapping sum.
@@ -113,17 +113,10 @@ impl<'a> Change<'a> {
     }
 }
 
-impl std::fmt::Debug for Change<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.to_event(true).fmt(f)
-    }
-}
-
 impl Chunk {
     /// Creates a chunk whose first change must be pushed next.
     pub(super) fn new(first: Position) -> Self {
-        let (pairs, changes, marks) = (KeyValues::default(), Vec::new(), Vec::new());
-        Self { first, digest_change: 0, pairs, changes, by_key: Default::default(), marks }
+        Self { first, ..Self::default() }
     }
 
     /// Returns whether the chunk does not take the change at `next`, given the sums of the whole history.

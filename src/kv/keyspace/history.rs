@@ -48,7 +48,8 @@ pub struct History {
     newest: Revision,
     /// The number of changes recorded so far for the revision after `newest`.
     open: u32,
-    limits: HistoryLimits,
+    /// A change takes effect in [`History::trim`].
+    pub(crate) limits: HistoryLimits,
     /// The sums over all changes ever appended.
     appended: Sums,
     // The remaining fields are local: they are in neither snapshots nor the digest.
@@ -195,10 +196,6 @@ impl History {
         self.start.compacted
     }
 
-    pub(crate) fn limits(&self) -> HistoryLimits {
-        self.limits
-    }
-
     /// Describes the history at the cluster time `now`, when it may take `free_bytes`.
     pub(crate) fn info(&self, now: ClusterTime, free_bytes: u64) -> HistoryInfo {
         let age_ms = self.mark(self.watchable()).map_or(0, |mark| now.0.saturating_sub(mark.timestamp.0));
@@ -313,15 +310,11 @@ impl History {
         chunk.push((revision, timestamp), before, [previous, new]);
         let sizes = previous.into_iter().chain(new.map(Pair::unshared_part)).map(|pair| pair.stored_bytes());
         self.appended.bytes += sizes.sum::<u64>() + if nth == 0 { MARK_BYTES } else { 0 };
-        let [previous, new] = pairs.map(|pair| pair.map_or(0, |hashed| hashed.hash));
+        let hashes = pairs.map(|pair| pair.map(|hashed| hashed.hash));
+        let [previous, new] = hashes.map(Option::unwrap_or_default);
         chunk.digest_change = chunk.digest_change.wrapping_add(new).wrapping_sub(previous);
-        let hash = Self::hash_change(position, timestamp, pairs.map(|pair| pair.map(|hashed| hashed.hash)));
+        let hash = Self::hash_change(position, timestamp, hashes);
         self.appended.digest = before.digest.wrapping_add(hash);
-    }
-
-    /// Sets the limits. They take effect in [`History::trim`].
-    pub(crate) fn set_limits(&mut self, limits: HistoryLimits) {
-        self.limits = limits;
     }
 
     /// Compacts the revisions that exceed the size limit or `free_bytes`. If the history `is_ageing`, also compacts those
@@ -380,16 +373,6 @@ impl History {
         let is_at_end = position.0 > self.newest && self.open == 0;
         let count = if is_at_end { self.chunks.len() } else { self.chunk_with(position) };
         self.chunks.drain(..count).collect::<Vec<_>>()
-    }
-}
-
-impl std::fmt::Debug for History {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("History")
-            .field("oldest", &self.oldest())
-            .field("newest", &self.newest)
-            .field("bytes", &self.bytes())
-            .finish()
     }
 }
 

@@ -120,7 +120,7 @@ impl Keyspace {
         max_bytes: usize,
         work_bytes: &mut u64,
     ) -> Result<RangeResult, StoreError> {
-        super::check::check_range(range)?;
+        super::check::check_not_empty(&range.keys)?;
         let mut budget = Budget::default().limited_to(max_bytes);
         let page = self.view(range.revision, readable)?.range(range, PageLimits::STANDARD, &mut budget);
         *work_bytes += budget.work_bytes();
@@ -131,12 +131,12 @@ impl Keyspace {
     pub(super) fn restart(&mut self, revision: Revision) -> Self {
         // The first revision has no changes, so nothing is missing there.
         let compacted = if revision == Revision::FIRST { Revision(0) } else { revision };
-        let history = History::new(compacted, compacted.next(), revision, self.history.limits());
+        let history = History::new(compacted, compacted.next(), revision, self.history.limits);
         std::mem::replace(self, Self { store: Store::default(), history })
     }
 
     /// Discards the history, and continues at `revision`.
     pub(super) fn restart_history(&mut self, revision: Revision) {
-        self.history = History::new(revision, revision, revision, self.history.limits());
+        self.history = History::new(revision, revision, revision, self.history.limits);
     }
 }

@@ -267,10 +267,7 @@ impl<'a, 'r> Page<'a, 'r> {
     /// Considers `pair` for the page, and returns whether it passes the range's filters.
     fn offer(&mut self, pair: Pair<'a>, budget: &mut Budget) -> Result<bool, StoreError> {
         let range = self.range;
-        if range.count_only
-            || !range.create.contains(pair.create_revision)
-            || !range.modified.contains(pair.mod_revision)
-        {
+        if !range.create.contains(pair.create_revision) || !range.modified.contains(pair.mod_revision) {
             return Ok(false);
         }
         if range.sort == SortTarget::Value {

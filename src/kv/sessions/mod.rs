@@ -46,6 +46,7 @@ mod limits;
 mod receipt;
 mod session;
 
+use std::iter::Chain;
 use std::sync::Arc;
 
 use closed_ids::{ClosedId, ClosedIds, EphemeralId};
@@ -142,13 +143,10 @@ impl SessionLimits {
     fn busy(&self, client: &ClientId, resource: Resource, limited_by: LimitedBy) -> SessionCheck {
         let limit = self.limit(client, resource);
         let unit = if resource == Resource::Sessions { "sessions" } else { "bytes for recorded results" };
-        let cause = match (limited_by, resource) {
-            (LimitedBy::Quota, Resource::Sessions) => format!("all {limit} sessions are in use"),
-            (LimitedBy::Quota, Resource::KeptBytes) => {
-                format!("all {limit} bytes for recorded results are in use")
-            }
-            (LimitedBy::Allowance, _) => format!("this identity has used its share of the {limit} {unit}"),
-            (LimitedBy::PostdatedIds, _) => {
+        let cause = match limited_by {
+            LimitedBy::Quota => format!("all {limit} {unit} are in use"),
+            LimitedBy::Allowance => format!("this identity has used its share of the {limit} {unit}"),
+            LimitedBy::PostdatedIds => {
                 return SessionCheck::Rejected(RequestError::Busy(format!(
                     "client ids with a creation time in the future use half of the {limit} {unit}: \
                      reconnect, and create a new id from the leader's cluster time"
@@ -193,7 +191,7 @@ pub(super) struct Sessions {
     ephemeral: Table,
     named: Table,
     deadlines: Tree<Vec<Deadline>>,
-    ended: ClosedIds,
+    pub(super) ended: ClosedIds,
 }
 
 /// The sessions of one kind: ephemeral or named.
@@ -202,7 +200,7 @@ pub(super) struct Sessions {
 /// the remembered ids of closed sessions.
 #[derive(Clone, Default)]
 struct Table {
-    sessions: Tree<Vec<Arc<SessionState>>>,
+    sessions: Tree<SessionLeaf>,
     totals: Totals,
     ledger: Ledger,
 }
@@ -215,11 +213,9 @@ pub(super) struct Deadline {
     client: ClientId,
 }
 
-/// The leaves of one session tree, which the snapshot writer consumes one at a time.
-pub(super) enum SessionLeaves {
-    Sessions(Leaves<Vec<Arc<SessionState>>>),
-    Closed(Leaves<Vec<ClosedId>>),
-}
+/// The leaves of the ephemeral and then the named sessions, which the snapshot writer consumes one at a time.
+pub(super) type SessionLeaves = Chain<Leaves<SessionLeaf>, Leaves<SessionLeaf>>;
+type SessionLeaf = Vec<Arc<SessionState>>;
 
 impl Sessions {
     /// Creates an empty session table. `forgotten` is the latest creation time of any id that had a session
@@ -407,7 +403,7 @@ impl Sessions {
             let alive = self.limits.counted_from(session.alive());
             self.deadlines.insert(Deadline { alive, client: client.clone() });
         }
-        self.table_mut(&session.client().clone()).insert(session);
+        self.table_mut(session.client()).insert(session);
     }
 
     /// Returns the result of `write`, if it was applied and the result is still kept.
@@ -469,11 +465,6 @@ impl Sessions {
         Some(first.plus(self.limits.lifetime).plus(Duration::from_millis(1)))
     }
 
-    /// Returns how long an ephemeral session lives after its last write.
-    pub(super) fn lifetime(&self) -> Duration {
-        self.limits.lifetime
-    }
-
     /// Returns the named sessions, sorted by name.
     pub(super) fn named(&self) -> Vec<SessionInfo> {
         self.named.sessions.iter().filter_map(|session| session.info()).collect()
@@ -484,11 +475,6 @@ impl Sessions {
         self.ephemeral.sessions.len() + self.named.sessions.len()
     }
 
-    /// Returns the remembered ids of closed ephemeral sessions.
-    pub(super) fn ended(&self) -> &ClosedIds {
-        &self.ended
-    }
-
     /// Returns the total size of all recorded results, in bytes.
     pub(super) fn kept_bytes(&self) -> u64 {
         self.ephemeral.totals.kept_bytes + self.named.totals.kept_bytes
@@ -497,26 +483,20 @@ impl Sessions {
     /// Returns the current usage of each session limit.
     pub(super) fn resources(&self, quota_bytes: u64) -> Vec<ResourceUsage> {
         let limits = self.limits.within(quota_bytes);
-        let kinds = [
-            ("library", &self.ephemeral, self.ended.len(), &limits.ephemeral),
-            ("named", &self.named, 0, &limits.named),
-        ];
-        let resources = kinds.into_iter().flat_map(|(kind, table, closed, quota)| {
-            let (sessions, limit) = ((table.sessions.len() + closed) as u64, quota.sessions as u64);
-            let (kept, kept_limit) = (table.totals.kept_bytes, quota.kept_bytes);
-            [
-                ResourceUsage { name: format!("{kind}_sessions"), used: sessions, limit },
-                ResourceUsage { name: format!("{kind}_kept_bytes"), used: kept, limit: kept_limit },
-            ]
-        });
-        resources.collect()
+        let usage = |name: &str, used, limit| ResourceUsage { name: name.to_owned(), used, limit };
+        let ephemeral = self.ephemeral.sessions.len() + self.ended.len();
+        vec![
+            usage("library_sessions", ephemeral as u64, limits.ephemeral.sessions as u64),
+            usage("library_kept_bytes", self.ephemeral.totals.kept_bytes, limits.ephemeral.kept_bytes),
+            usage("named_sessions", self.named.sessions.len() as u64, limits.named.sessions as u64),
+            usage("named_kept_bytes", self.named.totals.kept_bytes, limits.named.kept_bytes),
+        ]
     }
 
     /// Returns a hash of all sessions and closed ids. It does not depend on the order in which they were
     /// added.
     pub(super) fn digest(&self) -> u64 {
-        let digests = [self.ephemeral.totals.digest, self.named.totals.digest, self.ended.digest()];
-        digests.into_iter().fold(0, u64::wrapping_add)
+        self.ephemeral.totals.digest.wrapping_add(self.named.totals.digest).wrapping_add(self.ended.digest())
     }
 
     /// Returns the wrapping sum of the hashes of all sessions and closed ids.
@@ -524,15 +504,10 @@ impl Sessions {
         self.digest().wrapping_sub(ClosedIds::new(self.ended.forgotten()).digest())
     }
 
-    /// Consumes the table and returns iterators over the leaves of its three trees: ephemeral sessions, named
-    /// sessions and closed ids.
-    pub(super) fn into_leaves(self) -> [SessionLeaves; 3] {
-        let Self { ephemeral, named, ended, .. } = self;
-        [
-            SessionLeaves::Sessions(ephemeral.sessions.into_leaves()),
-            SessionLeaves::Sessions(named.sessions.into_leaves()),
-            SessionLeaves::Closed(ended.into_leaves()),
-        ]
+    /// Consumes the table and returns iterators over the leaves of its sessions and of its closed ids.
+    pub(super) fn into_leaves(self) -> (SessionLeaves, Leaves<Vec<ClosedId>>) {
+        let sessions = self.ephemeral.sessions.into_leaves().chain(self.named.sessions.into_leaves());
+        (sessions, self.ended.into_leaves())
     }
 
     /// Inserts a session read from a snapshot. Returns `false` if its client already has one.

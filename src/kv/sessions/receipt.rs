@@ -8,8 +8,6 @@ use kvstore_core::wire::{DecodeError, Reader, Writer};
 
 use crate::kv::store::Hash64;
 
-/// The maximum size of the value that a summary keeps, in bytes.
-const MAX_KEPT_BYTES: usize = MAX_MISMATCH_BYTES;
 /// The maximum size of a trace, in bytes. It has at most one number per operation and one for the outermost
 /// transaction, and five bytes can count more keys than fit in memory.
 pub(crate) const MAX_TRACE_BYTES: usize = 5 * (MAX_TXN_ITEMS + 1);
@@ -50,7 +48,7 @@ layout! {
     enum Summary "result" {
         0 => Done,
         1 => NotFound,
-        2 => Mismatch { current: Option<Kept<MAX_KEPT_BYTES>>, truncated },
+        2 => Mismatch { current: Option<Kept<MAX_MISMATCH_BYTES>>, truncated },
         3 => Txn { changed, trace: Kept<MAX_TRACE_BYTES> },
         5 => LeaseGranted { id, ttl_ms },
         6 => Failed(error),
@@ -60,7 +58,7 @@ layout! {
 impl Summary {
     /// Returns the summary of a failed compare-and-set, given the key's `current` value.
     pub(crate) fn mismatch(current: Option<&[u8]>) -> Self {
-        let truncated = current.is_some_and(|value| value.len() > MAX_KEPT_BYTES);
+        let truncated = current.is_some_and(|value| value.len() > MAX_MISMATCH_BYTES);
         Self::Mismatch { current: current.map(cut), truncated }
     }
 
@@ -88,7 +86,7 @@ impl Summary {
 }
 
 fn cut(bytes: &[u8]) -> Bytes {
-    Bytes::copy_from_slice(&bytes[..bytes.len().min(MAX_KEPT_BYTES)])
+    Bytes::copy_from_slice(&bytes[..bytes.len().min(MAX_MISMATCH_BYTES)])
 }
 
 /// The codec for a summary's variable part of up to `MAX` bytes. Decoding copies it, because a slice would keep the

@@ -157,7 +157,7 @@ fn id_whose_session_expired_is_not_reported_as_unused_after_a_snapshot() {
     let read = decoded(&encoded(&state, usize::MAX)).unwrap();
     let is_unused = |born| {
         read.sessions
-            .ended()
+            .ended
             .is_unused(crate::kv::sessions::closed_ids::EphemeralId { born: ClusterTime(born), nonce: 3 })
     };
     assert_eq!([is_unused(3), is_unused(4)], [false, true]);

@@ -138,11 +138,8 @@ impl<L: Leaf> Iterator for Leaves<L> {
             };
             match &*node {
                 TreeNode::Leaf(_) => return Some(SharedLeaf(node)),
-                // If the branch is shared, this clones only its separators and child pointers.
-                TreeNode::Branch(_) => match Arc::unwrap_or_clone(node) {
-                    TreeNode::Branch(branch) => self.above.push(branch.children.into_iter()),
-                    TreeNode::Leaf(_) => unreachable!("the node was just matched as a branch"),
-                },
+                // This clones only the child pointers.
+                TreeNode::Branch(branch) => self.above.push(branch.children.clone().into_iter()),
             }
         }
     }
@@ -282,11 +279,7 @@ impl<L: Leaf> Tree<L> {
         if let TreeNode::Branch(branch) = Arc::make_mut(&mut self.root) {
             branch.tidy(key);
         }
-        self.shorten();
-    }
-
-    /// Removes roots that have only one child.
-    fn shorten(&mut self) {
+        // Remove roots that have only one child.
         while let TreeNode::Branch(Branch { children, .. }) = &*self.root
             && let [only] = &children[..]
         {
@@ -427,11 +420,10 @@ impl<L: Leaf> Branch<L> {
             self.children.remove(at);
             self.separators.remove(at.saturating_sub(1));
         } else if self.children[at].is_sparse() {
-            let pairs = [at.checked_sub(1), Some(at)].into_iter().flatten();
             let fits = |left: &usize| {
                 self.children.get(left + 1).is_some_and(|next| self.children[*left].fits(next))
             };
-            if let Some(left) = pairs.into_iter().find(fits) {
+            if let Some(left) = (at.saturating_sub(1)..=at).find(fits) {
                 let next = Arc::unwrap_or_clone(self.children.remove(left + 1));
                 let separator = self.separators.remove(left);
                 Arc::make_mut(&mut self.children[left]).append(separator, next);

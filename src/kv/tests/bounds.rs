@@ -37,7 +37,7 @@ fn large_delete_is_spread_over_calls_and_invisible_until_complete() {
     assert_eq!(driver.begin(&write), Applied::InProgress);
     let mut calls = 0;
     let applied = loop {
-        assert!(driver.state.is_busy() && driver.state.recorded(&write).is_none());
+        assert!(driver.state.is_busy() && driver.state.recorded(&write, &mut 0).is_none());
         assert_eq!(
             (driver.state.digest(), driver.state.index(), driver.events(before.next())),
             (digest, index, vec![])
@@ -138,8 +138,8 @@ fn retry_of_a_transaction_with_thousands_of_operations_gets_its_results() {
     let write = driver.next_write(Operation::Txn(Txn { then: vec![nested.into(); 60], ..Txn::default() }));
     let Applied::Written { outcome: first @ Outcome::Txn(_), .. } = driver.apply(&write) else { panic!() };
     driver.restart();
-    assert_eq!(driver.state.kept_bytes(), 64 + 1 + 60 + 60 * 60);
-    assert_eq!(driver.state.recorded(&write).unwrap().outcome, first);
+    assert_eq!(driver.state.sessions.kept_bytes(), 64 + 1 + 60 + 60 * 60);
+    assert_eq!(driver.state.recorded(&write, &mut 0).unwrap().outcome, first);
 }
 
 #[test]

@@ -235,7 +235,7 @@ fn restart_discards_keys_leases_history_and_staged_changes() {
     driver.run(Operation::SetLeaseLimit { max_leases: 9 });
     driver.step(Restart { revision: Revision(20) });
     driver.restart();
-    assert_eq!((driver.state.stored_bytes(), driver.state.leases().limit()), (0, 9));
+    assert_eq!((driver.state.stored_bytes(), driver.state.leases().limit), (0, 9));
     assert_eq!(
         (driver.state.oldest_revision(), driver.state.changes().watchable()),
         (Revision(20), Revision(21))
@@ -293,7 +293,7 @@ fn leases_can_be_granted_after_a_source_with_more_than_the_limit() {
     driver.step(Enter(Sealed));
     driver.step(Enter(Ended));
     assert!(matches!(driver.run(Operation::grant_lease(LeaseId(4), 1_000)), Outcome::LeaseGranted { .. }));
-    assert_eq!(driver.state.leases().limit(), 6);
+    assert_eq!(driver.state.leases().limit, 6);
 }
 
 #[test]

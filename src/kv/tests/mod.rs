@@ -236,16 +236,16 @@ fn name_that_looks_like_an_ephemeral_id_is_a_separate_session() {
 #[test]
 fn recorded_returns_results_but_never_rejections() {
     let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
-    assert_eq!(applier.machine.recorded(&put(&client, 1)), None);
+    assert_eq!(applier.machine.recorded(&put(&client, 1), &mut 0), None);
     applier.put(&client, 1);
     let recorded = Recorded { revision: Revision(2), outcome: Outcome::Done };
-    assert_eq!(applier.machine.recorded(&put(&client, 1)), Some(recorded));
+    assert_eq!(applier.machine.recorded(&put(&client, 1), &mut 0), Some(recorded));
     let other = write(&client, 1, compare_and_set(None, "value"));
-    assert_eq!(applier.machine.recorded(&other), None, "reused");
+    assert_eq!(applier.machine.recorded(&other, &mut 0), None, "reused");
     applier.write(acknowledging(put(&client, 2), 2));
-    assert_eq!(applier.machine.recorded(&put(&client, 1)), None, "forgotten");
+    assert_eq!(applier.machine.recorded(&put(&client, 1), &mut 0), None, "forgotten");
     applier.close(&client, 3, &client);
-    assert_eq!(applier.machine.recorded(&put(&client, 2)), None, "closed");
+    assert_eq!(applier.machine.recorded(&put(&client, 2), &mut 0), None, "closed");
 }
 
 // Tests of the window: the limited number of results that a session keeps for retries.
@@ -508,7 +508,7 @@ proptest! {
                 (Some(write), Applied::Written { revision, outcome, cached }) => {
                     let response = (write.operation.clone(), revision, outcome);
                     let key = (write.client.clone(), write.sequence);
-                    prop_assert_eq!(cached, before.recorded(write).is_some());
+                    prop_assert_eq!(cached, before.recorded(write, &mut 0).is_some());
                     let changed_key = !cached && write.operation.changed_key(&response.2);
                     prop_assert_eq!(applier.machine.revision().0, before.revision().0 + u64::from(changed_key));
                     prop_assert!(!unused.contains(&write.client), "applied a write whose id was reported as unused");

@@ -411,7 +411,7 @@ impl Comparison {
         let Some((write, first)) = self.responses.get(index.index(self.responses.len().max(1))) else {
             return;
         };
-        let Recorded { revision, outcome } = self.driver.state.recorded(write).unwrap();
+        let Recorded { revision, outcome } = self.driver.state.recorded(write, &mut 0).unwrap();
         assert_eq!(
             self.driver.apply(write),
             Applied::Written { revision, outcome: outcome.clone(), cached: true }

@@ -91,20 +91,24 @@ impl Plan {
         txn: &Txn,
         check_lease: &mut dyn FnMut(LeaseId) -> Result<(), StoreError>,
     ) -> (Self, Summary) {
-        let (plan, trace, deleted) = (Self::default(), Vec::new(), Spans::default());
-        let (budget, range_error) = (Budget::default(), None);
-        let mut planner = Planner { keyspace, check_lease, plan, trace, deleted, budget, range_error };
+        let mut planner = Planner {
+            keyspace,
+            check_lease,
+            plan: Self::default(),
+            trace: Vec::new(),
+            deleted: Spans::default(),
+            range_error: None,
+        };
         let planned = planner.txn(txn).and_then(|()| planner.range_error.map_or(Ok(()), Err));
-        let budget = planner.budget;
         match planned {
             Ok(()) => {
                 let summary = Summary::Txn {
                     changed: planner.plan.changes_keys(),
                     trace: Bytes::copy_from_slice(&planner.trace),
                 };
-                (Self { budget, ..planner.plan }, summary)
+                (planner.plan, summary)
             }
-            Err(error) => (Self { budget, ..Self::default() }, Summary::Failed(error)),
+            Err(error) => (Self { budget: planner.plan.budget, ..Self::default() }, Summary::Failed(error)),
         }
     }
 
@@ -140,7 +144,6 @@ struct Planner<'a> {
     trace: Vec<u8>,
     /// The keys that earlier operations delete.
     deleted: Spans,
-    budget: Budget,
     /// The error of the first range with an unavailable revision. As in etcd, the error of a put takes
     /// precedence, even if the put comes later.
     range_error: Option<StoreError>,
@@ -153,7 +156,7 @@ impl Planner<'_> {
             succeeded = succeeded && self.holds(compare)?;
         }
         self.trace.push(u8::from(succeeded));
-        for op in if succeeded { &txn.then } else { &txn.otherwise } {
+        for op in txn.branch(succeeded) {
             match op {
                 Op::Range(range) => {
                     self.range_error = self.range_error.or(self.keyspace.at(range.revision).err())
@@ -178,7 +181,7 @@ impl Planner<'_> {
         for pair in
             store.starting_at(&keys.start).take(count).filter(|pair| !is_single || pair.key == keys.start)
         {
-            self.budget.examine_stored(pair, compared_bytes)?;
+            self.plan.budget.examine_stored(pair, compared_bytes)?;
             if !holds_for(compare, pair) {
                 return Ok(false);
             }
@@ -226,9 +229,9 @@ fn holds_for(compare: &Compare, pair: Pair<'_>) -> bool {
         CompareTarget::Lease(lease) => pair.lease.cmp(lease),
     };
     match compare.relation {
-        Relation::Equal => order == Ordering::Equal,
-        Relation::NotEqual => order != Ordering::Equal,
-        Relation::Less => order == Ordering::Less,
-        Relation::Greater => order == Ordering::Greater,
+        Relation::Equal => order.is_eq(),
+        Relation::NotEqual => order.is_ne(),
+        Relation::Less => order.is_lt(),
+        Relation::Greater => order.is_gt(),
     }
 }

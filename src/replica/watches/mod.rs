@@ -67,7 +67,7 @@ use round_robin::RoundRobin;
 use subscriber::{Ending, Subscriber};
 
 use super::transport::{ClientConnection, Header, Transport, Waiter, busy};
-use crate::kv::{History, StateMachine};
+use crate::kv::{History, StateMachine, check_not_empty};
 
 /// The keys that delimit the watched ranges may take this many bytes for each watch that the node allows.
 const KEY_BYTES_PER_WATCH: usize = 256;
@@ -163,9 +163,7 @@ impl Watches {
                 "request id {request} already belongs to a watch on this connection; use a new id"
             )));
         }
-        if keys.end == RangeEnd::Single && keys.start.is_empty() {
-            return Err(RequestError::Store(StoreError::EmptyKey));
-        }
+        check_not_empty(&keys).map_err(RequestError::Store)?;
         let from = if from == Revision(0) { Position::end_of(history).revision } else { from };
         if from < history.watchable() && !(resumed && history.retains(from)) {
             return Err(compacted(history));
