@@ -32,7 +32,6 @@ pub enum BuildError {
 /// Builds a state without history or sessions. Add all leases first, and then the keys in ascending order.
 ///
 /// The state is at log index 1 and cluster time 0, and each lease has its whole TTL left.
-#[derive(Debug)]
 pub struct StateBuilder(StateMachine);
 
 impl StateBuilder {

@@ -164,7 +164,7 @@ impl<'a> Writes<'a> {
     fn add(&mut self, puts: &[&'a [u8]], deletes: Vec<Span>) -> Result<(), RequestError> {
         let covers_a_put = |span: &Span| {
             let mut later = self.puts.range::<[u8], _>((Bound::Included(&span.start[..]), Bound::Unbounded));
-            later.next().is_some_and(|key| span.ends_after(key))
+            later.next().is_some_and(|key| span.end.is_after(key))
         };
         if puts.iter().any(|key| self.puts.contains(key) || self.deletes.contains(key))
             || deletes.iter().any(covers_a_put)

@@ -72,6 +72,7 @@ pub use lease::{LeaseRecord, Leases};
 pub use sessions::{Quota, SessionLimits};
 use sessions::{Sessions, Summary};
 pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
+pub(crate) use store::{End, Span};
 use store::{Hash64, Store};
 use txn::Plan;
 pub(crate) use txn::oldest_read;

@@ -14,7 +14,6 @@ const MAX_TURNS: usize = 4096;
 const SYNC_BOUNDS: &[u64] = &doubling_bounds(250_000);
 
 /// The replica's metrics, accumulated since the process started.
-#[derive(Debug)]
 pub struct Counters {
     /// The number of elections that this node started, by cause.
     pub elections: BTreeMap<&'static str, u64>,
@@ -43,7 +42,6 @@ pub struct Counters {
 }
 
 /// The entries that were proposed in one turn of the event loop.
-#[derive(Clone, Copy, Debug)]
 struct Proposed {
     last: LogIndex,
     count: u64,

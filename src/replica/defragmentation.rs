@@ -14,7 +14,7 @@ const MIN_FREED_BYTES: u64 = 32 << 20;
 const DELAY: Duration = Duration::from_secs(10);
 
 /// The schedule and progress of the copying.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Defragmentation {
     /// The most that was stored since the last pass was scheduled, in bytes.
     peak_bytes: u64,

@@ -12,7 +12,6 @@ use super::membership::{ChangeLog, Membership};
 const WARNING_PERIOD: Duration = Duration::from_secs(1);
 
 /// Logs and counts Raft's events.
-#[derive(Debug)]
 pub(super) struct EventLog {
     /// When this process started.
     started: Instant,

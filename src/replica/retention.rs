@@ -37,7 +37,7 @@ const MAX_FREED_BYTES: u64 = 2 << 20;
 /// The oldest revisions whose changes are needed, each until some time.
 ///
 /// Invariant: revisions and times both ascend, and the times are at least [`RESOLUTION`] apart.
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Holds(VecDeque<(Revision, Instant)>);
 
 impl Holds {
@@ -57,7 +57,6 @@ impl Holds {
 }
 
 /// What the rest of the node knows that affects retention.
-#[derive(Clone, Copy)]
 pub(super) struct Circumstances {
     /// A revision below which no open watch reads, or `None` if there are no watches.
     pub(super) watched: Option<Revision>,
@@ -66,7 +65,7 @@ pub(super) struct Circumstances {
 }
 
 /// The reasons for retaining compacted changes.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Retention {
     pages: Holds,
     /// The changes that watches have read since they were compacted. Such a watch may be reopened to read them again.

@@ -29,7 +29,7 @@ const SLOWER_FOR: Duration = Duration::from_secs(3);
 const WARNING_TTL: Duration = Duration::from_secs(30);
 
 /// The subject of a warning. There is at most one warning per member and topic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Topic {
     Writes,
     OneWrite,
@@ -40,7 +40,7 @@ enum Topic {
     Unresponsive,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Observation {
     message: String,
     seen_at: Instant,
@@ -48,7 +48,7 @@ struct Observation {
 }
 
 /// What this node has recently observed about slow members.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Slowness {
     observations: BTreeMap<(NodeId, Topic), Observation>,
     /// When this leader last found that a follower had sent nothing for an election timeout.

@@ -21,7 +21,7 @@ const MAX_BYTES: u64 = 8 << 20;
 pub(super) type Position = (Revision, u32);
 
 /// What a change did to its key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Create,
     Update,

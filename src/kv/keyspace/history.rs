@@ -61,7 +61,7 @@ pub struct History {
 }
 
 /// The cluster's settings for how much history it keeps.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub(crate) struct HistoryLimits {
     pub(crate) max_bytes: u64,
     pub(crate) max_age_ms: u64,

@@ -41,7 +41,7 @@ const SELECTION_PASSES: u32 = 3;
 
 /// Counts the keys and changes that a request examines, up to [`MAX_EXAMINED`]. For compares, the count
 /// depends only on replicated state, never on the shape of a tree or of the history.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Default)]
 pub(crate) struct Budget {
     /// The work so far, in which one key counts as `COMPARED_BYTES_PER_KEY`.
     work_bytes: u64,

@@ -16,14 +16,14 @@ const CLOSED_DOMAIN: u64 = 6;
 const FORGOTTEN_DOMAIN: u64 = 7;
 
 /// The id of an ephemeral session. Ids are ordered by creation time (`born`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EphemeralId {
     pub(crate) born: ClusterTime,
     pub(crate) nonce: u64,
 }
 
 /// The id of a closed session. The id still counts towards `holder`'s share of the session quota.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub(crate) struct ClosedId {
     pub(crate) id: EphemeralId,
     pub(crate) holder: Holder,

@@ -9,7 +9,7 @@ use crate::kv::store::{Hash64, Keyed, Tree};
 
 /// The client identity whose share of the quota a session uses: the sender of the session's last applied
 /// write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Holder {
     pub(crate) account: Account,
     /// Whether the session's id claims a creation time later than the session's last write. Such a session
@@ -27,14 +27,14 @@ impl Holder {
 }
 
 /// What a [`Quota`](crate::kv::Quota) limits: the number of sessions, or the bytes of their recorded results.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Resource {
     Sessions,
     KeptBytes,
 }
 
 /// The sessions and result bytes that one account uses. Each array is indexed by [`Resource`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Holding {
     account: Account,
     pub(crate) all: [u64; 2],

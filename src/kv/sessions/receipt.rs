@@ -13,7 +13,7 @@ use crate::kv::store::Hash64;
 pub(crate) const MAX_TRACE_BYTES: usize = 5 * (MAX_TXN_ITEMS + 1);
 
 /// The compact result of an applied write.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone)]
 pub(crate) struct Receipt {
     /// The store's revision just after the write.
     pub(crate) revision: Revision,

@@ -13,7 +13,7 @@ pub(super) use key_values::{KeyValues, shrink};
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_core::wire::client::{KeyRange, RangeEnd};
 pub(super) use pair::{Hashed, Pair, SharedValue, put_varint, take_varint};
-pub(super) use span::{Span, Spans};
+pub(crate) use span::{End, Span, Spans};
 pub(super) use tree::{Keyed, Leaf, Leaves, SharedLeaf, Tree};
 
 /// The cost of finding, adding or removing a pair of any size, in the unit of [`Store::work_bytes`].
@@ -28,7 +28,7 @@ pub(super) struct Store {
     sums: Sums,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Sums {
     /// The wrapping sum of the hashes of all pairs.
     digest: u64,
@@ -222,12 +222,16 @@ impl Store {
 
     /// Returns the pairs in `span`, in ascending key order.
     pub(super) fn within(&self, span: &Span) -> impl Iterator<Item = Pair<'_>> {
-        self.starting_at(&span.start).take_while(|pair| span.ends_after(pair.key))
+        self.starting_at(&span.start).take_while(|pair| span.end.is_after(pair.key))
     }
 
     /// Returns the number of keys in `span`, which must not be inverted.
     pub(super) fn count(&self, span: &Span) -> usize {
-        span.end.as_ref().map_or(self.len(), |end| self.pairs.rank(end)) - self.pairs.rank(&span.start)
+        let end = match &span.end {
+            End::Before(end) => self.pairs.rank(end),
+            End::Unbounded => self.len(),
+        };
+        end - self.pairs.rank(&span.start)
     }
 
     /// Consumes the store and returns its leaves in key order.

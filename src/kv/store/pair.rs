@@ -25,7 +25,7 @@ const PAIR_DOMAIN: u64 = 1;
 /// A value with its hash, so that replacing or deleting it does not read its bytes.
 ///
 /// The bytes have an allocation of their own. With a header, a value of 2 KiB would be rounded up to 2.5 KiB.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct SharedValue(Arc<(Box<[u8]>, u64)>);
 
 impl SharedValue {
@@ -58,7 +58,7 @@ fn hash_of(value: &[u8]) -> u64 {
 }
 
 /// A borrowed key-value pair with its metadata.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Default)]
 pub(crate) struct Pair<'a> {
     pub(crate) key: &'a [u8],
     pub(crate) value: &'a [u8],

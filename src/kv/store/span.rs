@@ -6,35 +6,63 @@ use std::ops::Bound;
 use bytes::Bytes;
 use kvstore_core::wire::client::{KeyRange, RangeEnd};
 
-/// The keys from `start` up to but excluding `end`. An `end` of `None` is after every key.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The keys from `start` up to but excluding `end`.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Span {
     pub(crate) start: Bytes,
-    pub(crate) end: Option<Bytes>,
+    pub(crate) end: End,
+}
+
+/// The end of a [`Span`]. A later end is greater.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum End {
+    Before(Bytes),
+    Unbounded,
+}
+
+impl End {
+    pub(crate) fn is_after(&self, key: &[u8]) -> bool {
+        match self {
+            End::Before(end) => key < &end[..],
+            End::Unbounded => true,
+        }
+    }
 }
 
 impl Span {
     /// Returns the span with the same keys as `keys`.
     pub(crate) fn of(keys: &KeyRange) -> Self {
         let end = match &keys.end {
-            RangeEnd::Single => Some([&keys.start[..], &[0]].concat().into()),
-            RangeEnd::Before(end) => Some(end.clone()),
-            RangeEnd::Unbounded => None,
+            RangeEnd::Single => End::Before([&keys.start[..], &[0]].concat().into()),
+            RangeEnd::Before(end) => End::Before(end.clone()),
+            RangeEnd::Unbounded => End::Unbounded,
         };
         Self { start: keys.start.clone(), end }
     }
 
-    /// Returns whether `key` is before the end of the span.
-    pub(crate) fn ends_after(&self, key: &[u8]) -> bool {
-        self.end.as_deref().is_none_or(|end| key < end)
+    pub(crate) fn to_range(&self) -> KeyRange {
+        let end = match &self.end {
+            End::Before(end) => RangeEnd::Before(end.clone()),
+            End::Unbounded => RangeEnd::Unbounded,
+        };
+        KeyRange { start: self.start.clone(), end }
+    }
+
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        &self.start[..] <= key && self.end.is_after(key)
+    }
+
+    /// Returns the size of the two keys that delimit the span.
+    pub(crate) fn bytes(&self) -> usize {
+        self.start.len() + if let End::Before(end) = &self.end { end.len() } else { 0 }
     }
 }
 
 /// A set of keys, stored as spans.
 ///
 /// Invariant: the spans are disjoint and not empty. The map leads from the start of each to its end.
-#[derive(Debug, Default)]
-pub(crate) struct Spans(BTreeMap<Bytes, Option<Bytes>>);
+#[derive(Default)]
+pub(crate) struct Spans(BTreeMap<Bytes, End>);
 
 impl Spans {
     /// Returns the number of spans.
@@ -48,14 +76,14 @@ impl Spans {
     }
 
     /// Returns the end of the span that contains `key`, if there is such a span.
-    pub(crate) fn end_of_span(&self, key: &[u8]) -> Option<&Option<Bytes>> {
+    pub(crate) fn end_of_span(&self, key: &[u8]) -> Option<&End> {
         let (_, end) = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
-        end.as_deref().is_none_or(|end| key < end).then_some(end)
+        end.is_after(key).then_some(end)
     }
 
     /// Adds `span` to the set. Calls `on_new` with each part that was not in the set yet, in key order.
     pub(crate) fn insert(&mut self, span: Span, mut on_new: impl FnMut(Span)) {
-        if !span.ends_after(&span.start) {
+        if !span.end.is_after(&span.start) {
             return;
         }
         let first = match self.0.range::<Bytes, _>(..=&span.start).next_back() {
@@ -63,18 +91,20 @@ impl Spans {
             _ => span.start.clone(),
         };
         // The spans that overlap the new one are merged into it. The keys below `covered` are dealt with.
-        let mut covered = Some(span.start.clone());
+        let mut covered = End::Before(span.start.clone());
         while let Some((start, _)) = self.0.range::<Bytes, _>(&first..).next()
-            && span.ends_after(start)
+            && span.end.is_after(start)
         {
             let start = start.clone();
             let end = self.0.remove(&start).expect("the span was just found");
-            if let Some(gap) = std::mem::replace(&mut covered, end).filter(|gap| *gap < start) {
-                on_new(Span { start: gap, end: Some(start) });
+            if let End::Before(gap) = std::mem::replace(&mut covered, end)
+                && gap < start
+            {
+                on_new(Span { start: gap, end: End::Before(start) });
             }
         }
         let end = match covered {
-            Some(start) if span.ends_after(&start) => {
+            End::Before(start) if span.end.is_after(&start) => {
                 on_new(Span { start, end: span.end.clone() });
                 span.end
             }

@@ -19,7 +19,7 @@ use crate::kv::store::{Pair, Span, Spans, put_varint};
 use crate::kv::users::Table;
 
 /// One change to the state. Performing it cannot fail.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) enum Step {
     Put {
         key: Bytes,
@@ -50,7 +50,7 @@ pub(crate) enum Step {
 }
 
 /// The changes that a log entry will make, in order. All changes to keys form one revision.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Plan {
     pub(crate) steps: SmallVec<[Step; 1]>,
     /// The keys that planning examined.

@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 
 use super::Content;
 use crate::kv::sessions::Sessions;
-use crate::kv::store::Spans;
+use crate::kv::store::{End, Spans};
 use crate::kv::{Leases, StateMachine};
 
 /// The lowest key. No key is empty, so a grant that starts here also covers a range with an empty start.
@@ -25,8 +25,8 @@ impl KeySet<'_> {
         self.0.iter().any(|spans| spans.contains(key))
     }
 
-    /// Returns the end of a span that contains `key`, if there is one. An end of `None` is after every key.
-    fn end_of_span(&self, key: &[u8]) -> Option<&Option<Bytes>> {
+    /// Returns the end of a span that contains `key`, if there is one.
+    fn end_of_span(&self, key: &[u8]) -> Option<&End> {
         self.0.iter().find_map(|spans| spans.end_of_span(key))
     }
 
@@ -35,8 +35,8 @@ impl KeySet<'_> {
         let mut next = FIRST_KEY.max(&keys.start);
         while let Some(end) = self.end_of_span(next) {
             match (end, &keys.end) {
-                (Some(end), RangeEnd::Before(needed)) if end < needed => next = end,
-                (Some(end), RangeEnd::Unbounded) => next = end,
+                (End::Before(end), RangeEnd::Before(needed)) if end < needed => next = end,
+                (End::Before(end), RangeEnd::Unbounded) => next = end,
                 _ => return true,
             }
         }
@@ -49,8 +49,8 @@ impl KeySet<'_> {
         while let Some(key) = leases.keys_from(id, start).next() {
             match self.end_of_span(key) {
                 None => return false,
-                Some(None) => break,
-                Some(Some(end)) => start = end.clone(),
+                Some(End::Unbounded) => break,
+                Some(End::Before(end)) => start = end.clone(),
             }
         }
         true

@@ -22,7 +22,7 @@ const TABLE_DOMAIN: u64 = 22;
 const WORK_PER_BYTE: u64 = 16;
 
 /// A user's password and roles.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub(crate) struct User {
     /// The bcrypt hash, or `None` if the user can never have a password.
     pub(crate) hash: Option<Secret>,
@@ -39,7 +39,7 @@ impl User {
 }
 
 /// A role's grants, and the keys that they cover.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Role {
     /// The grants, in the order of their first keys.
     pub(crate) grants: Vec<Grant>,
@@ -83,7 +83,7 @@ impl Field<BTreeMap<String, Arc<Role>>> for Role {
 /// The users, the roles and the switch.
 ///
 /// Invariant: no change takes the role [`ROOT`] from the user of that name while `is_enabled` is set.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Content {
     pub(crate) is_enabled: bool,
     pub(crate) revision: u64,
@@ -109,7 +109,7 @@ type RolesByUser = std::collections::HashMap<String, Option<SmallVec<[Arc<Role>;
 
 /// A [`Content`] that no longer changes, with its size and digest. Both are 0 for the default content, so the state of
 /// a cluster without users has the same digest and snapshot as in release 0.1.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Table {
     pub(crate) content: Content,
     pub(crate) bytes: usize,

@@ -43,7 +43,7 @@ const MAX_PENDING_EXPIRIES: usize = 256;
 const MAX_SLOW_EXPIRIES: usize = 16_384;
 
 /// The grants and renewals that this node is handling as the leader, and its pending expiry entry.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct LeaseKeeper {
     /// The grants and renewals that arrived in this turn and wait for a timestamp. The turn's read budget
     /// limits their number. The clock must be read again before they are served.

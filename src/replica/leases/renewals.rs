@@ -15,7 +15,7 @@ type Batch = Vec<(Waiter, LeaseId)>;
 /// The waiting renewals. Their limit is separate from the limit on writes, so writes cannot crowd them out.
 ///
 /// Invariants: `usage` counts `next` and `proposed`. `next` is empty between turns.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Renewals {
     next: Batch,
     /// The proposed entries with their index and term, oldest first.

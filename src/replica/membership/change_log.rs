@@ -8,7 +8,6 @@ use kvstore_core::wire::entry::{Configuration, Goal, MemberRecord, MemberRole};
 ///
 /// A node applies its log again after a restart, and does not know how far it got before. So it logs nothing for the
 /// entries that it has found on its disk. A snapshot from the leader counts as one change.
-#[derive(Debug)]
 pub(crate) struct ChangeLog {
     /// The last entry of the log when this process started.
     recovered: Position,

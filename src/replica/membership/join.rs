@@ -27,7 +27,7 @@ use super::members::Members;
 const MAX_REMOVED: usize = 256;
 
 /// Which cluster this node belongs to, and which members that cluster has removed.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct JoinState {
     /// The cluster that this data directory belongs to, as stored on disk.
     join_record: Option<JoinRecord>,
@@ -49,7 +49,6 @@ pub(crate) struct JoinState {
 }
 
 /// What happens to this node when it learns of a configuration that does not contain it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Removal {
     /// Nothing happens: this node is not in a cluster, or it was a member after the configuration that omits
     /// it.

@@ -14,7 +14,7 @@ use crate::replica::transport::{ClientConnection, Responder, Waiter, busy};
 const MAX_ASKED: usize = 1024;
 
 /// The pending leadership transfer requests, and the state of a graceful shutdown.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct LeadershipTransfers {
     asked: Vec<TransferRequest>,
     /// The target of the leadership transfer that was in progress at the last check. It is used to detect
@@ -24,7 +24,6 @@ pub(crate) struct LeadershipTransfers {
     exit_at: Option<Instant>,
 }
 
-#[derive(Clone, Copy, Debug)]
 struct TransferRequest {
     waiter: Waiter,
     to: Member,

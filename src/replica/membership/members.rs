@@ -15,7 +15,7 @@ use kvstore_core::wire::peer::PeerStatus;
 
 /// What this node has learned about the members over its peer connections. This does not determine who is a
 /// member; only the configuration does.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Members {
     /// The addresses of this node and of connected members. A member's address is empty unless this node has
     /// reached the member at the address that it advertises.

@@ -49,7 +49,6 @@ use super::space::Space;
 use super::transport::{ClientConnection, Transport, Waiter};
 
 /// This node's view of the cluster's members. Its methods are those that involve several of its parts.
-#[derive(Debug)]
 pub(super) struct Membership {
     pub(super) join: JoinState,
     pub(super) members: Members,

@@ -20,7 +20,7 @@ use kvstore_core::wire::peer::JoinRequest;
 use super::upgrade::{Program, Upgrade, note_versions, raise_cluster_version};
 
 /// The leader's view of the cluster, apart from the configuration.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) struct ClusterFacts {
     pub(super) local: Member,
     /// This node's advertised address. It is `None` if there are responsive peers, but none of them has
@@ -34,7 +34,7 @@ pub(super) struct ClusterFacts {
 }
 
 /// The leader's view of one other member.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Default)]
 pub(super) struct MemberFacts {
     /// Whether the member is connected and was heard from within the minimum election timeout.
     pub(super) is_responsive: bool,

@@ -27,7 +27,7 @@ use crate::replica::transport::Transport;
 const REPEATED_AFTER_HEARTBEATS: u32 = 10;
 
 /// Decides when to send this node's status, and to which peers.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Announcements {
     /// The boot number of this process, which increases each time the node starts.
     boot: BootNumber,

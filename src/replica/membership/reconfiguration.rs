@@ -33,7 +33,6 @@ const TRANSFER_PAUSE: Duration = Duration::from_secs(1);
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state that a leader needs to change the configuration.
-#[derive(Debug)]
 pub(crate) struct Reconfiguration {
     /// When this process started.
     started: Instant,

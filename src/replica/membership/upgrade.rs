@@ -11,7 +11,7 @@ use kvstore_core::wire::entry::{Configuration, Member, MemberRecord};
 use super::next_step::{ClusterFacts, ids_of, with_record};
 
 /// The cluster versions that a connected member supports, and how long it has been running.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub(super) struct Program {
     pub(super) versions: VersionRange,
     /// How long the member has been continuously connected.
@@ -19,7 +19,7 @@ pub(super) struct Program {
 }
 
 /// The leader's local inputs for deciding whether to raise the cluster version.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub(super) struct Upgrade {
     /// The leader's supported versions and uptime.
     pub(super) local: Program,

@@ -36,7 +36,6 @@ use super::transport::{ClientConnection, Responses, Transport, Waiter, busy};
 const RESPONSE_TIMEOUT: Duration = Config::SLOWEST_COMMIT;
 
 /// A request that this node has relayed.
-#[derive(Debug)]
 struct Sent {
     waiter: Waiter,
     leader: Member,
@@ -44,7 +43,6 @@ struct Sent {
 }
 
 /// A request that a follower has relayed to this node.
-#[derive(Debug)]
 struct Received {
     follower: Member,
     boot: BootNumber,

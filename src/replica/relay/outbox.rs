@@ -16,7 +16,6 @@ const SMALL_BYTES: usize = 1 << 10;
 /// link with too much unsent output is closed.
 const LINK_BACKLOG_BYTES: usize = 64 << 10;
 
-#[derive(Debug)]
 struct LargeMessage {
     message: PeerMessage,
     account: Account,
@@ -27,7 +26,7 @@ struct LargeMessage {
 ///
 /// Invariants: `bytes` counts the encoded size of `large`, which contains no empty queue. `small` is emptied in
 /// every turn.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Outbox {
     small: Vec<(Member, PeerMessage)>,
     large: BTreeMap<Member, VecDeque<LargeMessage>>,

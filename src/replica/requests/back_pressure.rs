@@ -9,7 +9,7 @@ use kvstore_core::types::LogIndex;
 const LOG_FULL_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// Tracks how long the leader's uncommitted entries have been at their size limit without any commit.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct BackPressure {
     /// When the uncommitted entries reached their size limit, and the commit index at that time.
     full_since: Option<(Instant, LogIndex)>,

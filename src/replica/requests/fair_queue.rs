@@ -23,14 +23,14 @@ const MIN_CHARGE_BYTES: u64 = 4 << 10;
 /// connection, and no class starves. Within a class, the connections take turns.
 ///
 /// Invariants: no connection's queue is empty, and no class that has requests starts before `virtual_time`.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct FairQueue {
     classes: [Class; CLASS_BOUNDARIES.len() + 1],
     /// The start of the request that was served last.
     virtual_time: u64,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Class {
     queues: BTreeMap<ClientConnection, VecDeque<PendingRequest>>,
     last_served: Option<ClientConnection>,

@@ -41,7 +41,6 @@ const LAG_REPORT_HEARTBEATS: u32 = 20;
 const SLOW_BYTES_PER_SECOND: u64 = 64 << 20;
 
 /// A paced entry that the leader has not applied yet.
-#[derive(Debug)]
 struct PacedEntry {
     index: LogIndex,
     work_bytes: u64,
@@ -55,7 +54,7 @@ struct PacedEntry {
 /// - `backlog` counts `queue`, and no request in `queue` times out before `next_timeout`.
 /// - `unapplied` is ascending by index, and `unapplied_bytes` and `unapplied_keys` are its sums.
 /// - `queue` and `unapplied` are emptied whenever the leader changes.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Pacer {
     queue: FairQueue,
     backlog: Backlog,

@@ -19,7 +19,7 @@ use crate::replica::transport::{ClientConnection, busy};
 /// - There are at most `limit.requests` requests. `backlog` counts them, and only the newest may take it past
 ///   `limit.bytes`.
 /// - `of_clients` indexes the slots by connection, so closing a connection does not scan all requests.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Parking {
     parked: Slab<(PendingRequest, TimerKey)>,
     of_clients: BTreeSet<(ClientConnection, usize)>,

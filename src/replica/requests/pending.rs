@@ -21,7 +21,6 @@ const PARKING_TIME: Duration = Duration::from_millis(150);
 const PACING_TIME: Duration = Duration::from_millis(750);
 
 /// A request that has no response yet, with its sender and its time of arrival.
-#[derive(Debug)]
 pub(crate) struct PendingRequest {
     pub(crate) client: ClientConnection,
     pub(crate) account: Account,
@@ -153,7 +152,7 @@ pub(crate) fn digest_of(bytes: &[u8]) -> u128 {
 }
 
 /// The number of waiting requests and the bytes of their keys and values, in total and by account.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Backlog {
     pub(super) requests: Usage,
     pub(super) bytes: Usage,

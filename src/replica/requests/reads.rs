@@ -26,7 +26,7 @@ use crate::replica::transport::{ClientConnection, Progress, busy};
 /// connection's, by only one of them.
 ///
 /// Invariant: `backlog` counts all four queues, and only the newest read may take it past `limit.bytes`.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Reads {
     turn: Vec<PendingRequest>,
     asked: BTreeMap<u64, Vec<PendingRequest>>,

@@ -16,7 +16,6 @@ use crate::replica::transport::{Waiter, busy};
 pub(crate) type Waiters = SmallVec<[Waiter; 1]>;
 
 /// A log entry and the clients that wait for it.
-#[derive(Debug)]
 struct AwaitedEntry {
     index: LogIndex,
     term: Term,
@@ -40,7 +39,7 @@ impl AwaitedEntry {
 ///
 /// Invariants: `awaited` is strictly ascending by index and term, and `backlog` counts its waiters. It is
 /// used as a FIFO queue, except briefly after a leader change.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Writes {
     awaited: VecDeque<AwaitedEntry>,
     backlog: Backlog,

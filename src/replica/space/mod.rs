@@ -47,7 +47,7 @@ const LEASE_MARGIN_DIVISOR: u64 = 4;
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 /// The free disk space and memory of this node and its peers.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Space {
     /// Whether writes to this disk are synced. Only reported in `status`.
     fsync: bool,

@@ -7,7 +7,7 @@ use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::peer::{Capacity, DiskSpace};
 
 /// The last report of each peer that is connected, or was connected recently.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct PeerReports {
     /// The disk space of each peer, assumed sufficient until the peer reports. A report is kept briefly after
     /// a disconnect, because the disk is unlikely to have changed if the peer reconnects soon.

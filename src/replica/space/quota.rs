@@ -34,7 +34,7 @@ const MIN_HISTORY_BYTES: u64 = 1 << 20;
 const LOG_PAUSE: Duration = Duration::from_secs(1);
 
 /// This node's memory, and the progress of its changes to the storage limits.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct QuotaState {
     memory_bytes: u64,
     capacity: Capacity,

@@ -18,7 +18,7 @@ use kvstore_core::wire::cluster_version;
 /// A slow commit does count, or leases would last many times their TTL on slow disks. But a client may wait for the
 /// response to one renewal before it sends the next. Expiry is therefore postponed by a *grace period*, which is as
 /// long as the recent commits have taken.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct ClusterClock {
     running: Option<Running>,
     /// The grace period when it last rose, and the cluster time at which it did.
@@ -27,7 +27,7 @@ pub(crate) struct ClusterClock {
     caught_up_at: Instant,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 struct Running {
     /// The timestamp of this leader's no-op.
     started: ClusterTime,
@@ -44,7 +44,6 @@ impl Running {
 }
 
 /// What lease holders need from the cluster clock at the end of a turn.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeaseState {
     /// There are no leases.
     None,

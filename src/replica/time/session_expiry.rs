@@ -8,7 +8,6 @@ use super::cluster_clock::ClusterClock;
 use crate::kv::StateMachine;
 
 /// Paces the leader's `ExpireSessions` proposals.
-#[derive(Debug)]
 pub(crate) struct SessionExpiry {
     /// The earliest time for the next `ExpireSessions` proposal. The delay gives the previous proposal time
     /// to be applied, and ends early once it has been.

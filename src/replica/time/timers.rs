@@ -6,7 +6,7 @@ use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
 
 /// The purpose of a timer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ReplicaTimer {
     /// Raft's next deadline: an election, a heartbeat or a quorum check.
     Raft,

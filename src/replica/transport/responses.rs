@@ -19,7 +19,6 @@ pub(crate) struct Waiter {
 }
 
 /// A request that has its response, and may have been slow.
-#[derive(Debug)]
 pub(crate) struct FinishedCall {
     pub(crate) waiter: Waiter,
     pub(crate) kind: &'static str,
@@ -28,7 +27,7 @@ pub(crate) struct FinishedCall {
 }
 
 /// The state of the node that a response reports. See the fields of [`Response`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub(crate) struct Header {
     pub(crate) revision: Revision,
     pub(crate) index: LogIndex,
@@ -44,7 +43,7 @@ impl Header {
 
 /// The responses produced in the current turn of the event loop. They are queued so that only `process_ready`
 /// decides when they are sent.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Responses {
     queue: Vec<(ClientConnection, Response)>,
     /// The calls that the log of slow calls has not examined yet. It does so in every turn.

@@ -5,8 +5,7 @@ use kvstore_core::types::account::Account;
 use kvstore_core::wire::client::users::Author;
 use kvstore_core::wire::client::{Event, ResponseBody};
 
-use super::index::Interval;
-use crate::kv::{Change, History};
+use crate::kv::{Change, History, Span};
 
 /// The maximum size of the events in one frame. A larger event gets a frame to itself.
 const FRAME_BYTES: usize = 128 << 10;
@@ -16,7 +15,7 @@ const SMALL_FRAME_BYTES: usize = 16 << 10;
 const MAX_EXAMINED: usize = 2048;
 
 /// The place of a change in the history: its revision, and the number of earlier changes in that revision.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position {
     pub(super) revision: Revision,
     offset: usize,
@@ -54,9 +53,8 @@ impl Position {
 }
 
 /// The state of one watch.
-#[derive(Debug)]
 pub(super) struct Cursor {
-    pub(super) keys: Interval,
+    pub(super) keys: Span,
     pub(super) account: Account,
     pub(super) author: Author,
     /// All events before this position have been sent. It is not updated while the watch waits in the index.

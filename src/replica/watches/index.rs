@@ -7,63 +7,12 @@
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
-use kvstore_core::wire::client::{KeyRange, RangeEnd};
-
-/// A key range in the one form that the tree compares: from `start` up to, but excluding, `end`.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Interval {
-    start: Bytes,
-    end: End,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum End {
-    Before(Bytes),
-    Unbounded,
-}
-
-impl End {
-    fn is_after(&self, key: &[u8]) -> bool {
-        match self {
-            End::Before(end) => key < &end[..],
-            End::Unbounded => true,
-        }
-    }
-}
-
-impl Interval {
-    pub(super) fn to_range(&self) -> KeyRange {
-        let end = match &self.end {
-            End::Before(end) => RangeEnd::Before(end.clone()),
-            End::Unbounded => RangeEnd::Unbounded,
-        };
-        KeyRange { start: self.start.clone(), end }
-    }
-
-    pub(super) fn new(keys: KeyRange) -> Self {
-        let end = match keys.end {
-            RangeEnd::Single => End::Before([&keys.start[..], &[0]].concat().into()),
-            RangeEnd::Before(end) => End::Before(end),
-            RangeEnd::Unbounded => End::Unbounded,
-        };
-        Self { start: keys.start, end }
-    }
-
-    pub(super) fn contains(&self, key: &[u8]) -> bool {
-        &self.start[..] <= key && self.end.is_after(key)
-    }
-
-    /// Returns the size of the two keys that delimit the interval.
-    pub(super) fn bytes(&self) -> usize {
-        self.start.len() + if let End::Before(end) = &self.end { end.len() } else { 0 }
-    }
-}
+use crate::kv::{End, Span};
 
 /// A set of ids for each interval.
 ///
 /// Invariants: no set is empty, and the heights of a node's children differ by at most 1.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct RangeIndex<Id> {
     root: Tree<Id>,
 }
@@ -73,9 +22,8 @@ type Tree<Id> = Option<Box<Node<Id>>>;
 const LEFT: usize = 0;
 const RIGHT: usize = 1;
 
-#[derive(Debug)]
 struct Node<Id> {
-    interval: Interval,
+    interval: Span,
     ids: BTreeSet<Id>,
     children: [Tree<Id>; 2],
     height: u8,
@@ -84,11 +32,11 @@ struct Node<Id> {
 }
 
 impl<Id: Ord> RangeIndex<Id> {
-    pub(super) fn insert(&mut self, interval: &Interval, id: Id) {
+    pub(super) fn insert(&mut self, interval: &Span, id: Id) {
         edit(&mut self.root, interval, |ids| _ = ids.insert(id));
     }
 
-    pub(super) fn remove(&mut self, interval: &Interval, id: &Id) {
+    pub(super) fn remove(&mut self, interval: &Span, id: &Id) {
         edit(&mut self.root, interval, |ids| _ = ids.remove(id));
     }
 
@@ -109,7 +57,7 @@ impl<Id: Ord> RangeIndex<Id> {
 
 /// Applies `change` to the ids of `interval`, and adds or removes its node as needed. Returns whether the
 /// shape of the tree has changed.
-fn edit<Id>(tree: &mut Tree<Id>, interval: &Interval, change: impl FnOnce(&mut BTreeSet<Id>)) -> bool {
+fn edit<Id>(tree: &mut Tree<Id>, interval: &Span, change: impl FnOnce(&mut BTreeSet<Id>)) -> bool {
     let Some(node) = tree else {
         let mut ids = BTreeSet::new();
         change(&mut ids);
@@ -192,6 +140,8 @@ fn summarize<Id>(node: &mut Node<Id>) {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use kvstore_core::wire::client::{KeyRange, RangeEnd};
     use rand::rngs::StdRng;
     use rand::{RngExt, SeedableRng};
 
@@ -220,11 +170,11 @@ mod tests {
                 _ => RangeEnd::Before(key(&mut random)),
             };
             let keys = KeyRange { start: key(&mut random), end };
-            index.insert(&Interval::new(keys.clone()), id);
+            index.insert(&Span::of(&keys), id);
             all.push((id, keys));
             if id % 3 == 0 {
                 let (id, keys) = all.remove(random.random_range(0..all.len()));
-                index.remove(&Interval::new(keys), &id);
+                index.remove(&Span::of(&keys), &id);
             }
             if id % 10 == 0 {
                 let key = key(&mut random);

@@ -15,7 +15,7 @@ const BATCH: u64 = u64::MAX;
 /// nodes to replace an unresponsive leader, even after a split vote.
 const ELECTION_TIMEOUTS: u32 = 3;
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Stage {
     #[default]
     Idle,
@@ -25,7 +25,7 @@ enum Stage {
 }
 
 /// The state of the check. At most one of its read index requests is in flight.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct LeaderCheck {
     stage: Stage,
     /// When the first attempt after the last success began.

@@ -54,7 +54,7 @@ mod subscriber;
 use std::collections::BTreeMap;
 
 use cursor::{Cursor, FrameSize, Position};
-use index::{Interval, RangeIndex};
+use index::RangeIndex;
 use kvstore_core::raft::{Raft, ReadState};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Revision;
@@ -67,7 +67,7 @@ use round_robin::RoundRobin;
 use subscriber::{Ending, Subscriber};
 
 use super::transport::{ClientConnection, Header, Transport, Waiter, busy};
-use crate::kv::{History, StateMachine, check_not_empty};
+use crate::kv::{History, Span, StateMachine, check_not_empty};
 
 /// The keys that delimit the watched ranges may take this many bytes for each watch that the node allows.
 const KEY_BYTES_PER_WATCH: usize = 256;
@@ -88,7 +88,6 @@ const MATCH_BATCH: usize = 128;
 type WatchId = (ClientConnection, u64);
 
 /// The fields of a `Watch` request.
-#[derive(Debug)]
 pub(super) struct NewWatch {
     pub(super) keys: KeyRange,
     pub(super) author: Author,
@@ -114,7 +113,7 @@ pub struct WatchCounters {
 /// - A watch in `waiting` has been sent all its events before `matched`, and before its cursor's position.
 /// - A connection that has work is in `ready`, unless its output is full.
 /// - `count` and `key_bytes` cover all watches in `subscribers`.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Watches {
     subscribers: BTreeMap<ClientConnection, Subscriber>,
     waiting: RangeIndex<WatchId>,
@@ -168,7 +167,7 @@ impl Watches {
         if from < history.watchable() && !(resumed && history.retains(from)) {
             return Err(compacted(history));
         }
-        let keys = Interval::new(keys);
+        let keys = Span::of(&keys);
         if !self.count.allows(account, 1, self.max_watches)
             || !self.key_bytes.allows(account, keys.bytes(), self.max_key_bytes())
         {

@@ -5,7 +5,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 /// A set that yields its members in cyclic order. Unlike a queue, it holds each member at most once and can
 /// remove any of them cheaply.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct RoundRobin<T> {
     members: BTreeSet<T>,
     last: Option<T>,

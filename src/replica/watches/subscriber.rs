@@ -20,7 +20,7 @@ const SWEEP_STEP: usize = 64;
 const MAX_FRESH_TURNS: u32 = 64;
 
 /// Why all watches of a connection are ending.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) enum Ending {
     /// The connection is closed.
     Closed,
@@ -33,7 +33,7 @@ pub(super) enum Ending {
 /// Invariants:
 /// - A watch is either *waiting* in the node's index, or listed in `behind` with its cursor's position.
 /// - A watch that is behind is in either `fresh` or `runnable`, unless it needs credit.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Subscriber {
     client: ClientConnection,
     /// The cursors are boxed because the map allocates space for several even if there is only one.
