@@ -101,7 +101,7 @@ pub struct SnapshotWriter {
     leases: Leaves<Vec<LeaseRecord>>,
     sessions: SessionLeaves,
     closed_ids: Leaves<Vec<ClosedId>>,
-    trailer: SnapshotTrailer,
+    written: SnapshotTrailer,
     /// The sum of all items' hashes according to the state's digests, minus the hashes of the items written so far.
     /// Each item is hashed after it is copied, so a bit that flips before the copy cannot go unnoticed.
     unwritten: Wrapping<u64>,
@@ -139,7 +139,7 @@ impl SnapshotWriter {
         let history = &state.readable().history;
         let (watchable, limits) = (history.watchable(), history.limits);
         let first_change = first_change(history);
-        let trailer = SnapshotTrailer::of(&state);
+        let written = SnapshotTrailer { pairs: 0, sessions: 0, digest: state.digest() };
         let sums = [
             history.sum_of_hashes(),
             state.keyspace.store.digest(),
@@ -180,7 +180,7 @@ impl SnapshotWriter {
             leases: state.leases.into_leaves(),
             sessions,
             closed_ids,
-            trailer,
+            written,
             unwritten: sums.into_iter().map(Wrapping).sum(),
             rest: Bytes::new(),
             pending,
@@ -245,6 +245,7 @@ impl SnapshotWriter {
                 self.unwritten -=
                     put_item(&mut self.pending, PAIR, |out| put_pair(out, leaf.pair(at), self.first_change));
                 at += 1;
+                self.written.pairs += 1;
             }
             self.leaf = (at < leaf.len()).then_some((leaf, at));
             return;
@@ -278,6 +279,7 @@ impl SnapshotWriter {
             for session in leaf.iter() {
                 put_item(&mut self.pending, SESSION, |out| session.encode(out));
                 self.unwritten -= session.recomputed_hash();
+                self.written.sessions += 1;
             }
             return;
         }
@@ -285,10 +287,11 @@ impl SnapshotWriter {
             for id in leaf.iter() {
                 put_item(&mut self.pending, CLOSED, |out| put(id, out));
                 self.unwritten -= id.hash();
+                self.written.sessions += 1;
             }
             return;
         }
-        put_item(&mut self.pending, END, |out| put(&self.trailer, out));
+        put_item(&mut self.pending, END, |out| put(&self.written, out));
         self.is_ended = true;
     }
 }
