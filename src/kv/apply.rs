@@ -10,7 +10,7 @@ use kvstore_core::wire::client::users::{Author, UserCommand};
 use kvstore_core::wire::client::{Command, Operation, Outcome, RequestError, StoreError, Write};
 use kvstore_core::wire::entry::{Entry, Payload};
 
-use super::keyspace::{Budget, HistoryLimits};
+use super::keyspace::Budget;
 use super::lease::Payer;
 use super::sessions::{Receipt, SessionCheck, Summary};
 use super::store::Pair;

@@ -6,8 +6,8 @@ use std::ops::Bound;
 use bytes::Bytes;
 use kvstore_core::types::{ClientId, Sequence};
 use kvstore_core::wire::client::{
-    KeyRange, MAX_BOUND_BYTES, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, Op, Operation, Range, RangeEnd,
-    RequestError, StoreError, Txn, Write,
+    KeyRange, MAX_BOUND_BYTES, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, Op, Operation, RangeEnd, RequestError,
+    StoreError, Txn, Write,
 };
 use kvstore_core::wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
 

@@ -10,8 +10,6 @@
 //!
 //! Leases have no owner. The account that granted a lease only pays for its slot in the table.
 
-use std::ops::Bound;
-
 use bytes::Bytes;
 use kvstore_core::time::Duration;
 use kvstore_core::types::account::{Account, Caller};
@@ -154,7 +152,7 @@ impl Leases {
 
     /// Returns the keys from `start` on that are attached to a lease, in key order.
     pub fn keys_from(&self, id: LeaseId, start: Bytes) -> impl Iterator<Item = &Bytes> {
-        let found = self.attachments.range(Bound::Included(&Attachment(id, start)));
+        let found = self.attachments.range(Some(&Attachment(id, start)));
         found.map(|(items, at)| &items[at]).take_while(move |item| item.0 == id).map(|item| &item.1)
     }
 

@@ -258,7 +258,7 @@ impl<D: Disk> Replica<D> {
             slowness: Slowness::default(),
             timers: Timers::new(now),
             clock: ClusterClock::default(),
-            session_expiry: SessionExpiry::new(now),
+            session_expiry: SessionExpiry::default(),
             leases: LeaseKeeper::new(budget.waiting_writes),
             viewer_logins: Vec::new(),
             passwords: Passwords::new(options.users.bcrypt_cost),

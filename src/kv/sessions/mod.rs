@@ -353,24 +353,18 @@ impl Sessions {
             return false;
         }
         let closed = self.ended.oldest().filter(|id| timestamp.since(id.born) > self.limits.grace);
-        match closed.filter(|_| resource == Resource::Sessions) {
-            Some(id) => {
-                self.forget(id);
-                true
-            }
-            None => self.end_idlest(&write.client, timestamp),
+        if let Some(id) = closed
+            && resource == Resource::Sessions
+        {
+            self.forget(id);
+            return true;
         }
-    }
-
-    /// Evicts the ephemeral session that has been idle longest, except the writing client's session and those
-    /// within the grace period. Returns whether a session was evicted.
-    fn end_idlest(&mut self, sake_of: &ClientId, timestamp: ClusterTime) -> bool {
-        let idlest = self.deadlines.iter().find(|deadline| deadline.client != *sake_of);
-        let idlest = idlest.filter(|deadline| timestamp.since(deadline.alive) > self.limits.grace).cloned();
-        idlest.is_some_and(|deadline| {
-            self.end(&deadline);
-            true
-        })
+        // Evict the session that has been idle longest, except the writer's and those within the grace period.
+        let idlest = self.deadlines.iter().find(|deadline| deadline.client != write.client);
+        let idlest = idlest.filter(|deadline| timestamp.since(deadline.alive) > self.limits.grace);
+        let Some(deadline) = idlest.cloned() else { return false };
+        self.end(&deadline);
+        true
     }
 
     /// Removes an ephemeral session and forgets its id.

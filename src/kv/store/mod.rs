@@ -6,7 +6,7 @@ mod pair;
 mod span;
 mod tree;
 
-use std::ops::{Bound, Range};
+use std::ops::Range;
 
 pub(super) use digest::Hash64;
 pub(super) use key_values::{KeyValues, shrink};
@@ -177,10 +177,10 @@ impl Store {
     /// if there is one.
     pub(super) fn reallocate_leaf(&mut self, key: &[u8]) -> Option<Vec<u8>> {
         // The leaf where `key` belongs may be empty.
-        let (pairs, _) = self.pairs.range(Bound::Included(key)).next()?;
+        let (pairs, _) = self.pairs.range(Some(key)).next()?;
         let last = pairs.key(pairs.len() - 1).to_vec();
         self.pairs.change(&last, |pairs, _| pairs.reallocate());
-        self.pairs.range(Bound::Excluded(&last)).next().map(|(pairs, at)| pairs.key(at).to_vec())
+        self.starting_at(&last).nth(1).map(|next| next.key.to_vec())
     }
 
     /// Returns the ranks of the pairs in `keys`. A pair's rank is the number of pairs before it.
@@ -217,7 +217,7 @@ impl Store {
 
     /// Returns the pairs from `key` onwards, in ascending key order.
     pub(super) fn starting_at<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = Pair<'a>> + use<'a> {
-        self.pairs.range(Bound::Included(key)).map(|(pairs, at)| pairs.pair(at))
+        self.pairs.range(Some(key)).map(|(pairs, at)| pairs.pair(at))
     }
 
     /// Returns the pairs in `span`, in ascending key order.
@@ -252,7 +252,7 @@ mod tests {
         /// Recomputes the digest from all key-value pairs.
         pub(crate) fn recomputed_digest(&self) -> u64 {
             let mut sums = Sums::default();
-            self.pairs.range(Bound::Unbounded).for_each(|(pairs, at)| sums.add(pairs.pair(at).hashed()));
+            self.pairs.range(None).for_each(|(pairs, at)| sums.add(pairs.pair(at).hashed()));
             sums.digest
         }
     }

@@ -20,7 +20,6 @@
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
-use std::ops::Bound;
 use std::sync::Arc;
 use std::{slice, vec};
 
@@ -287,26 +286,19 @@ impl<L: Leaf> Tree<L> {
         }
     }
 
-    /// Returns an iterator over the items from `lower` onwards, in ascending order.
-    pub(crate) fn range(&self, lower: Bound<&L::Key>) -> Iter<'_, L> {
+    /// Returns an iterator over the items from `lower` onwards, or over all items, in ascending order.
+    pub(crate) fn range(&self, lower: Option<&L::Key>) -> Iter<'_, L> {
         let mut above = Vec::new();
         let mut node = &*self.root;
         loop {
             match node {
                 TreeNode::Branch(branch) => {
-                    let at = match lower {
-                        Bound::Included(key) | Bound::Excluded(key) => branch.child_with(key),
-                        Bound::Unbounded => 0,
-                    };
+                    let at = lower.map_or(0, |key| branch.child_with(key));
                     above.push(branch.children[at + 1..].iter());
                     node = &branch.children[at];
                 }
                 TreeNode::Leaf(leaf) => {
-                    let at = match lower {
-                        Bound::Included(key) => position(leaf, key).unwrap_or_else(|at| at),
-                        Bound::Excluded(key) => position(leaf, key).map_or_else(|at| at, |at| at + 1),
-                        Bound::Unbounded => 0,
-                    };
+                    let at = lower.map_or(0, |key| position(leaf, key).unwrap_or_else(|at| at));
                     return Iter { leaf, at, above };
                 }
             }
@@ -539,7 +531,7 @@ impl<T: Keyed> Tree<Vec<T>> {
 
     /// Returns an iterator over all items in ascending key order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
-        self.range(Bound::Unbounded).map(|(items, at)| &items[at])
+        self.range(None).map(|(items, at)| &items[at])
     }
 }
 
@@ -644,8 +636,8 @@ mod tests {
             for key in &keys {
                 tree.insert((*key, 0));
             }
-            for lower in [Bound::Included(&from), Bound::Excluded(&from), Bound::Unbounded] {
-                let expected = keys.range((lower, Bound::Unbounded)).copied();
+            for lower in [Some(&from), None] {
+                let expected = keys.iter().filter(|key| Some(*key) >= lower).copied();
                 prop_assert!(tree.range(lower).map(|(items, at)| items[at].0).eq(expected));
             }
             prop_assert_eq!(tree.get(&from).is_some(), keys.contains(&from));

@@ -1,6 +1,5 @@
 //! Decides what a write will do, without changing the state.
 
-use std::cmp::Ordering;
 use std::sync::Arc;
 
 use bytes::Bytes;

@@ -15,7 +15,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::client::{Warning, WarningKind};
 use kvstore_core::wire::cluster_version;
-use kvstore_core::wire::entry::{Configuration, Entry, Member};
+use kvstore_core::wire::entry::{Configuration, Member};
 use kvstore_core::wire::peer::{DigestReport, PeerMessage};
 use kvstore_storage::{Disk, Storage};
 use scan::Scan;

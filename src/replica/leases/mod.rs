@@ -19,7 +19,7 @@ mod renewals;
 
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::{ClusterTime, LeaseId, LogIndex, Term};
+use kvstore_core::types::{ClusterTime, LogIndex, Term};
 use kvstore_core::wire::client::{Command, RequestError, ResponseBody, StoreError};
 pub(super) use reads::{lease_info, list_leases};
 use renewals::Renewals;

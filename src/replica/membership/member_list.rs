@@ -3,7 +3,7 @@
 
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::{NodeId, mebibytes, nodes_in_words};
+use kvstore_core::types::{mebibytes, nodes_in_words};
 use kvstore_core::wire::client::{MemberChange, MemberInfo, MemberList, SeenMembers};
 use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
 use kvstore_core::wire::peer::{DiskSpace, SpaceLevel};

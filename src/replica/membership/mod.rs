@@ -22,21 +22,17 @@ mod peer_status;
 mod reconfiguration;
 mod upgrade;
 
-use std::collections::{BTreeMap, BTreeSet};
-
 pub(super) use change_log::ChangeLog;
 pub use contact::{Contact, ContactOf};
 use join::JoinState;
 pub(super) use join::Removal;
 use kvstore_core::raft::Raft;
-use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::{BootNumber, LogIndex, NodeId};
+use kvstore_core::time::Instant;
+use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::client::{MemberChange, MemberList, RequestError, Roster, SeenMembers};
-use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member, MemberRole, PublicKey};
-use kvstore_core::wire::hello::MemberAddress;
-use kvstore_core::wire::peer::{JoinAccept, JoinRequest, PeerStatus};
-use kvstore_storage::{Disk, Recovered, Storage, WriteError};
+use kvstore_core::wire::entry::{Configuration, Member, MemberRole};
+use kvstore_core::wire::peer::{JoinAccept, PeerStatus};
+use kvstore_storage::{Disk, Recovered, Storage};
 pub(super) use leadership_transfer::LeadershipTransfers;
 use member_list::member_list;
 pub(super) use member_list::seen_members;
@@ -46,7 +42,7 @@ use reconfiguration::Reconfiguration;
 
 use super::ReplicaOptions;
 use super::space::Space;
-use super::transport::{ClientConnection, Transport, Waiter};
+use super::transport::{Transport, Waiter};
 
 /// This node's view of the cluster's members. Its methods are those that involve several of its parts.
 pub(super) struct Membership {

@@ -11,7 +11,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::client::{MemberChange, RequestError};
 use kvstore_core::wire::cluster_version::{Release, VersionRange, after};
-use kvstore_core::wire::entry::{ClusterSecret, Goal, Member, MemberRecord, PublicKey};
+use kvstore_core::wire::entry::{ClusterSecret, Goal, Member, PublicKey};
 use kvstore_core::wire::peer::{JoinRequest, PeerMessage, SpaceLevel};
 
 use super::goals::{ChangePlan, is_finished_replacement, plan};

@@ -4,7 +4,7 @@
 //! release without interruption for a while, which gives the operator time to notice a problem and roll back.
 
 use kvstore_core::time::Duration;
-use kvstore_core::types::{NodeId, nodes_in_words};
+use kvstore_core::types::nodes_in_words;
 use kvstore_core::wire::cluster_version::{Release, VersionRange};
 use kvstore_core::wire::entry::{Configuration, Member, MemberRecord};
 

@@ -20,7 +20,7 @@ mod writes;
 use std::collections::BTreeMap;
 
 use back_pressure::BackPressure;
-use kvstore_core::raft::{Log, ProposeError, Raft};
+use kvstore_core::raft::{ProposeError, Raft};
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClusterTime, LogIndex, Revision, Term};

@@ -15,7 +15,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, Term, mebibytes};
 use kvstore_core::wire::client::{Command, QuotaStatus, StorageLimits};
 use kvstore_core::wire::entry::{Configuration, Member};
-use kvstore_core::wire::peer::{Capacity, SpaceLevel};
+use kvstore_core::wire::peer::Capacity;
 
 use super::Space;
 use crate::kv::StateMachine;

@@ -8,6 +8,7 @@ use super::cluster_clock::ClusterClock;
 use crate::kv::StateMachine;
 
 /// Paces the leader's `ExpireSessions` proposals.
+#[derive(Default)]
 pub(crate) struct SessionExpiry {
     /// The earliest time for the next `ExpireSessions` proposal. The delay gives the previous proposal time
     /// to be applied, and ends early once it has been.
@@ -15,10 +16,6 @@ pub(crate) struct SessionExpiry {
 }
 
 impl SessionExpiry {
-    pub(crate) fn new(now: Instant) -> Self {
-        Self { not_before: now }
-    }
-
     /// Returns when the next `ExpireSessions` proposal is due, or `None` while the cluster clock is stopped
     /// because this node is not the leader.
     pub(crate) fn deadline(&self, clock: &ClusterClock, state: &StateMachine) -> Option<Instant> {

@@ -10,7 +10,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, Term};
 use kvstore_core::wire::client::users::{MAX_TOKENS_PER_ENTRY, ROOT, Secret, TokenId, UserCommand};
 use kvstore_core::wire::client::{Command, Operation};
-use kvstore_core::wire::entry::{Entry, Payload};
+use kvstore_core::wire::entry::Entry;
 
 pub(super) use self::passwords::Passwords;
 pub use self::passwords::hash_password;

@@ -7,41 +7,42 @@
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
+use super::WatchId;
 use crate::kv::{End, Span};
 
 /// A set of ids for each interval.
 ///
 /// Invariants: no set is empty, and the heights of a node's children differ by at most 1.
 #[derive(Default)]
-pub(super) struct RangeIndex<Id> {
-    root: Tree<Id>,
+pub(super) struct RangeIndex {
+    root: Tree,
 }
 
-type Tree<Id> = Option<Box<Node<Id>>>;
+type Tree = Option<Box<Node>>;
 
 const LEFT: usize = 0;
 const RIGHT: usize = 1;
 
-struct Node<Id> {
+struct Node {
     interval: Span,
-    ids: BTreeSet<Id>,
-    children: [Tree<Id>; 2],
+    ids: BTreeSet<WatchId>,
+    children: [Tree; 2],
     height: u8,
     /// The highest end of any interval in this subtree.
     furthest: End,
 }
 
-impl<Id: Ord> RangeIndex<Id> {
-    pub(super) fn insert(&mut self, interval: &Span, id: Id) {
+impl RangeIndex {
+    pub(super) fn insert(&mut self, interval: &Span, id: WatchId) {
         edit(&mut self.root, interval, |ids| _ = ids.insert(id));
     }
 
-    pub(super) fn remove(&mut self, interval: &Span, id: &Id) {
+    pub(super) fn remove(&mut self, interval: &Span, id: &WatchId) {
         edit(&mut self.root, interval, |ids| _ = ids.remove(id));
     }
 
     /// Removes one interval that contains `key` and returns its ids, or `None` if no interval contains `key`.
-    pub(super) fn take_containing(&mut self, key: &[u8]) -> Option<BTreeSet<Id>> {
+    pub(super) fn take_containing(&mut self, key: &[u8]) -> Option<BTreeSet<WatchId>> {
         let mut node = self.root.as_ref()?;
         while !node.interval.contains(key) {
             // If an interval on the left ends after the key and does not contain it, that interval starts
@@ -57,7 +58,7 @@ impl<Id: Ord> RangeIndex<Id> {
 
 /// Applies `change` to the ids of `interval`, and adds or removes its node as needed. Returns whether the
 /// shape of the tree has changed.
-fn edit<Id>(tree: &mut Tree<Id>, interval: &Span, change: impl FnOnce(&mut BTreeSet<Id>)) -> bool {
+fn edit(tree: &mut Tree, interval: &Span, change: impl FnOnce(&mut BTreeSet<WatchId>)) -> bool {
     let Some(node) = tree else {
         let mut ids = BTreeSet::new();
         change(&mut ids);
@@ -89,7 +90,7 @@ fn edit<Id>(tree: &mut Tree<Id>, interval: &Span, change: impl FnOnce(&mut BTree
 }
 
 /// Removes and returns the node with the lowest interval.
-fn take_first<Id>(tree: &mut Tree<Id>) -> Tree<Id> {
+fn take_first(tree: &mut Tree) -> Tree {
     let node = tree.as_mut()?;
     if let Some(first) = take_first(&mut node.children[LEFT]) {
         rebalance(node);
@@ -99,12 +100,12 @@ fn take_first<Id>(tree: &mut Tree<Id>) -> Tree<Id> {
     std::mem::replace(tree, right)
 }
 
-fn height<Id>(tree: &Tree<Id>) -> u8 {
+fn height(tree: &Tree) -> u8 {
     tree.as_ref().map_or(0, |node| node.height)
 }
 
 /// Restores the invariants of a node after the height of one of its children has changed by 1.
-fn rebalance<Id>(node: &mut Box<Node<Id>>) {
+fn rebalance(node: &mut Box<Node>) {
     for (side, other) in [(LEFT, RIGHT), (RIGHT, LEFT)] {
         if height(&node.children[side]) > height(&node.children[other]) + 1 {
             if let Some(child) = &mut node.children[side]
@@ -119,7 +120,7 @@ fn rebalance<Id>(node: &mut Box<Node<Id>>) {
 }
 
 /// Makes the child on `side` the root of this subtree.
-fn rotate<Id>(node: &mut Box<Node<Id>>, side: usize) {
+fn rotate(node: &mut Box<Node>, side: usize) {
     let mut child = node.children[side].take().expect("the higher side has a node");
     node.children[side] = child.children[1 - side].take();
     summarize(node);
@@ -129,7 +130,7 @@ fn rotate<Id>(node: &mut Box<Node<Id>>, side: usize) {
 }
 
 /// Computes a node's `height` and `furthest` from its children.
-fn summarize<Id>(node: &mut Node<Id>) {
+fn summarize(node: &mut Node) {
     node.height = 1 + height(&node.children[LEFT]).max(height(&node.children[RIGHT]));
     let ends = node.children.iter().flatten().map(|child| &child.furthest);
     let furthest = ends.fold(&node.interval.end, Ord::max);
@@ -146,13 +147,14 @@ mod tests {
     use rand::{RngExt, SeedableRng};
 
     use super::*;
+    use crate::replica::ClientConnection;
 
     fn key(random: &mut StdRng) -> Bytes {
         (0..random.random_range(0..4)).map(|_| random.random_range(0..4u8)).collect()
     }
 
     /// Asserts that `tree` is balanced, and returns its height.
-    fn balanced_height(tree: &Tree<u32>) -> u8 {
+    fn balanced_height(tree: &Tree) -> u8 {
         let Some(node) = tree else { return 0 };
         let [left, right] = node.children.each_ref().map(balanced_height);
         assert!(left.abs_diff(right) <= 1, "children of heights {left} and {right}");
@@ -162,8 +164,9 @@ mod tests {
     #[test]
     fn index_finds_the_same_ranges_as_a_linear_search() {
         let mut random = StdRng::seed_from_u64(1);
-        let (mut index, mut all) = (RangeIndex::default(), Vec::<(u32, KeyRange)>::new());
-        for id in 0..5_000 {
+        let (mut index, mut all) = (RangeIndex::default(), Vec::<(WatchId, KeyRange)>::new());
+        for request in 0..5_000 {
+            let id = (ClientConnection(1), request);
             let end = match random.random_range(0..20) {
                 0 => RangeEnd::Unbounded,
                 1..10 => RangeEnd::Single,
@@ -172,11 +175,11 @@ mod tests {
             let keys = KeyRange { start: key(&mut random), end };
             index.insert(&Span::of(&keys), id);
             all.push((id, keys));
-            if id % 3 == 0 {
+            if request % 3 == 0 {
                 let (id, keys) = all.remove(random.random_range(0..all.len()));
                 index.remove(&Span::of(&keys), &id);
             }
-            if id % 10 == 0 {
+            if request % 10 == 0 {
                 let key = key(&mut random);
                 let found = std::iter::from_fn(|| index.take_containing(&key)).flatten();
                 let expected = all.extract_if(.., |(_, keys)| keys.contains(&key)).map(|(id, _)| id);

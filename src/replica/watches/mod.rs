@@ -55,12 +55,12 @@ use std::collections::BTreeMap;
 
 use cursor::{Cursor, FrameSize, Position};
 use index::RangeIndex;
-use kvstore_core::raft::{Raft, ReadState};
+use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Revision;
 use kvstore_core::types::account::Usage;
 use kvstore_core::wire::client::users::{Author, TokenId};
-use kvstore_core::wire::client::{KeyRange, RangeEnd, RequestError, ResponseBody, StoreError};
+use kvstore_core::wire::client::{KeyRange, RequestError, ResponseBody, StoreError};
 use leader_check::LeaderCheck;
 use output::{Output, STEP_WORK};
 use round_robin::RoundRobin;
@@ -116,7 +116,7 @@ pub struct WatchCounters {
 #[derive(Default)]
 pub(super) struct Watches {
     subscribers: BTreeMap<ClientConnection, Subscriber>,
-    waiting: RangeIndex<WatchId>,
+    waiting: RangeIndex,
     /// The position of the next change to look up in `waiting`. It is meaningless without subscribers.
     matched: Position,
     ready: RoundRobin<ClientConnection>,
