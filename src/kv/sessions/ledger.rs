@@ -34,7 +34,7 @@ pub(crate) enum Resource {
 }
 
 /// The sessions and result bytes that one account uses. Each array is indexed by [`Resource`].
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Holding {
     account: Account,
     pub(crate) all: [u64; 2],

@@ -36,7 +36,7 @@ pub(crate) enum WriteStatus<'a> {
 
 /// The total size and digest of a group of sessions or results. Both are sums, so they can be updated
 /// incrementally.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Totals {
     pub(crate) kept_bytes: u64,
     pub(crate) digest: u64,

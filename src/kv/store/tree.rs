@@ -538,6 +538,7 @@ impl<T: Keyed> Tree<Vec<T>> {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
+    use std::ops::Bound;
 
     use proptest::prelude::*;
 

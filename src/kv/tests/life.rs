@@ -63,7 +63,7 @@ fn ephemeral_session_expires_one_lifetime_after_its_last_write() {
     assert_eq!(applier.machine.next_expiry(), ClusterTime(901 + LIFETIME_MS));
     assert_eq!(applier.put(&client, 1), cached(1), "the session outlives its id's grace period");
     assert_eq!(applier.at(901 + LIFETIME_MS).expire(), 1);
-    assert_eq!(applier.machine.kept_bytes(), 0);
+    assert_eq!(applier.machine.sessions.kept_bytes(), 0);
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn closed_ephemeral_session_rejects_late_retries() {
     let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     applier.put(&client, 1);
     assert_eq!(applier.close(&client, 2, &client), done(1));
-    assert_eq!((applier.machine.kept_bytes(), applier.machine.session_count()), (0, 0));
+    assert_eq!((applier.machine.sessions.kept_bytes(), applier.machine.session_count()), (0, 0));
     assert_eq!(applier.put(&client, 1), expired(0, false));
     assert_eq!(applier.put(&client, 3), expired(0, false));
     assert_eq!(applier.close(&client, 2, &client), expired(0, false));
@@ -274,7 +274,7 @@ fn write_at_the_result_limit_is_busy_until_results_are_acknowledged() {
     for (nonce, sequences) in [(1, 1..=4), (2, 1..=4), (3, 1..=2)] {
         sequences.for_each(|sequence| drop(applier.put(&ephemeral(0, nonce), sequence)));
     }
-    assert_eq!(applier.machine.kept_bytes(), SMALL.ephemeral.kept_bytes);
+    assert_eq!(applier.machine.sessions.kept_bytes(), SMALL.ephemeral.kept_bytes);
     let error = put(&ephemeral(0, 3), 3);
     assert!(is_busy(&applier.write(error.clone())));
     assert_eq!(applier.machine.get(error.operation.key().unwrap()), None, "a Busy write must not be applied");

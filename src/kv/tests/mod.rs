@@ -206,7 +206,7 @@ fn value_in_a_mismatch_is_truncated_and_charged() {
         let current = Some(Bytes::from(vec![7; kept]));
         let outcome = Outcome::Mismatch { current, truncated: length > kept };
         assert_eq!(applied, Applied::Written { revision: Revision(2), outcome, cached: false });
-        assert_eq!(applier.machine.kept_bytes(), 2 * 64 + kept as u64);
+        assert_eq!(applier.machine.sessions.kept_bytes(), 2 * 64 + kept as u64);
     }
 }
 

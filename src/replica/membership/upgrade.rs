@@ -107,8 +107,7 @@ mod tests {
     use kvstore_core::wire::entry::MemberRole;
 
     use super::*;
-    use crate::replica::membership::next_step::MembershipStep;
-    use crate::replica::membership::next_step::{MemberFacts, next_step};
+    use crate::replica::membership::next_step::{MemberFacts, MembershipStep, next_step};
 
     const OLD: VersionRange = VersionRange { lowest: 1, highest: 1 };
     const NEW: VersionRange = VersionRange { lowest: 1, highest: 2 };

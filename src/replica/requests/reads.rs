@@ -135,7 +135,8 @@ impl Reads {
         }
     }
 
-    /// Returns whether any read needs a read index to be requested, or can be served with the log applied up to `applied`.
+    /// Returns whether any read needs a read index to be requested, or can be served with the log applied
+    /// up to `applied`.
     pub(crate) fn has_work(&self, applied: LogIndex) -> bool {
         let mut first = self.confirmed.iter().filter_map(BTreeMap::first_key_value);
         !self.turn.is_empty() || !self.scans.is_empty() || first.any(|(index, _)| *index <= applied)

@@ -37,7 +37,7 @@ fn responsive_member_keeps_its_address_until_it_is_reached_at_the_next_one() {
         addresses_are_noted(&corrected, &known)
     };
     assert_eq!(found_at("db1:9001"), None);
-    let Some(MembershipStep::Change(moved)) = found_at("new:1") else { panic!("the member has not moved") };
+    let Some(moved) = found_at("new:1") else { panic!("the member has not moved") };
     assert_eq!(addresses(&moved, 1), ["new:1"]);
 }
 
