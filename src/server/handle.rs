@@ -10,7 +10,7 @@ use kvstore_core::time::{Clock, Duration, Instant};
 use kvstore_core::wire::survey::{SurveyRequest, SurveyResponse};
 use kvstore_core::wire::{MAX_MEMBERS, Reader};
 use kvstore_core::worker::Wake;
-use kvstore_net::{HandedOver, PipeSocket};
+use kvstore_net::{PassedConnection, PipeSocket};
 
 use super::NodeMetrics;
 
@@ -44,7 +44,7 @@ struct Shared {
 #[derive(Default)]
 pub(super) struct Requests {
     /// The arguments of [`NodeHandle::adopt`], whose caller limits their number.
-    pub(super) handed_over: Vec<(HandedOver, bool)>,
+    pub(super) passed: Vec<(PassedConnection, bool)>,
     /// The threads that wait in [`NodeHandle::observe`].
     pub(super) observers: Vec<Sender<Observation>>,
     pub(super) should_stop: bool,
@@ -80,8 +80,8 @@ impl NodeHandle {
     /// Lets the node serve a connection that a listener for clients has accepted. The client gets only the permissions
     /// of its certificate or its login. If it `is_confined`, it cannot use the members' client addresses, so it is told
     /// none and its requests are relayed.
-    pub fn adopt(&self, connection: HandedOver, is_confined: bool) {
-        self.lock().requests.handed_over.push((connection, is_confined));
+    pub fn adopt(&self, connection: PassedConnection, is_confined: bool) {
+        self.lock().requests.passed.push((connection, is_confined));
         self.wake();
     }
 

@@ -53,7 +53,9 @@ use std::sync::Arc;
 
 use kvstore_core::time::{Clock, Duration, Instant};
 use kvstore_core::worker::Wake;
-use kvstore_net::{self as net, ConnectionId, HandedOver, ListenerKind, NodeSocket, Resolver, Stream, tls};
+use kvstore_net::{
+    self as net, ConnectionId, ListenerKind, NodeSocket, PassedConnection, Resolver, Stream, tls,
+};
 use kvstore_storage::{FileDisk, Recovered, Storage};
 use log::{info, warn};
 use mio::{Events, Interest, Poll, Token, Waker};
@@ -185,8 +187,8 @@ impl Server {
                 Ok(Stream::connected(NodeSocket::Pipe(pipe.register(registry, token(id))?)))
             });
         }
-        for (HandedOver { stream, slot }, is_confined) in requests.handed_over {
-            node.bus_mut().adopt(Adopted::HandedOver { is_confined, _slot: slot }, |id| {
+        for (PassedConnection { stream, slot }, is_confined) in requests.passed {
+            node.bus_mut().adopt(Adopted::Passed { is_confined, _slot: slot }, |id| {
                 stream.map_socket(|socket| socket.register_again(registry, token(id)).map(NodeSocket::Tcp))
             });
         }

@@ -10,7 +10,7 @@
 //! | `config` | the configurations of the node and the gateway that follow from them |
 //! | `start` | the data directory, and whether to restart, bootstrap, join or import |
 //! | `peer_tls` | TLS between members, with ordinary certificates |
-//! | `local_node` | the gateway's connections to the node, and those that it hands over |
+//! | `local_node` | the gateway's connections to the node, and those that it passes to the node |
 //! | `contact` | the name and the address by which native clients and browsers know a member |
 //! | `metrics` | the node's metrics under etcd's names |
 //!

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use kvstore::server::NodeHandle;
 use kvstore_client::nonblocking::{ClientSocket, Network};
-use kvstore_net::HandedOver;
+use kvstore_net::PassedConnection;
 use kvstore_support::Exposition;
 use mio::net::UnixStream;
 use mio::{Registry, Token};
@@ -42,7 +42,7 @@ impl LocalNode for Node {
         self.max_clients
     }
 
-    fn adopt(&self, connection: HandedOver) {
+    fn adopt(&self, connection: PassedConnection) {
         // A client dials all members alike, so one that uses a plain loopback URL cannot follow to `https` URLs.
         let has_tls = connection.stream.tls().is_some();
         let is_confined = self.client_url.as_ref().is_some_and(|url| url.is_https() != has_tls);

@@ -1,4 +1,4 @@
-//! Connections between two event loops of one process, and connections that one of them hands over to the other.
+//! Connections between two event loops of one process, and connections that one of them passes to the other.
 //!
 //! A connection within the process has no address, so no other process can dial it. It consists of two pipes. A socket pair would
 //! wake the sender's poll whenever the receiver reads, whereas a Linux pipe does so only if it was full.
@@ -67,7 +67,7 @@ impl SocketIo for PipeSocket {
 
 /// A client's connection that one event loop has accepted, and that another one serves from now on.
 #[derive(Debug)]
-pub struct HandedOver {
+pub struct PassedConnection {
     /// The connection, which is registered with no poll. Its input holds a whole hello or HTTP request.
     pub stream: Stream<TcpSocket>,
     /// The receiver keeps this while the connection is open, so that the sender can count such connections.
@@ -77,7 +77,7 @@ pub struct HandedOver {
 /// Any connection of a real node.
 #[derive(Debug)]
 pub enum NodeSocket {
-    /// A connection that the node has dialled or accepted, or that was handed over to it.
+    /// A connection that the node has dialled or accepted, or that was passed to it.
     Tcp(TcpSocket),
     /// A connection from another thread of this process.
     Pipe(PipeSocket),

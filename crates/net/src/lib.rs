@@ -34,7 +34,7 @@ pub mod tls;
 use std::io;
 use std::net::SocketAddr;
 
-pub use in_process::{HandedOver, NodeSocket, PipeSocket};
+pub use in_process::{NodeSocket, PassedConnection, PipeSocket};
 use kvstore_core::time::Duration;
 pub use names::{Resolver, resolve};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

@@ -125,7 +125,7 @@ impl<S: Socket> ConnectionSlot<S> {
 
     /// Returns whether the remote end is a client that can reach no other member.
     pub(crate) fn is_confined(&self) -> bool {
-        matches!(self.adopted, Some(Adopted::Pipe | Adopted::HandedOver { is_confined: true, .. }))
+        matches!(self.adopted, Some(Adopted::Pipe | Adopted::Passed { is_confined: true, .. }))
     }
 
     /// Returns when the incomplete frame or request in the input began to arrive, or last made progress.

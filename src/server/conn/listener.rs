@@ -35,7 +35,7 @@ pub(crate) enum Adopted {
     /// its own callers, and no other client may hold it up, so it is exempt from the limits that clients share.
     Pipe,
     /// A connection that a listener for clients has accepted under its own TLS settings.
-    HandedOver {
+    Passed {
         /// Whether the client can reach no other member. It is then told no addresses, and its requests are relayed.
         is_confined: bool,
         /// Counts the connection against that listener's limit until it is closed.

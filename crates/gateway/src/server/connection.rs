@@ -11,9 +11,9 @@ use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_net::tls::{Credential, FIRST_BYTE, Tls};
 use kvstore_net::{Readiness, Socket, Stream, TcpSocket};
 
-use super::hand_over::{self, HandOvers};
 use super::limits::{FIRST_BYTES_TIMEOUT, READING_BYTES, READING_TIME, REQUEST_TIMEOUT};
 use super::metrics::Traffic;
+use super::node_connections::{self, NodeConnections};
 use super::protocol::{self, HTTP2_PREFACE, Protocol, Shared};
 
 /// The bytes after which a connection stops writing until the next turn.
@@ -169,10 +169,10 @@ impl Connection {
             let address = self.peer.ok_or(io::ErrorKind::NotConnected)?;
             (self.is_authenticated, self.caller) =
                 (account.is_some(), Caller::new(account, address, self.id));
-            if let Some(hand_overs) = &shared.hand_overs
-                && hand_over::is_native(&self.stream.input)
+            if let Some(node_connections) = &shared.node_connections
+                && node_connections::is_native(&self.stream.input)
             {
-                return self.on_native_input(now, hand_overs);
+                return self.on_native_input(now, node_connections);
             }
             let Some(protocol) = protocol::detect(&self.stream.input, shared, self.caller, certified) else {
                 return Ok(());
@@ -190,11 +190,11 @@ impl Connection {
     }
 
     /// Once a native client's hello is complete, marks the connection for the node or rejects it.
-    fn on_native_input(&mut self, now: Instant, hand_overs: &HandOvers) -> io::Result<()> {
-        if !hand_over::has_hello(&self.stream.input).map_err(io::Error::other)? {
+    fn on_native_input(&mut self, now: Instant, node_connections: &NodeConnections) -> io::Result<()> {
+        if !node_connections::has_hello(&self.stream.input).map_err(io::Error::other)? {
             return Ok(());
         }
-        match hand_overs.check(self.account()) {
+        match node_connections.check(self.account()) {
             Ok(()) => self.phase = Phase::ForNode,
             Err(rejection) => {
                 frame::encode(FrameKind::Reject, self.stream.output(), |out| rejection.encode(out));

@@ -12,13 +12,13 @@ use kvstore_net::{Readiness, Stream, TcpSocket};
 use kvstore_support::RateLimitedLog;
 
 use super::connection::Connection;
-use super::hand_over::HandOvers;
 use super::limits::{
     CONNECTION_UNSENT_BYTES, HANDSHAKE_STEPS_PER_TURN, MAX_UNAUTHENTICATED, MAX_WAITING_HANDSHAKES,
     OVER_BUDGET_GRACE, READING_BYTES, READING_TIME, STALL_TIMEOUT,
 };
 use super::listener::Security;
 use super::metrics::{ConnectionMetrics, Traffic};
+use super::node_connections::NodeConnections;
 use super::protocol::{Protocol, Shared};
 use super::tls;
 use crate::api::{Method, Response, Status};
@@ -132,8 +132,8 @@ impl Connections {
             self.log_rejection(now, oldest, "too many connections have not shown an accepted certificate");
             self.close(now, oldest);
         }
-        let handed_over = self.shared.hand_overs.as_ref().map_or(0, HandOvers::open);
-        if self.entries.len() + handed_over >= self.quota.max() {
+        let passed = self.shared.node_connections.as_ref().map_or(0, NodeConnections::open);
+        if self.entries.len() + passed >= self.quota.max() {
             self.evicted += 1;
             let limit = self.quota.max();
             self.log.warn(

@@ -7,11 +7,11 @@
 mod connection;
 mod connections;
 mod grpc;
-mod hand_over;
 mod json;
 pub mod limits;
 mod listener;
 mod metrics;
+mod node_connections;
 mod pages;
 mod pieces;
 mod probes;
@@ -31,7 +31,7 @@ use kvstore_client::nonblocking::{Network, Registration};
 use kvstore_core::time::{Clock, Instant};
 use kvstore_core::worker::Wake;
 use kvstore_net::tls::{Credential, generation};
-use kvstore_net::{self as net, HandedOver, LISTENER, ListenerKind, Stream};
+use kvstore_net::{self as net, LISTENER, ListenerKind, PassedConnection, Stream};
 use kvstore_support::Exposition;
 use kvstore_support::http1;
 use mio::{Events, Interest, Poll, Registry, Token, Waker};
@@ -39,11 +39,11 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook_mio::v1_0::Signals;
 
 use self::connections::{Connections, TurnOutput};
-use self::hand_over::HandOvers;
 use self::limits::{REMOVAL_TIMEOUT, RequestLimit, SHUTDOWN_TIMEOUT};
 use self::listener::Listener;
 pub use self::listener::{Endpoint, ListenAddress, Security};
 pub use self::metrics::CallMetrics;
+use self::node_connections::NodeConnections;
 pub use self::pages::Page;
 use self::probes::Probes;
 use self::protocol::{Event, Shared};
@@ -75,7 +75,7 @@ pub trait LocalNode {
     fn max_clients(&self) -> usize;
 
     /// Lets the node serve a connection that speaks its protocol or requests the live view.
-    fn adopt(&self, connection: HandedOver);
+    fn adopt(&self, connection: PassedConnection);
 
     /// Adds the node's metrics to `out`, whose names have no prefix.
     fn write_metrics(&self, out: &mut Exposition);
@@ -141,7 +141,10 @@ impl Server {
             max_streams: config.max_streams,
             request_limit: RequestLimit(config.service.tuning.max_write_bytes),
             is_starting: config.node.is_some().into(),
-            hand_overs: config.node.as_ref().map(|node| HandOvers::new(max_connections, node.max_clients())),
+            node_connections: config
+                .node
+                .as_ref()
+                .map(|node| NodeConnections::new(max_connections, node.max_clients())),
             ..Shared::default()
         });
         let budget_bytes = config.service.limits.get(Limit::BufferBytes);
@@ -250,15 +253,15 @@ impl Server {
     fn turn(&mut self, now: Instant) -> Instant {
         self.shared.metrics.begin_turn(now);
         self.metrics_page.take();
-        if let (Some(node), Some(hand_overs)) = (&self.node, &self.shared.hand_overs) {
-            hand_overs.is_node_running.update(|was_running| was_running || node.is_running());
+        if let (Some(node), Some(node_connections)) = (&self.node, &self.shared.node_connections) {
+            node_connections.is_node_running.update(|was_running| was_running || node.is_running());
         }
         self.advance_tls(now);
         let accept_due = self.accept(now);
         for id in self.connections.begin_turn(now) {
             self.connections.read(now, id, self.tls.as_ref());
             self.deliver(now, id);
-            self.hand_over(now, id);
+            self.pass_to_node(now, id);
         }
         let out = &mut TurnOutput { connections: &mut self.connections, now };
         while let Some((call, input)) = out.connections.next_input() {
@@ -328,13 +331,15 @@ impl Server {
     }
 
     /// Gives a connection to the node, if that must serve it.
-    fn hand_over(&mut self, now: Instant, id: u64) {
-        let (Some(node), Some(hand_overs)) = (&self.node, &self.shared.hand_overs) else { return };
+    fn pass_to_node(&mut self, now: Instant, id: u64) {
+        let (Some(node), Some(node_connections)) = (&self.node, &self.shared.node_connections) else {
+            return;
+        };
         let Some(connection) = self.connections.take_for_node(now, id) else { return };
-        let slot = Box::new(hand_overs.take_slot(connection.account()));
+        let slot = Box::new(node_connections.take_slot(connection.account()));
         match connection.into_stream().map_socket(|socket| socket.deregister(self.poll.registry())) {
-            Ok(stream) => node.adopt(HandedOver { stream, slot }),
-            Err(error) => log::debug!("cannot hand over connection {id}: {error}"),
+            Ok(stream) => node.adopt(PassedConnection { stream, slot }),
+            Err(error) => log::debug!("cannot pass connection {id} to the node: {error}"),
         }
     }
 

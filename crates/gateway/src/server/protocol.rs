@@ -10,10 +10,10 @@ use kvstore_core::types::account::{Caller, Certified};
 use kvstore_support::http1;
 
 use super::grpc::GrpcProtocol;
-use super::hand_over::HandOvers;
 use super::json::JsonProtocol;
 use super::limits::RequestLimit;
 use super::metrics::CallMetrics;
+use super::node_connections::NodeConnections;
 use super::pages::Page;
 use crate::api::{Method, Response, Status};
 use crate::call::{Input, SharedResponse};
@@ -40,7 +40,7 @@ pub struct Shared {
     /// Whether the gateway is shutting down, and so rejects new streaming calls.
     pub is_stopping: Cell<bool>,
     /// The connections that have gone to the node in this process, or `None` if there is no such node.
-    pub hand_overs: Option<HandOvers>,
+    pub node_connections: Option<NodeConnections>,
     /// The numbers and durations of calls.
     pub metrics: CallMetrics,
 }

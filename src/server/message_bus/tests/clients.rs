@@ -859,10 +859,9 @@ fn adopt(world: &mut World, adopted: Adopted, more: &[u8]) -> (TestClient, Clien
 }
 
 #[test]
-fn client_that_was_handed_over_is_closed_after_ten_minutes_without_a_request() {
+fn client_that_was_passed_to_the_node_is_closed_after_ten_minutes_without_a_request() {
     let mut world = World::bootstrapped(1);
-    let (_client, name) =
-        adopt(&mut world, Adopted::HandedOver { is_confined: false, _slot: Box::new(()) }, &[]);
+    let (_client, name) = adopt(&mut world, Adopted::Passed { is_confined: false, _slot: Box::new(()) }, &[]);
     world.now += Duration::from_secs(599);
     world.pass(1);
     assert_eq!(world.inbound(1), []);

@@ -13,9 +13,9 @@ use kvstore_core::wire::client::users::Secret;
 use kvstore_support::http1::{self, Body, Head, Responder};
 
 use self::splitter::Splitter;
-use super::hand_over;
 use super::limits::{CALL_OVERHEAD_BYTES, CALL_UNSENT_BYTES, MAX_HEAD_BYTES, REQUEST_TIMEOUT, RequestLimit};
 use super::metrics::{CANCELLED, CallTimer};
+use super::node_connections;
 use super::pages::Page;
 use super::pieces::Pieces;
 use super::protocol::{Event, Protocol, Shared};
@@ -112,12 +112,12 @@ impl JsonProtocol {
             self.input = BytesMut::new(); // An idle connection keeps no buffer.
             return Ok(None);
         }
-        let may_be_view = self.shared.hand_overs.is_some() && self.input.starts_with(b"GET /");
+        let may_be_view = self.shared.node_connections.is_some() && self.input.starts_with(b"GET /");
         let whole_input = may_be_view.then(|| self.input.clone());
         let Some(head) = Head::take(&mut self.input)? else {
             return self.await_rest(now).map(|()| None).map_err(|_| http1::Response::plain(408));
         };
-        if whole_input.is_some() && self.may_hand_over(&head) {
+        if whole_input.is_some() && self.may_pass_to_node(&head) {
             self.input_for_node = whole_input;
             self.is_closed = true;
             return Ok(None);
@@ -166,15 +166,15 @@ impl JsonProtocol {
     }
 
     /// Returns whether the node can serve a request for the live view now. It checks the `Origin` and the login itself.
-    fn may_hand_over(&self, head: &Head) -> bool {
-        hand_over::is_for_view(head)
+    fn may_pass_to_node(&self, head: &Head) -> bool {
+        node_connections::is_for_view(head)
             && self.output.is_empty()
             && self.check_host(head).is_ok()
             && self
                 .shared
-                .hand_overs
+                .node_connections
                 .as_ref()
-                .is_some_and(|hand_overs| hand_overs.check(self.caller.client).is_ok())
+                .is_some_and(|node_connections| node_connections.check(self.caller.client).is_ok())
     }
 
     fn check_host(&self, head: &Head) -> Result<(), Status> {
@@ -189,7 +189,7 @@ impl JsonProtocol {
     }
 
     fn route(&self, head: &Head) -> Result<Target, Status> {
-        let is_for_view = self.shared.hand_overs.is_some() && hand_over::is_for_view(head);
+        let is_for_view = self.shared.node_connections.is_some() && node_connections::is_for_view(head);
         if head.header("origin").is_some() && !is_for_view {
             return Err(routes::from_browser());
         }

@@ -15,7 +15,7 @@ const MAX_HELLO_BYTES: u32 = 1 << 10;
 
 /// The connections that the node has taken over.
 #[derive(Debug)]
-pub struct HandOvers {
+pub struct NodeConnections {
     /// Whether the node's event loop has started.
     pub(super) is_node_running: Cell<bool>,
     open: OpenConnections,
@@ -44,7 +44,7 @@ impl Drop for Slot {
     }
 }
 
-impl HandOvers {
+impl NodeConnections {
     /// Allows the node up to `max_clients` connections, but at most half of the gateway's `max_connections`. The gateway
     /// cannot close them to make space, so callers without a login could otherwise lock out all of etcd's clients.
     pub(super) fn new(max_connections: usize, max_clients: usize) -> Self {
@@ -97,15 +97,15 @@ mod tests {
 
     #[test]
     fn one_caller_cannot_take_the_last_of_the_nodes_connections() {
-        let hand_overs = HandOvers::new(1_000, 32);
-        hand_overs.is_node_running.set(true);
+        let node_connections = NodeConnections::new(1_000, 32);
+        node_connections.is_node_running.set(true);
         let mut slots = Vec::new();
-        while hand_overs.check(Account(1)).is_ok() {
-            slots.push(hand_overs.take_slot(Account(1)));
+        while node_connections.check(Account(1)).is_ok() {
+            slots.push(node_connections.take_slot(Account(1)));
         }
-        assert_eq!(hand_overs.open(), 30);
-        assert!(hand_overs.check(Account(2)).is_ok());
+        assert_eq!(node_connections.open(), 30);
+        assert!(node_connections.check(Account(2)).is_ok());
         slots.pop();
-        assert!(hand_overs.check(Account(1)).is_ok());
+        assert!(node_connections.check(Account(1)).is_ok());
     }
 }
