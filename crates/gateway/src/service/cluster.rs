@@ -16,7 +16,7 @@ use kvstore_net::Readiness;
 use mio::Token;
 
 use super::succession::{Succession, Successor};
-use super::{ServiceConfig, convert};
+use super::{LocalMember, ServiceConfig, convert};
 use crate::api::ResponseHeader;
 
 /// The pause between the end of one probe and the start of the next.
@@ -30,7 +30,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long no leader must be reachable before calls fail for it. Kubernetes lists everything again after that
 /// error, so an ordinary election must not cause it.
 const LEADERLESS_AFTER: Duration = Duration::from_secs(3);
-/// How long an embedded node may only lag behind its leader before that counts as an outage. It exceeds three syncs of
+/// How long a local node may only lag behind its leader before that counts as an outage. It exceeds three syncs of
 /// the slowest supported disk.
 const MAX_LAG: Duration = Duration::from_secs(20);
 
@@ -115,9 +115,9 @@ pub(super) struct Cluster {
     /// large ones would delay everything else.
     reader: Driver,
     id: Option<u64>,
-    /// Whether the drivers use only the node in this process.
-    pub(super) is_embedded: bool,
-    /// The member that the gateway claims to be: the embedded node, or else the last known leader.
+    /// The member whose node runs in this process, if any. The drivers then use no other node.
+    pub(super) local: Option<LocalMember>,
+    /// The member that the gateway claims to be: the local node, or else the last known leader.
     /// `etcdctl move-leader` needs an endpoint that is the leader.
     member: NodeId,
     term: Term,
@@ -139,7 +139,7 @@ pub(super) struct Cluster {
     /// When the first probe after `last_success` failed. Only a failed probe starts the wait for
     /// [`LEADERLESS_AFTER`], so that a pause of this process is not mistaken for an outage.
     failing_since: Option<Instant>,
-    /// Whether an embedded node has not served a linearizable read yet.
+    /// Whether a local node has not served a linearizable read yet.
     pub(super) is_catching_up: bool,
     /// When callers stop waiting for such a node: [`LEADERLESS_AFTER`] after the last successful probe. They
     /// therefore keep waiting while it reaches the leader.
@@ -155,12 +155,11 @@ impl Cluster {
     pub(super) fn new([mut driver, reader]: [Driver; 2], config: &ServiceConfig, now: Instant) -> Self {
         // etcd's API has no way to retry a write under its id.
         driver.discard_unknown_writes();
-        let is_embedded = config.member.is_some();
         Self {
             driver,
             reader,
             id: None,
-            is_embedded,
+            local: config.member.clone(),
             member: NodeId::MIN,
             term: Term::ZERO,
             revision: Revision::FIRST,
@@ -174,7 +173,7 @@ impl Cluster {
             warnings: Vec::new(),
             last_success: None,
             failing_since: None,
-            is_catching_up: is_embedded,
+            is_catching_up: config.member.is_some(),
             wait_until: Instant::MAX,
             voters: Vec::new(),
             succession: Succession::default(),
@@ -348,7 +347,8 @@ impl Cluster {
             ResponseBody::History(_, quota, _) => self.quota.clone_from(quota),
             ResponseBody::Status(status) => {
                 self.id = self.id.or(status.cluster.as_ref().ok().copied().map(short_id));
-                self.member = status.leader.filter(|_| !self.is_embedded).unwrap_or(status.id);
+                self.member =
+                    if self.local.is_some() { status.id } else { status.leader.unwrap_or(status.id) };
             }
             _ => {}
         }
@@ -430,7 +430,7 @@ impl Cluster {
     /// shows that it has a majority.
     fn on_probed(&mut self, now: Instant, probe: Started, result: &Result<Completion, Error>) {
         let was_identified = self.is_identified();
-        let may_lag = self.is_embedded && self.last_success.is_some_and(|at| now.since(at) < MAX_LAG);
+        let may_lag = self.local.is_some() && self.last_success.is_some_and(|at| now.since(at) < MAX_LAG);
         match result {
             Ok(reply) => {
                 self.on_success(now, probe, reply);
@@ -486,8 +486,8 @@ impl Cluster {
 
     fn on_probe_failed(&mut self, now: Instant, error: &Error) {
         if self.failing_since.is_none() {
-            // An embedded node that is still starting logs itself what it is waiting for.
-            if self.is_identified() || !self.is_embedded {
+            // A local node that is still starting logs itself what it is waiting for.
+            if self.is_identified() || self.local.is_none() {
                 // A warning outlasts its cause, so it must not replace the error.
                 log::warn!("the cluster is unavailable: {error}{}", self.diagnosis());
             }

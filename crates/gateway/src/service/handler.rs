@@ -10,7 +10,7 @@ use kvstore_core::types::account::Caller;
 
 use super::auth::AuthCall;
 use super::cluster::{Cluster, NodeRequest};
-use super::local_member::{self, Change, LocalMember};
+use super::local_member::{self, Change};
 use super::{convert, kv, lease, members};
 use crate::api::{
     AlarmAction, AlarmResponse, Code, CompactionResponse, DefragmentResponse, LeaseGrantResponse,
@@ -63,7 +63,7 @@ pub(super) enum Handler {
     /// The first step of a leadership transfer, which tells a wrong target from a transfer that fails.
     CheckTransferee(NodeId),
     Transfer(NodeId),
-    /// A change of the members, which only a gateway with a [`LocalMember`] serves.
+    /// A change of the members, which only a gateway with a local member serves.
     ChangeMember(Box<Change>),
     Auth(Box<AuthCall>),
 }
@@ -148,7 +148,7 @@ impl Handler {
 
     /// Returns the next request to the nodes. If `stale` is set, which requires
     /// [`is_serializable`](Self::is_serializable), it is one that a node can serve without a leader. `is_member`
-    /// says whether the gateway has a [`LocalMember`].
+    /// says whether the gateway has a local member.
     pub(super) fn request(&self, stale: bool, is_member: bool) -> NodeRequest {
         NodeRequest::Other(match self {
             Self::Write { operation, .. } => return NodeRequest::Write(operation.clone()),
@@ -257,9 +257,8 @@ impl Handler {
         now: Instant,
         result: Result<Completion, Error>,
         cluster: &Cluster,
-        local: Option<&LocalMember>,
     ) -> Result<Option<Response>, Status> {
-        if let (Self::ChangeMember(change), Some(local)) = (&mut *self, local) {
+        if let (Self::ChangeMember(change), Some(local)) = (&mut *self, &cluster.local) {
             let is_complete = change.on_result(now, result.map(|reply| reply.value), local)?;
             return Ok(is_complete.then(|| change.response(cluster.header(cluster.revision()))));
         }
@@ -278,7 +277,7 @@ impl Handler {
                 format!("kvstore: the result exceeds {MAX_RESULT_BYTES} bytes; read it with a limit");
             return Err(self.failure(Status::new(Code::RESOURCE_EXHAUSTED, message)));
         };
-        self.on_whole_result(whole, cluster, local)
+        self.on_whole_result(whole, cluster)
     }
 
     /// Converts a result whose pages have all arrived. Returns `None` if the call needs another request.
@@ -286,7 +285,6 @@ impl Handler {
         &mut self,
         Completion { value, revision, index, node, .. }: Completion,
         cluster: &Cluster,
-        local: Option<&LocalMember>,
     ) -> Result<Option<Response>, Status> {
         // A node serves these calls even before it has applied its log again after a restart.
         let is_status = matches!(self, Self::MemberList { .. } | Self::Status | Self::ListAlarms);
@@ -316,7 +314,7 @@ impl Handler {
             (Self::MemberList { .. }, ResponseBody::Status(status)) => {
                 MemberListResponse { header, members: members::from_status(&status, cluster) }.into()
             }
-            (Self::MemberList { .. }, ResponseBody::Roster(roster)) if let Some(local) = local => {
+            (Self::MemberList { .. }, ResponseBody::Roster(roster)) if let Some(local) = &cluster.local => {
                 MemberListResponse { header, members: local.list(&roster) }.into()
             }
             (Self::Status, ResponseBody::Roster(roster)) => {

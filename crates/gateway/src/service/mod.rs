@@ -78,7 +78,7 @@ pub struct ServiceConfig {
     pub tls: Option<Credential>,
     /// The URLs that the member list of a standalone gateway reports.
     pub advertise: Vec<String>,
-    /// The local member, if the one endpoint is an embedded node. The service then uses no other node, and acts as
+    /// The local member, if the one endpoint is a node in this process. The service then uses no other node, and acts as
     /// that member.
     pub member: Option<LocalMember>,
     /// The limits that all callers share.

@@ -43,7 +43,7 @@ use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::cost::Cost;
 use super::handler::Handler;
 use super::lane::Lane;
-use super::{DEFAULT_TIMEOUT, LocalMember, ServiceConfig, Turn, convert, timeout_status};
+use super::{DEFAULT_TIMEOUT, ServiceConfig, Turn, convert, timeout_status};
 use crate::api::{RangeStreamRequest, Request, RequestOp, Status};
 use crate::call::{CallHead, CallKey, Input, Output};
 use crate::shares::{Limit, Permit, Quota};
@@ -195,11 +195,10 @@ pub(super) struct UnaryCalls {
     max_txn_ops: usize,
     max_write_bytes: usize,
     slow_log: SlowLog,
-    member: Option<LocalMember>,
 }
 
 impl UnaryCalls {
-    pub(super) fn new(ServiceConfig { limits, tuning, member, .. }: &ServiceConfig) -> Self {
+    pub(super) fn new(ServiceConfig { limits, tuning, .. }: &ServiceConfig) -> Self {
         Self {
             opened: BTreeMap::new(),
             calls: BTreeMap::new(),
@@ -212,7 +211,6 @@ impl UnaryCalls {
             max_txn_ops: tuning.max_txn_ops,
             max_write_bytes: tuning.max_write_bytes,
             slow_log: SlowLog::new(tuning.slow_call),
-            member: member.clone(),
         }
     }
 
@@ -284,7 +282,7 @@ impl UnaryCalls {
         let timeout = if cluster.is_ready(now) { DEFAULT_TIMEOUT } else { OUTAGE_TIMEOUT };
         let deadline = head.deadline.unwrap_or(now + timeout);
         // A member has no other node to try, so one failed probe shows that a linearizable attempt would only wait.
-        let is_cut_off = self.member.is_some() && cluster.is_failing() && !head.requires_leader;
+        let is_cut_off = cluster.local.is_some() && cluster.is_failing() && !head.requires_leader;
         let is_stale = (is_leaderless || is_cut_off) && handler.is_serializable();
         let (stage, class) = (Stage::Queued, Class::of(&handler, cost));
         let call = Call {
@@ -341,7 +339,7 @@ impl UnaryCalls {
             }
             let deadline = match call.may_fall_back() {
                 // A member serves a stale read immediately, so even a short deadline must leave time for one.
-                true if cluster.is_embedded && !call.is_stale => {
+                true if cluster.local.is_some() && !call.is_stale => {
                     now + SERIALIZABLE_ATTEMPT.min(call.deadline.since(now) / 2)
                 }
                 true => call.deadline.min(now + SERIALIZABLE_ATTEMPT),
@@ -406,7 +404,7 @@ impl UnaryCalls {
             }
             Err(_) => {}
         }
-        let response = call.handler.on_result(turn.now, result, turn.cluster, self.member.as_ref());
+        let response = call.handler.on_result(turn.now, result, turn.cluster);
         if !matches!(response, Ok(None)) {
             self.log_if_slow(turn.now, &call, response.is_ok(), turn.cluster);
         }
@@ -609,7 +607,7 @@ impl UnaryCalls {
 impl Call {
     /// Returns the next request to the nodes.
     fn request(&self, cluster: &Cluster) -> NodeRequest {
-        let request = self.handler.request(self.is_stale, cluster.is_embedded);
+        let request = self.handler.request(self.is_stale, cluster.local.is_some());
         if self.class.is_small_read() { request.limited_to(SMALL_RESULT_BYTES) } else { request }
     }
 

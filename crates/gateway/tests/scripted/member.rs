@@ -1,4 +1,4 @@
-//! Tests a service whose only node is embedded in its process, and lags or is cut off.
+//! Tests a service whose only node runs in its process, and lags or is cut off.
 
 use kv_gateway::api::RangeRequest;
 use kv_gateway::service::Attributes;
