@@ -1,4 +1,4 @@
-//! The messages of the Auth service. Responses of the same shape share one type, although etcd names each separately.
+//! The messages of the Auth service.
 
 use bytes::Bytes;
 
@@ -58,13 +58,6 @@ messages! {
         #[prost(uint64, tag = 3)]
         #[serde(rename = "authRevision")]
         pub auth_revision: u64,
-    }
-
-    /// Confirms any change of the users, the roles or the switch.
-    pub struct AuthChangeResponse {
-        /// The state of the cluster.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
     }
 
     /// Adds a user.

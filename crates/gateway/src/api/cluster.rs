@@ -59,7 +59,7 @@ messages! {
         pub linearizable: bool,
     }
 
-    /// The members.
+    /// The members, which a promotion, an update or a removal lists as they are after it.
     pub struct MemberListResponse {
         /// The state of the cluster when it responded.
         #[prost(message, optional, tag = 1)]
@@ -102,16 +102,6 @@ messages! {
         pub id: u64,
     }
 
-    /// The result of a promotion.
-    pub struct MemberPromoteResponse {
-        /// The state of the cluster when it responded.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
-        /// The members after the change, in order of id.
-        #[prost(message, repeated, tag = 2)]
-        pub members: Vec<Member>,
-    }
-
     /// Replaces a member's peer URLs.
     pub struct MemberUpdateRequest {
         /// The id of the member.
@@ -124,32 +114,12 @@ messages! {
         pub peer_urls: Vec<String>,
     }
 
-    /// The result of an update.
-    pub struct MemberUpdateResponse {
-        /// The state of the cluster when it responded.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
-        /// The members after the change, in order of id.
-        #[prost(message, repeated, tag = 2)]
-        pub members: Vec<Member>,
-    }
-
     /// Removes a member.
     pub struct MemberRemoveRequest {
         /// The id of the member.
         #[prost(uint64, tag = 1)]
         #[serde(rename = "ID")]
         pub id: u64,
-    }
-
-    /// The result of a removal.
-    pub struct MemberRemoveResponse {
-        /// The state of the cluster when it responded.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
-        /// The members after the change, in order of id.
-        #[prost(message, repeated, tag = 2)]
-        pub members: Vec<Member>,
     }
 
     /// Requests the status of the endpoint.
@@ -278,10 +248,10 @@ messages! {
         pub target_id: u64,
     }
 
-    /// The result of a leadership transfer.
+    /// The result of a leadership transfer or a defragmentation.
     ///
     /// etcd defines a header, but never sets it. The tests of the crate `etcd-client` rely on that.
-    pub struct MoveLeaderResponse {}
+    pub struct EmptyResponse {}
 
     /// Requests a snapshot of all keys and leases.
     pub struct SnapshotRequest {}
@@ -298,9 +268,4 @@ messages! {
 
     /// Requests that free space be returned to the file system.
     pub struct DefragmentRequest {}
-
-    /// The result of a defragmentation.
-    ///
-    /// etcd defines a header, but never sets it. The tests of the crate `etcd-client` rely on that.
-    pub struct DefragmentResponse {}
 }

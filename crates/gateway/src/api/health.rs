@@ -23,13 +23,6 @@ messages! {
         #[prost(int32, tag = 1)]
         pub status: i32 as "json::Names::<ServingStatus>",
     }
-
-    /// The first or a changed health of a watched service.
-    pub struct HealthWatchResponse {
-        /// A [`ServingStatus`].
-        #[prost(int32, tag = 1)]
-        pub status: i32 as "json::Names::<ServingStatus>",
-    }
 }
 
 enumeration! {

@@ -69,18 +69,15 @@ messages! {
     pub struct ResponseHeader {
         /// Identifies the cluster.
         #[prost(uint64, tag = 1)]
-        #[serde(alias = "clusterId")]
         pub cluster_id: u64,
         /// The member that responded.
         #[prost(uint64, tag = 2)]
-        #[serde(alias = "memberId")]
         pub member_id: u64,
         /// The store's revision when the request took effect.
         #[prost(int64, tag = 3)]
         pub revision: i64,
         /// The newest known term.
         #[prost(uint64, tag = 4)]
-        #[serde(alias = "raftTerm")]
         pub raft_term: u64,
     }
 
@@ -91,11 +88,9 @@ messages! {
         pub key: Bytes,
         /// The revision that created the key.
         #[prost(int64, tag = 2)]
-        #[serde(alias = "createRevision")]
         pub create_revision: i64,
         /// The revision that last changed the key.
         #[prost(int64, tag = 3)]
-        #[serde(alias = "modRevision")]
         pub mod_revision: i64,
         /// The number of puts since the key was created, counting the first.
         #[prost(int64, tag = 4)]
@@ -208,7 +203,6 @@ messages! {
         pub header: Option<ResponseHeader>,
         /// The pair that was replaced, if it was requested.
         #[prost(message, optional, tag = 2)]
-        #[serde(alias = "prevKv")]
         pub prev_kv: Option<KeyValue>,
     }
 
@@ -237,7 +231,6 @@ messages! {
         pub deleted: i64,
         /// The deleted pairs, if they were requested.
         #[prost(message, repeated, tag = 3)]
-        #[serde(alias = "prevKvs")]
         pub prev_kvs: Vec<KeyValue>,
     }
 
@@ -265,19 +258,15 @@ messages! {
     pub struct ResponseOp {
         /// The result of a read.
         #[prost(message, optional, boxed, tag = 1)]
-        #[serde(alias = "responseRange")]
         pub response_range: Option<Box<RangeResponse>>,
         /// The result of a put.
         #[prost(message, optional, boxed, tag = 2)]
-        #[serde(alias = "responsePut")]
         pub response_put: Option<Box<PutResponse>>,
         /// The result of a delete.
         #[prost(message, optional, boxed, tag = 3)]
-        #[serde(alias = "responseDeleteRange")]
         pub response_delete_range: Option<Box<DeleteRangeResponse>>,
         /// The result of a nested transaction.
         #[prost(message, optional, boxed, tag = 4)]
-        #[serde(alias = "responseTxn")]
         pub response_txn: Option<Box<TxnResponse>>,
     }
 
@@ -351,8 +340,8 @@ messages! {
         pub physical: bool,
     }
 
-    /// The result of a compaction.
-    pub struct CompactionResponse {
+    /// Confirms a call that has no other result, such as a compaction or a change of the users.
+    pub struct Confirmation {
         /// The state of the cluster when it responded.
         #[prost(message, optional, tag = 1)]
         pub header: Option<ResponseHeader>,
@@ -401,7 +390,6 @@ messages! {
     pub struct RangeStreamResponse {
         /// The next pairs. Only the last part of a stream that succeeds has `header`, `more` and `count`.
         #[prost(message, optional, tag = 1)]
-        #[serde(alias = "rangeResponse")]
         pub range_response: Option<RangeResponse>,
     }
 }

@@ -40,13 +40,6 @@ messages! {
         pub id: i64,
     }
 
-    /// The result of a revocation.
-    pub struct LeaseRevokeResponse {
-        /// The state of the cluster when it responded.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
-    }
-
     /// Renews a lease.
     pub struct LeaseKeepAliveRequest {
         /// The lease.

@@ -25,18 +25,11 @@ messages! {
         pub key: Bytes,
     }
 
-    /// Releases a lock.
+    /// Releases a lock. It succeeds whether or not the lock was held.
     pub struct UnlockRequest {
         /// The key from the [`LockResponse`].
         #[prost(bytes = "bytes", tag = 1)]
         pub key: Bytes,
-    }
-
-    /// The result of a release, whether or not the lock was held.
-    pub struct UnlockResponse {
-        /// The state of the cluster when it responded.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
     }
 
     /// Waits to be elected.
@@ -88,13 +81,6 @@ messages! {
         pub value: Bytes,
     }
 
-    /// The result of changing a leader's value.
-    pub struct ProclaimResponse {
-        /// The state of the cluster when it responded.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
-    }
-
     /// Requests the leader of an election.
     pub struct LeaderRequest {
         /// The name of the election.
@@ -102,9 +88,9 @@ messages! {
         pub name: Bytes,
     }
 
-    /// The leader of an election.
+    /// The leader of an election. An observer gets one for each new leader or value.
     pub struct LeaderResponse {
-        /// The state of the cluster when it responded.
+        /// The state of the cluster when the leader had this value.
         #[prost(message, optional, tag = 1)]
         pub header: Option<ResponseHeader>,
         /// The leader's key and value.
@@ -120,27 +106,10 @@ messages! {
         pub name: Bytes,
     }
 
-    /// A new leader, or a new value of the leader.
-    pub struct ObserveResponse {
-        /// The state of the cluster when the leader had this value.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
-        /// The leader's key and value.
-        #[prost(message, optional, tag = 2)]
-        pub kv: Option<KeyValue>,
-    }
-
-    /// Ends a leadership.
+    /// Ends a leadership. It succeeds even if that has already ended.
     pub struct ResignRequest {
         /// The leadership from the [`CampaignResponse`].
         #[prost(message, optional, tag = 1)]
         pub leader: Option<LeaderKey>,
-    }
-
-    /// The result of a resignation, whether or not the leadership had already ended.
-    pub struct ResignResponse {
-        /// The state of the cluster when it responded.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
     }
 }

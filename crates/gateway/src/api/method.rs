@@ -2,7 +2,6 @@
 
 use bytes::{BufMut, Bytes};
 use prost::Message;
-use thiserror::Error;
 
 use super::auth::*;
 use super::cluster::*;
@@ -18,17 +17,6 @@ pub trait Rpc: Message + Default + Into<Request> {
     const METHOD: Method;
     /// The message that the method returns.
     type Response: Message + Default;
-}
-
-/// The reason why bytes are not a request.
-#[derive(Debug, Error)]
-pub enum DecodeError {
-    /// The bytes are not the protobuf form of the request.
-    #[error(transparent)]
-    Protobuf(#[from] prost::DecodeError),
-    /// The bytes are not the JSON form of the request.
-    #[error(transparent)]
-    Json(#[from] serde_json::Error),
 }
 
 /// Declares [`Method`] and [`Request`] with one variant for each method, and [`Response`] with one for each type.
@@ -99,7 +87,7 @@ macro_rules! methods {
             ///
             /// # Errors
             /// Fails if `message` is malformed.
-            pub fn decode_protobuf(self, message: Bytes) -> Result<Request, DecodeError> {
+            pub fn decode_protobuf(self, message: Bytes) -> Result<Request, prost::DecodeError> {
                 Ok(match self { $(Self::$name => Request::$name(Message::decode(message)?),)* })
             }
 
@@ -107,7 +95,7 @@ macro_rules! methods {
             ///
             /// # Errors
             /// Fails if `message` is malformed.
-            pub fn decode_json(self, message: &[u8]) -> Result<Request, DecodeError> {
+            pub fn decode_json(self, message: &[u8]) -> serde_json::Result<Request> {
                 Ok(match self { $(Self::$name => Request::$name(serde_json::from_slice(message)?),)* })
             }
         }
@@ -136,17 +124,14 @@ macro_rules! methods {
 
 methods! {
     HealthCheck(HealthCheckRequest) -> HealthCheckResponse, "grpc.health.v1.Health/Check", [];
-    HealthWatch(HealthWatchRequest) -> HealthWatchResponse, "grpc.health.v1.Health/Watch", [];
     Range(RangeRequest) -> RangeResponse, "etcdserverpb.KV/Range", ["kv/range"];
     RangeStream(RangeStreamRequest) -> RangeStreamResponse, "etcdserverpb.KV/RangeStream", [];
     Put(PutRequest) -> PutResponse, "etcdserverpb.KV/Put", ["kv/put"];
     DeleteRange(DeleteRangeRequest) -> DeleteRangeResponse, "etcdserverpb.KV/DeleteRange", ["kv/deleterange"];
     Txn(TxnRequest) -> TxnResponse, "etcdserverpb.KV/Txn", ["kv/txn"];
-    Compact(CompactionRequest) -> CompactionResponse, "etcdserverpb.KV/Compact", ["kv/compaction"];
+    Compact(CompactionRequest) -> Confirmation, "etcdserverpb.KV/Compact", ["kv/compaction"];
     Watch(WatchRequest) -> WatchResponse, "etcdserverpb.Watch/Watch", ["watch"];
     LeaseGrant(LeaseGrantRequest) -> LeaseGrantResponse, "etcdserverpb.Lease/LeaseGrant", ["lease/grant"];
-    LeaseRevoke(LeaseRevokeRequest) -> LeaseRevokeResponse, "etcdserverpb.Lease/LeaseRevoke",
-        ["lease/revoke", "kv/lease/revoke"];
     LeaseKeepAlive(LeaseKeepAliveRequest) -> LeaseKeepAliveResponse, "etcdserverpb.Lease/LeaseKeepAlive",
         ["lease/keepalive"];
     LeaseTimeToLive(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse, "etcdserverpb.Lease/LeaseTimeToLive",
@@ -155,51 +140,54 @@ methods! {
         ["lease/leases", "kv/lease/leases"];
     Authenticate(AuthenticateRequest) -> AuthenticateResponse, "etcdserverpb.Auth/Authenticate", ["auth/authenticate"];
     AuthStatus(AuthStatusRequest) -> AuthStatusResponse, "etcdserverpb.Auth/AuthStatus", ["auth/status"];
-    AuthEnable(AuthEnableRequest) -> AuthChangeResponse, "etcdserverpb.Auth/AuthEnable", ["auth/enable"];
     RoleGet(AuthRoleGetRequest) -> AuthRoleGetResponse, "etcdserverpb.Auth/RoleGet", ["auth/role/get"];
     UserList(AuthUserListRequest) -> AuthUserListResponse, "etcdserverpb.Auth/UserList", ["auth/user/list"];
     RoleList(AuthRoleListRequest) -> AuthRoleListResponse, "etcdserverpb.Auth/RoleList", ["auth/role/list"];
     Lock(LockRequest) -> LockResponse, "v3lockpb.Lock/Lock", ["lock/lock"];
-    Unlock(UnlockRequest) -> UnlockResponse, "v3lockpb.Lock/Unlock", ["lock/unlock"];
     Campaign(CampaignRequest) -> CampaignResponse, "v3electionpb.Election/Campaign", ["election/campaign"];
-    Proclaim(ProclaimRequest) -> ProclaimResponse, "v3electionpb.Election/Proclaim", ["election/proclaim"];
     Leader(LeaderRequest) -> LeaderResponse, "v3electionpb.Election/Leader", ["election/leader"];
-    Observe(ObserveRequest) -> ObserveResponse, "v3electionpb.Election/Observe", ["election/observe"];
-    Resign(ResignRequest) -> ResignResponse, "v3electionpb.Election/Resign", ["election/resign"];
     MemberList(MemberListRequest) -> MemberListResponse, "etcdserverpb.Cluster/MemberList", ["cluster/member/list"];
     MemberAdd(MemberAddRequest) -> MemberAddResponse, "etcdserverpb.Cluster/MemberAdd", ["cluster/member/add"];
-    MemberPromote(MemberPromoteRequest) -> MemberPromoteResponse, "etcdserverpb.Cluster/MemberPromote",
-        ["cluster/member/promote"];
-    MemberUpdate(MemberUpdateRequest) -> MemberUpdateResponse, "etcdserverpb.Cluster/MemberUpdate",
-        ["cluster/member/update"];
-    MemberRemove(MemberRemoveRequest) -> MemberRemoveResponse, "etcdserverpb.Cluster/MemberRemove",
-        ["cluster/member/remove"];
     Status(StatusRequest) -> StatusResponse, "etcdserverpb.Maintenance/Status", ["maintenance/status"];
     Alarm(AlarmRequest) -> AlarmResponse, "etcdserverpb.Maintenance/Alarm", ["maintenance/alarm"];
-    MoveLeader(MoveLeaderRequest) -> MoveLeaderResponse, "etcdserverpb.Maintenance/MoveLeader",
+    MoveLeader(MoveLeaderRequest) -> EmptyResponse, "etcdserverpb.Maintenance/MoveLeader",
         ["maintenance/transfer-leadership"];
-    Defragment(DefragmentRequest) -> DefragmentResponse, "etcdserverpb.Maintenance/Defragment",
-        ["maintenance/defragment"];
     Snapshot(SnapshotRequest) -> SnapshotResponse, "etcdserverpb.Maintenance/Snapshot", ["maintenance/snapshot"];
     Hash(HashRequest) -> HashResponse, "etcdserverpb.Maintenance/Hash", ["maintenance/hash"];
     HashKv(HashKvRequest) -> HashKvResponse, "etcdserverpb.Maintenance/HashKV", ["maintenance/hashkv"];
     // The remaining methods reuse a response type from above.
     ---
-    AuthDisable(AuthDisableRequest) -> AuthChangeResponse, "etcdserverpb.Auth/AuthDisable", ["auth/disable"];
-    UserAdd(AuthUserAddRequest) -> AuthChangeResponse, "etcdserverpb.Auth/UserAdd", ["auth/user/add"];
+    HealthWatch(HealthWatchRequest) -> HealthCheckResponse, "grpc.health.v1.Health/Watch", [];
+    LeaseRevoke(LeaseRevokeRequest) -> Confirmation, "etcdserverpb.Lease/LeaseRevoke",
+        ["lease/revoke", "kv/lease/revoke"];
+    Unlock(UnlockRequest) -> Confirmation, "v3lockpb.Lock/Unlock", ["lock/unlock"];
+    Proclaim(ProclaimRequest) -> Confirmation, "v3electionpb.Election/Proclaim", ["election/proclaim"];
+    Observe(ObserveRequest) -> LeaderResponse, "v3electionpb.Election/Observe", ["election/observe"];
+    Resign(ResignRequest) -> Confirmation, "v3electionpb.Election/Resign", ["election/resign"];
+    MemberPromote(MemberPromoteRequest) -> MemberListResponse, "etcdserverpb.Cluster/MemberPromote",
+        ["cluster/member/promote"];
+    MemberUpdate(MemberUpdateRequest) -> MemberListResponse, "etcdserverpb.Cluster/MemberUpdate",
+        ["cluster/member/update"];
+    MemberRemove(MemberRemoveRequest) -> MemberListResponse, "etcdserverpb.Cluster/MemberRemove",
+        ["cluster/member/remove"];
+    Defragment(DefragmentRequest) -> EmptyResponse, "etcdserverpb.Maintenance/Defragment",
+        ["maintenance/defragment"];
+    AuthEnable(AuthEnableRequest) -> Confirmation, "etcdserverpb.Auth/AuthEnable", ["auth/enable"];
+    AuthDisable(AuthDisableRequest) -> Confirmation, "etcdserverpb.Auth/AuthDisable", ["auth/disable"];
+    UserAdd(AuthUserAddRequest) -> Confirmation, "etcdserverpb.Auth/UserAdd", ["auth/user/add"];
     UserGet(AuthUserGetRequest) -> AuthRoleListResponse, "etcdserverpb.Auth/UserGet", ["auth/user/get"];
-    UserDelete(AuthUserDeleteRequest) -> AuthChangeResponse, "etcdserverpb.Auth/UserDelete", ["auth/user/delete"];
-    UserChangePassword(AuthUserChangePasswordRequest) -> AuthChangeResponse, "etcdserverpb.Auth/UserChangePassword",
+    UserDelete(AuthUserDeleteRequest) -> Confirmation, "etcdserverpb.Auth/UserDelete", ["auth/user/delete"];
+    UserChangePassword(AuthUserChangePasswordRequest) -> Confirmation, "etcdserverpb.Auth/UserChangePassword",
         ["auth/user/changepw"];
-    UserGrantRole(AuthUserGrantRoleRequest) -> AuthChangeResponse, "etcdserverpb.Auth/UserGrantRole",
+    UserGrantRole(AuthUserGrantRoleRequest) -> Confirmation, "etcdserverpb.Auth/UserGrantRole",
         ["auth/user/grant"];
-    UserRevokeRole(AuthUserRevokeRoleRequest) -> AuthChangeResponse, "etcdserverpb.Auth/UserRevokeRole",
+    UserRevokeRole(AuthUserRevokeRoleRequest) -> Confirmation, "etcdserverpb.Auth/UserRevokeRole",
         ["auth/user/revoke"];
-    RoleAdd(AuthRoleAddRequest) -> AuthChangeResponse, "etcdserverpb.Auth/RoleAdd", ["auth/role/add"];
-    RoleDelete(AuthRoleDeleteRequest) -> AuthChangeResponse, "etcdserverpb.Auth/RoleDelete", ["auth/role/delete"];
-    RoleGrantPermission(AuthRoleGrantPermissionRequest) -> AuthChangeResponse, "etcdserverpb.Auth/RoleGrantPermission",
+    RoleAdd(AuthRoleAddRequest) -> Confirmation, "etcdserverpb.Auth/RoleAdd", ["auth/role/add"];
+    RoleDelete(AuthRoleDeleteRequest) -> Confirmation, "etcdserverpb.Auth/RoleDelete", ["auth/role/delete"];
+    RoleGrantPermission(AuthRoleGrantPermissionRequest) -> Confirmation, "etcdserverpb.Auth/RoleGrantPermission",
         ["auth/role/grant"];
-    RoleRevokePermission(AuthRoleRevokePermissionRequest) -> AuthChangeResponse, "etcdserverpb.Auth/RoleRevokePermission",
+    RoleRevokePermission(AuthRoleRevokePermissionRequest) -> Confirmation, "etcdserverpb.Auth/RoleRevokePermission",
         ["auth/role/revoke"];
 }
 

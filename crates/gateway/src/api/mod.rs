@@ -2,7 +2,7 @@
 //!
 //! Each message is one struct that derives both its protobuf and its JSON form. A protobuf `oneof` is declared as
 //! several optional fields, which have the same encoding. Enum fields hold their number, because a caller may send
-//! a number that has no name.
+//! a number that has no name. Responses of the same shape share one type, although etcd names each separately.
 //!
 //! The structs are written by hand, because generated JSON code rejects input that etcd accepts, such as `null`
 //! fields. Tests with real clients and a real etcd check the field names and numbers.
@@ -26,7 +26,7 @@ pub use health::*;
 pub use kv::*;
 pub use lease::*;
 pub use lock::*;
-pub use method::{DecodeError, Method, Request, Response, Rpc};
+pub use method::{Method, Request, Response, Rpc};
 pub use status::{Code, Status};
 pub use watch::*;
 

@@ -35,7 +35,6 @@ messages! {
         pub kv: Option<KeyValue>,
         /// The pair before the change, if there was one and it was requested.
         #[prost(message, optional, tag = 3)]
-        #[serde(alias = "prevKv")]
         pub prev_kv: Option<KeyValue>,
     }
 
@@ -106,7 +105,6 @@ messages! {
         pub header: Option<ResponseHeader>,
         /// The watch, or -1 for a rejected create request and for the progress of the whole stream.
         #[prost(int64, tag = 2)]
-        #[serde(alias = "watchId")]
         pub watch_id: i64,
         /// Whether this responds to a create request.
         #[prost(bool, tag = 3)]
@@ -116,11 +114,9 @@ messages! {
         pub canceled: bool,
         /// The oldest revision in the history, if the watch ended because it needed an older one.
         #[prost(int64, tag = 5)]
-        #[serde(alias = "compactRevision")]
         pub compact_revision: i64,
         /// Why the watch ended.
         #[prost(string, tag = 6)]
-        #[serde(alias = "cancelReason")]
         pub cancel_reason: String,
         /// Whether the next response continues this one.
         #[prost(bool, tag = 7)]

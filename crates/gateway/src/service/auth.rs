@@ -11,8 +11,8 @@ use kvstore_core::wire::client::users::{
 use super::cluster::NodeRequest;
 use super::convert;
 use crate::api::{
-    AuthChangeResponse, AuthRoleAddRequest, AuthRoleGetResponse, AuthRoleListResponse, AuthStatusResponse,
-    AuthUserAddRequest, AuthUserListResponse, AuthenticateResponse, Code, Permission, Request, Response,
+    AuthRoleAddRequest, AuthRoleGetResponse, AuthRoleListResponse, AuthStatusResponse, AuthUserAddRequest,
+    AuthUserListResponse, AuthenticateResponse, Code, Confirmation, Permission, Request, Response,
     ResponseHeader, Status, UserAddOptions,
 };
 
@@ -109,7 +109,7 @@ impl AuthCall {
                 return Err(convert::status(&Error::Store(error)));
             }
             (Self::LogIn { token, .. }, _) => AuthenticateResponse { header, token: token.clone() }.into(),
-            (Self::Change(_), _) => AuthChangeResponse { header }.into(),
+            (Self::Change(_), _) => Confirmation { header }.into(),
             (Self::Hash { name, then, .. }, ResponseBody::Users(UserReport::Hash(hash))) => {
                 *self = Self::Change(then(name.clone(), hash));
                 return Ok(None);

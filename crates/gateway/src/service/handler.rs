@@ -13,9 +13,9 @@ use super::cluster::{Cluster, NodeRequest};
 use super::local_member::{self, Change};
 use super::{convert, kv, lease, members};
 use crate::api::{
-    AlarmAction, AlarmResponse, Code, CompactionResponse, DefragmentResponse, LeaseGrantResponse,
-    LeaseLeasesResponse, LeaseRevokeResponse, LeaseStatus, MemberListResponse, MoveLeaderResponse,
-    RangeResponse, RangeStreamRequest, RangeStreamResponse, Request, Response, ResponseHeader, Status,
+    AlarmAction, AlarmResponse, Code, Confirmation, EmptyResponse, LeaseGrantResponse, LeaseLeasesResponse,
+    LeaseStatus, MemberListResponse, RangeResponse, RangeStreamRequest, RangeStreamResponse, Request,
+    Response, ResponseHeader, Status,
 };
 
 /// The maximum size of the pairs in one response, in bytes.
@@ -333,9 +333,8 @@ impl Handler {
                 members::hash_response(header, node, *requested, hash, compacted)
             }
             (Self::Disarm, ResponseBody::History(..)) => AlarmResponse { header, alarms: Vec::new() }.into(),
-            (Self::Defragment, ResponseBody::History(..) | ResponseBody::Roster(_)) => {
-                DefragmentResponse {}.into()
-            }
+            (Self::Defragment, ResponseBody::History(..) | ResponseBody::Roster(_))
+            | (Self::Transfer(_), ResponseBody::Transferred) => EmptyResponse {}.into(),
             (&mut Self::CheckTransferee(to), ResponseBody::Members(list)) => {
                 *self = Self::Transfer(to);
                 return if members::is_voter(&list, to) {
@@ -349,7 +348,6 @@ impl Handler {
                 return local_member::check_transfer(&roster, node, to).map(|()| None);
             }
             (Self::Auth(call), result) => return call.on_result(header, result),
-            (Self::Transfer(_), ResponseBody::Transferred) => MoveLeaderResponse {}.into(),
             _ => return Err(convert::unexpected_response()),
         }))
     }
@@ -395,11 +393,10 @@ impl WriteMethod {
                 }
                 _ => return None,
             },
-            (Self::Compact, Outcome::Done) => CompactionResponse { header }.into(),
+            (Self::Compact | Self::LeaseRevoke, Outcome::Done) => Confirmation { header }.into(),
             (Self::LeaseGrant, Outcome::LeaseGranted { id, ttl_ms }) => {
                 LeaseGrantResponse { header, id: id.0, ttl: lease::ttl_seconds(ttl_ms) }.into()
             }
-            (Self::LeaseRevoke, Outcome::Done) => LeaseRevokeResponse { header }.into(),
             _ => return None,
         })
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::api::{Code, HealthCheckResponse, HealthWatchResponse, Request, ServingStatus, Status};
+use crate::api::{Code, HealthCheckResponse, Request, ServingStatus, Status};
 use crate::call::{CallKey, Input, Output};
 
 /// The most open health calls on one connection. They need no authentication, so they must not be able to fill the
@@ -64,7 +64,7 @@ impl Health {
                 self.notify(call, out);
             }
             // The specification keeps this stream open, because the service could appear later.
-            _ => out.send(call, HealthWatchResponse { status: ServingStatus::ServiceUnknown as i32 }.into()),
+            _ => out.send(call, HealthCheckResponse { status: ServingStatus::ServiceUnknown as i32 }.into()),
         }
     }
 
@@ -90,7 +90,7 @@ impl Health {
 
     fn notify(&self, call: CallKey, out: &mut dyn Output) {
         if out.has_own_capacity(call) {
-            out.send(call, HealthWatchResponse { status: self.status() }.into());
+            out.send(call, HealthCheckResponse { status: self.status() }.into());
         }
     }
 

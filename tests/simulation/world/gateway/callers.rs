@@ -163,7 +163,7 @@ impl Run<'_> {
             (Some(Request::Campaign(_)), Response::Campaign(response)) => {
                 self.on_elected(call.caller, response)
             }
-            (Some(Request::Resign(_)), Response::Resign(_)) => {
+            (Some(Request::Resign(_)), Response::Compact(_)) => {
                 self.callers[call.caller].locker = Locker::Idle
             }
             (None, Response::LeaseKeepAlive(response)) => self.check_renewal(call.caller, response),

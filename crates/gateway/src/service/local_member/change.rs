@@ -14,10 +14,7 @@ use kvstore_core::wire::entry::{Goal, MemberRecord, MemberRole};
 use prost::Message;
 
 use super::{Attributes, LocalMember, MAX_PEER_URL_BYTES, peer_address};
-use crate::api::{
-    Code, Member, MemberAddResponse, MemberPromoteResponse, MemberRemoveResponse, MemberUpdateResponse,
-    Response, ResponseHeader, Status,
-};
+use crate::api::{Code, Member, MemberAddResponse, MemberListResponse, Response, ResponseHeader, Status};
 use crate::service::convert;
 use crate::url::Url;
 
@@ -308,12 +305,13 @@ impl Change {
                     Member { id, peer_urls: urls.urls.clone(), is_learner: *is_learner, ..Member::default() };
                 MemberAddResponse { header, member: Some(member), members }.into()
             }
-            Action::Promote => MemberPromoteResponse { header, members }.into(),
-            Action::Update(_) | Action::Publish => MemberUpdateResponse { header, members }.into(),
+            Action::Promote | Action::Update(_) | Action::Publish => {
+                MemberListResponse { header, members }.into()
+            }
             Action::Remove => {
                 // A member that has removed itself cannot read the configuration again.
                 members.retain(|member| member.id != id);
-                MemberRemoveResponse { header, members }.into()
+                MemberListResponse { header, members }.into()
             }
         }
     }

@@ -20,11 +20,10 @@ use bytes::Bytes;
 use kvstore_client::{Error, StoreError};
 
 use crate::api::{
-    CampaignResponse, Code, Compare, CompareResult, CompareTarget, DeleteRangeRequest, Event, EventType,
-    FilterType, KeyValue, LeaderKey, LeaderResponse, LeaseGrantRequest, LockResponse, Method,
-    ObserveResponse, ProclaimResponse, PutRequest, RangeRequest, Request, RequestOp, ResignResponse,
-    Response, ResponseHeader, SortOrder, SortTarget, Status, TxnRequest, TxnResponse, UnlockResponse,
-    WatchCreateRequest, WatchRequest,
+    CampaignResponse, Code, Compare, CompareResult, CompareTarget, Confirmation, DeleteRangeRequest, Event,
+    EventType, FilterType, KeyValue, LeaderKey, LeaderResponse, LeaseGrantRequest, LockResponse, Method,
+    PutRequest, RangeRequest, Request, RequestOp, Response, ResponseHeader, SortOrder, SortTarget, Status,
+    TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest,
 };
 use crate::service::convert::{self, detached};
 
@@ -271,14 +270,13 @@ impl Recipe {
                 None => return fail(error("election: no leader")),
                 kv => LeaderResponse { header: range.header, kv }.into(),
             },
-            (Step::Unlock, Response::DeleteRange(deleted)) => {
-                UnlockResponse { header: deleted.header }.into()
-            }
+            (Step::Unlock, Response::DeleteRange(deleted)) => Confirmation { header: deleted.header }.into(),
             (Step::Proclaim, Response::Txn(result)) if !result.succeeded => {
                 return fail(error("election: not leader"));
             }
-            (Step::Proclaim, Response::Txn(result)) => ProclaimResponse { header: result.header }.into(),
-            (Step::Resign, Response::Txn(result)) => ResignResponse { header: result.header }.into(),
+            (Step::Proclaim | Step::Resign, Response::Txn(result)) => {
+                Confirmation { header: result.header }.into()
+            }
             _ => return fail(convert::unexpected_response()),
         };
         send(response);
@@ -351,7 +349,7 @@ impl Recipe {
     fn report(&mut self, header: Option<ResponseHeader>, leader: KeyValue, send: &mut dyn FnMut(Response)) {
         if (&leader.key, leader.mod_revision) != (&self.key, self.written) {
             (self.key, self.written) = (detached(&leader.key), leader.mod_revision);
-            send(ObserveResponse { header, kv: Some(leader) }.into());
+            send(LeaderResponse { header, kv: Some(leader) }.into());
         }
     }
 

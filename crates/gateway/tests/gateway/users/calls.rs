@@ -132,7 +132,7 @@ fn caller_without_a_valid_token_can_use_only_the_public_methods_and_pages() -> R
         let mut session = Session { token, ..store.anonymous()? };
         assert_eq!(
             allowed_methods(&mut session, &error),
-            [Method::HealthCheck, Method::HealthWatch, Method::Authenticate]
+            [Method::HealthCheck, Method::Authenticate, Method::HealthWatch]
         );
         session.json_port = Some(store.gateway.port());
         assert_eq!(allowed_methods(&mut session, &error), [Method::Authenticate, Method::MemberList]);

@@ -214,7 +214,7 @@ fn observer_that_stops_reading_gets_the_last_value_later() -> Result<()> {
     let mut fixture = Fixture::start()?;
     let values = |fixture: &Fixture, call| -> Vec<u8> {
         let value = |response: &Response| match response {
-            Response::Observe(leader) => leader.kv.as_ref().expect("it has a pair").value[0],
+            Response::Leader(leader) => leader.kv.as_ref().expect("it has a pair").value[0],
             other => panic!("{other:?}"),
         };
         fixture.callers.responses.get(&call).into_iter().flatten().map(value).collect()
