@@ -55,7 +55,7 @@ use self::health::Health;
 use self::keep_alive::KeepAlives;
 use self::local_member::Publication;
 pub use self::local_member::{Attributes, LocalMember};
-use self::locks::{Locks, Steps};
+use self::locks::Locks;
 use self::snapshot::Snapshots;
 use self::succession::Successor;
 use self::unary::UnaryCalls;
@@ -241,46 +241,34 @@ impl Service {
             Part::Unary => self.unary.on_input(call, input, turn),
             Part::KeepAlives => self.keep_alives.on_input(call, input, turn),
             Part::Snapshots => self.snapshots.on_input(call, input, turn),
-            Part::Watches => self.watches.on_input(call, input, &mut self.cluster, out),
+            Part::Watches => self.watches.on_input(call, input, turn),
             Part::Locks => {
-                _ = self
-                    .with_locks(now, out, |locks, steps, out| locks.on_input(now, call, input, steps, out))
+                self.locks.on_input(call, input, &mut self.unary, &mut self.watches, turn);
+                self.locks.advance(&mut self.unary, &mut self.watches, turn);
             }
         }
-    }
-
-    /// Applies `change` to the locks, and then advances them. Returns whether that started or cancelled a step.
-    fn with_locks(
-        &mut self,
-        now: Instant,
-        out: &mut dyn Output,
-        change: impl FnOnce(&mut Locks, &mut Steps, &mut dyn Output),
-    ) -> bool {
-        let steps =
-            &mut Steps { unary: &mut self.unary, watches: &mut self.watches, cluster: &mut self.cluster };
-        change(&mut self.locks, steps, out);
-        self.locks.advance(now, steps, out)
     }
 
     /// Sends the new requests to the nodes, and handles their responses. Returns when the next turn is due, even
     /// without an event or input.
     pub fn turn(&mut self, now: Instant, out: &mut dyn Output) -> Instant {
+        let turn = &mut Turn { now, cluster: &mut self.cluster, out };
         if self.next_expiry <= now {
-            let intercept = &mut self.locks.intercept(now, out);
-            self.unary.expire(&mut Turn { now, cluster: &mut self.cluster, out: intercept });
-            self.with_locks(now, out, |locks, steps, out| locks.expire(now, steps, out));
-            self.keep_alives.expire(&mut Turn { now, cluster: &mut self.cluster, out });
-            self.snapshots.expire(&mut Turn { now, cluster: &mut self.cluster, out });
+            self.locks.intercept(turn, |turn| self.unary.expire(turn));
+            self.locks.expire(&self.unary, turn);
+            self.locks.advance(&mut self.unary, &mut self.watches, turn);
+            self.keep_alives.expire(turn);
+            self.snapshots.expire(turn);
             self.next_expiry = now + EXPIRY_INTERVAL;
         }
-        self.cluster.start_probes(now);
+        turn.cluster.start_probes(now);
         if let Some(publication) = &mut self.publication {
-            publication.start_if_due(now, &mut self.cluster);
+            publication.start_if_due(now, turn.cluster);
         }
-        if self.cluster.is_identified() {
-            self.keep_alives.start_queued(now, &mut self.cluster);
-            self.unary.start_queued(now, &mut self.cluster, &mut self.locks.intercept(now, out));
-            self.snapshots.start_queued(now, &mut self.cluster);
+        if turn.cluster.is_identified() {
+            self.keep_alives.start_queued(now, turn.cluster);
+            self.locks.intercept(turn, |turn| self.unary.start_queued(turn));
+            self.snapshots.start_queued(turn);
         }
         let mut due = self.cluster.turn(now);
         self.dispatch_results(now, out);
@@ -289,12 +277,13 @@ impl Service {
         }
         self.health.set_ready(self.is_ready(now), out);
         self.unary.release_abandoned(&self.cluster);
-        self.snapshots.release_abandoned(now, &mut self.cluster);
+        let turn = &mut Turn { now, cluster: &mut self.cluster, out };
+        self.snapshots.release_abandoned(turn);
         // Until the cluster id is known, the watches can only report that there is no leader.
-        if self.cluster.is_identified() || self.cluster.is_leaderless(now) {
-            due = due.min(self.watches.turn(now, &mut self.cluster, &mut self.locks.intercept(now, out)));
+        if turn.cluster.is_identified() || turn.cluster.is_leaderless(now) {
+            due = due.min(self.locks.intercept(turn, |turn| self.watches.turn(turn)));
         }
-        if self.with_locks(now, out, |_, _, _| {}) {
+        if self.locks.advance(&mut self.unary, &mut self.watches, turn) {
             return now;
         }
         let can_start = self.unary.can_start() || self.keep_alives.can_start() || self.snapshots.can_start();
@@ -312,7 +301,8 @@ impl Service {
 
     /// Passes each of the drivers' results to the owner of its request.
     fn dispatch_results(&mut self, now: Instant, out: &mut dyn Output) {
-        while let Some((id, result)) = self.cluster.next_finished() {
+        let turn = &mut Turn { now, cluster: &mut self.cluster, out };
+        while let Some((id, result)) = turn.cluster.next_finished() {
             if self.callers.on_finished(now, id, &result) {
                 continue;
             }
@@ -322,19 +312,13 @@ impl Service {
                 self.callers.on_login(now, name, token);
             }
             if self.unary.has_started(id) {
-                let out = &mut self.locks.intercept(now, out);
-                self.unary.on_finished(id, result, &mut Turn { now, cluster: &mut self.cluster, out });
+                self.locks.intercept(turn, |turn| self.unary.on_finished(id, result, turn));
             } else if let Some(call) = self.snapshots.owner(id) {
-                self.snapshots.on_finished(
-                    call,
-                    id,
-                    result,
-                    &mut Turn { now, cluster: &mut self.cluster, out },
-                );
+                self.snapshots.on_finished(call, id, result, turn);
             } else if let Some(publication) = self.publication.take_if(|it| it.has_started(id)) {
                 self.publication = publication.on_finished(now, result.map(|reply| reply.value));
-            } else if !self.cluster.finish_probe(now, id, &result) {
-                self.keep_alives.on_finished(id, result, &mut Turn { now, cluster: &mut self.cluster, out });
+            } else if !turn.cluster.finish_probe(now, id, &result) {
+                self.keep_alives.on_finished(id, result, turn);
             }
         }
     }
@@ -344,8 +328,10 @@ impl Service {
     fn follow_new_cluster(&mut self, now: Instant, successor: &Successor, out: &mut dyn Output) {
         let (id, address) = successor;
         log::warn!("the cluster was replaced by cluster {id} at {address}; ending all calls and serving it");
-        self.with_locks(now, out, |locks, _, out| locks.end_all(now, &convert::CLUSTER_REPLACED, out));
-        self.unary.end_all(&convert::CLUSTER_REPLACED, &mut Turn { now, cluster: &mut self.cluster, out });
+        let turn = &mut Turn { now, cluster: &mut self.cluster, out };
+        self.locks.end_all(&convert::CLUSTER_REPLACED, turn);
+        self.locks.advance(&mut self.unary, &mut self.watches, turn);
+        self.unary.end_all(&convert::CLUSTER_REPLACED, turn);
         self.end_streams(now, convert::CLUSTER_REPLACED, out);
         self.generation = (self.generation + 1) % DRIVER_GENERATIONS;
         let drivers =
@@ -357,16 +343,19 @@ impl Service {
     }
 
     fn end_streams(&mut self, now: Instant, status: Status, out: &mut dyn Output) {
-        self.keep_alives.end_all(&status, &mut Turn { now, cluster: &mut self.cluster, out });
-        self.snapshots.end_all(&status, &mut Turn { now, cluster: &mut self.cluster, out });
-        self.watches.end_all(status, &mut self.cluster, out);
+        let turn = &mut Turn { now, cluster: &mut self.cluster, out };
+        self.keep_alives.end_all(&status, turn);
+        self.snapshots.end_all(&status, turn);
+        self.watches.end_all(status, turn);
     }
 
     /// Ends all streams and waiters and rejects new ones, so that their callers resume at another gateway. Other unary
     /// calls go on.
     pub fn shut_down(&mut self, now: Instant, out: &mut dyn Output) {
         self.is_shutting_down = true;
-        self.with_locks(now, out, |locks, steps, out| locks.shut_down(now, steps, out));
+        let turn = &mut Turn { now, cluster: &mut self.cluster, out };
+        self.locks.shut_down(&self.unary, turn);
+        self.locks.advance(&mut self.unary, &mut self.watches, turn);
         self.health.shut_down(out);
         self.end_streams(now, Status::STOPPED, out);
     }

@@ -13,7 +13,7 @@ use kvstore_client::nonblocking::{Completion, ExportId, ExportStep, Instant, Req
 use kvstore_client::{Error, Rejection, StoreError};
 use kvstore_core::wire::client::ETCD_CHECKSUM_BYTES;
 
-use super::cluster::{Cluster, NodeRequest, RequestId};
+use super::cluster::{NodeRequest, RequestId};
 use super::{DEFAULT_TIMEOUT, Turn, convert, timeout_status};
 use crate::api::{Code, SnapshotResponse, Status};
 use crate::call::{CallHead, CallKey, Input};
@@ -106,7 +106,7 @@ impl Snapshots {
             ) => {
                 download.waiting = Waiting::Turn(turn.now);
             }
-            (Input::Cancelled, Some(_)) => self.release(turn.now, key, turn.cluster),
+            (Input::Cancelled, Some(_)) => self.release(key, turn),
             _ => {}
         }
     }
@@ -117,14 +117,14 @@ impl Snapshots {
     }
 
     /// Requests the next chunk of each download that is ready for it.
-    pub(super) fn start_queued(&mut self, now: Instant, cluster: &mut Cluster) {
+    pub(super) fn start_queued(&mut self, turn: &mut Turn) {
         for download in self.downloads.values_mut() {
             if let Waiting::Turn(_) = download.waiting {
                 let offset = download.sent_bytes;
                 let step =
                     download.export.map_or(ExportStep::Begin, |export| ExportStep::Read { export, offset });
                 download.waiting =
-                    Waiting::Node(download.request(now, CHUNK_TIMEOUT, RequestBody::Export(step), cluster));
+                    Waiting::Node(download.request(CHUNK_TIMEOUT, RequestBody::Export(step), turn));
             }
         }
     }
@@ -172,7 +172,7 @@ impl Snapshots {
             }
         };
         if download.is_abandoned {
-            return self.release(turn.now, key, turn.cluster);
+            return self.release(key, turn);
         }
         download.sent_bytes += blob.len() as u64;
         // As in etcd, the count omits the checksum, which is the last response.
@@ -183,7 +183,7 @@ impl Snapshots {
             // Nothing waits for the response. If the request is lost, the last backup only appears older than it is.
             // A local export may be outdated, so it must not silence the alert about old backups.
             if !download.is_local {
-                download.request(turn.now, DEFAULT_TIMEOUT, RequestBody::RecordBackup, turn.cluster);
+                download.request(DEFAULT_TIMEOUT, RequestBody::RecordBackup, turn);
             }
             self.end(key, Ok(()), turn);
         } else if turn.out.has_capacity(key) {
@@ -192,17 +192,17 @@ impl Snapshots {
     }
 
     /// Releases the abandoned downloads that no node is working for, so that their requests are not retried.
-    pub(super) fn release_abandoned(&mut self, now: Instant, cluster: &mut Cluster) {
+    pub(super) fn release_abandoned(&mut self, turn: &mut Turn) {
         let mut cancelled = Vec::new();
         for (key, download) in self.downloads.iter_mut().filter(|(_, download)| download.is_abandoned) {
-            if !download.requests().any(|id| cluster.awaits_response(id)) {
-                download.requests().for_each(|id| cluster.cancel(id));
-                download.waiting = Waiting::Caller(now);
+            if !download.requests().any(|id| turn.cluster.awaits_response(id)) {
+                download.requests().for_each(|id| turn.cluster.cancel(id));
+                download.waiting = Waiting::Caller(turn.now);
                 cancelled.push(*key);
             }
         }
         for key in cancelled {
-            self.release(now, key, cluster);
+            self.release(key, turn);
         }
     }
 
@@ -211,7 +211,7 @@ impl Snapshots {
     pub(super) fn expire(&mut self, turn: &mut Turn) {
         let is_leaderless = turn.cluster.is_leaderless(turn.now);
         for download in self.downloads.values_mut() {
-            download.update_fallback(turn.now, turn.cluster);
+            download.update_fallback(turn);
         }
         let failure = |download: &Download| match download.waiting {
             _ if download.is_abandoned => None,
@@ -242,12 +242,12 @@ impl Snapshots {
     }
 
     fn end(&mut self, key: CallKey, result: Result<(), Status>, turn: &mut Turn) {
-        self.release(turn.now, key, turn.cluster);
+        self.release(key, turn);
         turn.out.finish(key, result);
     }
 
     /// Forgets a download and releases its export, or does so once the node has responded.
-    fn release(&mut self, now: Instant, key: CallKey, cluster: &mut Cluster) {
+    fn release(&mut self, key: CallKey, turn: &mut Turn) {
         let download = self.downloads.get_mut(&key).expect("the download exists");
         if let Waiting::Node(_) = download.waiting {
             download.is_abandoned = true;
@@ -255,7 +255,7 @@ impl Snapshots {
         }
         if let Some(export) = download.export {
             // Nothing waits for the response. If the request is lost, the export expires.
-            download.request(now, DEFAULT_TIMEOUT, RequestBody::Export(ExportStep::End { export }), cluster);
+            download.request(DEFAULT_TIMEOUT, RequestBody::Export(ExportStep::End { export }), turn);
         }
         self.downloads.remove(&key);
     }
@@ -269,25 +269,20 @@ impl Download {
     }
 
     /// Requests a local export if the first chunk is waiting for a leader, and withdraws that request once there is one.
-    fn update_fallback(&mut self, now: Instant, cluster: &mut Cluster) {
+    fn update_fallback(&mut self, turn: &mut Turn) {
         let is_beginning =
             matches!(self, Self { export: None, waiting: Waiting::Node(_), is_abandoned: false, .. });
-        if !cluster.is_leaderless(now) {
-            self.fallback.take().into_iter().for_each(|id| cluster.cancel(id));
+        if !turn.cluster.is_leaderless(turn.now) {
+            self.fallback.take().into_iter().for_each(|id| turn.cluster.cancel(id));
         } else if is_beginning && self.fallback.is_none() && !self.head.requires_leader {
             let body = RequestBody::Export(ExportStep::BeginLocal);
-            self.fallback = Some(self.request(now, CHUNK_TIMEOUT, body, cluster));
+            self.fallback = Some(self.request(CHUNK_TIMEOUT, body, turn));
         }
     }
 
-    fn request(
-        &self,
-        now: Instant,
-        timeout: Duration,
-        body: RequestBody,
-        cluster: &mut Cluster,
-    ) -> RequestId {
-        let started = cluster.start(now, now + timeout, self.head.requester(), NodeRequest::Other(body));
+    fn request(&self, timeout: Duration, body: RequestBody, turn: &mut Turn) -> RequestId {
+        let started =
+            turn.cluster.start(turn.now, turn.now + timeout, self.head.requester(), NodeRequest::Other(body));
         started.expect("the driver accepts any request of a download").id
     }
 

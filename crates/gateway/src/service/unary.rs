@@ -45,7 +45,7 @@ use super::handler::Handler;
 use super::lane::Lane;
 use super::{DEFAULT_TIMEOUT, ServiceConfig, Turn, convert, timeout_status};
 use crate::api::{RangeStreamRequest, Request, RequestOp, Status};
-use crate::call::{CallHead, CallKey, Input, Output};
+use crate::call::{CallHead, CallKey, Input};
 use crate::shares::{Limit, Permit, Quota};
 
 /// The largest small result, in bytes. It is sent even to a caller that has no capacity, because the transport's
@@ -253,7 +253,7 @@ impl UnaryCalls {
                 }
             }
             Input::RequestsEnded => {}
-            Input::Cancelled => self.remove(turn.now, key, turn.cluster),
+            Input::Cancelled => self.remove(key, turn),
         }
     }
 
@@ -316,7 +316,8 @@ impl UnaryCalls {
     }
 
     /// Starts the requests of queued calls, as far as the limits allow.
-    pub(super) fn start_queued(&mut self, now: Instant, cluster: &mut Cluster, out: &mut dyn Output) {
+    pub(super) fn start_queued(&mut self, turn: &mut Turn) {
+        let Turn { now, ref mut cluster, ref mut out } = *turn;
         while let Some(key) = self.next_to_start() {
             let mut call = self.take(key);
             self.lanes[call.class as usize].pass_turn(call.head.caller);
@@ -515,19 +516,19 @@ impl UnaryCalls {
             Some(call) => call.handler.failure(status),
             None => status,
         };
-        self.remove(turn.now, key, turn.cluster);
+        self.remove(key, turn);
         turn.out.finish(key, Err(status));
     }
 
     /// Forgets a call, and stops retrying its request.
-    fn remove(&mut self, now: Instant, key: CallKey, cluster: &mut Cluster) {
+    fn remove(&mut self, key: CallKey, turn: &mut Turn) {
         if self.opened.remove(&key).is_some() {
             return;
         }
         let call = self.take(key);
-        self.log_if_slow(now, &call, false, cluster);
+        self.log_if_slow(turn.now, &call, false, turn.cluster);
         if let Stage::Started(started) = call.stage {
-            cluster.cancel(started.id);
+            turn.cluster.cancel(started.id);
             self.abandon(started.id, &call);
         }
     }

@@ -18,7 +18,6 @@ use kvstore_core::wire::client::users::ROOT;
 
 use self::recipe::{Next, Recipe};
 use super::Turn;
-use super::cluster::Cluster;
 use super::unary::UnaryCalls;
 use super::watch::Watches;
 use crate::api::{Code, Method, ObserveRequest, Request, Response, Status};
@@ -30,13 +29,6 @@ use crate::shares::{Limit, Limits, Permit, Quota};
 const MAX_WAITERS_PER_CONNECTION: usize = 1_792;
 /// The pause before a step that has failed is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-
-/// The parts of the service that run the steps.
-pub(super) struct Steps<'a> {
-    pub(super) unary: &'a mut UnaryCalls,
-    pub(super) watches: &'a mut Watches,
-    pub(super) cluster: &'a mut Cluster,
-}
 
 /// A call whose request has arrived. It outlasts its caller until it has left the queue.
 struct Call {
@@ -86,19 +78,20 @@ impl Locks {
         self.opened.contains_key(&key) || self.calls.contains_key(&key)
     }
 
-    /// Returns the output that the unary calls and watch streams must use in place of `out`.
-    pub(super) fn intercept<'a>(&'a mut self, now: Instant, out: &'a mut dyn Output) -> Intercept<'a> {
-        Intercept { locks: self, now, out }
+    /// Runs `action` on the unary calls or the watch streams, and passes the output of steps to their recipes.
+    pub(super) fn intercept<T>(&mut self, turn: &mut Turn, action: impl FnOnce(&mut Turn) -> T) -> T {
+        let out = &mut Intercept { locks: self, now: turn.now, out: turn.out };
+        action(&mut Turn { now: turn.now, cluster: turn.cluster, out })
     }
 
     /// Handles an input of a call of these services.
     pub(super) fn on_input(
         &mut self,
-        now: Instant,
         key: CallKey,
         input: Input,
-        steps: &mut Steps,
-        out: &mut dyn Output,
+        unary: &mut UnaryCalls,
+        watches: &mut Watches,
+        turn: &mut Turn,
     ) {
         let request = match input {
             Input::Opened(head) => {
@@ -108,19 +101,19 @@ impl Locks {
             Input::Request(request) => request,
             // As in etcd, an empty JSON body is an empty request.
             Input::RequestsEnded => ObserveRequest::default().into(),
-            Input::Writable => return steps.notify(now, key, Input::Writable, &mut self.intercept(now, out)),
-            Input::Cancelled => return self.abandon(now, key, steps.unary.is_sent(key)),
+            Input::Writable => return self.pass_to_step(key, Input::Writable, unary, watches, turn),
+            Input::Cancelled => return self.abandon(turn.now, key, unary.is_sent(key)),
         };
         let Some(head) = self.opened.remove(&key) else { return };
-        let is_leaderless = head.requires_leader && steps.cluster.is_leaderless(now);
-        let accepted =
-            if is_leaderless { Err(Status::NO_LEADER) } else { self.accept(now, key, head, request) };
-        if accepted.is_err() {
-            out.finish(key, accepted);
+        if let Err(status) = self.accept(key, head, request, turn) {
+            turn.out.finish(key, Err(status));
         }
     }
 
-    fn accept(&mut self, now: Instant, key: CallKey, head: CallHead, request: Request) -> Result<(), Status> {
+    fn accept(&mut self, key: CallKey, head: CallHead, request: Request, turn: &Turn) -> Result<(), Status> {
+        if head.requires_leader && turn.cluster.is_leaderless(turn.now) {
+            return Err(Status::NO_LEADER);
+        }
         let recipe = Recipe::new(request)?;
         if head.method.is_waiter() && self.waiters.held_by(head.caller) >= MAX_WAITERS_PER_CONNECTION {
             let message = format!(
@@ -129,16 +122,16 @@ impl Locks {
             return Err(Status::new(Code::RESOURCE_EXHAUSTED, message));
         }
         let permit = head.method.is_waiter().then(|| self.waiters.take(head.caller, 1)).transpose()?;
-        self.calls.insert(key, Call { head, recipe, starts_at: Some(now), has_ended: false, permit });
+        self.calls.insert(key, Call { head, recipe, starts_at: Some(turn.now), has_ended: false, permit });
         self.changed.insert(key);
         Ok(())
     }
 
     /// Cancels the steps that are over, and starts those that are due. Returns whether there were any.
-    pub(super) fn advance(&mut self, now: Instant, steps: &mut Steps, out: &mut dyn Output) -> bool {
+    pub(super) fn advance(&mut self, unary: &mut UnaryCalls, watches: &mut Watches, turn: &mut Turn) -> bool {
         let has_changes = !self.changed.is_empty();
         while let Some(key) = self.changed.pop_first() {
-            steps.notify(now, key, Input::Cancelled, out);
+            self.pass_to_step(key, Input::Cancelled, unary, watches, turn);
             let call = self.calls.get_mut(&key).expect("a changed call exists");
             let Some((method, requests)) = call.recipe.requests() else {
                 if self.leaving.get(call.recipe.key()) == Some(&key) {
@@ -149,7 +142,7 @@ impl Locks {
             };
             // `expire` schedules a blocked call again.
             let is_blocked = call.recipe.is_joining() && self.leaving.contains_key(call.recipe.key());
-            if is_blocked || call.starts_at.take_if(|start| *start <= now).is_none() {
+            if is_blocked || call.starts_at.take_if(|start| *start <= turn.now).is_none() {
                 continue;
             }
             let mut head = CallHead { method, ..call.head.clone() };
@@ -161,19 +154,40 @@ impl Locks {
                 // `expire` applies these to the whole call. A write must not end with an unknown outcome for them.
                 (head.deadline, head.requires_leader) = (Some(Instant::MAX), false);
             }
-            for input in [Input::Opened(head)].into_iter().chain(requests.into_iter().map(Input::Request)) {
-                steps.pass(now, key, method == Method::Watch, input, &mut self.intercept(now, out));
+            self.pass_to_step(key, Input::Opened(head), unary, watches, turn);
+            for request in requests {
+                self.pass_to_step(key, Input::Request(request), unary, watches, turn);
             }
         }
         has_changes
     }
 
+    /// Passes an input to the running step of a call, if it has one. The watches ignore an unknown call.
+    fn pass_to_step(
+        &mut self,
+        key: CallKey,
+        input: Input,
+        unary: &mut UnaryCalls,
+        watches: &mut Watches,
+        turn: &mut Turn,
+    ) {
+        let is_unary = match &input {
+            Input::Opened(head) => head.method != Method::Watch,
+            _ => unary.contains(key),
+        };
+        self.intercept(turn, |turn| match is_unary {
+            true => unary.on_input(key, input, turn),
+            false => watches.on_input(key, input, turn),
+        });
+    }
+
     /// Ends the waiters whose deadline has passed or that require a missing leader, and schedules the retries.
-    pub(super) fn expire(&mut self, now: Instant, steps: &Steps, out: &mut dyn Output) {
-        let due = self.calls.iter().filter(|(_, call)| call.starts_at.is_some_and(|start| start <= now));
+    pub(super) fn expire(&mut self, unary: &UnaryCalls, turn: &mut Turn) {
+        let due = self.calls.iter().filter(|(_, call)| call.starts_at.is_some_and(|start| start <= turn.now));
         self.changed.extend(due.map(|(key, _)| *key));
-        let is_leaderless = steps.cluster.is_leaderless(now);
-        self.end_waiters(now, steps, out, |head| match head.requires_leader && is_leaderless {
+        let now = turn.now;
+        let is_leaderless = turn.cluster.is_leaderless(now);
+        self.end_waiters(unary, turn, |head| match head.requires_leader && is_leaderless {
             true => Some(Status::NO_LEADER),
             false => overdue(head, now),
         });
@@ -181,24 +195,23 @@ impl Locks {
 
     /// Ends the waiters, so that their callers can retry at another gateway. They leave their queues, because the key of
     /// a caller that does not retry would take the lock and keep it for as long as its lease is renewed.
-    pub(super) fn shut_down(&mut self, now: Instant, steps: &Steps, out: &mut dyn Output) {
-        self.end_waiters(now, steps, out, |_| Some(Status::STOPPED));
+    pub(super) fn shut_down(&mut self, unary: &UnaryCalls, turn: &mut Turn) {
+        self.end_waiters(unary, turn, |_| Some(Status::STOPPED));
     }
 
     /// Ends every call with `status`, and leaves the keys as they are.
-    pub(super) fn end_all(&mut self, now: Instant, status: &Status, out: &mut dyn Output) {
+    pub(super) fn end_all(&mut self, status: &Status, turn: &mut Turn) {
         for key in self.opened.keys().chain(self.calls.keys()).copied().collect::<Vec<_>>() {
             self.calls.entry(key).and_modify(|call| call.recipe.stop());
-            self.end(now, key, Err(status.clone()), false, out);
+            self.end(turn.now, key, Err(status.clone()), false, turn.out);
         }
     }
 
     /// Ends each open waiter for which `failure` returns an error.
     fn end_waiters(
         &mut self,
-        now: Instant,
-        steps: &Steps,
-        out: &mut dyn Output,
+        unary: &UnaryCalls,
+        turn: &mut Turn,
         failure: impl Fn(&CallHead) -> Option<Status>,
     ) {
         let open = self.calls.iter().filter(|(_, call)| !call.has_ended).map(|(key, call)| (key, &call.head));
@@ -206,7 +219,7 @@ impl Locks {
         for (key, status) in
             waiters.filter_map(|(key, head)| Some((*key, failure(head)?))).collect::<Vec<_>>()
         {
-            self.end(now, key, Err(status), steps.unary.is_sent(key), out);
+            self.end(turn.now, key, Err(status), unary.is_sent(key), turn.out);
         }
     }
 
@@ -245,22 +258,8 @@ fn overdue(head: &CallHead, now: Instant) -> Option<Status> {
     is_overdue.then(|| Status::new(Code::DEADLINE_EXCEEDED, "context deadline exceeded"))
 }
 
-impl Steps<'_> {
-    fn pass(&mut self, now: Instant, key: CallKey, is_watch: bool, input: Input, out: &mut dyn Output) {
-        match is_watch {
-            true => self.watches.on_input(key, input, self.cluster, out),
-            false => self.unary.on_input(key, input, &mut Turn { now, cluster: self.cluster, out }),
-        }
-    }
-
-    /// Passes an input to the running step of a call, if it has one. The watches ignore an unknown call.
-    fn notify(&mut self, now: Instant, key: CallKey, input: Input, out: &mut dyn Output) {
-        self.pass(now, key, !self.unary.contains(key), input, out);
-    }
-}
-
 /// Passes the output of each step to its recipe, and that of all other calls to their callers.
-pub(super) struct Intercept<'a> {
+struct Intercept<'a> {
     locks: &'a mut Locks,
     now: Instant,
     out: &'a mut dyn Output,

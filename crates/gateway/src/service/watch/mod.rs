@@ -43,8 +43,8 @@ use kvstore_client::nonblocking::{Instant, WatchId};
 
 use self::large::LargeRevisions;
 use self::stream::Stream;
-use super::ServiceConfig;
 use super::cluster::Cluster;
+use super::{ServiceConfig, Turn};
 use crate::api::{Request, Status, WatchResponse};
 use crate::call::{CallKey, Input, Output};
 use crate::shares::{Limit, Quota};
@@ -101,6 +101,12 @@ struct Context<'a> {
     shared: &'a mut Shared,
 }
 
+impl Shared {
+    fn context<'a>(&'a mut self, turn: &'a mut Turn) -> Context<'a> {
+        Context { cluster: turn.cluster, out: turn.out, shared: self }
+    }
+}
+
 impl Context<'_> {
     /// Sends `response`, with `revision` in its header.
     fn send(&mut self, call: CallKey, revision: Revision, response: WatchResponse) {
@@ -133,13 +139,7 @@ impl Watches {
     }
 
     /// Handles an input of a watch stream.
-    pub(super) fn on_input(
-        &mut self,
-        call: CallKey,
-        input: Input,
-        cluster: &mut Cluster,
-        out: &mut dyn Output,
-    ) {
+    pub(super) fn on_input(&mut self, call: CallKey, input: Input, turn: &mut Turn) {
         match input {
             Input::Opened(head) => {
                 if head.requires_leader {
@@ -148,58 +148,57 @@ impl Watches {
                 self.streams.insert(call, Stream::new(call, head));
             }
             Input::Request(Request::Watch(request)) => {
-                self.serve(call, cluster, out, |stream, _| stream.on_request(request));
+                self.serve(call, turn, |stream, _| stream.on_request(request));
             }
             Input::Request(_) => unreachable!("the transport decodes a request by the method of its call"),
             // The watches continue. A JSON caller always ends its requests before it reads.
             Input::RequestsEnded => {}
-            Input::Writable => self.serve(call, cluster, out, |_, _| {}),
-            Input::Cancelled => self.remove(call, cluster, out),
+            Input::Writable => self.serve(call, turn, |_, _| {}),
+            Input::Cancelled => self.remove(call, turn),
         }
     }
 
     /// Sends what the driver's last turn has received, and does the periodic work. Returns when the next turn is due.
-    pub(super) fn turn(&mut self, now: Instant, cluster: &mut Cluster, out: &mut dyn Output) -> Instant {
+    pub(super) fn turn(&mut self, turn: &mut Turn) -> Instant {
+        let now = turn.now;
         self.shared.has_opened = false;
-        while let Some(source) = cluster.driver.next_updated_watch() {
+        while let Some(source) = turn.cluster.driver.next_updated_watch() {
             if self.shared.large.is_fetch(source) {
-                self.shared.large.on_updated(&mut cluster.driver);
+                self.shared.large.on_updated(&mut turn.cluster.driver);
                 continue;
             }
             let (call, id) = self.shared.owners[&source];
-            self.serve(call, cluster, out, |stream, context| stream.on_updated(id, context));
+            self.serve(call, turn, |stream, context| stream.on_updated(id, context));
         }
-        for (source, revision) in self.shared.large.find_receivers(&cluster.driver) {
+        for (source, revision) in self.shared.large.find_receivers(&turn.cluster.driver) {
             if let Some(&(call, Some(id))) = self.shared.owners.get(&source) {
-                self.serve(call, cluster, out, |stream, context| {
-                    stream.on_large_revision(id, revision, context)
-                });
+                self.serve(call, turn, |stream, context| stream.on_large_revision(id, revision, context));
             }
         }
         // Measuring a response visits all of its events, so a turn does that for only one stream.
         if let Some(call) = self.shared.large.next_ready() {
-            self.serve(call, cluster, out, Stream::take_large_revision);
+            self.serve(call, turn, Stream::take_large_revision);
         }
         if self.next_check <= now {
             self.next_check = now + CHECK_INTERVAL;
             self.shared.large.drop_unused(now);
             for call in self.shared.awaiting_progress.clone() {
-                self.serve(call, cluster, out, |_, _| {});
+                self.serve(call, turn, |_, _| {});
             }
-            if cluster.is_leaderless(now) {
+            if turn.cluster.is_leaderless(now) {
                 while let Some(&call) = self.requiring_leader.first() {
-                    self.end(call, Err(Status::NO_LEADER), cluster, out);
+                    self.end(call, Err(Status::NO_LEADER), turn);
                 }
             }
         }
-        self.unblock_progress(cluster, out);
+        self.unblock_progress(turn);
         if self.next_notify <= now {
             self.next_notify = now + self.notify_interval;
-            let context = &mut Context { cluster, out, shared: &mut self.shared };
+            let context = &mut self.shared.context(turn);
             self.streams.values_mut().for_each(|stream| stream.notify_idle_watches(context));
         }
         // This needs no timer, because the nodes' notices cause a turn every 100 ms.
-        if self.next_refresh <= now && self.refresh_idle_watches(cluster, out) {
+        if self.next_refresh <= now && self.refresh_idle_watches(turn) {
             self.next_refresh = now + REFRESH_PAUSE_PER_WATCH * self.shared.watches.used() as u32;
         }
         if self.shared.has_opened || self.shared.large.has_ready() {
@@ -215,44 +214,44 @@ impl Watches {
     }
 
     /// Suspends the watches without credit if they would delay the progress request of another stream.
-    fn unblock_progress(&mut self, cluster: &mut Cluster, out: &mut dyn Output) {
+    fn unblock_progress(&mut self, turn: &mut Turn) {
         let Some(asking) = self.shared.asking_nodes.take() else { return };
         let mut has_suspended = false;
         for source in self.shared.without_credit.clone() {
             if let Some(&(call, Some(id))) = self.shared.owners.get(&source)
                 && call != asking
             {
-                self.serve(call, cluster, out, |stream, context| stream.suspend(id, context));
+                self.serve(call, turn, |stream, context| stream.suspend(id, context));
                 has_suspended = true;
             }
         }
         // A node may already have responded with the low revision of such a watch.
         if has_suspended {
             for call in self.shared.awaiting_progress.clone() {
-                self.serve(call, cluster, out, Stream::ask_again);
+                self.serve(call, turn, Stream::ask_again);
             }
         }
     }
 
     /// Sends their progress to the watches that would resume before the horizon. Returns whether it had to search.
-    fn refresh_idle_watches(&mut self, cluster: &mut Cluster, out: &mut dyn Output) -> bool {
-        let horizon = cluster.driver.watch_horizon();
+    fn refresh_idle_watches(&mut self, turn: &mut Turn) -> bool {
+        let horizon = turn.cluster.driver.watch_horizon();
         if self.shared.lowest_resume.is_none_or(|lowest| horizon <= lowest) {
             return false;
         }
-        let context = &mut Context { cluster, out, shared: &mut self.shared };
+        let context = &mut self.shared.context(turn);
         let lowest = self.streams.values_mut().filter_map(|stream| stream.refresh(horizon, context)).min();
         self.shared.lowest_resume = lowest;
         true
     }
 
     /// Ends all streams with `status`.
-    pub(super) fn end_all(&mut self, status: Status, cluster: &mut Cluster, out: &mut dyn Output) {
-        self.refresh_idle_watches(cluster, out);
+    pub(super) fn end_all(&mut self, status: Status, turn: &mut Turn) {
+        self.refresh_idle_watches(turn);
         while let Some((&call, _)) = self.streams.first_key_value() {
-            self.end(call, Err(status.clone()), cluster, out);
+            self.end(call, Err(status.clone()), turn);
         }
-        self.shared.large.cancel_fetch(&mut cluster.driver);
+        self.shared.large.cancel_fetch(&mut turn.cluster.driver);
         debug_assert_eq!((self.shared.owners.len(), self.shared.unread_bytes), (0, 0));
     }
 
@@ -265,36 +264,24 @@ impl Watches {
     }
 
     /// Applies `change` to a stream, unless it has ended, and then lets the stream do all that it can.
-    fn serve(
-        &mut self,
-        call: CallKey,
-        cluster: &mut Cluster,
-        out: &mut dyn Output,
-        change: impl FnOnce(&mut Stream, &mut Context),
-    ) {
+    fn serve(&mut self, call: CallKey, turn: &mut Turn, change: impl FnOnce(&mut Stream, &mut Context)) {
         let Some(stream) = self.streams.get_mut(&call) else { return };
-        let context = &mut Context { cluster, out, shared: &mut self.shared };
+        let context = &mut self.shared.context(turn);
         change(stream, context);
         if let Some(result) = stream.advance(context) {
-            self.end(call, result, cluster, out);
+            self.end(call, result, turn);
         }
     }
 
-    fn end(
-        &mut self,
-        call: CallKey,
-        result: Result<(), Status>,
-        cluster: &mut Cluster,
-        out: &mut dyn Output,
-    ) {
-        self.remove(call, cluster, out);
-        out.finish(call, result);
+    fn end(&mut self, call: CallKey, result: Result<(), Status>, turn: &mut Turn) {
+        self.remove(call, turn);
+        turn.out.finish(call, result);
     }
 
-    fn remove(&mut self, call: CallKey, cluster: &mut Cluster, out: &mut dyn Output) {
+    fn remove(&mut self, call: CallKey, turn: &mut Turn) {
         self.requiring_leader.remove(&call);
         if let Some(stream) = self.streams.remove(&call) {
-            stream.close(&mut Context { cluster, out, shared: &mut self.shared });
+            stream.close(&mut self.shared.context(turn));
         }
     }
 }
