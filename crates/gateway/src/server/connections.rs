@@ -9,7 +9,7 @@ use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_net::tls::Credential;
 use kvstore_net::{Readiness, Stream, TcpSocket};
-use kvstore_support::RateLimitedLog;
+use kvstore_support::{Exposition, RateLimitedLog};
 
 use super::connection::Connection;
 use super::limits::{
@@ -17,7 +17,7 @@ use super::limits::{
     OVER_BUDGET_GRACE, READING_BYTES, READING_TIME, STALL_TIMEOUT,
 };
 use super::listener::Security;
-use super::metrics::{ConnectionMetrics, Traffic};
+use super::metrics::Traffic;
 use super::node_connections::NodeConnections;
 use super::protocol::{Protocol, Shared};
 use super::tls;
@@ -520,9 +520,18 @@ impl Connections {
         self.entries.is_empty()
     }
 
-    pub(super) fn metrics(&self) -> ConnectionMetrics {
-        let Self { held_bytes, evicted, traffic, .. } = *self;
-        ConnectionMetrics { open: self.entries.len(), held_bytes, evicted, traffic }
+    pub(super) fn write_metrics(&self, out: &mut Exposition) {
+        out.gauge("kv_gateway_connections", "Open connections from callers.", self.entries.len());
+        out.gauge("kv_gateway_held_bytes", "Memory held by requests and unsent responses.", self.held_bytes);
+        let help = "Connections closed to stay within a limit.";
+        out.counter("kv_gateway_evicted_connections_total", help, self.evicted);
+        let Traffic { received, sent } = self.traffic;
+        out.counter(
+            "etcd_network_client_grpc_received_bytes_total",
+            "Bytes received from callers.",
+            received,
+        );
+        out.counter("etcd_network_client_grpc_sent_bytes_total", "Bytes sent to callers.", sent);
     }
 }
 

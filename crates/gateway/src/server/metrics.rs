@@ -1,4 +1,4 @@
-//! The metrics of calls, and the `/metrics` page.
+//! The metrics of calls.
 //!
 //! A fact that etcd also reports has etcd's name, labels and buckets, so that alerts written for etcd apply.
 
@@ -9,7 +9,6 @@ use kvstore_support::Exposition;
 use kvstore_support::histogram::Histogram;
 
 use crate::api::{Code, Method};
-use crate::service::ServiceMetrics;
 
 /// The code of a call that its caller abandoned. It is counted, but never sent.
 pub(super) const CANCELLED: Code = Code(1);
@@ -128,7 +127,7 @@ impl CallMetrics {
         }
     }
 
-    fn render(&self, out: &mut Exposition) {
+    pub(super) fn write(&self, out: &mut Exposition) {
         let methods = self.methods.borrow();
         let labelled: Vec<_> = Method::ALL.iter().copied().map(labels).zip(methods.iter()).collect();
         out.family("counter", "grpc_server_started_total", "Calls that have begun.");
@@ -166,61 +165,6 @@ pub(super) struct Traffic {
     pub(super) sent: u64,
 }
 
-/// The metrics of the connection table.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ConnectionMetrics {
-    pub(super) open: usize,
-    pub(super) held_bytes: usize,
-    pub(super) evicted: u64,
-    pub(super) traffic: Traffic,
-}
-
-/// Returns the gateway's metrics. `certificates` has the label of each kind of certificate, and the Unix time at which
-/// the first one of that kind expires.
-pub(super) fn render(
-    calls: &CallMetrics,
-    connections: ConnectionMetrics,
-    service: &ServiceMetrics,
-    certificates: &[(&str, Option<i64>)],
-) -> Exposition {
-    let mut out = Exposition::new("");
-    out.family("gauge", "kv_gateway_build_info", "The version of the gateway.");
-    out.sample_of("version", env!("CARGO_PKG_VERSION"), 1);
-    out.gauge("kv_gateway_connections", "Open connections from callers.", connections.open);
-    let help = "Memory held by requests and unsent responses.";
-    out.gauge("kv_gateway_held_bytes", help, connections.held_bytes);
-    out.gauge("kv_gateway_calls_in_flight", "Calls that wait for the cluster.", service.calls_in_flight);
-    let help = "Requests that wait to be written to the nodes.";
-    out.gauge("kv_gateway_unsent_bytes", help, service.unsent_bytes);
-    out.gauge("kv_gateway_watch_streams", "Open watch streams.", service.watch_streams);
-    out.gauge("kv_gateway_watches", "Watches on all streams.", service.watches);
-    let help = "1 if the cluster has a reachable leader.";
-    out.gauge("etcd_server_has_leader", help, usize::from(service.has_leader));
-    out.family("gauge", "kv_gateway_slow_member", "1 for each member that the cluster reports as slow.");
-    service.slow_members.iter().for_each(|member| out.sample_of("member", member, 1));
-    let help = "Connections closed to stay within a limit.";
-    out.counter("kv_gateway_evicted_connections_total", help, connections.evicted);
-    let Traffic { received, sent } = connections.traffic;
-    out.counter("etcd_network_client_grpc_received_bytes_total", "Bytes received from callers.", received);
-    out.counter("etcd_network_client_grpc_sent_bytes_total", "Bytes sent to callers.", sent);
-    let help = "Terms in which a leader has responded.";
-    out.counter("etcd_server_leader_changes_seen_total", help, service.leader_changes);
-    let help = "Writes that were not confirmed in time.";
-    out.counter("etcd_server_proposals_failed_total", help, service.failed_writes);
-    out.gauge("etcd_server_proposals_pending", "Writes that wait for the cluster.", service.pending_writes);
-    out.gauge("etcd_server_quota_backend_bytes", "The cluster's quota.", service.quota_bytes);
-    let help = "The data that counts towards the quota.";
-    out.gauge("etcd_mvcc_db_total_size_in_bytes", help, service.live_bytes);
-    out.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", help, service.live_bytes);
-    let help = "When the first certificate of each kind expires, in seconds since 1970.";
-    out.family("gauge", "kv_gateway_certificate_expiry_timestamp_seconds", help);
-    for (kind, expiry) in certificates {
-        out.sample_of("certificate", kind, expiry.map_or("+Inf".to_owned(), |at| at.to_string()));
-    }
-    calls.render(&mut out);
-    out
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -236,7 +180,7 @@ mod tests {
             metrics.end(call, Some(CANCELLED));
         }
         let mut out = Exposition::new("");
-        metrics.render(&mut out);
+        metrics.write(&mut out);
         let (page, put, watch) = (out.finish(), labels(Method::Put), labels(Method::Watch));
         for sample in [
             format!(r#"handled_total{{grpc_code="Canceled",{put}}} 1"#),

@@ -371,12 +371,17 @@ impl Server {
             ("listener", expiry(&self.tls)),
             ("ca", self.tls.iter().flat_map(Credential::cas).map(|ca| ca.expires).min()),
         ];
-        let mut page = metrics::render(
-            &self.shared.metrics,
-            self.connections.metrics(),
-            &self.service.metrics(now),
-            &certificates,
-        );
+        let mut page = Exposition::new("");
+        page.family("gauge", "kv_gateway_build_info", "The version of the gateway.");
+        page.sample_of("version", env!("CARGO_PKG_VERSION"), 1);
+        let help = "When the first certificate of each kind expires, in seconds since 1970.";
+        page.family("gauge", "kv_gateway_certificate_expiry_timestamp_seconds", help);
+        for (kind, expiry) in certificates {
+            page.sample_of("certificate", kind, expiry.map_or("+Inf".to_owned(), |at| at.to_string()));
+        }
+        self.connections.write_metrics(&mut page);
+        self.service.write_metrics(now, &mut page);
+        self.shared.metrics.write(&mut page);
         if let Some(node) = &self.node {
             node.write_metrics(&mut page);
         }

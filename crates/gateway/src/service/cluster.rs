@@ -13,6 +13,7 @@ use kvstore_core::wire::client::{MemberList, QuotaStatus, Warning, WarningKind};
 use kvstore_core::wire::entry::MemberRole;
 use kvstore_core::wire::hello::MemberAddress;
 use kvstore_net::Readiness;
+use kvstore_support::Exposition;
 use mio::Token;
 
 use super::succession::{Succession, Successor};
@@ -125,9 +126,11 @@ pub(super) struct Cluster {
     quota: QuotaStatus,
     /// The last term in which a leader has responded.
     leader_term: Term,
+    /// The number of terms in which a leader has responded. As in etcd, the first leader counts.
     leader_changes: u64,
     /// The writes that `driver` is working on.
     writes: BTreeSet<CallId>,
+    /// The number of writes that the cluster did not confirm before their deadline or their cancellation.
     failed_writes: u64,
     probes: [Probe; 2],
     /// The URLs that a standalone gateway reports as those of the members.
@@ -220,19 +223,25 @@ impl Cluster {
         parts.collect::<String>().replace(char::is_control, " ")
     }
 
-    /// Returns the number of terms in which a leader has responded. As in etcd, the first leader counts.
-    pub(super) fn leader_changes(&self) -> u64 {
-        self.leader_changes
-    }
-
-    /// Returns the number of writes that the cluster did not confirm before their deadline or their cancellation.
-    pub(super) fn failed_writes(&self) -> u64 {
-        self.failed_writes
-    }
-
-    /// Returns the number of writes that wait for the cluster.
-    pub(super) fn pending_writes(&self) -> usize {
-        self.writes.len()
+    /// Adds the metrics about the cluster to `out`.
+    pub(super) fn write_metrics(&self, now: Instant, out: &mut Exposition) {
+        let help = "Requests that wait to be written to the nodes.";
+        out.gauge("kv_gateway_unsent_bytes", help, self.unsent_bytes());
+        let help = "1 if the cluster has a reachable leader.";
+        out.gauge("etcd_server_has_leader", help, usize::from(self.is_ready(now)));
+        out.family("gauge", "kv_gateway_slow_member", "1 for each member that the cluster reports as slow.");
+        for member in self.members_with(WarningKind::Slow) {
+            out.sample_of("member", member, 1);
+        }
+        let help = "Terms in which a leader has responded.";
+        out.counter("etcd_server_leader_changes_seen_total", help, self.leader_changes);
+        let help = "Writes that were not confirmed in time.";
+        out.counter("etcd_server_proposals_failed_total", help, self.failed_writes);
+        out.gauge("etcd_server_proposals_pending", "Writes that wait for the cluster.", self.writes.len());
+        out.gauge("etcd_server_quota_backend_bytes", "The cluster's quota.", self.quota.quota_bytes);
+        let help = "The data that counts towards the quota.";
+        out.gauge("etcd_mvcc_db_total_size_in_bytes", help, self.quota.live_bytes);
+        out.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", help, self.quota.live_bytes);
     }
 
     /// Returns the number of bytes of requests that wait to be written to the nodes.

@@ -35,15 +35,15 @@ mod succession;
 mod unary;
 mod watch;
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kvstore_client::nonblocking::{DEFAULT_TIMEOUT, Driver, Instant, Registration, TOKENS_PER_DRIVER};
-use kvstore_client::{Credential, Error, NodeId};
+use kvstore_client::{Credential, Error};
 use kvstore_core::types::account::Caller;
 use kvstore_core::wire::USUAL_REQUEST_BYTES;
 use kvstore_core::wire::client::WarningKind;
 use kvstore_net::Readiness;
+use kvstore_support::Exposition;
 use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
 use mio::Token;
 use rand::rngs::StdRng;
@@ -110,33 +110,6 @@ impl Default for Tuning {
             slow_call,
         }
     }
-}
-
-/// The state of the service, for the metrics page.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ServiceMetrics {
-    /// The number of watches.
-    pub watches: usize,
-    /// The number of streams that carry them.
-    pub watch_streams: usize,
-    /// The number of open unary calls.
-    pub calls_in_flight: usize,
-    /// The number of bytes of requests that wait to be written to the nodes.
-    pub unsent_bytes: usize,
-    /// Whether a leader has responded in the last 3 seconds.
-    pub has_leader: bool,
-    /// The number of terms in which a leader of the current cluster has responded.
-    pub leader_changes: u64,
-    /// The number of writes that the current cluster did not confirm before their deadline or their cancellation.
-    pub failed_writes: u64,
-    /// The number of writes that wait for the cluster.
-    pub pending_writes: usize,
-    /// What the cluster's keys, values and leases count towards its quota, in bytes.
-    pub live_bytes: u64,
-    /// The cluster's quota in bytes, or 0 until the gateway has learned it.
-    pub quota_bytes: u64,
-    /// The members that the cluster reports as slow.
-    pub slow_members: BTreeSet<NodeId>,
 }
 
 /// The handlers of all methods, and the client on which they run.
@@ -403,21 +376,17 @@ impl Service {
         corrupt.contains(&self.cluster.member()) || !corrupt.is_empty() && !self.cluster.is_ready(now)
     }
 
-    /// Returns the current values for the metrics page.
-    pub fn metrics(&self, now: Instant) -> ServiceMetrics {
-        ServiceMetrics {
-            watches: self.watches.watch_count(),
-            watch_streams: self.watches.stream_count(),
-            calls_in_flight: self.unary.len(),
-            unsent_bytes: self.cluster.unsent_bytes(),
-            has_leader: self.cluster.is_ready(now),
-            leader_changes: self.cluster.leader_changes(),
-            failed_writes: self.cluster.failed_writes(),
-            pending_writes: self.cluster.pending_writes(),
-            live_bytes: self.cluster.quota().live_bytes,
-            quota_bytes: self.cluster.quota().quota_bytes,
-            slow_members: self.cluster.members_with(WarningKind::Slow),
-        }
+    /// Returns the number of bytes of requests that wait to be written to the nodes.
+    pub fn unsent_bytes(&self) -> usize {
+        self.cluster.unsent_bytes()
+    }
+
+    /// Adds the metrics of the service and its cluster to `out`.
+    pub fn write_metrics(&self, now: Instant, out: &mut Exposition) {
+        out.gauge("kv_gateway_calls_in_flight", "Calls that wait for the cluster.", self.unary.len());
+        out.gauge("kv_gateway_watch_streams", "Open watch streams.", self.watches.stream_count());
+        out.gauge("kv_gateway_watches", "Watches on all streams.", self.watches.watch_count());
+        self.cluster.write_metrics(now, out);
     }
 }
 

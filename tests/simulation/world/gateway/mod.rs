@@ -179,7 +179,7 @@ impl Run<'_> {
         self.world.trace.speaker(Some((now, site)));
         let (due, outputs) = process.turn(now);
         self.world.trace.speaker(None);
-        let (unsent_bytes, has_exited) = (process.unsent_bytes(now), process.try_exit(now));
+        let (unsent_bytes, has_exited) = (process.unsent_bytes(), process.try_exit(now));
         self.world.launch(&[now]);
         self.check_buffers(gateway, unsent_bytes);
         self.schedule_turn(gateway, due.max(now + TURN_PAUSE));

@@ -148,8 +148,8 @@ impl Gateway {
         (self.service.turn(now, &mut self.outputs), std::mem::take(&mut self.outputs.0))
     }
 
-    pub(super) fn unsent_bytes(&self, now: Instant) -> usize {
-        self.service.metrics(now).unsent_bytes
+    pub(super) fn unsent_bytes(&self) -> usize {
+        self.service.unsent_bytes()
     }
 
     pub(super) fn shut_down(&mut self, now: Instant) {

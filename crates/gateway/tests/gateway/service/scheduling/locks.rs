@@ -39,12 +39,19 @@ impl Fixture {
     }
 
     fn watches(&self) -> usize {
-        self.service.metrics(self.clock.now()).watches
+        self.gauge("kv_gateway_watches")
+    }
+
+    fn gauge(&self, name: &str) -> usize {
+        let mut page = kvstore_support::Exposition::new("");
+        self.service.write_metrics(self.clock.now(), &mut page);
+        let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok();
+        page.finish().lines().find_map(value).expect("the gauge exists")
     }
 
     /// Runs until the service has a unary call, and then until it has none.
     fn finish_step(&mut self) -> Result<()> {
-        let calls = |fixture: &Self| fixture.service.metrics(fixture.clock.now()).calls_in_flight;
+        let calls = |fixture: &Self| fixture.gauge("kv_gateway_calls_in_flight");
         assert!(calls(self) > 0);
         self.run_until(|fixture| calls(fixture) == 0)
     }
