@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kvstore_client::nonblocking::{
-    CallId, Completion, Driver, Instant, Operation, Proof, RequestBody, Requester, ResponseBody,
+    CallId, Completion, Driver, Instant, Operation, RequestBody, Requester, ResponseBody,
 };
 use kvstore_client::{Error, NodeId, Rejection, Revision, Term};
 use kvstore_core::types::ClusterId;
-use kvstore_core::wire::client::users::ROOT;
 use kvstore_core::wire::client::{MemberList, QuotaStatus, Warning, WarningKind};
 use kvstore_core::wire::entry::MemberRole;
 use kvstore_core::wire::hello::MemberAddress;
@@ -52,14 +51,6 @@ impl NodeRequest {
                 Self::Other(RequestBody::Limited { max_bytes, body: Box::new(body) })
             }
             other => other,
-        }
-    }
-
-    /// Returns whether the request must reach the leader, as a write must.
-    fn is_for_leader(&self) -> bool {
-        match self {
-            Self::Write(_) => true,
-            Self::Other(body) => body.is_for_leader(),
         }
     }
 
@@ -281,21 +272,23 @@ impl Cluster {
         caller: Requester,
         request: NodeRequest,
     ) -> Result<Started, Error> {
-        let is_for_leader = request.is_for_leader();
-        let (route, is_write) = (request.route(), matches!(request, NodeRequest::Write(_)));
+        let route = request.route();
         let driver = self.driver_for(route).on_behalf_of(caller);
-        let id = match request {
-            NodeRequest::Write(operation) => driver.write(now, deadline, operation, None),
-            NodeRequest::Other(body) => driver.request(now, deadline, body),
-        }?;
-        self.writes.extend(is_write.then_some(id));
+        let (is_for_leader, id) = match request {
+            NodeRequest::Write(operation) => {
+                let id = driver.write(now, deadline, operation, None)?;
+                self.writes.insert(id);
+                (true, id)
+            }
+            NodeRequest::Other(body) => (body.is_for_leader(), driver.request(now, deadline, body)?),
+        };
         Ok(Started { id: RequestId(route, id), is_for_leader })
     }
 
     /// Abandons a request, as [`Driver::cancel`] does.
     pub(super) fn cancel(&mut self, RequestId(route, call): RequestId) {
         self.driver_for(route).cancel(call);
-        self.on_ended(RequestId(route, call), false);
+        self.on_ended(route, call, false);
     }
 
     /// Returns whether a node may still be working on a request that has failed or was cancelled.
@@ -329,13 +322,13 @@ impl Cluster {
     pub(super) fn next_finished(&mut self) -> Option<(RequestId, Result<Completion, Error>)> {
         [Route::Main, Route::Reader].into_iter().find_map(|route| {
             let (call, result) = self.driver_for(route).next_finished()?;
-            self.on_ended(RequestId(route, call), !result.as_ref().is_err_and(Error::is_transient));
+            self.on_ended(route, call, !result.as_ref().is_err_and(Error::is_transient));
             Some((RequestId(route, call), result))
         })
     }
 
     /// Counts a write as failed unless the cluster has applied or rejected it.
-    fn on_ended(&mut self, RequestId(route, call): RequestId, is_decided: bool) {
+    fn on_ended(&mut self, route: Route, call: CallId, is_decided: bool) {
         let is_write = route == Route::Main && self.writes.remove(&call);
         self.failed_writes += u64::from(is_write && !is_decided);
     }
@@ -503,12 +496,6 @@ impl Cluster {
             self.failing_since = Some(now);
         }
     }
-}
-
-/// Returns the requester for the gateway's own changes. While authentication is on, the nodes accept it only from their
-/// own process, or with a certificate for `root`.
-pub(super) fn as_root() -> Requester {
-    Requester::user(Proof::Certificate(ROOT.to_owned()))
 }
 
 /// Reduces a cluster id to the 64 bits that etcd's API has for it. Clients take 0 to mean that there is none.

@@ -1,5 +1,7 @@
 //! Conversions of keys, pairs and errors between etcd's API and the client's.
 
+use std::fmt::Display;
+
 use bytes::Bytes;
 use kvstore_client::{self as client, AuthError, Error, Rejection, StoreError, UnknownReason};
 
@@ -37,7 +39,6 @@ pub(super) fn key_value(pair: client::KeyValue) -> KeyValue {
 ///
 /// The code is never `Unknown`, after which Patroni may demote its primary.
 pub(super) fn status(error: &Error) -> Status {
-    let with_code = |code| with_text(code, error);
     match error {
         Error::Store(error) => store_status(*error),
         Error::NoLeader
@@ -50,7 +51,7 @@ pub(super) fn status(error: &Error) -> Status {
         Error::Rejected { reason: Rejection::NoSpace, .. } => Status::NO_SPACE,
         Error::Rejected { reason: Rejection::Forbidden, .. } => Status::PERMISSION_DENIED,
         Error::Rejected { reason: Rejection::Invalid | Rejection::Malformed, .. } => {
-            with_code(Code::INVALID_ARGUMENT)
+            with_text(Code::INVALID_ARGUMENT, error)
         }
         Error::Rejected { reason: Rejection::TooLarge, .. } => Status::REQUEST_TOO_LARGE,
         // The client's text would suggest a retry under the write's id, which etcd's API cannot express.
@@ -70,9 +71,9 @@ pub(super) fn status(error: &Error) -> Status {
         | Error::DifferentClusters { .. }
         | Error::SessionExpired
         | Error::OutcomeForgotten
-        | Error::Rejected { reason: Rejection::TransferFailed, .. } => with_code(Code::UNAVAILABLE),
+        | Error::Rejected { reason: Rejection::TransferFailed, .. } => with_text(Code::UNAVAILABLE, error),
         // The gateway makes no call that can fail in any other way.
-        _ => with_code(Code::INTERNAL),
+        _ => with_text(Code::INTERNAL, error),
     }
 }
 
@@ -93,7 +94,7 @@ pub(super) const LOG_IN_AGAIN: Status = Status {
     message: std::borrow::Cow::Borrowed("kvstore: invalid auth token; log in again"),
 };
 
-fn with_text(code: Code, error: &Error) -> Status {
+fn with_text(code: Code, error: impl Display) -> Status {
     Status::new(code, format!("kvstore: {error}"))
 }
 
@@ -114,9 +115,9 @@ fn store_status(error: StoreError) -> Status {
         StoreError::TooExpensive
         | StoreError::TooManyLeases { .. }
         | StoreError::TooManyWatches { .. }
-        | StoreError::ResultTooLarge => with_text(Code::RESOURCE_EXHAUSTED, &Error::Store(error)),
+        | StoreError::ResultTooLarge => with_text(Code::RESOURCE_EXHAUSTED, Error::Store(error)),
         // Any other rejection, such as `Following`, has no equivalent in etcd, and changed nothing.
-        _ => with_text(Code::FAILED_PRECONDITION, &Error::Store(error)),
+        _ => with_text(Code::FAILED_PRECONDITION, Error::Store(error)),
     }
 }
 
@@ -138,7 +139,7 @@ fn auth_status(error: AuthError) -> Status {
         AuthError::NoRootRole => Status::NO_ROOT_ROLE,
         AuthError::RootRequired | AuthError::EmptyRange => Status::INVALID_AUTH_MANAGEMENT,
         AuthError::InvalidRoleName => Status::ROLE_EMPTY,
-        AuthError::PasswordTooLong => Status::new(Code::INVALID_ARGUMENT, format!("kvstore: {error}")),
-        AuthError::TableFull => Status::new(Code::RESOURCE_EXHAUSTED, format!("kvstore: {error}")),
+        AuthError::PasswordTooLong => with_text(Code::INVALID_ARGUMENT, error),
+        AuthError::TableFull => with_text(Code::RESOURCE_EXHAUSTED, error),
     }
 }

@@ -41,7 +41,6 @@ pub(super) enum Handler {
     Applied {
         method: WriteMethod,
         pager: Pager,
-        request_bytes: usize,
     },
     LeaseTimeToLive {
         id: LeaseId,
@@ -217,10 +216,10 @@ impl Handler {
         matches!(self, Self::Write { operation: Operation::Txn(txn), .. } if kv::returns_pairs(txn))
     }
 
-    /// Estimates the memory that the request takes, in bytes.
+    /// Estimates the memory that the request of a new call takes, in bytes.
     pub(super) fn request_bytes(&self) -> usize {
         match self {
-            Self::Read { request_bytes, .. } | Self::Applied { request_bytes, .. } => *request_bytes,
+            Self::Read { request_bytes, .. } => *request_bytes,
             Self::Write { operation: Operation::Txn(txn), .. } => txn_bytes(txn),
             Self::Write { operation, .. } => operation.payload_bytes(),
             _ => 0,
@@ -361,7 +360,7 @@ impl Handler {
             &mut Self::Write { method, ref operation } => match Pager::after_write(operation, result?)? {
                 ControlFlow::Break(whole) => Ok(Some(whole)),
                 ControlFlow::Continue(pager) => {
-                    *self = Self::Applied { method, pager, request_bytes: self.request_bytes() };
+                    *self = Self::Applied { method, pager };
                     Ok(None)
                 }
             },

@@ -120,8 +120,7 @@ impl Class {
             // A response has at most about 3 MiB, so a connection that stops reading is sent about 96 MiB more by
             // this lane, and 120 MiB by those for writes with scans.
             Self::WriteWithPairs => Lane::new(128, 32),
-            Self::ReadWithFewScans => Lane::new(64, 32),
-            Self::WriteWithFewScans => Lane::new(64, 32),
+            Self::ReadWithFewScans | Self::WriteWithFewScans => Lane::new(64, 32),
             // A node runs these one at a time if they are expensive, so more would only wait there.
             Self::ReadWithManyScans | Self::WriteWithManyScans => Lane::new(16, 8),
             // The leader accepts one waiting login from each connection. It checks a login even if its caller has
@@ -249,7 +248,7 @@ impl UnaryCalls {
                 if self.calls.get(&key).is_some_and(|call| matches!(call.stage, Stage::Blocked(_))) {
                     let mut call = self.take(key);
                     call.deadline = deadline(&call.head, turn.now);
-                    self.enqueue(key, call);
+                    self.put(key, call, Stage::Queued);
                 }
             }
             Input::RequestsEnded => {}
@@ -284,12 +283,11 @@ impl UnaryCalls {
         // A member has no other node to try, so one failed probe shows that a linearizable attempt would only wait.
         let is_cut_off = cluster.local.is_some() && cluster.is_failing() && !head.requires_leader;
         let is_stale = (is_leaderless || is_cut_off) && handler.is_serializable();
-        let (stage, class) = (Stage::Queued, Class::of(&handler, cost));
         let call = Call {
+            class: Class::of(&handler, cost),
             head,
             handler,
-            stage,
-            class,
+            stage: Stage::Queued,
             own_class: None,
             deadline,
             is_stale,
@@ -302,7 +300,7 @@ impl UnaryCalls {
             _permits,
             result_permit,
         };
-        self.put(key, Box::new(call));
+        self.put(key, Box::new(call), Stage::Queued);
         Ok(())
     }
 
@@ -328,7 +326,7 @@ impl UnaryCalls {
             }
             let needs_capacity = call.class == Class::LargeRead || call.handler.is_write_with_pairs();
             if needs_capacity && !out.has_capacity(key) {
-                self.block(now, key, call);
+                self.put(key, call, Stage::Blocked(now));
                 continue;
             }
             // A read with many scans could keep the place for too long.
@@ -350,9 +348,8 @@ impl UnaryCalls {
             requester.needs_root |= matches!(call.handler, Handler::Disarm);
             match cluster.start(now, deadline, requester, call.request(cluster)) {
                 Ok(started) => {
-                    call.stage = Stage::Started(started);
                     call.started_at = now;
-                    self.put(key, call);
+                    self.put(key, call, Stage::Started(started));
                 }
                 Err(error) => out.finish(key, Err(call.handler.failure(convert::status(&error)))),
             }
@@ -392,16 +389,16 @@ impl UnaryCalls {
                 }
                 self.lanes[call.class as usize].on_result(result_bytes);
                 if is_large_read && !turn.out.has_capacity(key) {
-                    return self.block(turn.now, key, call);
+                    return self.put(key, call, Stage::Blocked(turn.now));
                 }
             }
             Err(Error::Store(StoreError::ResultTooLarge)) if call.class.is_small_read() => {
                 call.class = Class::LargeRead;
-                return self.enqueue(key, call);
+                return self.put(key, call, Stage::Queued);
             }
             Err(error) if error.is_transient() && call.may_fall_back() && turn.now < call.deadline => {
                 call.is_stale = !call.is_stale;
-                return self.enqueue(key, call);
+                return self.put(key, call, Stage::Queued);
             }
             Err(_) => {}
         }
@@ -413,8 +410,8 @@ impl UnaryCalls {
             Ok(Some(response)) => turn.out.respond(key, response, call.result_permit),
             // Unlike a page, a further round is no progress, so it does not move the deadline.
             Ok(None) if let Handler::ChangeMember(change) = &call.handler => {
-                call.stage = if change.is_waiting() { Stage::Paused } else { Stage::Queued };
-                self.put(key, call);
+                let stage = if change.is_waiting() { Stage::Paused } else { Stage::Queued };
+                self.put(key, call, stage);
             }
             Ok(None) => {
                 if let Some(part) = call.handler.take_part() {
@@ -426,7 +423,7 @@ impl UnaryCalls {
                     return turn.out.finish(key, Err(call.handler.failure(status)));
                 }
                 call.deadline = deadline(&call.head, turn.now);
-                self.enqueue(key, call);
+                self.put(key, call, Stage::Queued);
             }
             Err(status) => turn.out.finish(key, Err(status)),
         }
@@ -567,17 +564,8 @@ impl UnaryCalls {
         }
     }
 
-    fn enqueue(&mut self, key: CallKey, mut call: Box<Call>) {
-        call.stage = Stage::Queued;
-        self.put(key, call);
-    }
-
-    fn block(&mut self, now: Instant, key: CallKey, mut call: Box<Call>) {
-        call.stage = Stage::Blocked(now);
-        self.put(key, call);
-    }
-
-    fn put(&mut self, key: CallKey, call: Box<Call>) {
+    fn put(&mut self, key: CallKey, mut call: Box<Call>, stage: Stage) {
+        call.stage = stage;
         let lane = &mut self.lanes[call.class as usize];
         match call.stage {
             Stage::Queued => lane.add_queued(call.head.caller, key),

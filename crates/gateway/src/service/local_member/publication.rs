@@ -3,14 +3,15 @@
 
 use std::time::Duration;
 
-use kvstore_client::nonblocking::{DEFAULT_TIMEOUT, Instant, RequestBody, ResponseBody};
+use kvstore_client::nonblocking::{DEFAULT_TIMEOUT, Instant, Proof, RequestBody, Requester, ResponseBody};
 use kvstore_client::{Error, Rejection};
 use kvstore_core::wire::client::Operation;
+use kvstore_core::wire::client::users::ROOT;
 use kvstore_core::wire::entry::MAX_METADATA_BYTES;
 use prost::Message;
 
 use super::{Change, LocalMember, MAX_PEER_URL_BYTES};
-use crate::service::cluster::{Cluster, NodeRequest, RequestId, as_root};
+use crate::service::cluster::{Cluster, NodeRequest, RequestId};
 
 /// The pause after a conflict. It is short because the members of a new cluster all publish at the same time.
 const CONFLICT_PAUSE: Duration = Duration::from_millis(5);
@@ -51,7 +52,9 @@ impl Publication {
             let change = self.change.get_or_insert_with(|| Change::publish(cluster.member()));
             let request =
                 self.history_request.clone().unwrap_or_else(|| NodeRequest::Other(change.request()));
-            let started = cluster.start(now, now + DEFAULT_TIMEOUT, as_root(), request);
+            // The node accepts this claim without a certificate, because it comes from its own process.
+            let root = Requester::user(Proof::Certificate(ROOT.to_owned()));
+            let started = cluster.start(now, now + DEFAULT_TIMEOUT, root, request);
             self.started = Some(started.expect("the attributes are within the limits").id);
             self.due = Instant::MAX;
         }

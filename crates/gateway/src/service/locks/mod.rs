@@ -133,7 +133,7 @@ impl Locks {
         while let Some(key) = self.changed.pop_first() {
             self.pass_to_step(key, Input::Cancelled, unary, watches, turn);
             let call = self.calls.get_mut(&key).expect("a changed call exists");
-            let Some((method, requests)) = call.recipe.requests() else {
+            let Some(requests) = call.recipe.requests() else {
                 if self.leaving.get(call.recipe.key()) == Some(&key) {
                     self.leaving.remove(call.recipe.key());
                 }
@@ -145,7 +145,7 @@ impl Locks {
             if is_blocked || call.starts_at.take_if(|start| *start <= turn.now).is_none() {
                 continue;
             }
-            let mut head = CallHead { method, ..call.head.clone() };
+            let mut head = CallHead { method: requests[0].method(), ..call.head.clone() };
             if call.recipe.leaves_as_root {
                 head.token = None;
                 head.common_name = Some(ROOT.into());

@@ -141,13 +141,12 @@ impl Recipe {
         [&self.name, format!("/{sign}{:x}", self.lease.unsigned_abs()).as_bytes()].concat().into()
     }
 
-    /// Returns the method and the requests of the current step, or `None` if no step is left.
-    pub(super) fn requests(&self) -> Option<(Method, Vec<Request>)> {
+    /// Returns the requests of the current step, which all have the same method, or `None` if no step is left.
+    pub(super) fn requests(&self) -> Option<Vec<Request>> {
         let (key, token) = (self.key.clone(), self.token);
         let exists = || Compare { create_revision: Some(token), ..compare(&key, CompareTarget::Create) };
-        let txn = |compare, success, failure| {
-            (Method::Txn, vec![TxnRequest { compare: vec![compare], success, failure }.into()])
-        };
+        let txn =
+            |compare, success, failure| vec![TxnRequest { compare: vec![compare], success, failure }.into()];
         let put = PutRequest {
             key: key.clone(),
             value: self.value.clone(),
@@ -161,7 +160,7 @@ impl Recipe {
         };
         Some(match &self.step {
             Step::GrantLease => {
-                (Method::LeaseGrant, vec![LeaseGrantRequest { ttl: DEFAULT_TTL, id: 0 }.into()])
+                vec![LeaseGrantRequest { ttl: DEFAULT_TTL, id: 0 }.into()]
             }
             Step::Join => {
                 let get = RangeRequest { key: key.clone(), keys_only: true, ..Default::default() };
@@ -175,31 +174,31 @@ impl Recipe {
             // The first revision has no keys, so the bound is never 0, which would mean none.
             Step::ReadPosition => txn(exists(), vec![range_op(self.newest(token - 1))], vec![]),
             Step::Wait { predecessor, after } => {
-                (Method::Watch, vec![deletion(&key, *after), deletion(predecessor, *after)])
+                vec![deletion(&key, *after), deletion(predecessor, *after)]
             }
-            Step::FindDeletion => (Method::Watch, vec![deletion(&key, self.written)]),
+            Step::FindDeletion => vec![deletion(&key, self.written)],
             &Step::ReadPastPosition { deleted } => {
-                (Method::Range, vec![RangeRequest { revision: deleted, ..self.newest(token - 1) }.into()])
+                vec![RangeRequest { revision: deleted, ..self.newest(token - 1) }.into()]
             }
             Step::Leave => {
                 let is_last_write =
                     Compare { mod_revision: Some(self.written), ..compare(&key, CompareTarget::Mod) };
                 txn(is_last_write, vec![self.unless_granted(delete_op(delete))], vec![])
             }
-            Step::Unlock => (Method::DeleteRange, vec![delete.into()]),
+            Step::Unlock => vec![delete.into()],
             Step::Proclaim => txn(exists(), vec![put_op(put)], vec![]),
             Step::Resign => txn(exists(), vec![delete_op(delete)], vec![]),
             Step::ReadLeader => {
                 let sort_order = SortOrder::Ascend as i32;
-                (Method::Range, vec![RangeRequest { sort_order, keys_only: false, ..self.newest(0) }.into()])
+                vec![RangeRequest { sort_order, keys_only: false, ..self.newest(0) }.into()]
             }
             Step::AwaitLeader { after } => {
                 let (key, range_end) = self.queue();
                 let queue = WatchCreateRequest { key, range_end, ..Default::default() };
-                (Method::Watch, vec![watch(*after, queue)])
+                vec![watch(*after, queue)]
             }
             Step::FollowLeader { after } => {
-                (Method::Watch, vec![watch(*after, WatchCreateRequest { key, ..Default::default() })])
+                vec![watch(*after, WatchCreateRequest { key, ..Default::default() })]
             }
             Step::Done => return None,
         })

@@ -95,7 +95,7 @@ impl Store {
 
     /// Serves the next request of the recipe's step, or else one of its watches.
     fn serve(&mut self, recipe: &Recipe, is_reversed: bool) -> Option<Result<Response, Status>> {
-        match recipe.requests().unwrap().1.get(self.watches.len()) {
+        match recipe.requests().unwrap().get(self.watches.len()) {
             Some(Request::Txn(txn)) => Some(self.txn(txn)),
             Some(Request::Watch(watch)) => Some(Ok(self.watch(watch.create_request.as_ref().unwrap()))),
             Some(other) => panic!("{other:?}"),
