@@ -1,14 +1,14 @@
 //! One caller's connection: moves bytes between its socket and its protocol.
 
 use std::io;
-use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::os::fd::AsFd;
 use std::rc::Rc;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::{Account, Caller, Certified};
 use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_net::tls::{Credential, FIRST_BYTE, Tls};
+use kvstore_net::tls::{FIRST_BYTE, Tls};
 use kvstore_net::{Readiness, Socket, Stream, TcpSocket};
 
 use super::limits::{FIRST_BYTES_TIMEOUT, READING_BYTES, READING_TIME, REQUEST_TIMEOUT};
@@ -42,7 +42,7 @@ enum Phase {
 pub(super) struct Connection {
     id: u64,
     /// The caller, once the protocol is known. Until then, all connections count as one caller.
-    caller: Caller,
+    pub(super) caller: Caller,
     /// The caller's address and port, unless it reset the connection before it was accepted.
     pub(super) peer: Option<SocketAddr>,
     stream: Stream<TcpSocket>,
@@ -56,8 +56,9 @@ pub(super) struct Connection {
     /// The time until which the caller counts as reading, and the bytes that it has taken since that was set.
     reading: (Instant, usize),
     /// Whether the caller has shown a certificate that was accepted.
-    is_authenticated: bool,
-    is_accepted: bool,
+    pub(super) is_authenticated: bool,
+    /// Whether the listener has accepted the caller, with a certificate or because it requires none.
+    pub(super) is_accepted: bool,
     /// The traffic since the last call of `report_traffic`.
     traffic: Traffic,
 }
@@ -82,28 +83,10 @@ impl Connection {
         }
     }
 
-    pub(super) fn caller(&self) -> Caller {
-        self.caller
-    }
-
-    /// Returns the caller's host, if it is known.
-    pub(super) fn address(&self) -> Option<IpAddr> {
-        Some(self.peer?.ip().to_canonical())
-    }
-
     /// Adds the traffic since the last call to `total`.
     pub(super) fn report_traffic(&mut self, total: &mut Traffic) {
         total.received += std::mem::take(&mut self.traffic.received);
         total.sent += std::mem::take(&mut self.traffic.sent);
-    }
-
-    pub(super) fn is_authenticated(&self) -> bool {
-        self.is_authenticated
-    }
-
-    /// Returns whether the listener has accepted the caller, with a certificate or because it requires none.
-    pub(super) fn is_accepted(&self) -> bool {
-        self.is_accepted
     }
 
     /// Returns whether the caller's certificate is no longer accepted.
@@ -128,13 +111,7 @@ impl Connection {
     }
 
     /// Reads from the socket at most once, so that no caller can occupy a turn.
-    pub(super) fn read(
-        &mut self,
-        now: Instant,
-        buffer: &mut [u8],
-        shared: &Rc<Shared>,
-        listener: Option<&Credential>,
-    ) -> io::Result<()> {
+    pub(super) fn read(&mut self, now: Instant, buffer: &mut [u8], shared: &Rc<Shared>) -> io::Result<()> {
         if self.stream.tls().is_some_and(Tls::is_greeted) {
             return self.stream.respond_to_hello();
         }
@@ -148,9 +125,9 @@ impl Connection {
         }
         if std::mem::take(&mut self.may_start_tls)
             && self.stream.input.starts_with(&[FIRST_BYTE])
-            && let Some(listener) = listener
+            && let Some(tls) = &shared.tls
         {
-            self.stream.secure(listener.accept())?;
+            self.stream.secure(tls.accept())?;
         }
         // A TLS record may be incomplete, or hold no data.
         if self.stream.input.is_empty() {

@@ -7,7 +7,6 @@ use std::rc::Rc;
 use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
 use kvstore_core::types::account::{Account, Caller};
-use kvstore_net::tls::Credential;
 use kvstore_net::{Readiness, Stream, TcpSocket};
 use kvstore_support::{Exposition, RateLimitedLog};
 
@@ -128,9 +127,8 @@ impl Connections {
         if self.unauthenticated.len() >= MAX_UNAUTHENTICATED.min(self.quota.max() / 2)
             && let Some(&oldest) = self.unauthenticated.first()
         {
-            self.evicted += 1;
             self.log_rejection(now, oldest, "too many connections have not shown an accepted certificate");
-            self.close(now, oldest);
+            self.evict(now, oldest);
         }
         let passed = self.shared.node_connections.as_ref().map_or(0, NodeConnections::open);
         if self.entries.len() + passed >= self.quota.max() {
@@ -143,7 +141,7 @@ impl Connections {
                 ),
             );
             let Some(&(_, oldest)) = self.idle.first() else { return };
-            self.close(now, oldest);
+            self.remove(now, oldest);
         }
         // Otherwise a slow caller would drain several MiB from the kernel unseen, and appear to read nothing.
         if let Err(error) = stream.socket().limit_unsent() {
@@ -212,7 +210,7 @@ impl Connections {
             let Some(id) = self.handshakes.pop_front() else { return };
             if let Some(entry) = self.schedule(id) {
                 entry.is_queued = false;
-                self.read_now(now, id, None);
+                self.read_now(now, id);
             }
         }
     }
@@ -224,19 +222,21 @@ impl Connections {
         if !untrusted.is_empty() {
             log::info!("closing {} connections after a revocation or the removal of a CA", untrusted.len());
         }
-        untrusted.into_iter().for_each(|id| self.close(now, id));
-    }
-
-    /// Reads from a connection, unless it must wait for a step of its handshake.
-    pub(super) fn read(&mut self, now: Instant, id: u64, tls: Option<&Credential>) {
-        if self.entries.get(&id).is_some_and(|entry| !entry.connection.awaits_handshake_step()) {
-            self.read_now(now, id, tls);
+        for id in untrusted {
+            self.remove(now, id);
         }
     }
 
-    fn read_now(&mut self, now: Instant, id: u64, tls: Option<&Credential>) {
+    /// Reads from a connection, unless it must wait for a step of its handshake.
+    pub(super) fn read(&mut self, now: Instant, id: u64) {
+        if self.entries.get(&id).is_some_and(|entry| !entry.connection.awaits_handshake_step()) {
+            self.read_now(now, id);
+        }
+    }
+
+    fn read_now(&mut self, now: Instant, id: u64) {
         if let Some(entry) = self.entries.get_mut(&id) {
-            let result = entry.connection.read(now, &mut self.read_buffer, &self.shared, tls);
+            let result = entry.connection.read(now, &mut self.read_buffer, &self.shared);
             self.close_after_error(now, id, result);
         }
     }
@@ -287,7 +287,7 @@ impl Connections {
 
     /// Returns whether the large responses of a connection must wait for memory.
     fn must_wait(&self, id: u64) -> bool {
-        let is_spared = |entry: &Entry| self.spared.contains(&entry.connection.caller().client);
+        let is_spared = |entry: &Entry| self.spared.contains(&entry.connection.caller.client);
         self.held_bytes >= self.max_held_bytes()
             || self.held_bytes >= self.budget_bytes
                 && self.entries.get(&id).is_some_and(|entry| is_spared(entry))
@@ -299,15 +299,18 @@ impl Connections {
     }
 
     fn method(&mut self, call: CallKey) -> Option<Method> {
-        self.entries.get_mut(&call.connection)?.connection.protocol()?.method(call.number)
+        self.protocol(call.connection)?.method(call.number)
+    }
+
+    /// Returns a connection's protocol. Use [`with_protocol`](Self::with_protocol) for anything that creates output.
+    fn protocol(&mut self, id: u64) -> Option<&mut (dyn Protocol + 'static)> {
+        self.entries.get_mut(&id)?.connection.protocol()
     }
 
     /// Writes the output of the whole turn, and then enforces the memory budget.
     pub(super) fn end_turn(&mut self, now: Instant) {
         for id in std::mem::take(&mut self.scheduled) {
-            if let Some(reason) =
-                self.entries.get_mut(&id).and_then(|entry| entry.connection.protocol()?.take_rejection())
-            {
+            if let Some(reason) = self.protocol(id).and_then(Protocol::take_rejection) {
                 self.log_rejection(now, id, &reason);
             }
             let Some(entry) = self.entries.get_mut(&id) else { continue };
@@ -345,14 +348,13 @@ impl Connections {
         }
         let stalled_at = entry.large_progress.map_or(Instant::MAX, |(_, at)| at);
         if stalled_at <= now {
-            self.evicted += 1;
             let reason = format!(
                 "it read less than {} KiB of a large response in {} s",
                 READING_BYTES >> 10,
                 STALL_TIMEOUT.as_secs()
             );
             self.log_rejection(now, id, &reason);
-            return self.close(now, id);
+            return self.evict(now, id);
         }
 
         if let Some(since) = entry.idle_since.take_if(|_| entry.has_been_busy) {
@@ -366,7 +368,7 @@ impl Connections {
             self.idle.insert((now, id));
         }
 
-        if entry.connection.is_accepted() {
+        if entry.connection.is_accepted {
             self.unauthenticated.remove(&id);
         }
         if entry.connection.awaits_handshake_step() && !std::mem::replace(&mut entry.is_queued, true) {
@@ -399,7 +401,7 @@ impl Connections {
         // Rank each connection by what its client holds once all of that client's larger connections are closed.
         let mut totals = BTreeMap::new();
         for (bytes, id) in &mut holders {
-            let total = totals.entry(self.entries[id].connection.caller().client).or_insert(0);
+            let total = totals.entry(self.entries[id].connection.caller.client).or_insert(0);
             *total += *bytes;
             *bytes = *total;
         }
@@ -414,11 +416,10 @@ impl Connections {
                 reading_bytes += self.entries[&id].held_bytes;
                 readers.push(id);
             } else {
-                self.close(now, id);
-                self.evicted += 1;
+                self.evict(now, id);
             }
         }
-        self.spared = readers.iter().map(|id| self.entries[id].connection.caller().client).collect();
+        self.spared = readers.iter().map(|id| self.entries[id].connection.caller.client).collect();
         self.all_waiting_since =
             (self.held_bytes >= self.max_held_bytes()).then(|| self.all_waiting_since.unwrap_or(now));
         let max_bytes = match self.all_waiting_since {
@@ -428,8 +429,7 @@ impl Connections {
         };
         for id in readers {
             if self.held_bytes >= max_bytes {
-                self.close(now, id);
-                self.evicted += 1;
+                self.evict(now, id);
             }
         }
         self.over_budget_since = (self.held_bytes >= self.budget_bytes).then_some(now);
@@ -455,7 +455,7 @@ impl Connections {
                 }
                 None => log::debug!("closing connection {id}: {error}"),
             }
-            self.close(now, id);
+            self.remove(now, id);
         }
     }
 
@@ -463,16 +463,19 @@ impl Connections {
     /// limit recognises a caller that reconnects.
     fn log_rejection(&mut self, now: Instant, id: u64, reason: &str) {
         let Some(Entry { connection, .. }) = self.entries.get(&id).map(Box::as_ref) else { return };
-        let caller =
-            connection.address().map_or("an unknown address".to_owned(), |address| address.to_string());
+        let caller = connection
+            .peer
+            .map_or("an unknown address".to_owned(), |peer| peer.ip().to_canonical().to_string());
         let line = format!("rejected a caller at {caller}: {}", reason.replace(char::is_control, " "));
-        match connection.is_authenticated() {
+        match connection.is_authenticated {
             true => self.log.warn(now, line),
             false => self.log.warn_of_unauthenticated(now, line),
         }
     }
 
-    fn close(&mut self, now: Instant, id: u64) {
+    /// Closes a connection to stay within a limit.
+    fn evict(&mut self, now: Instant, id: u64) {
+        self.evicted += 1;
         self.remove(now, id);
     }
 
@@ -609,15 +612,11 @@ impl Output for TurnOutput<'_> {
 
     fn has_own_capacity(&mut self, call: CallKey) -> bool {
         // This does not schedule the connection, because it creates no output.
-        let protocol =
-            self.connections.entries.get_mut(&call.connection).and_then(|entry| entry.connection.protocol());
-        protocol.is_some_and(|protocol| protocol.has_capacity(call.number))
+        self.connections.protocol(call.connection).is_some_and(|protocol| protocol.has_capacity(call.number))
     }
 
     fn is_full(&mut self, call: CallKey) -> bool {
-        let protocol =
-            self.connections.entries.get_mut(&call.connection).and_then(|entry| entry.connection.protocol());
-        protocol.is_some_and(|protocol| protocol.is_full(call.number))
+        self.connections.protocol(call.connection).is_some_and(|protocol| protocol.is_full(call.number))
     }
 
     fn is_reading(&mut self, call: CallKey) -> bool {

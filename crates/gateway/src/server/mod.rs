@@ -17,7 +17,7 @@ mod pieces;
 mod probes;
 pub mod protocol;
 mod routes;
-pub mod tls;
+mod tls;
 
 use std::cell::OnceCell;
 use std::io;
@@ -98,8 +98,6 @@ pub struct Server {
     /// The ids for new connections. None is reused.
     ids: RangeFrom<u64>,
     node: Option<Box<dyn LocalNode>>,
-    /// The listener's certificate, or `None` if it serves plain text.
-    tls: Option<Credential>,
     /// The [`generation`] at which the certificates of the open connections were last checked.
     tls_generation: u64,
     /// The credential for the nodes.
@@ -136,6 +134,7 @@ impl Server {
 
         let max_connections = config.service.limits.get(Limit::Connections).min(for_callers as usize);
         let shared = Rc::new(Shared {
+            tls: config.listen_tls,
             hosts: config.hosts,
             no_unrequested_progress: config.no_unrequested_progress,
             max_streams: config.max_streams,
@@ -154,7 +153,6 @@ impl Server {
         };
         let registration = Registration { registry, first_token: SERVICE_TOKENS };
         Ok(Self {
-            tls: config.listen_tls,
             tls_generation: generation(),
             credential: config.service.tls.clone(),
             service: Service::new(config.service, registration, rand::random(), clock.now())?,
@@ -259,7 +257,7 @@ impl Server {
         self.advance_tls(now);
         let accept_due = self.accept(now);
         for id in self.connections.begin_turn(now) {
-            self.connections.read(now, id, self.tls.as_ref());
+            self.connections.read(now, id);
             self.deliver(now, id);
             self.pass_to_node(now, id);
         }
@@ -300,7 +298,7 @@ impl Server {
             listener.accept(now, &mut self.ids, |id, socket| {
                 let mut stream = Stream::connected(socket);
                 if security == Security::Tls {
-                    let tls = self.tls.as_ref().expect("an endpoint with TLS has a certificate");
+                    let tls = self.shared.tls.as_ref().expect("an endpoint with TLS has a certificate");
                     stream.secure(tls.accept()).expect("no input has been read that could be invalid");
                 }
                 match kind {
@@ -368,8 +366,8 @@ impl Server {
         let expiry = |credential: &Option<Credential>| Some(credential.as_ref()?.first_to_expire()?.expires);
         let certificates = [
             ("client", expiry(&self.credential)),
-            ("listener", expiry(&self.tls)),
-            ("ca", self.tls.iter().flat_map(Credential::cas).map(|ca| ca.expires).min()),
+            ("listener", expiry(&self.shared.tls)),
+            ("ca", self.shared.tls.iter().flat_map(Credential::cas).map(|ca| ca.expires).min()),
         ];
         let mut page = Exposition::new("");
         page.family("gauge", "kv_gateway_build_info", "The version of the gateway.");

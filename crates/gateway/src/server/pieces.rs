@@ -18,7 +18,6 @@ const MAX_WHOLE_BYTES: usize = 4 << 20;
 const PIECE_BYTES: usize = 128 << 10;
 
 /// A list in a response, with everything between it and the previous list.
-#[derive(Debug)]
 struct Section {
     head: Vec<u8>,
     list: List,
@@ -28,7 +27,6 @@ struct Section {
     has_begun: bool,
 }
 
-#[derive(Debug)]
 enum List {
     Pairs(VecDeque<KeyValue>),
     Events(SharedEvents),
@@ -45,7 +43,7 @@ impl Section {
 }
 
 /// The rest of a large response. Its pieces are never empty, and together they equal the encoding of the whole.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Pieces {
     sections: VecDeque<Section>,
     /// The encoded fields after the last section, until the last piece.
@@ -107,7 +105,9 @@ impl Pieces {
         let mut lists = lists.into_iter();
         for between in text.split(&marker) {
             self.tail = between.into();
-            lists.next().into_iter().for_each(|pairs| self.add_pairs(pairs, None));
+            if let Some(pairs) = lists.next() {
+                self.add_pairs(pairs, None);
+            }
         }
     }
 

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use bytes::BytesMut;
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::{Caller, Certified};
+use kvstore_net::tls::Credential;
 use kvstore_support::http1;
 
 use super::grpc::GrpcProtocol;
@@ -24,6 +25,8 @@ pub const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The state that all connections share.
 #[derive(Debug, Default)]
 pub struct Shared {
+    /// The listener's certificate, or `None` if it serves plain text.
+    pub tls: Option<Credential>,
     /// The names that the `Host` header may hold besides loopback names, or `None` to accept any name.
     pub hosts: Option<Vec<String>>,
     /// Whether only the watches that ask for progress notifications get them.

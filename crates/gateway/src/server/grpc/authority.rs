@@ -42,7 +42,6 @@ const HUFFMAN_AUTHORITY: &[u8] = &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7
 pub(super) type FrameError = (Reason, &'static str);
 
 /// Rewrites the header blocks of one connection, and copies all its other bytes.
-#[derive(Debug)]
 pub(super) struct AuthorityFilter {
     /// The number of bytes to copy before the next frame begins.
     to_copy: usize,
@@ -55,7 +54,7 @@ pub(super) struct AuthorityFilter {
     authorities: u128,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 struct FrameHead {
     length: usize,
     kind: u8,
@@ -64,7 +63,6 @@ struct FrameHead {
 }
 
 /// A HEADERS frame, and the CONTINUATION frames after it.
-#[derive(Debug)]
 struct Block {
     first: FrameHead,
     /// The payloads, without padding and priority. `h2` ignores priorities.

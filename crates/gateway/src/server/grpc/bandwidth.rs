@@ -16,14 +16,14 @@ const BULK_BYTES: usize = 16 << 10;
 const MAX_DELAY: Duration = Duration::from_millis(100);
 
 /// The bandwidth ping of one connection that `h2` has not been given yet.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct DelayedPing {
     state: State,
     /// The bytes of output since the last ping was released.
     sent_bytes: usize,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum State {
     #[default]
     Absent,

@@ -19,7 +19,6 @@ use crate::server::metrics::CallTimer;
 ///
 /// Data is moved from `h2` to `inbox` as soon as it arrives, where it can be counted and costs nothing per
 /// frame. Back-pressure comes from withholding the stream's flow-control window instead.
-#[derive(Debug)]
 pub(super) struct Call {
     pub(super) method: Method,
     pub(super) timer: CallTimer,

@@ -30,7 +30,6 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Invariants: `inbox_bytes`, `upload_bytes`, `in_flight`, `in_flight_bytes` and `waiter_bytes` are sums over `open`.
 /// `uploads`, `waiting` and `stalled` hold only open calls. A call that could make progress is in one of those three, in
 /// `ready` or in the signal's woken list, so no step looks at all calls.
-#[derive(Debug)]
 pub(super) struct Calls {
     shared: Rc<Shared>,
     signal: Arc<ConnectionSignal>,

@@ -22,7 +22,7 @@ const OUTPUT_BYTES: usize = 64 << 10;
 const FRAME_OVERHEAD_BYTES: usize = 256;
 
 /// The bytes on their way to and from `h2`.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Buffers {
     pub(super) input: BytesMut,
     pub(super) output: Vec<u8>,
@@ -35,7 +35,6 @@ impl Buffers {
 }
 
 /// The socket that `h2` sees. It wakes nothing: the owner polls `h2` after it has changed the buffers.
-#[derive(Debug)]
 pub(super) struct Pipe(pub(super) Rc<RefCell<Buffers>>);
 
 impl AsyncRead for Pipe {
@@ -76,7 +75,7 @@ impl AsyncWrite for Pipe {
 }
 
 /// What `h2` reports about one connection. Only one thread uses it, but a `Waker` must be thread-safe.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct ConnectionSignal {
     woken: Mutex<Vec<u64>>,
     unsent: AtomicUsize,
@@ -103,7 +102,6 @@ impl ConnectionSignal {
 }
 
 /// What `h2` reports about one call. It is also the call's waker.
-#[derive(Debug)]
 pub(super) struct CallSignal {
     number: u64,
     connection: Arc<ConnectionSignal>,
@@ -132,7 +130,6 @@ impl Wake for CallSignal {
 }
 
 /// A response that counts as unsent until `h2` drops it. `h2` itself queues any amount of data.
-#[derive(Debug)]
 pub(super) struct CountedBuffer {
     bytes: Outgoing,
     /// The bytes that the response counts as.

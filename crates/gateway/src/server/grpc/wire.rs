@@ -132,7 +132,6 @@ pub(super) fn trailers(error: Option<&Status>) -> HeaderMap {
 }
 
 /// The unsent part of a response. Invariant: `piece` has bytes left unless `remaining` is 0.
-#[derive(Debug)]
 pub(super) struct Outgoing {
     piece: Cursor<Vec<u8>>,
     rest: Option<Box<Pieces>>,

@@ -27,7 +27,6 @@ use crate::call::{CallHead, Encoding, Input, SharedResponse};
 const SLOT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What a request asks for.
-#[derive(Debug)]
 enum Target {
     Call(Method),
     Page(Page),
@@ -36,7 +35,6 @@ enum Target {
 }
 
 /// One request and its response.
-#[derive(Debug)]
 struct Exchange {
     number: u64,
     target: Target,
@@ -60,7 +58,6 @@ struct Exchange {
 }
 
 /// The server side of one HTTP/1.1 connection.
-#[derive(Debug)]
 pub(super) struct JsonProtocol {
     shared: Rc<Shared>,
     caller: Caller,
@@ -174,7 +171,7 @@ impl JsonProtocol {
                 .shared
                 .node_connections
                 .as_ref()
-                .is_some_and(|node_connections| node_connections.check(self.caller.client).is_ok())
+                .is_some_and(|node| node.check(self.caller.client).is_ok())
     }
 
     fn check_host(&self, head: &Head) -> Result<(), Status> {
@@ -462,9 +459,9 @@ impl Protocol for JsonProtocol {
         if let Some(exchange) = self.exchange.as_mut().filter(|exchange| exchange.method_of(call).is_some()) {
             let pieces = self.revision.get_or_insert_default();
             pieces.tail().append(&mut self.output);
-            responses
-                .into_iter()
-                .for_each(|shared| response::shared_message(&mut exchange.responder, shared, pieces));
+            for shared in responses {
+                response::shared_message(&mut exchange.responder, shared, pieces);
+            }
         }
     }
 
@@ -538,7 +535,7 @@ impl Protocol for JsonProtocol {
     }
 
     fn is_full(&self, _: u64) -> bool {
-        self.has_pieces() || self.output.len() >= CALL_UNSENT_BYTES
+        !self.is_below_unsent_limit()
     }
 
     fn large_progress(&self) -> Option<usize> {

@@ -8,7 +8,7 @@ use crate::server::routes;
 
 /// Finds the end of each object in a body that arrives in pieces. It looks at each byte once, and checks an
 /// object's size before anything is allocated for its contents.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Splitter {
     /// The content of the body that has not been decoded.
     pub(super) content: BytesMut,
