@@ -112,6 +112,10 @@ impl Connection {
 
     /// Reads from the socket at most once, so that no caller can occupy a turn.
     pub(super) fn read(&mut self, now: Instant, buffer: &mut [u8], shared: &Rc<Shared>) -> io::Result<()> {
+        // The last step of a TLS handshake may have read the hello earlier in this turn. All input is then for the node.
+        if let Phase::ForNode = self.phase {
+            return Ok(());
+        }
         if self.stream.tls().is_some_and(Tls::is_greeted) {
             return self.stream.respond_to_hello();
         }
@@ -306,5 +310,43 @@ impl Connection {
     pub(super) fn held_bytes(&self) -> usize {
         let protocol = if let Phase::Open(protocol) = &self.phase { protocol.held_bytes() } else { 0 };
         protocol + self.stream.arriving() + self.stream.unsent()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::os::unix::net::UnixStream;
+
+    use kvstore_core::wire::Writer;
+    use kvstore_net::ConnectionId;
+    use mio::Poll;
+    use mio::net::UnixListener;
+
+    use super::*;
+
+    #[test]
+    fn second_read_in_a_turn_keeps_the_hello_for_the_node() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let path = directory.path().join("socket");
+        let listener = UnixListener::bind(&path)?;
+        let mut client = UnixStream::connect(&path)?;
+        let poll = Poll::new()?;
+        let socket = TcpSocket::accept_unix(&listener, poll.registry(), ConnectionId::from_u64(1))?;
+        let mut connection = Connection::new(Instant::ZERO, 1, Stream::connected(socket), false);
+        let node = NodeConnections::new(100, 100);
+        node.is_node_running.set(true);
+        let shared = Rc::new(Shared { node_connections: Some(node), ..Shared::default() });
+
+        let mut hello = Writer::new();
+        frame::encode(FrameKind::ClientHello, &mut hello, |_| {});
+        for bytes in [hello.as_slice(), b"a request"] {
+            client.write_all(bytes)?;
+            connection.on_event(Readiness { readable: true, ..Readiness::default() });
+            connection.read(Instant::ZERO, &mut [0; 100], &shared)?;
+        }
+        assert!(connection.is_for_node());
+        assert!(connection.into_stream().input.starts_with(hello.as_slice()));
+        Ok(())
     }
 }
