@@ -440,6 +440,7 @@ fn connect(
         driver.dispatcher_mut().become_proxy(successor.cloned());
         if config.member.is_some() {
             driver.dispatcher_mut().rely_on_relay();
+            driver.dispatcher_mut().keep_watches_on_slow_node();
         }
         Ok(driver)
     };

@@ -66,3 +66,12 @@ fn lagging_member_reports_a_missing_leader_much_later_than_one_that_is_cut_off()
         assert!(seconds.contains(&waited.as_secs()), "{waited:?}");
     }
 }
+
+#[test]
+fn short_stall_of_the_node_does_not_create_the_watches_again() {
+    let mut script = member_that_becomes(|_| None);
+    script.watch::<2>();
+    let end = script.now + Duration::from_millis(900);
+    script.wait_until(|script| script.now >= end);
+    script.received::<0>();
+}

@@ -33,7 +33,7 @@ fn start_of(watch: &Received) -> u64 {
 
 impl Script {
     /// Opens a stream with the watches 1 to `N`, and returns it with their requests to the node.
-    fn watch<const N: usize>(&mut self) -> (CallKey, [Received; N]) {
+    pub(super) fn watch<const N: usize>(&mut self) -> (CallKey, [Received; N]) {
         let (stream, mut id) = (self.open(Method::Watch), 0);
         let watches = [(); N].map(|()| {
             id += 1;

@@ -28,6 +28,13 @@ impl Dispatcher {
         self.known.relies_on_relay = true;
     }
 
+    /// Keeps the watches on their connection while its node sends nothing. This suits only a node in the same
+    /// process, whose connection cannot fail unnoticed. Creating thousands of watches again on that node would delay
+    /// every other request.
+    pub fn keep_watches_on_slow_node(&mut self) {
+        self.watches.stays_on_slow_node = true;
+    }
+
     /// Returns the cluster that the dispatcher uses, once it has reached one.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {

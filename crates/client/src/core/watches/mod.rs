@@ -106,6 +106,8 @@ pub(super) struct Watches {
     updated: BTreeSet<WatchId>,
     /// The horizon in the last progress notice from any node.
     horizon: Revision,
+    /// Whether a stream stays on its connection beyond [`SILENCE_LIMIT`].
+    pub(super) stays_on_slow_node: bool,
 }
 
 /// The consumer's side.
@@ -267,13 +269,18 @@ impl Watches {
     /// Returns when [`next_call`](Self::next_call) or [`take_silent_link`](Self::take_silent_link) may next
     /// have something to return.
     pub(super) fn next_due(&self) -> Instant {
-        let silences = self.links.values().map(|streams| streams.heard_at + SILENCE_LIMIT);
+        let silences = self.links.values().map(|streams| self.leaves_at(streams));
         silences.chain(self.due.first().map(|(at, _)| *at)).min().unwrap_or(Instant::MAX)
+    }
+
+    /// Returns when the watches leave a connection on which nothing more arrives.
+    fn leaves_at(&self, streams: &LinkStreams) -> Instant {
+        if self.stays_on_slow_node { Instant::MAX } else { streams.heard_at + SILENCE_LIMIT }
     }
 
     /// Moves all watches away from a connection that has been silent for too long, and returns it.
     pub(super) fn take_silent_link(&mut self, now: Instant) -> Option<LinkId> {
-        let (&link, _) = self.links.iter().find(|(_, streams)| streams.heard_at + SILENCE_LIMIT <= now)?;
+        let (&link, _) = self.links.iter().find(|(_, streams)| self.leaves_at(streams) <= now)?;
         for id in self.watches_on(link) {
             self.cancel_stream(id);
             self.resume(id);
