@@ -355,8 +355,12 @@ impl<T: Field, const MOST: usize> Field<Vec<T>> for UpTo<MOST> {
 
     #[inline]
     fn take(bytes: &mut Reader, name: &'static str) -> Result<Vec<T>, DecodeError> {
-        let values: Vec<T> = take(bytes, name)?;
-        if values.len() > MOST { Err(DecodeError::Invalid(name)) } else { Ok(values) }
+        // An element can be much larger in memory than on the wire, so stop at the first one beyond the limit.
+        let mut count = 0;
+        bytes.list(|bytes| {
+            count += 1;
+            if count > MOST { Err(DecodeError::Invalid(name)) } else { take(bytes, name) }
+        })
     }
 }
 
@@ -384,5 +388,20 @@ impl Field<String> for Line {
     #[inline]
     fn take(bytes: &mut Reader, _: &'static str) -> Result<String, DecodeError> {
         bytes.string("message", Reject::MAX_MESSAGE_BYTES)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn list_is_not_decoded_beyond_its_limit() {
+        let decode = |count| {
+            let mut bytes = Reader::new(to_bytes(&vec![7_u32; count]));
+            (<UpTo<2> as Field<Vec<u32>>>::take(&mut bytes, "list"), bytes.remaining())
+        };
+        assert_eq!(decode(2), (Ok(vec![7, 7]), 0));
+        assert_eq!(decode(100), (Err(DecodeError::Invalid("list")), 98 * 4));
     }
 }
