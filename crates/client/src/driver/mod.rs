@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::client::Request;
-use kvstore_net::tls::Credential;
+use kvstore_net::tls::{Credential, Tls};
 use kvstore_net::{Readiness, readiness};
 use mio::Token;
 use mio::event::Event;
@@ -191,19 +191,18 @@ impl Driver {
     }
 
     /// Closes the connections to nodes that are no longer trusted, and starts to replace those that were opened
-    /// with an earlier certificate, whose user may differ.
+    /// in plain text, or with an earlier certificate, whose user may differ.
     fn check_certificates(&mut self, now: Instant) {
         self.next_certificate_check = now + CERTIFICATE_CHECK;
         let Some(credential) = &self.dialler.tls else { return };
         self.dispatcher.set_certified_name(user_of(credential));
         self.links.retain(|&id, link| {
-            let Some(tls) = link.tls() else { return true };
-            if let Err(error) = tls.recheck() {
+            if let Some(Err(error)) = link.tls().map(Tls::recheck) {
                 log::warn!("closing a connection to a node: {error}");
                 self.dispatcher.on_lost(now, id, &io::Error::other(error));
                 return false;
             }
-            if tls.is_outdated(credential) {
+            if link.tls().is_none_or(|tls| tls.is_outdated(credential)) {
                 self.dispatcher.replace_connection(id, "the client's certificate was replaced");
             }
             true
@@ -264,4 +263,46 @@ impl Driver {
 /// Returns the user that the holder of `credential` is without a password.
 fn user_of(credential: &Credential) -> Option<String> {
     Some(credential.certificate()?.common_name?.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use kvstore_core::types::{ClusterId, ClusterTime, LogIndex, NodeId, Revision, Term};
+    use kvstore_core::wire::hello::ServerHello;
+    use kvstore_net::test_util::TestCa;
+
+    use super::*;
+
+    #[test]
+    fn plain_connection_is_replaced_once_the_client_has_a_credential() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let poll = mio::Poll::new().unwrap();
+        let registry = Arc::new(poll.registry().try_clone().unwrap());
+        let endpoints = [listener.local_addr().unwrap().to_string()];
+        let mut driver =
+            Driver::connect(&endpoints, None, Registration { registry, first_token: Token(0) }).unwrap();
+        let now = Instant::ZERO;
+        driver.dispatcher.connect(now);
+        driver.turn(now);
+        let hello = ServerHello {
+            cluster: Some(ClusterId(1)),
+            node: NodeId(1),
+            cluster_time: ClusterTime::ZERO,
+            revision: Revision::FIRST,
+            index: LogIndex(1),
+            term: Term(1),
+            leader: None,
+            members: Vec::new(),
+            cluster_version: 1,
+        };
+        driver.dispatcher.on_connected(now, *driver.links.keys().next().unwrap(), &hello);
+        driver.turn(now);
+        assert!(driver.dispatcher.is_connected());
+
+        driver.set_tls(TestCa::new().client("alice"));
+        driver.turn(now);
+        assert!(driver.links.is_empty());
+    }
 }
