@@ -189,7 +189,7 @@ impl Server {
         }
         for (PassedConnection { stream, slot }, is_confined) in requests.passed {
             node.bus_mut().adopt(Adopted::Passed { is_confined, _slot: slot }, |id| {
-                stream.map_socket(|socket| socket.register_again(registry, token(id)).map(NodeSocket::Tcp))
+                stream.map_socket(|socket| socket.register(registry, token(id)).map(NodeSocket::Tcp))
             });
         }
         for observer in requests.observers {

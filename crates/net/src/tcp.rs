@@ -22,9 +22,6 @@ pub const LISTENER: Token = Token(usize::MAX);
 /// The event token of the `--http` listener.
 pub const HTTP_LISTENER: Token = Token(usize::MAX - 3);
 
-// A token must hold a whole connection id, including its generation.
-const _: () = assert!(usize::BITS >= u64::BITS);
-
 /// The number of connections that the kernel queues until they are accepted.
 const BACKLOG: i32 = 1024;
 /// The minimum file descriptor numbers that `above_connections` tries for the listener, in order. It uses the
@@ -193,15 +190,12 @@ impl TcpSocket {
         Ok(self)
     }
 
-    /// Registers a socket that has been [deregistered](Self::deregister) for events under `token`.
+    /// Sets the socket's options, and registers it for events under `token`. Another event loop calls this for a
+    /// socket that has been [deregistered](Self::deregister).
     ///
     /// # Errors
-    /// Fails if mio cannot register the socket.
-    pub fn register_again(self, registry: &Registry, token: Token) -> io::Result<Self> {
-        self.register(registry, token)
-    }
-
-    fn register(mut self, registry: &Registry, token: Token) -> io::Result<Self> {
+    /// Fails if the operating system rejects an option, or mio cannot register the socket.
+    pub fn register(mut self, registry: &Registry, token: Token) -> io::Result<Self> {
         if !self.is_unix {
             self.set_tcp_options()?;
         }

@@ -6,7 +6,7 @@ use rustls::pki_types::PrivateKeyDer;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 use super::certificate::{Certificate, Side, parse};
-use super::{pem, provider, unix_now};
+use super::{pem, provider, trust, unix_now};
 
 /// A private key, and the certificates that are presented with it.
 ///
@@ -41,12 +41,7 @@ impl LocalCertificate {
         if !key.public_key().is_some_and(|public| is_match(&public)) {
             return Err(format!("the private key does not match {leaf}, which is the first in its file"));
         }
-        if !leaf.allows(side) {
-            return Err(format!("{leaf} is not a {side}'s: its extended key usage lacks {side}Auth"));
-        }
-        if let Some(why) = leaf.validity_error(unix_now()) {
-            return Err(format!("{leaf} {why}"));
-        }
+        trust::check_leaf(side, leaf, unix_now()).map_err(|why| why.message)?;
         let presented = chain.iter().map(|certificate| certificate.der.clone()).collect();
         Ok(Self { chain, key: Arc::new(CertifiedKey::new(presented, key).into()) })
     }

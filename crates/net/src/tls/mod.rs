@@ -224,15 +224,11 @@ impl Tls {
                     break;
                 }
                 HandshakeState::Greeting(acceptor, config) => {
-                    let mut record = self.records.next(&mut cipher);
-                    let mut read = Ok(0);
-                    while read.is_ok() && !record.is_empty() {
-                        read = acceptor.read_tls(&mut record);
+                    if let Err(error) = feed(self.records.next(&mut cipher), |bytes| acceptor.read_tls(bytes))
+                    {
+                        return Err(self.fail(error, None));
                     }
-                    let accepted = read
-                        .map_err(oversized_handshake)
-                        .and_then(|_| acceptor.accept().map_err(|(error, alert)| (error, Some(alert))));
-                    match accepted {
+                    match acceptor.accept() {
                         Ok(None) => {}
                         Ok(Some(accepted)) => {
                             let protocols = accepted.client_hello().alpn();
@@ -241,7 +237,7 @@ impl Tls {
                             self.state =
                                 HandshakeState::Greeted(Box::new(accepted), config.clone(), Vec::new());
                         }
-                        Err((error, alert)) => return Err(self.fail(error, alert)),
+                        Err((error, alert)) => return Err(self.fail(error, Some(alert))),
                     }
                 }
                 HandshakeState::Open(connection) => {
@@ -345,7 +341,7 @@ impl Tls {
     /// Returns whether plaintext can be encrypted: the handshake is complete and the connection has not
     /// failed.
     pub fn may_seal(&self) -> bool {
-        matches!(&self.state, HandshakeState::Open(connection) if !connection.is_handshaking())
+        self.established().is_some()
     }
 
     /// Returns how many bytes of an incomplete record are buffered. They cannot be decrypted until the rest
@@ -393,14 +389,8 @@ impl HandshakeState {
 
 /// Feeds a whole or partial TLS record to `connection` and appends the decrypted data to `plain`. Data
 /// decrypted before an error is appended too.
-fn open(
-    connection: &mut Connection,
-    mut record: &[u8],
-    plain: &mut BytesMut,
-) -> Result<IoState, rustls::Error> {
-    while !record.is_empty() {
-        connection.read_tls(&mut record).map_err(|error| oversized_handshake(error).0)?;
-    }
+fn open(connection: &mut Connection, record: &[u8], plain: &mut BytesMut) -> Result<IoState, rustls::Error> {
+    feed(record, |bytes| connection.read_tls(bytes))?;
     let result = connection.process_new_packets();
     let mut reader = connection.reader();
     while let Ok(chunk @ [_, ..]) = reader.fill_buf() {
@@ -418,9 +408,15 @@ fn write(connection: &mut Connection, cipher: &mut impl Write) {
     }
 }
 
-/// Converts the I/O error that `rustls` returns for a handshake message that exceeds its size limit.
-fn oversized_handshake(error: io::Error) -> (rustls::Error, Option<AcceptedAlert>) {
-    (rustls::Error::General(error.to_string()), None)
+/// Passes all of `record` to `read_tls`, which fails if a handshake message exceeds the size limit of `rustls`.
+fn feed(
+    mut record: &[u8],
+    mut read_tls: impl FnMut(&mut &[u8]) -> io::Result<usize>,
+) -> Result<(), rustls::Error> {
+    while !record.is_empty() {
+        read_tls(&mut record).map_err(|error| rustls::Error::General(error.to_string()))?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -84,7 +84,7 @@ impl Tls {
         self.established()?.export_keying_material([0; 32], b"EXPORTER-Channel-Binding", Some(&[])).ok()
     }
 
-    fn established(&self) -> Option<&Connection> {
+    pub(super) fn established(&self) -> Option<&Connection> {
         match &self.state {
             HandshakeState::Open(connection) if !connection.is_handshaking() => Some(connection),
             _ => None,

@@ -7,7 +7,6 @@
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use thiserror::Error;
 
 use super::certificate::Certificate;
 
@@ -21,14 +20,6 @@ pub(super) struct Blocks {
     pub(super) keys: Vec<PrivateKeyDer<'static>>,
     /// The certificates, in the order of the file.
     certificates: Vec<CertificateDer<'static>>,
-}
-
-/// A part of a PEM file that cannot be used.
-#[derive(Debug, Error)]
-#[error("line {line}: {reason}")]
-pub(super) struct PemError {
-    line: usize,
-    reason: String,
 }
 
 /// Decodes UTF-8, or the UTF-16 that PowerShell writes. Removes byte order marks and turns CRLF and CR into
@@ -46,29 +37,30 @@ pub(super) fn decode_text(bytes: &[u8]) -> String {
 
 /// Returns every key and certificate in the PEM text `bytes`. Lines that start with `#`, and text between PEM
 /// blocks, are treated as comments.
-pub(super) fn parse(bytes: &[u8]) -> Result<Blocks, PemError> {
+pub(super) fn parse(bytes: &[u8]) -> Result<Blocks, String> {
     let text = decode_text(bytes);
     let lines = text.lines().map(|line| if line.trim_start().starts_with('#') { "" } else { line });
     let text = lines.collect::<Vec<_>>().join("\n");
-    let error = |offset: usize, reason| PemError { line: text[..offset].matches('\n').count() + 1, reason };
+    let error =
+        |offset: usize, reason: &str| format!("line {}: {reason}", text[..offset].matches('\n').count() + 1);
     let (mut blocks, mut offset) = (Blocks::default(), 0);
     loop {
         let begin = text[offset..].find(BEGIN).map_or(text.len(), |found| offset + found);
         for line in text[offset..begin].split_inclusive('\n') {
-            check_comment(line).map_err(|reason| error(offset, reason.to_owned()))?;
+            check_comment(line).map_err(|reason| error(offset, reason))?;
             offset += line.len();
         }
         if begin == text.len() {
             return Ok(blocks);
         }
-        let rest = blocks.read_block(&text[begin + BEGIN.len()..]).map_err(|reason| error(begin, reason))?;
+        let rest = blocks.read_block(&text[begin + BEGIN.len()..]).map_err(|reason| error(begin, &reason))?;
         offset = text.len() - rest.len();
     }
 }
 
 /// Returns the certificates in the PEM text `bytes`, of which there is at least one.
 pub(super) fn certificates(bytes: &[u8]) -> Result<Vec<Certificate>, String> {
-    let blocks = parse(bytes).map_err(|error| error.to_string())?;
+    let blocks = parse(bytes)?;
     if blocks.certificates.is_empty() {
         return Err("it has no certificate in PEM format".to_owned());
     }

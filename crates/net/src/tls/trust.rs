@@ -110,13 +110,7 @@ impl TrustedCas {
         shown: &[Certificate],
         now: i64,
     ) -> Result<(), Untrusted> {
-        if let Some(why) = leaf.validity_error(now) {
-            return Err(Untrusted { error: CertificateError::Expired, message: format!("{leaf} {why}") });
-        }
-        if !leaf.allows(side) {
-            let message = format!("{leaf} is not a {side}'s: its extended key usage lacks {side}Auth");
-            return Err(Untrusted { error: CertificateError::InvalidPurpose, message });
-        }
+        check_leaf(side, leaf, now)?;
         if self.0.iter().any(|trusted| trusted.certificate.der == leaf.der) {
             return Ok(());
         }
@@ -194,6 +188,18 @@ impl TrustedCas {
             )
         })
     }
+}
+
+/// Checks that `leaf` is valid at `now`, and may identify `side`.
+pub(super) fn check_leaf(side: Side, leaf: &Certificate, now: i64) -> Result<(), Untrusted> {
+    if let Some(why) = leaf.validity_error(now) {
+        return Err(Untrusted { error: CertificateError::Expired, message: format!("{leaf} {why}") });
+    }
+    if !leaf.allows(side) {
+        let message = format!("{leaf} is not a {side}'s: its extended key usage lacks {side}Auth");
+        return Err(Untrusted { error: CertificateError::InvalidPurpose, message });
+    }
+    Ok(())
 }
 
 /// Looks for a path from `leaf` through `shown` to one of `cas`.
