@@ -128,10 +128,7 @@ pub fn nodes_in_words<T: fmt::Display>(nodes: &[T]) -> String {
 pub fn in_words<T: fmt::Display>(names: &[T]) -> String {
     let names: Vec<String> = names.iter().map(ToString::to_string).collect();
     match names.split_last() {
-        Some((last, [first @ .., before])) => {
-            let first: String = first.iter().map(|name| format!("{name}, ")).collect();
-            format!("{first}{before} and {last}")
-        }
+        Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(", ")),
         _ => names.concat(),
     }
 }

@@ -37,10 +37,7 @@ pub fn join(host: &str, port: u16) -> Option<String> {
 
 /// Returns whether `host` is an IPv6 address with an interface name, such as `fe80::1%eth0`.
 fn is_of_interface(host: &str) -> bool {
-    let is_name = |name: &str| {
-        !name.is_empty() && name.chars().all(|sign| sign.is_alphanumeric() || "-._".contains(sign))
-    };
-    host.split_once('%').is_some_and(|(address, name)| address.parse::<Ipv6Addr>().is_ok() && is_name(name))
+    host.split_once('%').is_some_and(|(address, name)| address.parse::<Ipv6Addr>().is_ok() && is_word(name))
 }
 
 /// Returns whether `host` is a wildcard address such as `0.0.0.0` or `::`, which other machines cannot
@@ -76,9 +73,14 @@ fn is_name(host: &str) -> bool {
     if looks_like_v4 {
         return host.parse::<Ipv4Addr>().is_ok();
     }
-    let is_part = |sign: char| sign.is_alphanumeric() || "-._".contains(sign);
+
     let fits = host.len() + ":65535".len() <= MAX_ADDRESS_BYTES;
-    !host.is_empty() && fits && host.chars().all(is_part)
+    fits && is_word(host)
+}
+
+/// Returns whether `name` is not empty, and has only the characters of a host name or an interface name.
+fn is_word(name: &str) -> bool {
+    !name.is_empty() && name.chars().all(|sign| sign.is_alphanumeric() || "-._".contains(sign))
 }
 
 #[cfg(test)]

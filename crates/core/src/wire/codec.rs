@@ -156,15 +156,6 @@ impl Reader {
         String::from_utf8(bytes.to_vec()).map_err(|_| DecodeError::Invalid(what))
     }
 
-    /// Reads a presence flag and, if it is 1, decodes the value with `read`.
-    pub fn option<T>(
-        &mut self,
-        what: &'static str,
-        read: impl FnOnce(&mut Self) -> Result<T, DecodeError>,
-    ) -> Result<Option<T>, DecodeError> {
-        if self.bool(what)? { read(self).map(Some) } else { Ok(None) }
-    }
-
     /// Reads a `u32` count followed by that many values. Memory is allocated as values are decoded, so a
     /// false count cannot force a large allocation.
     pub fn list<T>(
@@ -288,14 +279,6 @@ impl Writer {
         self.put(bytes);
     }
 
-    /// Appends a presence flag and, for `Some`, encodes the value with `write`.
-    pub fn option<T>(&mut self, value: Option<T>, write: impl FnOnce(&mut Self, T)) {
-        self.bool(value.is_some());
-        if let Some(value) = value {
-            write(self, value);
-        }
-    }
-
     /// Appends a `u32` count, and then encodes each value with `write`.
     ///
     /// # Panics
@@ -315,6 +298,7 @@ impl Writer {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::layout::{put, take};
 
     #[test]
     fn primitive_values_round_trip() {
@@ -325,8 +309,8 @@ mod tests {
         writer.u128(5);
         writer.bool(true);
         writer.byte_string(b"six");
-        writer.option(Some(7), Writer::u64);
-        writer.option(None, Writer::u64);
+        put(&Some(7_u64), &mut writer);
+        put(&None::<u64>, &mut writer);
         writer.list([8, 9].into_iter(), Writer::u8);
         let mut reader = Reader::new(writer.into_bytes());
         assert_eq!(reader.u8(), Ok(1));
@@ -335,8 +319,8 @@ mod tests {
         assert_eq!(reader.u128(), Ok(5));
         assert_eq!(reader.bool("flag"), Ok(true));
         assert_eq!(reader.byte_string("name", 3).unwrap(), "six");
-        assert_eq!(reader.option("seven", Reader::u64), Ok(Some(7)));
-        assert_eq!(reader.option("none", Reader::u64), Ok(None));
+        assert_eq!(take::<Option<u64>>(&mut reader, "seven"), Ok(Some(7)));
+        assert_eq!(take::<Option<u64>>(&mut reader, "none"), Ok(None));
         assert_eq!(reader.list(Reader::u8), Ok(vec![8, 9]));
         assert_eq!(reader.finish(), Ok(()));
     }

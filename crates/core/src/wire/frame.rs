@@ -63,15 +63,21 @@ pub enum FrameKind {
 
 impl FrameKind {
     fn from_byte(byte: u8) -> Option<Self> {
-        use FrameKind::{
-            ClientHello, Confirmation, DialBack, Message, PeerHello, Reject, Request, Response, ServerHello,
-        };
-        let kinds =
-            [PeerHello, ClientHello, ServerHello, Reject, Message, Request, Response, DialBack, Confirmation];
-        kinds
-            .into_iter()
-            .chain([Self::Survey, Self::SurveyResponse, Self::Proof])
-            .find(|kind| *kind as u8 == byte)
+        let kinds = [
+            Self::PeerHello,
+            Self::ClientHello,
+            Self::ServerHello,
+            Self::Reject,
+            Self::Message,
+            Self::Request,
+            Self::Response,
+            Self::DialBack,
+            Self::Confirmation,
+            Self::Survey,
+            Self::SurveyResponse,
+            Self::Proof,
+        ];
+        kinds.into_iter().find(|kind| *kind as u8 == byte)
     }
 }
 

@@ -34,7 +34,7 @@ impl HighWaterMark {
     pub fn raise_to(&mut self, other: HighWaterMark) -> bool {
         let old = *self;
         self.boot = old.boot.max(other.boot);
-        self.before = [old, other].map(|seen| seen.floor(self.boot)).into_iter().max().unwrap_or_default();
+        self.before = old.floor(self.boot).max(other.floor(self.boot));
         self.index = old.index.max(other.index);
         *self != old
     }

@@ -48,7 +48,10 @@ macro_rules! layout {
             #[inline]
             fn take(bytes: &mut $crate::wire::Reader, _: &'static str) -> Result<Self, $crate::wire::DecodeError> {
                 let value = Self { $($field: layout!(@take bytes, $field $(, $as)?)),* };
-                layout!(@check value $(, $is_sound, $what)?)
+                $(if !$is_sound(&value) {
+                    return Err($crate::wire::DecodeError::Invalid($what));
+                })?
+                Ok(value)
             }
         }
     };
@@ -95,10 +98,6 @@ macro_rules! layout {
             return Ok(Self::$nested(layout!(@take $bytes, $nested)));
         }
     };
-    (@check $value:ident) => { Ok($value) };
-    (@check $value:ident, $is_sound:expr, $what:literal) => {
-        if $is_sound(&$value) { Ok($value) } else { Err($crate::wire::DecodeError::Invalid($what)) }
-    };
 }
 
 pub use layout;
@@ -106,7 +105,7 @@ pub use layout;
 /// Adds public `encode` and `decode` methods to types. A `whole` type fills an entire payload; a `part` may
 /// be followed by other values.
 macro_rules! formats {
-    ($($kind:ident $type:ident),* $(,)?) => {$(
+    ($kind:ident $type:ident) => {
         impl $type {
             /// Appends the encoding of this value to `out`.
             pub fn encode(&self, out: &mut $crate::wire::Writer) {
@@ -115,7 +114,7 @@ macro_rules! formats {
 
             formats!(@$kind);
         }
-    )*};
+    };
     (@whole) => {
         /// Decodes a value that must fill all of `payload`.
         pub fn decode(payload: bytes::Bytes) -> Result<Self, $crate::wire::DecodeError> {
@@ -185,19 +184,7 @@ fields! {
     u64: |value, out| out.u64(*value), |bytes, _name| bytes.u64();
     u128: |value, out| out.u128(*value), |bytes, _name| bytes.u128();
     bool: |value, out| out.bool(*value), |bytes, name| bytes.bool(name);
-    NodeId: |id, out| out.u64(id.0), |bytes, _name| bytes.u64().map(Self);
-    Term: |term, out| out.u64(term.0), |bytes, _name| bytes.u64().map(Self);
-    LogIndex: |index, out| out.u64(index.0), |bytes, _name| bytes.u64().map(Self);
-    Revision: |revision, out| out.u64(revision.0), |bytes, _name| bytes.u64().map(Self);
     LeaseId: |id, out| out.u64(id.0.cast_unsigned()), |bytes, _name| bytes.u64().map(|id| Self(id.cast_signed()));
-    Incarnation: |incarnation, out| out.u64(incarnation.0), |bytes, _name| bytes.u64().map(Self);
-    BootNumber: |boot, out| out.u64(boot.0), |bytes, _name| bytes.u64().map(Self);
-    Sequence: |sequence, out| out.u64(sequence.0), |bytes, _name| bytes.u64().map(Self);
-    ClusterTime: |time, out| out.u64(time.0), |bytes, _name| bytes.u64().map(Self);
-    Account: |account, out| out.u64(account.0), |bytes, _name| bytes.u64().map(Self);
-    DialNumber: |dial, out| out.u64(dial.0), |bytes, _name| bytes.u64().map(Self);
-    PublicKey: |key, out| put(&key.0, out), |bytes, name| take(bytes, name).map(Self);
-    ClusterId: |cluster, out| out.u128(cluster.0), |bytes, _name| bytes.u128().map(Self);
     // Strings are printed to terminals, so control characters are rejected.
     String: |text, out| out.byte_string(text.as_bytes()), |bytes, name| {
         let text = bytes.string(name, MAX_ADDRESS_BYTES)?;
@@ -207,6 +194,18 @@ fields! {
         let name = bytes.byte_string("client id", Self::MAX_BYTES)?;
         Self::new(&name).ok_or(DecodeError::Invalid("client id: it must have 1 to 64 bytes"))
     };
+}
+
+/// Implements `Field` for newtypes that are encoded like the value inside.
+macro_rules! newtypes {
+    ($($type:ty),*) => {
+        fields! { $($type: |value, out| put(&value.0, out), |bytes, name| take(bytes, name).map(Self);)* }
+    };
+}
+
+newtypes! {
+    NodeId, Term, LogIndex, Revision, Incarnation, BootNumber, Sequence, ClusterTime, Account, DialNumber,
+    PublicKey, ClusterId
 }
 
 impl<const N: usize> Field for [u8; N] {
@@ -221,15 +220,19 @@ impl<const N: usize> Field for [u8; N] {
     }
 }
 
+/// A presence flag, followed by the value if there is one.
 impl<T, F: Field<T>> Field<Option<T>> for Option<F> {
     #[inline]
     fn put(value: &Option<T>, out: &mut Writer) {
-        out.option(value.as_ref(), |out, value| F::put(value, out));
+        out.bool(value.is_some());
+        if let Some(value) = value {
+            F::put(value, out);
+        }
     }
 
     #[inline]
     fn take(bytes: &mut Reader, name: &'static str) -> Result<Option<T>, DecodeError> {
-        bytes.option(name, |bytes| F::take(bytes, name))
+        if bytes.bool(name)? { F::take(bytes, name).map(Some) } else { Ok(None) }
     }
 }
 

@@ -117,17 +117,6 @@ impl KeyRange {
         matches!(&self.end, RangeEnd::Before(end) if *end <= self.start)
     }
 
-    /// Returns whether the start of the range, and every key that it can contain, starts with `prefix`.
-    #[must_use]
-    pub fn is_within_prefix(&self, prefix: &[u8]) -> bool {
-        self.start.starts_with(prefix)
-            && match &self.end {
-                RangeEnd::Single => true,
-                RangeEnd::Before(end) => prefix_end(prefix).is_none_or(|limit| *end <= limit),
-                RangeEnd::Unbounded => prefix_end(prefix).is_none(),
-            }
-    }
-
     /// Returns the total size of the start and end, in bytes.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
@@ -381,24 +370,6 @@ mod tests {
             let range = KeyRange::prefix(prefix.clone());
             for key in strings(3) {
                 assert_eq!(range.contains(&key), key.starts_with(&prefix), "{prefix:?} {key:?}");
-            }
-        }
-    }
-
-    #[test]
-    fn range_within_a_prefix_contains_no_other_key() {
-        let keys = strings(3);
-        for (prefix, start) in strings(2).iter().flat_map(|p| strings(2).into_iter().map(move |s| (p, s))) {
-            assert!(KeyRange::prefix(prefix.clone()).is_within_prefix(prefix));
-            let ends = strings(2).into_iter().map(|end| RangeEnd::Before(end.into()));
-            for end in ends.chain([RangeEnd::Single, RangeEnd::Unbounded]) {
-                let range = KeyRange { start: start.clone().into(), end };
-                if range.is_within_prefix(prefix) {
-                    assert!(
-                        keys.iter().all(|key| !range.contains(key) || key.starts_with(prefix)),
-                        "{range:?}"
-                    );
-                }
             }
         }
     }

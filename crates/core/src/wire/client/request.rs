@@ -339,8 +339,10 @@ impl Field<Box<RequestBody>> for UserRequest {
     }
 
     fn take(bytes: &mut Reader, name: &'static str) -> Result<Box<RequestBody>, DecodeError> {
-        match bytes.clone().u8()? {
-            AS_USER_TAG => Err(DecodeError::Invalid("request of a user: it must not contain another one")),
+        match bytes.peek() {
+            Some(AS_USER_TAG) => {
+                Err(DecodeError::Invalid("request of a user: it must not contain another one"))
+            }
             _ => take(bytes, name),
         }
     }
@@ -355,8 +357,8 @@ impl Field<Box<RequestBody>> for LimitedRead {
     }
 
     fn take(bytes: &mut Reader, name: &'static str) -> Result<Box<RequestBody>, DecodeError> {
-        let body: Option<Box<RequestBody>> = match bytes.clone().u8()? {
-            AS_USER_TAG | LIMITED_TAG => None,
+        let body: Option<Box<RequestBody>> = match bytes.peek() {
+            Some(AS_USER_TAG | LIMITED_TAG) => None,
             _ => Some(take(bytes, name)?),
         };
         body.filter(|body| body.can_be_limited())

@@ -90,7 +90,7 @@ impl Requester {
     /// Returns the requester that is just the user of `proof`.
     #[must_use]
     pub fn user(proof: Proof) -> Self {
-        Self { proof: Some(proof), ..Self::default() }
+        Self { proof: Some(proof), needs_root: false }
     }
 
     /// Returns the request that makes `body` for this requester.
