@@ -229,7 +229,7 @@ mod tests {
             let command = Command::Write(write(index)).to_bytes();
             Entry::new(LogIndex(index), Term(1), ClusterTime::ZERO, Payload::Command(command))
         };
-        let log = Log::recover((1..=100_000).map(entry).collect());
+        let log = Log::recover_after(None, &[], (1..=100_000).map(entry).collect());
         let mut writes = Writes::default();
         writes.on_elected(&log);
         assert_eq!(writes.in_flight.len() as u64, Writes::MAX_LOOKED_THROUGH);

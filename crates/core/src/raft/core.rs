@@ -12,6 +12,7 @@ use super::log::{Log, Position};
 use super::membership::Voters;
 use super::ready::{Mark, Outbox, RaftEvent, ReadState, StepDown};
 use super::rivals::Rivals;
+use super::snapshots::SnapshotInput;
 use super::timeouts::Timeouts;
 use crate::time::{Duration, Instant};
 use crate::types::{LogIndex, Term};
@@ -33,6 +34,8 @@ pub(super) struct Core {
     pub(super) quarantined: BTreeMap<Member, LogIndex>,
     pub(super) reads: Vec<ReadState>,
     pub(super) events: Vec<RaftEvent>,
+    /// Received snapshot messages for the caller, which handles the snapshot data.
+    pub(super) snapshot_inputs: Vec<SnapshotInput>,
     pub(super) numbers: UniqueCounter,
     pub(super) timeouts: Timeouts,
     pub(super) rivals: Rivals,
@@ -118,6 +121,7 @@ impl Core {
             quarantined: BTreeMap::new(),
             reads: Vec::new(),
             events: Vec::new(),
+            snapshot_inputs: Vec::new(),
             numbers,
             timeouts: Timeouts::default(),
             rivals: Rivals::default(),
@@ -224,10 +228,6 @@ impl Core {
         }
     }
 
-    pub(super) fn commit_to(&mut self, index: LogIndex) {
-        self.log.commit_to(index.max(self.log.committed()));
-    }
-
     /// Sends a message that carries the current term. If the term and vote are already on disk, the message
     /// is sent immediately; otherwise it is sent after the next disk write.
     ///
@@ -274,7 +274,7 @@ impl Core {
         is_free && self.log.is_up_to_date(candidate)
     }
 
-    /// Rejects a ReadIndex request because this node is not the leader.
+    /// Rejects a ReadIndex request because this node is not the leader of the request's term.
     pub(super) fn reject_read(&mut self, from: Member, message: ReadIndex) {
         let (term, request) = (self.term(), message.request);
         let rejection = ReadIndexResponse { term, request, read_index: None };

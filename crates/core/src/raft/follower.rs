@@ -273,7 +273,7 @@ impl Follower {
                 // "If leaderCommit > commitIndex, set commitIndex = min(leaderCommit, index of last new
                 // entry)". Local entries beyond this message's last entry may be stale, so they must not be
                 // committed.
-                core.commit_to(message.leader_commit.min(match_index));
+                core.log.commit_to(message.leader_commit.min(match_index));
                 core.outbox.promise_match(from, core.term(), match_index);
             }
             Err(Mismatch::Conflict { hint }) => {
@@ -299,10 +299,10 @@ impl Follower {
     /// `Raft`, which stores snapshot data.
     pub(super) fn on_install_snapshot(&mut self, core: &mut Core, from: Member, message: InstallSnapshot) {
         if core.needs_snapshot(&message.snapshot) {
-            core.outbox.pass_to_caller(SnapshotInput::Chunk(from, message));
+            core.snapshot_inputs.push(SnapshotInput::Chunk(from, message));
             return;
         }
-        core.commit_to(message.snapshot.index);
+        core.log.commit_to(message.snapshot.index);
         let (term, snapshot) = (core.term(), message.snapshot);
         let result = InstallResult::Installed;
         let response = InstallSnapshotResponse { term, snapshot, result };
@@ -317,7 +317,7 @@ impl Follower {
             core.violation(from, "a commit index beyond the end of this node's log");
             return;
         }
-        core.commit_to(message.commit);
+        core.log.commit_to(message.commit);
         if message.round > 0 {
             let response = HeartbeatResponse { term: core.term(), round: message.round };
             core.send_in_term(from, Message::HeartbeatResponse(response));

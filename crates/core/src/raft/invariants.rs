@@ -3,7 +3,6 @@
 //! [`check`] is cheap and runs after every iteration of the event loop, even in release builds.
 
 use super::node::{Raft, Role};
-use crate::types::LogIndex;
 
 /// Asserts the invariants that every state of a Raft node must satisfy.
 ///
@@ -15,7 +14,7 @@ pub fn check(raft: &Raft) {
     assert!(applied <= committed, "applied index {applied} exceeds commit index {committed}");
     assert!(committed <= last.index, "commit index {committed} exceeds last index {}", last.index);
     assert!(log.stable() <= last.index, "durable index {} exceeds last index {}", log.stable(), last.index);
-    let snapshot = raft.snapshot().map_or(LogIndex::ZERO, |snapshot| snapshot.index);
+    let snapshot = raft.snapshot_index();
     assert!(log.base().index <= snapshot, "log base {} exceeds snapshot index {snapshot}", log.base().index);
     assert!(snapshot <= applied, "snapshot index {snapshot} exceeds applied index {applied}");
     assert!(last.term <= raft.term(), "last entry's term {} exceeds current term {}", last.term, raft.term());

@@ -3,9 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
-
-use super::core::{Core, ProposeError};
+use super::core::Core;
 use super::log::Position;
 use super::node::Transition;
 use super::progress::{Progress, ProgressState};
@@ -83,33 +81,6 @@ impl Leader {
         let timestamp = timestamp.max(core.log.last_timestamp());
         core.log.append(Entry::new(index, core.term(), timestamp, payload));
         index
-    }
-
-    /// Appends a client's command: "if command received from client: append entry to local log, respond after
-    /// entry applied to state machine" (Figure 2).
-    pub(super) fn propose(
-        &mut self,
-        core: &mut Core,
-        timestamp: ClusterTime,
-        command: Bytes,
-    ) -> Result<LogIndex, ProposeError> {
-        if self.transfer.is_none() && core.log.pending_bytes() >= core.config.max_uncommitted_bytes {
-            return Err(ProposeError::Full);
-        }
-        self.propose_reserved(core, timestamp, command)
-    }
-
-    /// Appends a command even if the uncommitted entries have reached their size limit.
-    pub(super) fn propose_reserved(
-        &mut self,
-        core: &mut Core,
-        timestamp: ClusterTime,
-        command: Bytes,
-    ) -> Result<LogIndex, ProposeError> {
-        if self.transfer.is_some() {
-            return Err(ProposeError::Transferring);
-        }
-        Ok(self.append(core, timestamp, Payload::Command(command)))
     }
 
     pub(super) fn next_deadline(&self, core: &Core) -> Instant {
@@ -336,7 +307,7 @@ impl Leader {
         let Some(progress) = self.progress.get_mut(&from) else { return };
         match message.result {
             InstallResult::Received { .. } => {
-                core.outbox.pass_to_caller(SnapshotInput::Response(from, message))
+                core.snapshot_inputs.push(SnapshotInput::Response(from, message))
             }
             InstallResult::Installed if message.snapshot.index <= core.log.committed() => {
                 progress.latency.end(now, message.snapshot.index);
@@ -368,32 +339,6 @@ impl Leader {
                 window_bytes: progress.window.width(),
             })
         })
-    }
-
-    /// Records that `bytes` bytes of snapshot data are in flight to follower `to`.
-    pub(super) fn on_chunks(&mut self, to: Member, bytes: usize) {
-        if let Some(progress) = self.progress.get_mut(&to) {
-            progress.chunk_bytes = bytes;
-        }
-    }
-
-    /// Returns each follower's match index, limited to the commit index. Uncommitted entries do not count,
-    /// because the follower may still have to truncate them.
-    pub(super) fn acknowledged(&self, core: &Core) -> impl Iterator<Item = (Member, LogIndex)> {
-        let committed = core.log.committed();
-        self.progress.iter().map(move |(id, progress)| (*id, progress.match_index().min(committed)))
-    }
-
-    /// Returns the index after which the leader should keep entries for its followers. This is the lowest
-    /// match index of any follower. For a follower that is receiving a snapshot, the snapshot's index is used
-    /// instead. Stalled and dead followers are ignored.
-    pub(super) fn wanted_after(&self, core: &Core, now: Instant) -> LogIndex {
-        let moving = self.progress.values().filter(|progress| progress.is_responsive(&core.config, now));
-        let after = moving.map(|progress| match progress.state() {
-            ProgressState::Snapshot { index } => index,
-            _ => progress.match_index(),
-        });
-        after.min().unwrap_or(core.log.last_index())
     }
 
     pub(super) fn on_heartbeat_response(
@@ -470,7 +415,7 @@ impl Leader {
             return;
         }
         let configured = core.log.configuration_version();
-        core.commit_to(reached);
+        core.log.commit_to(reached);
         if core.log.configuration_version() != configured {
             self.follow_configuration(core, now);
         }
@@ -523,11 +468,6 @@ impl Leader {
         if let Some(progress) = self.progress.get_mut(&peer) {
             progress.on_dead();
         }
-    }
-
-    /// Returns the largest number of entry bytes in flight to any one follower.
-    pub(super) fn in_flight_bytes(&self) -> usize {
-        self.progress.values().map(|progress| progress.window.in_flight_bytes()).max().unwrap_or(0)
     }
 
     fn step_down_cause(&self, core: &Core, now: Instant) -> StepDown {

@@ -75,11 +75,6 @@ pub enum Mismatch {
 }
 
 impl Log {
-    /// Builds a log without a snapshot, like [`Log::recover_after`]. The commit index starts at 0.
-    pub fn recover(entries: Vec<Entry>) -> Self {
-        Self::recover_after(None, &[], entries)
-    }
-
     /// Builds a log from what storage recovered. Everything up to `snapshot` counts as committed and applied.
     ///
     /// - `term_starts` lists the oldest position on disk and the first entry of each later term. It lets the log
@@ -582,7 +577,7 @@ mod tests {
 
     fn log(terms: &[u64]) -> Log {
         let entries = terms.iter().zip(1..).map(|(term, index)| entry(index, *term));
-        Log::recover(entries.collect())
+        Log::recover_after(None, &[], entries.collect())
     }
 
     fn terms(log: &Log) -> Vec<u64> {
@@ -637,7 +632,7 @@ mod tests {
         };
         let members = Payload::Configuration(of_cluster(1, &[1, 2]));
         let bootstrap = Entry::new(LogIndex(1), Term(0), ClusterTime::ZERO, members);
-        let mut log = Log::recover(vec![bootstrap, timestamped(2, 7, command())]);
+        let mut log = Log::recover_after(None, &[], vec![bootstrap, timestamped(2, 7, command())]);
         let rejected = [
             vec![timestamped(3, 6, command())],
             vec![timestamped(3, 8, command()), timestamped(4, 7, command())],

@@ -9,6 +9,7 @@ use super::follower::Follower;
 use super::latency::WriteLatency;
 use super::leader::Leader;
 use super::log::{Log, Position};
+use super::progress::Progress;
 use super::ready::{Cause, RaftEvent, ReadState, Timeline};
 use super::timeouts::Stall;
 use crate::time::{Duration, Instant};
@@ -16,7 +17,7 @@ use crate::types::{ClusterTime, LogIndex, Term};
 use crate::wire::entry::{Configuration, Entry, HardState, Member, Payload, Snapshot};
 use crate::wire::raft::{
     AppendEntriesResponse, AppendResult, HeartbeatResponse, InstallResult, InstallSnapshotResponse, Message,
-    ReadIndexResponse, RequestVoteResponse, RoleName,
+    RoleName,
 };
 
 /// The largest amount by which a message's term may exceed the local term. No correct node is further ahead,
@@ -175,9 +176,7 @@ impl Raft {
     fn respond_to_stale(&mut self, from: Member, message: &Message) {
         let term = self.core.term();
         let response = match message {
-            Message::RequestVote(_) => {
-                Message::RequestVoteResponse(RequestVoteResponse { term, vote_granted: false })
-            }
+            Message::RequestVote(_) => return self.core.reject_vote(from),
             Message::AppendEntries(stale) => {
                 let Position { index: hint_index, term: hint_term } = self.core.log.last();
                 let prev_log_index = stale.prev_log_index;
@@ -190,11 +189,7 @@ impl Raft {
                 let result = InstallResult::Received { chunk, offset: 0 };
                 Message::InstallSnapshotResponse(InstallSnapshotResponse { term, snapshot, result })
             }
-            Message::ReadIndex(stale) => Message::ReadIndexResponse(ReadIndexResponse {
-                term,
-                request: stale.request,
-                read_index: None,
-            }),
+            Message::ReadIndex(stale) => return self.core.reject_read(from, *stale),
             _ => return,
         };
         self.core.send_in_term(from, response);
@@ -335,12 +330,14 @@ impl Raft {
     }
 
     /// Appends a command to the log, with the given cluster time as its timestamp, and returns the entry's
-    /// index.
+    /// index. "If command received from client: append entry to local log, respond after entry applied to state
+    /// machine" (Figure 2).
     pub fn propose(&mut self, timestamp: ClusterTime, command: Bytes) -> Result<LogIndex, ProposeError> {
-        match &mut self.role {
-            Role::Leader(leader) => leader.propose(&mut self.core, timestamp, command),
-            _ => Err(ProposeError::NotLeader),
+        let is_accepting = self.leading().is_some_and(|leader| leader.transfer.is_none());
+        if is_accepting && self.core.log.pending_bytes() >= self.core.config.max_uncommitted_bytes {
+            return Err(ProposeError::Full);
         }
+        self.propose_reserved(timestamp, command)
     }
 
     /// Appends a command like [`Raft::propose`], but even if the uncommitted entries have reached their size
@@ -351,7 +348,8 @@ impl Raft {
         command: Bytes,
     ) -> Result<LogIndex, ProposeError> {
         match &mut self.role {
-            Role::Leader(leader) => leader.propose_reserved(&mut self.core, timestamp, command),
+            Role::Leader(leader) if leader.transfer.is_some() => Err(ProposeError::Transferring),
+            Role::Leader(leader) => Ok(leader.append(&mut self.core, timestamp, Payload::Command(command))),
             _ => Err(ProposeError::NotLeader),
         }
     }
@@ -469,6 +467,11 @@ impl Raft {
     /// Returns the leader state, or `None` if this node is not the leader.
     pub(super) fn leading(&self) -> Option<&Leader> {
         if let Role::Leader(leader) = &self.role { Some(leader) } else { None }
+    }
+
+    /// Returns the progress of each follower. Empty if this node is not the leader.
+    pub(super) fn followers(&self) -> impl Iterator<Item = (&Member, &Progress)> {
+        self.leading().into_iter().flat_map(|leader| &leader.progress)
     }
 
     /// Returns the leader of the current term, if known. It may be this node.

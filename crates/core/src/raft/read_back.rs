@@ -66,8 +66,8 @@ impl Raft {
     /// and one for each follower. An index is returned again until [`Raft::on_entries_read`] supplies its entry.
     pub fn wanted_entries(&self) -> impl Iterator<Item = LogIndex> {
         let (log, enough_bytes) = (&self.core.log, self.core.config.max_append_bytes);
-        let followers = self.leading().into_iter().flat_map(|leader| leader.progress.values());
-        let to_send = followers.filter_map(move |progress| progress.wanted_entries(log, enough_bytes));
+        let to_send =
+            self.followers().filter_map(move |(_, progress)| progress.wanted_entries(log, enough_bytes));
         log.wanted_to_apply(enough_bytes).into_iter().chain(to_send)
     }
 

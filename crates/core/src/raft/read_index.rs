@@ -181,11 +181,7 @@ impl ForwardedReads {
     /// those first sent in that request or an earlier one.
     pub(super) fn answered(&mut self, request: u64) -> Vec<u64> {
         let serves = |asked: u64| asked != 0 && asked <= request && request <= self.last_request;
-        let (served, waiting) =
-            std::mem::take(&mut self.batches).into_iter().partition(|(asked, _)| serves(*asked));
-        self.batches = waiting;
-        let served: Vec<(u64, u64)> = served;
-        served.into_iter().map(|(_, batch)| batch).collect()
+        self.batches.extract_if(.., |(asked, _)| serves(*asked)).map(|(_, batch)| batch).collect()
     }
 
     /// Removes and returns all waiting batches of reads, so that they can be retried when the leader changes.

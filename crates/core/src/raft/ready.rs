@@ -1,10 +1,8 @@
 //! The outputs of the Raft state machine, and the order in which the caller must act on them.
 
 use super::invariants;
-use super::leader::Leader;
 use super::log::Position;
 use super::node::{Raft, Role, Transition};
-use super::snapshots::SnapshotInput;
 use crate::time::{Duration, Instant};
 use crate::types::{LogIndex, Term};
 use crate::wire::entry::{Entry, HardState, Member};
@@ -184,8 +182,6 @@ pub(super) struct Outbox {
     promises: Vec<Envelope>,
     /// The messages that may be sent once the disk write in progress has completed.
     in_batch: Vec<Envelope>,
-    /// Received snapshot messages for the caller to handle.
-    snapshot_inputs: Vec<SnapshotInput>,
 }
 
 impl Outbox {
@@ -218,16 +214,6 @@ impl Outbox {
         let result = AppendResult::Match { match_index };
         let message = Message::AppendEntriesResponse(AppendEntriesResponse { term, result });
         self.promise(to, message);
-    }
-
-    /// Queues a received snapshot message for the caller, which handles the snapshot data.
-    pub(super) fn pass_to_caller(&mut self, input: SnapshotInput) {
-        self.snapshot_inputs.push(input);
-    }
-
-    /// Takes the received snapshot messages that the caller must handle.
-    pub(super) fn take_snapshot_inputs(&mut self) -> Vec<SnapshotInput> {
-        std::mem::take(&mut self.snapshot_inputs)
     }
 
     /// Drops the messages that are waiting for a disk write. Called when a new term makes them obsolete. The new
@@ -363,7 +349,7 @@ impl Raft {
             Role::Follower(follower) => follower.wants_request(core, now),
             Role::Candidate(_) => false,
         };
-        has_role_work || !core.outbox.messages.is_empty() || !core.outbox.snapshot_inputs.is_empty()
+        has_role_work || !core.outbox.messages.is_empty() || !core.snapshot_inputs.is_empty()
     }
 
     /// Returns the next committed entry to apply. Each entry is returned once, in log order. An entry that has left
@@ -380,13 +366,14 @@ impl Raft {
     /// Returns, for each follower, the highest committed index known to be durable on it. Empty if this node
     /// is not the leader.
     pub fn acknowledged(&self) -> impl Iterator<Item = (Member, LogIndex)> {
-        self.leading().into_iter().flat_map(|leader| leader.acknowledged(&self.core))
+        // Uncommitted entries do not count, because the follower may still have to truncate them.
+        self.followers().map(|(id, progress)| (*id, progress.match_index().min(self.core.log.committed())))
     }
 
     /// Returns the largest number of entry bytes in flight to any one follower, or 0 if this node is not the
     /// leader.
     pub fn in_flight_bytes(&self) -> usize {
-        self.leading().map_or(0, Leader::in_flight_bytes)
+        self.followers().map(|(_, progress)| progress.window.in_flight_bytes()).max().unwrap_or(0)
     }
 
     /// Takes the events that occurred since the last call.

@@ -6,6 +6,7 @@
 //! data.
 
 use super::node::{Raft, Role};
+use super::progress::ProgressState;
 use crate::time::Instant;
 use crate::types::LogIndex;
 use crate::wire::entry::{Member, Snapshot, SnapshotId};
@@ -39,13 +40,15 @@ impl Raft {
         self.core.durable.snapshot.as_ref()
     }
 
+    /// Returns the index of the latest durable snapshot, or 0 if there is none.
+    pub(super) fn snapshot_index(&self) -> LogIndex {
+        self.snapshot().map_or(LogIndex::ZERO, |snapshot| snapshot.index)
+    }
+
     /// Returns the metadata for a snapshot of the currently applied state. Returns `None` if nothing was
     /// applied since the last snapshot. The caller may save the snapshot only once the log is durable up to its index.
     pub fn next_snapshot(&self) -> Option<Snapshot> {
-        let log = &self.core.log;
-        let index = log.applied();
-        let known = self.core.durable.snapshot.as_ref().map_or(LogIndex::ZERO, |snapshot| snapshot.index);
-        if index <= known {
+        if self.core.log.applied() <= self.snapshot_index() {
             return None;
         }
         self.applied_snapshot()
@@ -67,9 +70,8 @@ impl Raft {
     /// If the snapshot is not newer than the previous one, is beyond the applied index, or does not match the
     /// log.
     pub fn on_snapshot_saved(&mut self, snapshot: Snapshot) {
-        let known = self.core.durable.snapshot.as_ref().map_or(LogIndex::ZERO, |snapshot| snapshot.index);
         assert!(
-            known < snapshot.index && snapshot.index <= self.core.log.applied(),
+            self.snapshot_index() < snapshot.index && snapshot.index <= self.core.log.applied(),
             "the snapshot is outdated or beyond the applied index"
         );
         assert_eq!(
@@ -91,7 +93,12 @@ impl Raft {
     /// Returns the index after which responsive followers still need entries. A follower that is receiving a
     /// snapshot needs the entries after that snapshot. Returns the last index if this node is not the leader.
     pub fn wanted_after(&self, now: Instant) -> LogIndex {
-        self.leading().map_or(self.core.log.last_index(), |leader| leader.wanted_after(&self.core, now))
+        let moving = self.followers().filter(|(_, progress)| progress.is_responsive(&self.core.config, now));
+        let after = moving.map(|(_, progress)| match progress.state() {
+            ProgressState::Snapshot { index } => index,
+            _ => progress.match_index(),
+        });
+        after.min().unwrap_or(self.core.log.last_index())
     }
 
     /// Returns the followers that need a snapshot. Empty if this node is not the leader, or is quarantined.
@@ -103,14 +110,16 @@ impl Raft {
     /// Reports that `bytes` bytes of snapshot data are in flight to follower `to`. Flow control needs the
     /// number because heartbeats queue behind that data.
     pub fn on_chunks(&mut self, to: Member, bytes: usize) {
-        if let Role::Leader(leader) = &mut self.role {
-            leader.on_chunks(to, bytes);
+        if let Role::Leader(leader) = &mut self.role
+            && let Some(progress) = leader.progress.get_mut(&to)
+        {
+            progress.chunk_bytes = bytes;
         }
     }
 
     /// Takes the snapshot messages received since the last call.
     pub fn take_snapshot_inputs(&mut self) -> Vec<SnapshotInput> {
-        self.core.outbox.take_snapshot_inputs()
+        std::mem::take(&mut self.core.snapshot_inputs)
     }
 
     /// Returns whether the snapshot covers entries that this node's log is not known to contain, or ends this
@@ -130,7 +139,7 @@ impl Raft {
             self.core.durable.in_flight, None,
             "cannot install a snapshot while a batch is being written"
         );
-        assert!(!matches!(self.role, Role::Leader(_)), "a leader never installs a snapshot");
+        assert!(!self.is_leader(), "a leader never installs a snapshot");
         match self.core.log.term_at(snapshot.index) == Some(snapshot.term) {
             true => self.core.log.skip_to(&snapshot),
             false => self.core.log.reset(&snapshot),
