@@ -27,12 +27,20 @@ pub struct ExportChunk {
 /// The calls of a [`Client`] that administer a cluster. They take and return the wire format, so they are
 /// **not stable**.
 pub trait Admin {
+    /// Returns the client that makes the calls.
+    fn client(&self) -> &Client;
+
     /// Applies `operation`, which is in the format of the log, and returns its outcome. Like any write, it can be
     /// retried with [`Client::with_write_id`].
-    fn write(&self, operation: Operation) -> Result<Reply<Outcome>, Error>;
+    fn write(&self, operation: Operation) -> Result<Reply<Outcome>, Error> {
+        let client = self.client();
+        client.block_on(client.0.write(operation))
+    }
 
     /// Returns the status of the first endpoint that responds.
-    fn status(&self) -> Result<Reply<NodeStatus>, Error>;
+    fn status(&self) -> Result<Reply<NodeStatus>, Error> {
+        call(self.client(), RequestBody::Status, part!(ResponseBody::Status(status) => *status))
+    }
 
     /// Returns the status of every endpoint and of every member that they know of, sorted by node id.
     ///
@@ -41,17 +49,31 @@ pub trait Admin {
     ///
     /// # Errors
     /// Fails if no node responds.
-    fn cluster_status(&self) -> Result<Vec<NodeView>, Error>;
+    fn cluster_status(&self) -> Result<Vec<NodeView>, Error> {
+        let client = self.client();
+        client.block_on(client.0.cluster_status())
+    }
 
     /// Returns the id and address of each node that the client knows of, without sending a request. The list
     /// can include former members.
-    fn known_nodes(&self) -> Vec<MemberAddress>;
+    fn known_nodes(&self) -> Vec<MemberAddress> {
+        self.client().0.shared().lock().driver.dispatcher().members()
+    }
 
     /// Returns the leader's view of the cluster's members.
-    fn members(&self) -> Result<Reply<MemberList>, Error>;
+    fn members(&self) -> Result<Reply<MemberList>, Error> {
+        let client = self.client();
+        client.block_on(client.0.members())
+    }
 
     /// Returns the latest configuration in the log of the first endpoint that has one. It may be out of date.
-    fn roster(&self) -> Result<Reply<Roster>, Error>;
+    fn roster(&self) -> Result<Reply<Roster>, Error> {
+        call(
+            self.client(),
+            RequestBody::Roster { stale: true },
+            part!(ResponseBody::Roster(roster) => *roster),
+        )
+    }
 
     /// Requests a membership change, and returns a message for the operator about its effect or the next
     /// step.
@@ -63,22 +85,31 @@ pub trait Admin {
     /// # Errors
     /// [`Members`](crate::Rejection::Members) if the change was rejected and had no effect. For other errors, see
     /// [`Error::is_definite`].
-    fn change_members(&self, change: &MemberChange) -> Result<Reply<String>, Error>;
+    fn change_members(&self, change: &MemberChange) -> Result<Reply<String>, Error> {
+        let client = self.client();
+        client.block_on(client.0.change_members(change))
+    }
 
     /// Transfers leadership to node `to`, and returns once that node is the leader.
     ///
     /// # Errors
     /// [`TransferFailed`](crate::Rejection::TransferFailed) if the leader rejected or aborted the transfer.
-    fn transfer(&self, to: NodeId) -> Result<Reply<()>, Error>;
+    fn transfer(&self, to: NodeId) -> Result<Reply<()>, Error> {
+        call(self.client(), RequestBody::Transfer { to }, part!(ResponseBody::Transferred => ()))
+    }
 
     /// Lists the named sessions, which are those opened by writes under a caller-chosen client name.
-    fn sessions(&self) -> Result<Reply<Vec<SessionInfo>>, Error>;
+    fn sessions(&self) -> Result<Reply<Vec<SessionInfo>>, Error> {
+        call(self.client(), RequestBody::ListSessions, part!(ResponseBody::Sessions(all) => all))
+    }
 
     /// Makes the first reachable endpoint take a snapshot, and returns the snapshot's id once it is durable.
     ///
     /// Use a long timeout, because a snapshot of a large store takes a while. If the call times out, the node
     /// continues, and the next call waits for the same snapshot.
-    fn take_snapshot(&self) -> Result<Reply<SnapshotId>, Error>;
+    fn take_snapshot(&self) -> Result<Reply<SnapshotId>, Error> {
+        call(self.client(), RequestBody::Snapshot, part!(ResponseBody::SnapshotSaved(id) => id))
+    }
 
     /// Fetches a chunk of a backup, which is a snapshot in etcd's format.
     ///
@@ -88,75 +119,41 @@ pub trait Admin {
     /// Only the node that sent the previous chunk can continue. The call fails with
     /// [`Malformed`](crate::Rejection::Malformed) if that node has cancelled the export, and after about five seconds
     /// if the node refuses connections. Start again with `None` then.
-    fn export(&self, position: Option<(ExportId, u64)>) -> Result<Reply<ExportChunk>, Error>;
-
-    /// Releases an export, whether or not it is complete. The node otherwise keeps it for 30 seconds.
-    fn end_export(&self, export: ExportId) -> Result<Reply<()>, Error>;
-
-    /// Reports that a whole backup has been stored safely. The node that responds exports the time as
-    /// `kvstore_last_backup_timestamp_seconds`. Without this call, monitoring regards the backup as failed.
-    fn record_backup(&self) -> Result<Reply<()>, Error>;
-}
-
-impl Admin for Client {
-    fn write(&self, operation: Operation) -> Result<Reply<Outcome>, Error> {
-        self.block_on(self.0.write(operation))
-    }
-
-    fn status(&self) -> Result<Reply<NodeStatus>, Error> {
-        self.block_on(self.0.call(RequestBody::Status, part!(ResponseBody::Status(status) => *status)))
-    }
-
-    fn cluster_status(&self) -> Result<Vec<NodeView>, Error> {
-        self.block_on(self.0.cluster_status())
-    }
-
-    fn known_nodes(&self) -> Vec<MemberAddress> {
-        self.0.shared().lock().driver.dispatcher().members()
-    }
-
-    fn members(&self) -> Result<Reply<MemberList>, Error> {
-        self.block_on(self.0.members())
-    }
-
-    fn roster(&self) -> Result<Reply<Roster>, Error> {
-        self.block_on(
-            self.0.call(RequestBody::Roster { stale: true }, part!(ResponseBody::Roster(roster) => *roster)),
-        )
-    }
-
-    fn change_members(&self, change: &MemberChange) -> Result<Reply<String>, Error> {
-        self.block_on(self.0.change_members(change))
-    }
-
-    fn transfer(&self, to: NodeId) -> Result<Reply<()>, Error> {
-        let take = |body| matches!(body, ResponseBody::Transferred).then_some(());
-        self.block_on(self.0.call(RequestBody::Transfer { to }, take))
-    }
-
-    fn sessions(&self) -> Result<Reply<Vec<SessionInfo>>, Error> {
-        self.block_on(self.0.call(RequestBody::ListSessions, part!(ResponseBody::Sessions(all) => all)))
-    }
-
-    fn take_snapshot(&self) -> Result<Reply<SnapshotId>, Error> {
-        self.block_on(self.0.call(RequestBody::Snapshot, part!(ResponseBody::SnapshotSaved(id) => id)))
-    }
-
     fn export(&self, position: Option<(ExportId, u64)>) -> Result<Reply<ExportChunk>, Error> {
         let step = position.map_or(ExportStep::Begin, |(export, offset)| ExportStep::Read { export, offset });
         let take = part!(
             ResponseBody::ExportChunk { export, remaining_bytes, chunk } => ExportChunk { export, remaining_bytes, chunk }
         );
-        self.block_on(self.0.call(RequestBody::Export(step), take))
+        call(self.client(), RequestBody::Export(step), take)
     }
 
+    /// Releases an export, whether or not it is complete. The node otherwise keeps it for 30 seconds.
     fn end_export(&self, export: ExportId) -> Result<Reply<()>, Error> {
-        let take = |body| matches!(body, ResponseBody::ExportEnded).then_some(());
-        self.block_on(self.0.call(RequestBody::Export(ExportStep::End { export }), take))
+        call(
+            self.client(),
+            RequestBody::Export(ExportStep::End { export }),
+            part!(ResponseBody::ExportEnded => ()),
+        )
     }
 
+    /// Reports that a whole backup has been stored safely. The node that responds exports the time as
+    /// `kvstore_last_backup_timestamp_seconds`. Without this call, monitoring regards the backup as failed.
     fn record_backup(&self) -> Result<Reply<()>, Error> {
-        let take = |body| matches!(body, ResponseBody::BackupRecorded).then_some(());
-        self.block_on(self.0.call(RequestBody::RecordBackup, take))
+        call(self.client(), RequestBody::RecordBackup, part!(ResponseBody::BackupRecorded => ()))
     }
+}
+
+impl Admin for Client {
+    fn client(&self) -> &Client {
+        self
+    }
+}
+
+/// Sends `body`, waits for the response, and returns the part of it that `take` selects.
+fn call<T>(
+    client: &Client,
+    body: RequestBody,
+    take: fn(ResponseBody) -> Option<T>,
+) -> Result<Reply<T>, Error> {
+    client.block_on(client.0.call(body, take))
 }

@@ -31,7 +31,7 @@ pub(super) struct Slot {
     assigned_at: ClusterTime,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct EphemeralSession {
     born: ClusterTime,
     nonce: u64,
@@ -106,12 +106,7 @@ impl EphemeralSessions {
             nonce: rng.next_u64(),
             alive: born,
             next: Sequence(1),
-            unacknowledged: BTreeSet::new(),
-            writes: 0,
-            attempts: 0,
-            is_open: false,
-            is_retired: false,
-            never_close: false,
+            ..EphemeralSession::default()
         };
         self.sessions.insert(key, session);
         key

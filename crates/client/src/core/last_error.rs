@@ -99,14 +99,12 @@ impl From<&io::Error> for LastError {
             kind => kind.to_string(),
         };
         let rejection = error.get_ref().and_then(|inner| inner.downcast_ref::<Reject>());
-        let is_unauthenticated =
-            rejection.is_some_and(|rejection| rejection.reason == RejectReason::Certificate);
-        let is_loading = rejection.is_some_and(|rejection| rejection.reason == RejectReason::Loading);
-        let is_refused =
-            is_loading || matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound);
+        let reason = rejection.map(|rejection| rejection.reason);
+        let is_refused = reason == Some(RejectReason::Loading)
+            || matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound);
         Self {
             why,
-            is_unauthenticated: is_unauthenticated || tls_error(error).is_some(),
+            is_unauthenticated: reason == Some(RejectReason::Certificate) || tls_error(error).is_some(),
             is_refused,
             absence: (error.kind() == ErrorKind::ConnectionRefused).then_some(Absence::Vacant),
             exhaustion,

@@ -46,8 +46,8 @@ impl<T> Reply<T> {
 
     /// Like [`map`](Self::map), for a value that comes from a node and may not have the expected shape.
     pub(crate) fn try_map<U>(self, to: impl FnOnce(T) -> Option<U>) -> Result<Reply<U>, Error> {
-        let Self { value, revision, index, term, node, attempts, cached } = self;
-        let value = to(value).ok_or_else(Error::unexpected_result)?;
-        Ok(Reply { value, revision, index, term, node, attempts, cached })
+        let header = self.header();
+        let value = to(self.value).ok_or_else(Error::unexpected_result)?;
+        Ok(header.map(|()| value))
     }
 }

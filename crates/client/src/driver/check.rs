@@ -55,7 +55,7 @@ pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
         RequestBody::Get { key, .. } => check_key(key),
         RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. } => check_keys(&range.keys),
         RequestBody::LeaseInfo { keys_from: Some(start), .. } => {
-            check_size("range bound", start, MAX_BOUND_BYTES)
+            check_length("range bound", start.len(), MAX_BOUND_BYTES)
         }
         RequestBody::Read { txn, .. } => check_txn(txn),
         RequestBody::Limited { body, .. } if body.can_be_limited() => check_request(body),
@@ -109,7 +109,7 @@ fn check_txn_keys(txn: &Txn) -> Result<(), Error> {
     txn.compares.iter().try_for_each(|compare| check_keys(&compare.keys))?;
     txn.ops().try_for_each(|op| match op {
         Op::Range(Range { keys, .. }) | Op::Delete(DeleteRange { keys, .. }) => check_keys(keys),
-        Op::Put(put) => check_size("key", &put.key, MAX_KEY_BYTES),
+        Op::Put(put) => check_length("key", put.key.len(), MAX_KEY_BYTES),
         Op::Txn(nested) => check_txn_keys(nested),
     })
 }
@@ -117,11 +117,11 @@ fn check_txn_keys(txn: &Txn) -> Result<(), Error> {
 /// Checks that the ends of `keys` are within the size limit.
 pub(super) fn check_keys(keys: &KeyRange) -> Result<(), Error> {
     match &keys.end {
-        RangeEnd::Single => return check_size("key", &keys.start, MAX_KEY_BYTES),
-        RangeEnd::Before(end) => check_size("range end", end, MAX_BOUND_BYTES)?,
+        RangeEnd::Single => return check_length("key", keys.start.len(), MAX_KEY_BYTES),
+        RangeEnd::Before(end) => check_length("range end", end.len(), MAX_BOUND_BYTES)?,
         RangeEnd::Unbounded => {}
     }
-    check_size("range start", &keys.start, MAX_BOUND_BYTES)
+    check_length("range start", keys.start.len(), MAX_BOUND_BYTES)
 }
 
 /// Checks that a change names no more members than a cluster can have, and no invalid address.
@@ -144,15 +144,11 @@ pub(crate) fn check_key(key: &[u8]) -> Result<(), Error> {
     if key.is_empty() {
         return Err(Error::Store(StoreError::EmptyKey));
     }
-    check_size("key", key, MAX_KEY_BYTES)
+    check_length("key", key.len(), MAX_KEY_BYTES)
 }
 
 fn check_value(value: &[u8]) -> Result<(), Error> {
-    check_size("value", value, MAX_VALUE_BYTES)
-}
-
-fn check_size(what: &str, bytes: &[u8], limit: usize) -> Result<(), Error> {
-    check_length(what, bytes.len(), limit)
+    check_length("value", value.len(), MAX_VALUE_BYTES)
 }
 
 fn check_length(what: &str, size: usize, limit: usize) -> Result<(), Error> {

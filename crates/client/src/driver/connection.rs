@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::io;
 
 use kvstore_core::wire::client::{Request, Response};
-use kvstore_core::wire::frame::{self, Frame, FrameKind};
+use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::hello::{Reject, ServerHello};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Reader, Writer};
 use kvstore_net::{SocketIo, Stream};
@@ -93,7 +93,11 @@ impl<S: SocketIo> NodeConnection<S> {
             FrameKind::Response if self.has_server_hello => {
                 Ok(Some(ServerFrame::Response(Response::decode(frame.payload).map_err(protocol_error)?)))
             }
-            _ => Err(unexpected(frame)),
+            FrameKind::Reject => {
+                let rejection = Reject::decode(&mut Reader::new(frame.payload)).map_err(protocol_error)?;
+                Err(io::Error::other(rejection))
+            }
+            kind => Err(io::Error::other(format!("unexpected frame {kind:?}"))),
         }
     }
 
@@ -102,17 +106,6 @@ impl<S: SocketIo> NodeConnection<S> {
     pub fn arriving_id(&self) -> u64 {
         let payload = self.stream.input.get(frame::HEADER_BYTES..).unwrap_or_default();
         payload.first_chunk().map_or(0, |id| u64::from_le_bytes(*id))
-    }
-}
-
-/// Converts an unexpected frame to an error. For a rejection, the error carries the node's reason.
-fn unexpected(frame: Frame) -> io::Error {
-    let rejection =
-        (frame.kind == FrameKind::Reject).then(|| Reject::decode(&mut Reader::new(frame.payload)));
-    match rejection {
-        Some(Ok(rejection)) => io::Error::other(rejection),
-        Some(Err(error)) => protocol_error(error),
-        None => io::Error::other(format!("unexpected frame {:?}", frame.kind)),
     }
 }
 

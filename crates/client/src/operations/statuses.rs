@@ -30,6 +30,12 @@ pub struct NodeView {
     pub warnings: Vec<Warning>,
 }
 
+impl NodeView {
+    fn new(id: Option<NodeId>, address: &str, status: Result<NodeStatus, String>) -> Self {
+        Self { id, address: address.to_owned(), status, misdirected: None, warnings: Vec::new() }
+    }
+}
+
 /// The status or the error from each address that was queried.
 type StatusResults = BTreeMap<String, Result<NodeStatus, LastError>>;
 
@@ -126,20 +132,17 @@ fn views(responses: &StatusResults) -> Vec<NodeView> {
     let others = responses.iter().filter_map(|(address, response)| match response {
         Ok(status) if status.cluster.is_ok() => None,
         Err(_) if is_of_member(address) => None,
-        _ => Some(NodeView {
-            id: response.as_ref().ok().map(|status| status.id),
-            address: address.clone(),
-            status: response.clone().map_err(|last_error| last_error.why),
-            misdirected: None,
-            warnings: Vec::new(),
-        }),
+        _ => Some(NodeView::new(
+            response.as_ref().ok().map(|status| status.id),
+            address,
+            response.clone().map_err(|last_error| last_error.why),
+        )),
     });
     let mut views: Vec<NodeView> = members.chain(others).collect();
     for (address, response) in responses {
         let Some(status) = response.as_ref().ok().filter(|status| status.cluster.is_ok()) else { continue };
         if !views.iter().flat_map(|view| &view.status).any(|shown| is_same_process(shown, status)) {
-            let (id, address, status) = (Some(status.id), address.clone(), Ok(status.clone()));
-            views.push(NodeView { id, address, status, misdirected: None, warnings: Vec::new() });
+            views.push(NodeView::new(Some(status.id), address, Ok(status.clone())));
         }
     }
     views.sort_by_key(|view| (view.id.is_none(), view.id));
@@ -162,9 +165,9 @@ fn member_view(
 ) -> Option<NodeView> {
     let is_it = |status: &NodeStatus| (&status.cluster, status.id) == (&Ok(cluster), id);
     let local = responses.iter().filter_map(|(address, response)| Some((address, response.as_ref().ok()?)));
-    let mut local = local.filter(|(_, status)| is_it(status)).collect::<Vec<_>>();
+    let local = local.filter(|(_, status)| is_it(status));
     // Prefer a response from the advertised address.
-    local.sort_by_key(|(address, _)| !reported.contains(address.as_str()));
+    let preferred = local.min_by_key(|(address, _)| !reported.contains(address.as_str()));
     let elsewhere = reported.first().map(|address| {
         let why = match responses.get(*address) {
             Some(Ok(other)) if other.cluster.as_ref().is_ok_and(|theirs| *theirs != cluster) => {
@@ -176,14 +179,13 @@ fn member_view(
         };
         ((*address).to_owned(), why)
     });
-    if let Some((address, status)) = local.first() {
+    if let Some((address, status)) = preferred {
         let misdirected = elsewhere.filter(|_| !reported.contains(address.as_str()));
-        let (address, status) = ((*address).clone(), Ok((*status).clone()));
-        return Some(NodeView { id: Some(id), address, status, misdirected, warnings: Vec::new() });
+        return Some(NodeView { misdirected, ..NodeView::new(Some(id), address, Ok(status.clone())) });
     }
     if responses.values().flatten().any(|status| status.cluster.is_err() && status.id == id) {
         return None;
     }
     let (address, why) = elsewhere.unwrap_or_else(|| (String::new(), "its address is unknown".to_owned()));
-    Some(NodeView { id: Some(id), address, status: Err(why), misdirected: None, warnings: Vec::new() })
+    Some(NodeView::new(Some(id), &address, Err(why)))
 }

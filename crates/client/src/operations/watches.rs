@@ -90,7 +90,7 @@ impl AsyncWatcher {
 
     /// Waits up to `timeout` for the next revision, and returns `None` if there was none.
     pub async fn next_timeout(&mut self, timeout: Duration) -> Result<Option<Changes>, Error> {
-        self.wait(timeout, |state, id| state.take_changes(id).transpose()).await.transpose()
+        self.wait(timeout, |state| state.take_changes(self.id).transpose()).await.transpose()
     }
 
     /// Returns the revision up to which all changes have been returned. It rises even while the watched keys
@@ -121,15 +121,8 @@ impl AsyncWatcher {
 
     /// Calls `check` whenever the watch is updated, until it returns a value or `timeout` has passed. `check`
     /// runs under the client's lock.
-    async fn wait<T>(
-        &self,
-        timeout: Duration,
-        mut check: impl FnMut(&mut State, WatchId) -> Option<T>,
-    ) -> Option<T> {
-        self.client
-            .shared()
-            .wait(&[self.id.into()], self.client.now() + timeout, |state| check(state, self.id))
-            .await
+    async fn wait<T>(&self, timeout: Duration, check: impl FnMut(&mut State) -> Option<T>) -> Option<T> {
+        self.client.shared().wait(&[self.id.into()], self.client.now() + timeout, check).await
     }
 
     /// Waits until the watch's status satisfies `is_wanted`, or the watch has failed.
@@ -138,8 +131,9 @@ impl AsyncWatcher {
         timeout: Duration,
         is_wanted: fn(&WatchStatus) -> bool,
     ) -> Option<WatchStatus> {
-        self.wait(timeout, |state, id| {
-            Some(state.driver.watch_status(id)).filter(|status| is_wanted(status) || status.error.is_some())
+        self.wait(timeout, |state| {
+            Some(state.driver.watch_status(self.id))
+                .filter(|status| is_wanted(status) || status.error.is_some())
         })
         .await
     }

@@ -44,6 +44,11 @@ impl Call {
         matches!(self, Call::Other(RequestBody::Export(ExportStep::Begin | ExportStep::BeginLocal)))
     }
 
+    /// Returns the node that has the download which this call continues. No other node can serve the call.
+    fn only_node(&self) -> Option<NodeId> {
+        if let Call::Other(RequestBody::Export(step)) = self { step.node() } else { None }
+    }
+
     /// Returns the size of the request's keys and values, in bytes.
     fn payload_bytes(&self) -> usize {
         match self {
@@ -77,8 +82,6 @@ pub(super) struct Pending {
     pub(super) payload_bytes: u64,
     /// The party for which every attempt is sent.
     pub(super) requester: Requester,
-    /// The node that has the download which this call continues. No other node can serve the call.
-    pub(super) only_node: Option<NodeId>,
     pub(super) named_by: NamedBy,
     /// A write's client id and sequence number. If the caller gave none, they are assigned with the first
     /// attempt.
@@ -128,7 +131,6 @@ impl Pending {
         Self {
             id,
             payload_bytes: asked.payload_bytes() as u64,
-            only_node: None,
             asked,
             requester: Requester::default(),
             named_by,
@@ -152,7 +154,7 @@ impl Pending {
 
     /// Returns whether the node can serve the call and has no attempt of it in flight.
     pub(super) fn can_use(&self, node: &KnownNode) -> bool {
-        self.only_node.is_none_or(|id| node.id == Some(id))
+        self.asked.only_node().is_none_or(|id| node.id == Some(id))
             && node.takes(self.asked.route())
             && !self.awaits(node)
     }

@@ -431,7 +431,7 @@ impl Dispatcher {
     /// Reports that a dial failed or a connection was lost.
     pub fn on_lost(&mut self, now: Instant, link: LinkId, why: impl Into<LastError>) {
         let Some(index) = self.known.by_link(link) else { return };
-        if matches!(self.known.node(index).link, LinkState::Up { .. }) {
+        if self.known.node(index).is_up() {
             self.next_spare.1 = SPARE_PAUSE_MIN;
             self.schedule_spare(now);
         }
@@ -591,7 +591,7 @@ impl Dispatcher {
     /// Returns whether the dispatcher has a connection to any node.
     #[must_use]
     pub fn is_connected(&self) -> bool {
-        self.known.nodes().iter().any(|node| matches!(node.link, LinkState::Up { .. }))
+        self.known.nodes().iter().any(KnownNode::is_up)
     }
 
     /// Returns the newest known leader.
@@ -643,12 +643,7 @@ impl Dispatcher {
         identity: Option<WriteId>,
     ) {
         let round = self.known.begin_round(|_| false);
-        let only_node = match asked {
-            Call::Other(RequestBody::Export(step)) => step.node(),
-            _ => None,
-        };
-        let mut pending = Pending::new(id, asked, identity, now, deadline, round);
-        pending.only_node = only_node;
+        let pending = Pending::new(id, asked, identity, now, deadline, round);
         self.calls.put(Box::new(pending), Wake::NOW);
     }
 }

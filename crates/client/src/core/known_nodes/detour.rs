@@ -14,7 +14,7 @@
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::client::UnresponsiveLeader;
 
-use super::{KnownNode, KnownNodes, LinkId, LinkState};
+use super::{KnownNode, KnownNodes, LinkId};
 
 /// How long the leader has to respond to the status request before requests are relayed.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(100);
@@ -52,9 +52,7 @@ impl KnownNodes {
         let Some(id) = self.leader.filter(|_| self.detour.is_some()) else {
             return Some((self.leader_link()?, None));
         };
-        let relays = |node: &&KnownNode| {
-            node.follows == Some(id) && node.id != Some(id) && matches!(node.link, LinkState::Up { .. })
-        };
+        let relays = |node: &&KnownNode| node.follows == Some(id) && node.id != Some(id) && node.is_up();
         let link = self.nodes.iter().find(relays)?.link.id()?;
         Some((link, Some(UnresponsiveLeader { id, term: self.leader_term, relay: true })))
     }

@@ -175,7 +175,7 @@ impl KnownNodes {
         let node = &self.nodes[index];
         let to_leader = route == Route::Leader;
         let is_leader = to_leader && self.is_leader(index);
-        let needs_dial = to_leader && !matches!(node.link, LinkState::Up { .. });
+        let needs_dial = to_leader && !node.is_up();
         let is_cut_off = self.detour.is_some() && self.is_leader(index);
         (is_cut_off, node.is_demoted(now), !is_leader, node.is_avoided(route), needs_dial, index)
     }
@@ -193,7 +193,7 @@ impl KnownNodes {
         let is_lost =
             |last_error: &LastError| last_error.is_unauthenticated || if_refused && last_error.is_refused;
         let are_lost = nodes.clone().any(|node| node.last_error.as_ref().is_some_and(is_lost))
-            && nodes.all(|node| !matches!(node.link, LinkState::Up { .. }));
+            && nodes.all(|node| !node.is_up());
         are_lost.then(|| self.none_reachable())
     }
 
@@ -254,7 +254,7 @@ impl KnownNodes {
     /// Returns whether the known leader failed to respond recently and has no healthy connection at any of
     /// its addresses.
     pub(super) fn leader_is_demoted(&self, now: Instant) -> bool {
-        let responds = |node: &KnownNode| matches!(node.link, LinkState::Up { .. }) && !node.is_demoted(now);
+        let responds = |node: &KnownNode| node.is_up() && !node.is_demoted(now);
         self.detour.is_some()
             || self.leaders().any(|node| node.is_demoted(now)) && !self.leaders().any(responds)
     }
@@ -267,9 +267,8 @@ impl KnownNodes {
     /// Returns the index of a node worth connecting to in advance: one that has not failed recently and is
     /// not connected at any of its addresses.
     pub(super) fn unconnected(&self, now: Instant) -> Option<usize> {
-        let is_up = |node: &KnownNode| matches!(node.link, LinkState::Up { .. });
         let is_known =
-            |id: Option<NodeId>| id.is_some() && self.nodes.iter().any(|node| node.id == id && is_up(node));
+            |id: Option<NodeId>| id.is_some() && self.nodes.iter().any(|node| node.id == id && node.is_up());
         let is_sound = |node: &KnownNode| node.link == LinkState::Down && !node.is_demoted(now);
         self.nodes.iter().position(|node| is_sound(node) && !is_known(node.id))
     }
@@ -463,8 +462,7 @@ impl KnownNodes {
 
     /// Returns the connection to the leader, if one is open.
     fn leader_link(&self) -> Option<LinkId> {
-        let up = |node: &KnownNode| if let LinkState::Up { link } = node.link { Some(link) } else { None };
-        self.leaders().find_map(up)
+        self.leaders().find(|node| node.is_up())?.link.id()
     }
 
     /// Returns whether to ask node `index` for a sign of life, and if so, allows no other check before `next`.
@@ -544,8 +542,7 @@ impl KnownNodes {
                 cause: WRONG_NODE.to_owned(),
             });
         }
-        let follows =
-            |node: &KnownNode| node.follows == Some(leader) && matches!(node.link, LinkState::Up { .. });
+        let follows = |node: &KnownNode| node.follows == Some(leader) && node.is_up();
         let is_followed = self.nodes.iter().any(follows);
         // Search backwards to find the advertised address, since the caller's endpoints come first.
         let mut places = self.nodes.iter().rev().filter(|node| node.id == Some(leader));
@@ -620,7 +617,7 @@ impl KnownNodes {
             let is_listed = |node: &KnownNode| members.iter().any(|member| is_it(member, node));
             self.nodes.retain(|node| node.given || node.link != LinkState::Down || is_listed(node));
             // An endpoint that is connected but not listed is another name for a member.
-            let is_member = |node: &KnownNode| is_listed(node) || matches!(node.link, LinkState::Up { .. });
+            let is_member = |node: &KnownNode| is_listed(node) || node.is_up();
             let has_endpoint = self.nodes.iter().any(|node| node.given && is_member(node));
             self.nodes.iter_mut().for_each(|node| node.replaces_endpoints = self.is_proxy && !has_endpoint);
         }
@@ -629,7 +626,7 @@ impl KnownNodes {
     fn add_member(&mut self, member: &MemberAddress) {
         self.add(&member.address, false);
         let node = self.nodes.iter_mut().find(|node| node.address == member.address);
-        if let Some(node) = node.filter(|node| !matches!(node.link, LinkState::Up { .. })) {
+        if let Some(node) = node.filter(|node| !node.is_up()) {
             node.id = Some(member.id);
         }
     }
@@ -645,6 +642,11 @@ impl KnownNodes {
 }
 
 impl KnownNode {
+    /// Returns whether the node is connected, and has sent its server hello.
+    pub(super) fn is_up(&self) -> bool {
+        matches!(self.link, LinkState::Up { .. })
+    }
+
     /// Returns whether the node cannot be tried until its connection is closed or its slow dial ends. With
     /// `skip_dialling`, any pending dial counts as slow.
     pub(super) fn is_blocked(&self, now: Instant, skip_dialling: bool) -> bool {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::ClusterId;
 
-use super::{KnownNode, KnownNodes, LinkState};
+use super::{KnownNode, KnownNodes};
 use crate::core::error::Error;
 
 /// How long another cluster must hold the addresses of the dispatcher's cluster before the dispatcher fails
@@ -35,7 +35,7 @@ impl KnownNodes {
         let (ours, _) = self.cluster.as_ref()?;
         let (address, theirs) =
             self.nodes.iter().find_map(|node| Some((&node.address, node.other_cluster()?)))?;
-        let is_connected = self.nodes.iter().any(|node| matches!(node.link, LinkState::Up { .. }));
+        let is_connected = self.nodes.iter().any(KnownNode::is_up);
         let is_taken = |node: &KnownNode| node.other_cluster().is_some();
         let has_all_endpoints = self.nodes.iter().filter(|node| node.given).all(is_taken);
         // Count ids, because one member may have several addresses.

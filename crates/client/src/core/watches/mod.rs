@@ -119,20 +119,19 @@ impl Watches {
         options: WatchOptions,
         create_by: Option<Instant>,
     ) {
-        let (cursor, source, next_call) = (Cursor::new(keys, options), Source::Pending, Instant::ZERO);
         let watch = Watch {
-            cursor,
-            source,
+            cursor: Cursor::new(keys, options),
+            source: Source::Pending,
             caller: Requester::default(),
             create_by,
             oldest: None,
             is_reopened: false,
             notices_before: 0,
-            next_call,
+            next_call: Instant::ZERO,
             awaits_progress: false,
         };
         self.all.insert(id, watch);
-        self.due.insert((next_call, id));
+        self.resume(id);
     }
 
     pub(super) fn set_caller(&mut self, id: WatchId, caller: Requester) {
