@@ -53,7 +53,7 @@ fn invalid_cancelled_and_expired_calls_do_not_disturb_thousands_of_calls_and_wat
     ));
     let expired = driver.write(now, now, put("expired", 1), None)?;
     let cancelled = driver.write(now, deadline, put("cancelled", 1), None)?;
-    driver.cancel(cancelled);
+    driver.dispatcher.cancel(cancelled);
 
     let (mut written, mut seen, mut failed) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
     run_until((&mut driver, &mut poll, &clock), |driver| {
@@ -63,8 +63,8 @@ fn invalid_cancelled_and_expired_calls_do_not_disturb_thousands_of_calls_and_wat
                 Err(error) => failed.push((call, error.is_definite())),
             }
         }
-        while let Some(watch) = driver.next_updated_watch() {
-            while let Some(changes) = driver.take_changes(watch)? {
+        while let Some(watch) = driver.dispatcher.next_updated_watch() {
+            while let Some(changes) = driver.dispatcher.take_changes(watch)? {
                 ensure!(seen.insert(watch, changes.revision).is_none(), "a key changed twice");
             }
         }

@@ -26,12 +26,12 @@
 //!     while let Some((call, result)) = driver.next_finished() {
 //!         println!("{call:?} finished at revision {}", result?.revision);
 //!     }
-//!     while let Some(watch) = driver.next_updated_watch() {
-//!         while let Some(changes) = driver.take_changes(watch)? {
+//!     while let Some(watch) = driver.dispatcher.next_updated_watch() {
+//!         while let Some(changes) = driver.dispatcher.take_changes(watch)? {
 //!             println!("{changes:?}");
 //!         }
 //!     }
-//!     let timeout = if driver.has_watch_requests() { Duration::ZERO } else { due.since(clock.now()) };
+//!     let timeout = if driver.dispatcher.has_watch_requests() { Duration::ZERO } else { due.since(clock.now()) };
 //!     poll.poll(&mut events, Some(timeout))?;
 //!     events.iter().for_each(|event| driver.on_event(event));
 //! }
@@ -44,7 +44,7 @@
 //! [`Error::ClusterReplaced`](super::Error::ClusterReplaced), all later ones do too. Drop the driver and create
 //! a new one, and do not resume its watches: the new cluster has a different history.
 //!
-//! A proxy can limit each call to the permissions of its own client with [`Driver::on_behalf_of`].
+//! A proxy can limit each call to the permissions of its own client with [`forward`](crate::unstable::dispatcher::Dispatcher::forward).
 //!
 //! A response holds at most one page of a range or of a lease's keys, and only the outline of a transaction's
 //! results if they are large. A [`Pager`] reads the rest.
@@ -62,6 +62,4 @@ pub use mio;
 
 pub use super::core::Pager;
 pub use super::core::dispatcher::{Absence, CallId, Completion, DEFAULT_TIMEOUT, WatchId, WatchStatus};
-pub use super::driver::{
-    ClientSocket, Driver, Forwarder, MEMBER_REFRESH, Network, Registration, TOKENS_PER_DRIVER,
-};
+pub use super::driver::{ClientSocket, Driver, MEMBER_REFRESH, Network, Registration, TOKENS_PER_DRIVER};

@@ -57,7 +57,7 @@ pub trait Admin {
     /// Returns the id and address of each node that the client knows of, without sending a request. The list
     /// can include former members.
     fn known_nodes(&self) -> Vec<MemberAddress> {
-        self.client().0.shared().lock().driver.dispatcher().members()
+        self.client().0.shared().lock().driver.dispatcher.members()
     }
 
     /// Returns the leader's view of the cluster's members.

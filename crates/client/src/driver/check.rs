@@ -65,7 +65,7 @@ pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
         RequestBody::ChangeMembers { change, .. } => check_change(change),
         RequestBody::Write(_) => Err(Rejection::Invalid.error("a write must be started with Driver::write")),
         RequestBody::AsUser { .. } => {
-            Err(Rejection::Invalid.error("a forwarded request must be started with Driver::on_behalf_of"))
+            Err(Rejection::Invalid.error("a forwarded request must get its user from Dispatcher::forward"))
         }
         RequestBody::Watch { .. }
         | RequestBody::WatchCredit { .. }

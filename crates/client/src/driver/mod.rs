@@ -6,7 +6,6 @@
 mod calls;
 pub(super) mod check;
 pub mod connection;
-mod forwarding;
 mod link;
 mod lookups;
 mod network;
@@ -23,7 +22,6 @@ use mio::Token;
 use mio::event::Event;
 
 use self::connection::ServerFrame;
-pub use self::forwarding::Forwarder;
 use self::link::{Dialler, Link, LinkEvent};
 pub use self::network::{ClientSocket, Network};
 use super::core::dispatcher::{Action, CallId, Completion, Dispatcher};
@@ -55,10 +53,11 @@ pub struct Registration {
 /// events with this driver's tokens to [`on_event`](Self::on_event). Nothing is sent or received until the next
 /// [`turn`](Self::turn). A turn is due after an event, after any change to the calls or watches, and at the
 /// time that the last turn returned. After it, take the results from [`next_finished`](Self::next_finished)
-/// and [`next_updated_watch`](Self::next_updated_watch).
+/// and [`next_updated_watch`](Dispatcher::next_updated_watch).
 #[derive(Debug)]
 pub struct Driver {
-    dispatcher: Dispatcher,
+    /// The state of the calls and watches. Only the driver may pull its actions and report events to it.
+    pub dispatcher: Dispatcher,
     dialler: Dialler,
     /// Invariant: holds exactly the links that the dispatcher has dialled and that are not closed or lost.
     links: BTreeMap<LinkId, Link>,
@@ -118,17 +117,6 @@ impl Driver {
             finished: VecDeque::new(),
             next_certificate_check: Instant::ZERO,
         }
-    }
-
-    /// Returns the dispatcher that this driver runs.
-    #[must_use]
-    pub fn dispatcher(&self) -> &Dispatcher {
-        &self.dispatcher
-    }
-
-    /// Returns the dispatcher, to start or cancel calls. Nothing is sent until the next turn.
-    pub fn dispatcher_mut(&mut self) -> &mut Dispatcher {
-        &mut self.dispatcher
     }
 
     /// Returns the key and certificate for new connections.

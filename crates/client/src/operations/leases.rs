@@ -89,7 +89,7 @@ impl AsyncClient {
     pub async fn lease(&self, ttl: Duration) -> Result<AsyncLease, Error> {
         let (client, sent) = (self.for_coordination(), self.now());
         let id = client.grant_lease(ttl).await?.value;
-        let renewal = self.shared().update(|state| state.driver.dispatcher_mut().keep_lease(id, ttl, sent));
+        let renewal = self.shared().update(|state| state.driver.dispatcher.keep_lease(id, ttl, sent));
         Ok(AsyncLease { client, id, ttl, renewal, is_ended: false })
     }
 }
@@ -126,7 +126,7 @@ impl AsyncLease {
     #[must_use]
     pub fn deadline(&self) -> Instant {
         let state = self.client.shared().lock();
-        state.to_system_clock(state.driver.dispatcher().lease_status(self.renewal).deadline)
+        state.to_system_clock(state.driver.dispatcher.lease_status(self.renewal).deadline)
     }
 
     /// Waits up to `timeout` for a renewal to find that the lease has expired or was revoked, or that its
@@ -134,7 +134,7 @@ impl AsyncLease {
     /// the cluster never finds out, so use [`AsyncLease::deadline`] to decide whether the lease can be relied on.
     pub async fn wait_ended(&self, timeout: Duration) -> bool {
         let check =
-            |state: &mut State| state.driver.dispatcher().lease_status(self.renewal).is_stopped.then_some(());
+            |state: &mut State| state.driver.dispatcher.lease_status(self.renewal).is_stopped.then_some(());
         self.client.shared().wait(&[self.renewal], self.client.now() + timeout, check).await.is_some()
     }
 
@@ -144,7 +144,7 @@ impl AsyncLease {
     /// The same as [`AsyncClient::revoke_lease`]. The lease is no longer renewed, so it expires in any case.
     pub async fn revoke(mut self) -> Result<(), Error> {
         self.is_ended = true;
-        self.client.shared().update(|state| state.driver.dispatcher_mut().forget_lease(self.renewal));
+        self.client.shared().update(|state| state.driver.dispatcher.forget_lease(self.renewal));
         self.client.revoke_lease(self.id).await.map(drop)
     }
 
@@ -162,7 +162,7 @@ impl Drop for AsyncLease {
     fn drop(&mut self) {
         if !self.is_ended {
             self.client.shared().clean_up(|state| {
-                state.driver.dispatcher_mut().forget_lease(self.renewal);
+                state.driver.dispatcher.forget_lease(self.renewal);
                 state.revoke_detached(self.id, self.client.timeout);
             });
         }

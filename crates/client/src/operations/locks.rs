@@ -167,7 +167,7 @@ impl Queued {
     fn advance(&self, state: &mut State) -> Standing {
         let mut contender = self.contender();
         let (now, read) = (state.now(), state.take_result(contender.read_id()));
-        if contender.advance(state.driver.dispatcher_mut(), now, read) {
+        if contender.advance(&mut state.driver.dispatcher, now, read) {
             state.turn();
         }
         contender.standing().clone()
@@ -184,7 +184,7 @@ impl Drop for Queued {
     fn drop(&mut self) {
         self.client.shared().clean_up(|state| {
             let contender = self.contender();
-            contender.stop(state.driver.dispatcher_mut());
+            contender.stop(&mut state.driver.dispatcher);
             state.take_result(contender.read_id());
         });
     }
@@ -222,7 +222,7 @@ impl AsyncLock {
         let reply = client.for_coordination().txn(request.txn(copy(value))).await?;
         let contender = client
             .shared()
-            .update(|state| request.into_contender(state.driver.dispatcher_mut(), lease.renewal(), &reply))?;
+            .update(|state| request.into_contender(&mut state.driver.dispatcher, lease.renewal(), &reply))?;
         let key = contender.key().clone();
         Ok(Self { queued: Queued { client: client.clone(), contender: Mutex::new(contender) }, lease, key })
     }
@@ -282,7 +282,7 @@ impl AsyncLock {
         let (client, (renewal, _)) = (&self.queued.client, self.lease.renewal());
         let until = client.now() + timeout;
         loop {
-            let deadline = client.shared().lock().driver.dispatcher().lease_status(renewal).deadline;
+            let deadline = client.shared().lock().driver.dispatcher.lease_status(renewal).deadline;
             let is_lost = |standing: &Standing| *standing != Standing::Holding;
             if self.queued.wait(until.min(deadline), is_lost).await.is_some() {
                 return true;

@@ -186,7 +186,7 @@ impl AsyncClient {
         let handle = Arc::new(Handle::new(&options.endpoints, options.tls, mode)?);
         if let Some((name, password)) = options.user {
             #[expect(clippy::disallowed_methods, reason = "tokens must be unpredictable")]
-            handle.shared().lock().driver.dispatcher_mut().set_user(name, password, rand::random());
+            handle.shared().lock().driver.dispatcher.set_user(name, password, rand::random());
         }
         let consistency = Consistency::default();
         Ok(Self { handle, timeout: options.timeout, consistency, write_id: None, error_callback: None })
@@ -394,7 +394,7 @@ impl RunningCall<'_> {
                 return result;
             }
             // Release the lock before the callback runs, because it may block or use the client.
-            let error = self.client.shared().lock().driver.blocking_error(self.id);
+            let error = self.client.shared().lock().driver.dispatcher.blocking_error(self.id);
             error.iter().for_each(callback);
         }
         self.wait(Instant::MAX).await.expect("the wait has no time limit")
@@ -417,7 +417,7 @@ impl Drop for RunningCall<'_> {
             if self.outlives_future {
                 state.detach(self.id, self.client.timeout);
             } else {
-                state.driver.cancel(self.id);
+                state.driver.dispatcher.cancel(self.id);
                 state.take_result(self.id);
             }
         });

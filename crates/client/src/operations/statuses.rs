@@ -44,7 +44,7 @@ impl AsyncClient {
     pub(crate) async fn cluster_status(&self) -> Result<Vec<NodeView>, Error> {
         let deadline = self.now() + self.timeout;
         let (mut responses, mut warnings) = (StatusResults::new(), BTreeMap::new());
-        let mut unasked = self.shared().lock().driver.dispatcher().endpoints();
+        let mut unasked = self.shared().lock().driver.dispatcher.endpoints();
         while !unasked.is_empty() && self.now() < deadline {
             responses.extend(self.ask_for_statuses(unasked, deadline, &mut warnings).await);
             // Next, query the members that the responses list and that have not been queried yet.
@@ -95,7 +95,7 @@ impl AsyncClient {
                         warnings.insert(address.clone(), list);
                     }
                     let shared = call.client.shared();
-                    call.result().await.map_err(|_| shared.lock().driver.dispatcher().first_error())
+                    call.result().await.map_err(|_| shared.lock().driver.dispatcher.first_error())
                 }
                 Err(Error::OutOfResources { os_error: Some(number), .. }) => {
                     Err(LastError::from(&io::Error::from_raw_os_error(number)))

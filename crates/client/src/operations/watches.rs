@@ -52,7 +52,7 @@ impl AsyncClient {
     /// Starts watching the changes to `keys` after `revision`, without waiting for a node.
     pub(super) fn watch_after(&self, keys: KeyRange, revision: Revision) -> AsyncWatcher {
         let options = WatchOptions { from: revision.next(), previous: false };
-        let id = self.shared().update(|state| state.driver.dispatcher_mut().watch(keys, options, None));
+        let id = self.shared().update(|state| state.driver.dispatcher.watch(keys, options, None));
         AsyncWatcher::new(self, id)
     }
 }
@@ -97,14 +97,14 @@ impl AsyncWatcher {
     /// do not change, so it is the best point from which another process can continue.
     #[must_use]
     pub fn revision(&self) -> Revision {
-        let status = self.client.shared().lock().driver.watch_status(self.id);
+        let status = self.client.shared().lock().driver.dispatcher.watch_status(self.id);
         status.revision.expect("a created watch knows where it starts")
     }
 
     /// Returns whether a node is serving the watch. This is false during a failover or an outage.
     #[must_use]
     pub fn is_connected(&self) -> bool {
-        self.client.shared().lock().driver.watch_status(self.id).is_connected
+        self.client.shared().lock().driver.dispatcher.watch_status(self.id).is_connected
     }
 
     /// Asks the node how far the watch has come, and returns the updated [`revision`](Self::revision).
@@ -114,7 +114,7 @@ impl AsyncWatcher {
     /// [`Error::TimedOut`] if no node responds within the client's timeout, or the error that ended the
     /// watch.
     pub async fn progress(&mut self) -> Result<Revision, Error> {
-        self.client.shared().update(|state| state.driver.request_watch_progress(self.id));
+        self.client.shared().update(|state| state.driver.dispatcher.request_watch_progress(self.id));
         let status = self.wait_for_status(self.client.timeout, |status| !status.awaits_progress).await;
         status.ok_or(Error::TimedOut)?.error.map_or_else(|| Ok(self.revision()), Err)
     }
@@ -132,7 +132,7 @@ impl AsyncWatcher {
         is_wanted: fn(&WatchStatus) -> bool,
     ) -> Option<WatchStatus> {
         self.wait(timeout, |state| {
-            Some(state.driver.watch_status(self.id))
+            Some(state.driver.dispatcher.watch_status(self.id))
                 .filter(|status| is_wanted(status) || status.error.is_some())
         })
         .await
@@ -155,6 +155,6 @@ impl Stream for AsyncWatcher {
 
 impl Drop for AsyncWatcher {
     fn drop(&mut self) {
-        self.client.shared().clean_up(|state| state.driver.cancel_watch(self.id));
+        self.client.shared().clean_up(|state| state.driver.dispatcher.cancel_watch(self.id));
     }
 }

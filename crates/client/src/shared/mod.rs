@@ -198,14 +198,14 @@ impl State {
     /// Starts revoking a lease. If that fails, the lease is left to expire.
     pub(super) fn revoke_detached(&mut self, id: LeaseId, timeout: Duration) {
         let (now, revoke) = (self.now(), Operation::RevokeLease { id });
-        let call = self.driver.dispatcher_mut().begin_write(now, now + timeout, revoke, None);
+        let call = self.driver.dispatcher.begin_write(now, now + timeout, revoke, None);
         self.detached.insert(call, timeout);
     }
 
     /// Takes the next revision of `watch`, and sends the node any credit that this frees.
     pub(super) fn take_changes(&mut self, watch: WatchId) -> Result<Option<Changes>, Error> {
-        let changes = self.driver.take_changes(watch);
-        if self.driver.has_watch_requests() {
+        let changes = self.driver.dispatcher.take_changes(watch);
+        if self.driver.dispatcher.has_watch_requests() {
             self.turn();
         }
         changes
@@ -225,10 +225,10 @@ impl State {
                 self.next_turn = now;
             }
         }
-        while let Some(watch) = self.driver.next_updated_watch() {
+        while let Some(watch) = self.driver.dispatcher.next_updated_watch() {
             self.waiters.notify(watch.into());
         }
-        while let Some(lease) = self.driver.dispatcher_mut().next_updated_lease() {
+        while let Some(lease) = self.driver.dispatcher.next_updated_lease() {
             self.waiters.notify(lease);
         }
         let next_timer = self.waiters.expire(now);

@@ -243,7 +243,7 @@ impl Shared {
 impl State {
     /// Returns when the background thread is needed next, or [`Instant::ZERO`] if it must poll.
     fn next_background_work(&self) -> Instant {
-        let dispatcher = self.driver.dispatcher();
+        let dispatcher = &self.driver.dispatcher;
         if !self.detached.is_empty() {
             Instant::ZERO
         } else if self.is_closed {

@@ -148,7 +148,7 @@ pub(super) struct Cluster {
 impl Cluster {
     pub(super) fn new([mut driver, reader]: [Driver; 2], config: &ServiceConfig, now: Instant) -> Self {
         // etcd's API has no way to retry a write under its id.
-        driver.discard_unknown_writes();
+        driver.dispatcher.discard_unknown_writes();
         Self {
             driver,
             reader,
@@ -273,7 +273,7 @@ impl Cluster {
         request: NodeRequest,
     ) -> Result<Started, Error> {
         let route = request.route();
-        let driver = self.driver_for(route).on_behalf_of(caller);
+        let driver = self.driver_for(route);
         let (is_for_leader, id) = match request {
             NodeRequest::Write(operation) => {
                 let id = driver.write(now, deadline, operation, None)?;
@@ -282,28 +282,29 @@ impl Cluster {
             }
             NodeRequest::Other(body) => (body.is_for_leader(), driver.request(now, deadline, body)?),
         };
+        self.driver_for(route).dispatcher.forward(id, caller);
         Ok(Started { id: RequestId(route, id), is_for_leader })
     }
 
-    /// Abandons a request, as [`Driver::cancel`] does.
+    /// Abandons a request, so that it is not retried. A write may still be applied.
     pub(super) fn cancel(&mut self, RequestId(route, call): RequestId) {
-        self.driver_for(route).cancel(call);
+        self.driver_for(route).dispatcher.cancel(call);
         self.on_ended(route, call, false);
     }
 
     /// Returns whether a node may still be working on a request that has failed or was cancelled.
     pub(super) fn is_abandoned(&self, RequestId(route, call): RequestId) -> bool {
         match route {
-            Route::Main => self.driver.has_abandoned_attempts(call),
-            Route::Reader => self.reader.has_abandoned_attempts(call),
+            Route::Main => self.driver.dispatcher.has_abandoned_attempts(call),
+            Route::Reader => self.reader.dispatcher.has_abandoned_attempts(call),
         }
     }
 
     /// Returns whether a request has an attempt in flight.
     pub(super) fn awaits_response(&self, RequestId(route, call): RequestId) -> bool {
         match route {
-            Route::Main => self.driver.awaits_response(call),
-            Route::Reader => self.reader.awaits_response(call),
+            Route::Main => self.driver.dispatcher.awaits_response(call),
+            Route::Reader => self.reader.dispatcher.awaits_response(call),
         }
     }
 
@@ -451,7 +452,7 @@ impl Cluster {
             Err(error) => {
                 self.on_probe_failed(now, error);
                 self.successor =
-                    self.succession.check(now, error, self.driver.dispatcher(), &self.voters, self.revision);
+                    self.succession.check(now, error, &self.driver.dispatcher, &self.voters, self.revision);
             }
         }
         self.probes[AVAILABILITY] = match (was_identified, self.is_identified()) {
@@ -459,12 +460,12 @@ impl Cluster {
             (true, _) => {
                 if result.is_ok() {
                     self.on_available(now);
-                    self.succession.on_available(self.driver.dispatcher());
+                    self.succession.on_available(&self.driver.dispatcher);
                 }
                 Probe::Due(now + PROBE_PAUSE, RequestBody::Members)
             }
             (false, true) => {
-                self.driver.dispatcher_mut().use_cluster_of(self.reader.dispatcher());
+                self.driver.dispatcher.use_cluster_of(&self.reader.dispatcher);
                 Probe::Due(now, RequestBody::Members)
             }
             (false, false) => {
@@ -482,8 +483,8 @@ impl Cluster {
         self.voters = voters.map(|record| record.address.clone()).collect();
         let members: Vec<_> =
             records.map(|record| MemberAddress { id: record.id, address: record.address.clone() }).collect();
-        self.driver.dispatcher_mut().learn_members(&members);
-        self.reader.dispatcher_mut().learn_members(&members);
+        self.driver.dispatcher.learn_members(&members);
+        self.reader.dispatcher.learn_members(&members);
     }
 
     fn on_probe_failed(&mut self, now: Instant, error: &Error) {

@@ -260,7 +260,7 @@ impl Service {
             return now;
         }
         let can_start = self.unary.can_start() || self.keep_alives.can_start() || self.snapshots.can_start();
-        if self.cluster.is_identified() && can_start || self.cluster.driver.has_watch_requests() {
+        if self.cluster.is_identified() && can_start || self.cluster.driver.dispatcher.has_watch_requests() {
             return now;
         }
         if self.has_calls_that_expire() {
@@ -437,10 +437,10 @@ fn connect(
         let registration = Registration { first_token, ..registration.clone() };
         let mut driver =
             Driver::with_seed(&config.endpoints, config.tls.clone(), registration, rng.next_u64())?;
-        driver.dispatcher_mut().become_proxy(successor.cloned());
+        driver.dispatcher.become_proxy(successor.cloned());
         if config.member.is_some() {
-            driver.dispatcher_mut().rely_on_relay();
-            driver.dispatcher_mut().keep_watches_on_slow_node();
+            driver.dispatcher.rely_on_relay();
+            driver.dispatcher.keep_watches_on_slow_node();
         }
         Ok(driver)
     };

@@ -129,7 +129,7 @@ impl Clients {
     pub(super) fn use_one_cluster(&mut self) {
         let (first, others) = self.clients.split_first_mut().expect("there is at least one client");
         for other in others {
-            other.driver.dispatcher_mut().use_cluster_of(first.driver.dispatcher());
+            other.driver.dispatcher.use_cluster_of(&first.driver.dispatcher);
         }
     }
 
@@ -171,7 +171,7 @@ impl Clients {
             let (begun, now) = (self.clients.len(), self.clock.now());
             for number in first..count.min(first + MAX_CONCURRENT_DIALS) {
                 let index = self.add(std::slice::from_ref(&endpoints[number % endpoints.len()]));
-                self.clients[index].driver.dispatcher_mut().connect(now);
+                self.clients[index].driver.dispatcher.connect(now);
                 self.clients[index].mark_ready(index, &mut self.ready);
             }
             self.drive_ready(now);
@@ -190,7 +190,7 @@ impl Clients {
 
     /// Returns the dispatchers of the clients from index `first` on.
     fn dispatchers(&self, first: usize) -> impl Iterator<Item = &Dispatcher> {
-        self.clients[first..].iter().map(|client| client.driver.dispatcher())
+        self.clients[first..].iter().map(|client| &client.driver.dispatcher)
     }
 
     /// Closes every session that is safe to close, and waits up to one second for the responses.
@@ -243,7 +243,7 @@ impl Clients {
             load.pace.take();
             let task = (load.next)(load.workload);
             let client = &mut self.clients[index];
-            let (dispatcher, deadline) = (client.driver.dispatcher_mut(), now + self.options.timeout);
+            let (dispatcher, deadline) = (&mut client.driver.dispatcher, now + self.options.timeout);
             let call = match &task.call {
                 TaskKind::Write(operation) => dispatcher.begin_write(now, deadline, operation.clone(), None),
                 TaskKind::Read(body) => dispatcher.begin(now, deadline, body.clone()),
@@ -274,7 +274,7 @@ impl Clients {
             self.next_due = self.next_due.min(client.due);
             while let Some((call, result)) = client.driver.next_finished() {
                 let request = client.requests.remove(&call).expect("every call belongs to a request");
-                self.leader = client.driver.dispatcher().leader().or(self.leader);
+                self.leader = client.driver.dispatcher.leader().or(self.leader);
                 self.finished.push((request, result));
                 self.free.push_back(index);
             }

@@ -9,7 +9,8 @@ use crate::core::send_queue::SendQueue;
 
 impl Dispatcher {
     /// Returns whether a node may still be receiving or serving an attempt of `call`, which has failed or was
-    /// cancelled.
+    /// cancelled. An owner that limits its calls should count such a call until this is false. It becomes
+    /// false when the responses arrive or their connections time out.
     #[must_use]
     pub fn has_abandoned_attempts(&self, call: CallId) -> bool {
         self.queues.values().any(|queue| queue.has_abandoned(call))

@@ -333,7 +333,13 @@ impl Dispatcher {
     }
 
     /// Sends every attempt of a call that has just begun on behalf of `caller`.
-    pub(crate) fn forward(&mut self, call: CallId, caller: Requester) {
+    ///
+    /// The nodes check that user's roles for every retry. They accept the name in a caller's certificate only from a
+    /// client whose own certificate is for the user `root`.
+    ///
+    /// # Panics
+    /// Panics if an attempt has already been sent.
+    pub fn forward(&mut self, call: CallId, caller: Requester) {
         if caller != Requester::default() {
             self.calls.wake(call, |pending| {
                 assert!(pending.attempts.sent() == 0, "an attempt was sent without its caller");
@@ -360,8 +366,8 @@ impl Dispatcher {
         self.link_actions.push_back(Action::Dial { link, address });
     }
 
-    /// Abandons a call, so that it is not retried and reports no result. A write may still be applied. Does
-    /// nothing if the call has already finished.
+    /// Abandons a call, so that it is not retried and reports no result. Attempts that have not been sent are
+    /// discarded, but a write may still be applied. A call that has already finished still reports its result.
     pub fn cancel(&mut self, call: CallId) {
         if let Some(pending) = self.calls.take(call) {
             self.release(&pending, true);
@@ -370,8 +376,10 @@ impl Dispatcher {
         }
     }
 
-    /// Lets the cluster discard the results of writes that fail with [`Error::Unknown`].
-    pub(crate) fn discard_unknown_writes(&mut self) {
+    /// Lets the cluster discard the results of writes that fail with [`Error::Unknown`]. Call this if such
+    /// writes are never retried under their ids. By default, each one leaves its session behind for ten minutes
+    /// to keep the result, and later writes open a new one.
+    pub fn discard_unknown_writes(&mut self) {
         self.keeps_unknown_writes = false;
     }
 

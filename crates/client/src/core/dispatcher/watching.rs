@@ -29,7 +29,7 @@ impl Dispatcher {
     }
 
     /// Requests every stream of a watch that has just been opened on behalf of `caller`.
-    pub(crate) fn forward_watch(&mut self, watch: WatchId, caller: Requester) {
+    pub fn forward_watch(&mut self, watch: WatchId, caller: Requester) {
         self.watches.set_caller(watch, caller);
     }
 
@@ -47,6 +47,9 @@ impl Dispatcher {
 
     /// Takes the watch's next revision, if one has arrived whole. This lets the node send more, so call
     /// [`pull`](Self::pull) afterwards if [`has_watch_requests`](Self::has_watch_requests) is true.
+    ///
+    /// A watch whose changes are not taken buffers about 1 MiB, plus at most one revision. It delays no events, but
+    /// other watches may report progress 500 ms late.
     ///
     /// # Errors
     /// Returns the error that ended the watch, once all earlier revisions have been taken.
@@ -66,19 +69,23 @@ impl Dispatcher {
         self.watches.has_requests()
     }
 
-    /// Returns the position and state of a watch.
+    /// Returns the position and state of a watch. The position of an idle watch rises about every 100 ms,
+    /// without the watch being reported as updated.
     #[must_use]
     pub fn watch_status(&self, watch: WatchId) -> WatchStatus {
         self.watches.status(watch)
     }
 
-    /// Returns the `horizon` of the last progress notice, or 0 if there was none.
+    /// Returns the revision before which the history has been dropped or lies in the older half of its size limit, or
+    /// 0 before the first progress notice. Nodes report it only while a watch is open. A consumer that keeps a watch's
+    /// position outside this process should store it again once it is below this revision.
     #[must_use]
     pub fn watch_horizon(&self) -> Revision {
         self.watches.horizon()
     }
 
-    /// Asks the watch's node up to which revision it has sent all events.
+    /// Asks the watch's node up to which revision it has sent all events. The watch is reported as updated
+    /// when the response arrives.
     pub fn request_watch_progress(&mut self, watch: WatchId) {
         self.watches.request_progress(watch);
     }

@@ -73,7 +73,7 @@ impl LargeRevisions {
 
     /// Returns the driver's watches that are receiving a large revision, other than the fetch, with that revision.
     pub(super) fn find_receivers(&self, driver: &Driver) -> Vec<(WatchId, Revision)> {
-        let partial = || driver.partial_revisions().filter(|(source, ..)| !self.is_fetch(*source));
+        let partial = || driver.dispatcher.partial_revisions().filter(|(source, ..)| !self.is_fetch(*source));
         let total: u64 = partial().map(|(.., bytes)| bytes).sum();
         let large = partial().filter(|(.., bytes)| *bytes > LARGE_BYTES || total > LARGE_TOTAL_BYTES);
         large.map(|(source, revision, _)| (source, revision)).collect()
@@ -104,10 +104,11 @@ impl LargeRevisions {
         }
         if self.fetch.is_none() && self.holdings.allowance(head.caller, self.max_bytes) > 0 {
             let options = WatchOptions::default().with_from(revision).with_previous(scope.with_previous);
-            let source = driver.on_behalf_of(head.requester()).watch(scope.keys.clone(), options, None);
+            let source = driver.watch(scope.keys.clone(), options, None);
             let source = source.expect("`Selection` limits the keys");
+            driver.dispatcher.forward_watch(source, head.requester());
             // The history may have dropped the revision, which the nodes then retain only for resumed watches.
-            driver.mark_watch_reopened(source);
+            driver.dispatcher.mark_watch_reopened(source);
             self.fetch = Some((source, scope, head.caller, head.proof()));
         }
         None
@@ -117,12 +118,12 @@ impl LargeRevisions {
     pub(super) fn on_updated(&mut self, driver: &mut Driver) {
         let Some((source, ..)) = self.fetch else { return };
         // A watch has seen events of the revision in this range, so they are the first changes.
-        let Some(changes) = driver.take_changes(source).transpose() else { return };
+        let Some(changes) = driver.dispatcher.take_changes(source).transpose() else { return };
         let bytes =
             changes.as_ref().map_or(0, |changes| bytes_of(changes) + size_of_val(&changes.events[..]));
         let events = changes.map(|changes| Rc::new(changes.events.into_iter().map(to_api).collect()));
         let (_, scope, caller, proof) = self.fetch.take().expect("there is a fetch");
-        driver.cancel_watch(source);
+        driver.dispatcher.cancel_watch(source);
         self.holdings.add(caller, bytes);
         self.fetched.push(Fetched { scope, events, bytes, caller, proof, unused_since: None });
         self.ready.extend(self.blocked.drain(..));
@@ -130,7 +131,7 @@ impl LargeRevisions {
 
     pub(super) fn cancel_fetch(&mut self, driver: &mut Driver) {
         if let Some((source, ..)) = self.fetch.take() {
-            driver.cancel_watch(source);
+            driver.dispatcher.cancel_watch(source);
         }
     }
 

@@ -162,7 +162,7 @@ impl Watches {
     pub(super) fn turn(&mut self, turn: &mut Turn) -> Instant {
         let now = turn.now;
         self.shared.has_opened = false;
-        while let Some(source) = turn.cluster.driver.next_updated_watch() {
+        while let Some(source) = turn.cluster.driver.dispatcher.next_updated_watch() {
             if self.shared.large.is_fetch(source) {
                 self.shared.large.on_updated(&mut turn.cluster.driver);
                 continue;
@@ -235,7 +235,7 @@ impl Watches {
 
     /// Sends their progress to the watches that would resume before the horizon. Returns whether it had to search.
     fn refresh_idle_watches(&mut self, turn: &mut Turn) -> bool {
-        let horizon = turn.cluster.driver.watch_horizon();
+        let horizon = turn.cluster.driver.dispatcher.watch_horizon();
         if self.shared.lowest_resume.is_none_or(|lowest| horizon <= lowest) {
             return false;
         }

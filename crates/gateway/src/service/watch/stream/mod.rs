@@ -201,8 +201,9 @@ impl Stream {
         options: WatchOptions,
         context: &mut Context,
     ) -> WatchId {
-        let driver = context.cluster.driver.on_behalf_of(self.head.requester());
+        let driver = &mut context.cluster.driver;
         let source = driver.watch(keys, options, None).expect("`Selection` limits the keys");
+        driver.dispatcher.forward_watch(source, self.head.requester());
         context.shared.owners.insert(source, (self.call, id));
         context.shared.has_opened = true;
         source
@@ -227,9 +228,13 @@ impl Watch {
     /// Returns the revision up to which all events of this watch have been sent.
     fn position(&self, context: &Context) -> Revision {
         match self.source {
-            Source::Open(source) => {
-                context.cluster.driver.watch_status(source).revision.expect("a created watch knows its start")
-            }
+            Source::Open(source) => context
+                .cluster
+                .driver
+                .dispatcher
+                .watch_status(source)
+                .revision
+                .expect("a created watch knows its start"),
             Source::Suspended(next) => Revision(next.0 - 1),
         }
     }
@@ -246,5 +251,5 @@ impl Source {
 fn close_source(source: WatchId, context: &mut Context) {
     context.shared.owners.remove(&source);
     context.shared.without_credit.remove(&source);
-    context.cluster.driver.cancel_watch(source);
+    context.cluster.driver.dispatcher.cancel_watch(source);
 }

@@ -128,7 +128,7 @@ impl Stream {
         else {
             return false;
         };
-        let status = context.cluster.driver.watch_status(source);
+        let status = context.cluster.driver.dispatcher.watch_status(source);
         let revision = match (current, status.revision, status.error) {
             // If the start is compacted, `forward_changes` says so in a second response, as etcd does.
             (Some(current), _, error) if status.is_created || error.is_some() => current,

@@ -105,7 +105,7 @@ impl Stream {
         {
             let watch = &self.watches[&id];
             let source = self.open_watch(id, &watch.selection, watch.position(context).next(), context);
-            context.cluster.driver.mark_watch_reopened(source);
+            context.cluster.driver.dispatcher.mark_watch_reopened(source);
             self.watch_mut(id).source = Source::Open(source);
             self.suspended.reopening.insert(id);
         }
