@@ -11,7 +11,7 @@ use super::check::{check_keys, check_operation, check_request};
 use crate::core::dispatcher::{CallId, Completion, WatchId};
 use crate::core::{Error, WatchOptions, WriteId};
 
-/// Calls. They may take effect in any order, and each finishes by its deadline.
+/// Calls and watches. Calls may take effect in any order, and each finishes by its deadline.
 impl Driver {
     /// Starts a write, which is applied at most once however often it is retried. It uses `identity` if given,
     /// like [`Client::with_write_id`](crate::Client::with_write_id), and otherwise an ephemeral session. Its
@@ -46,7 +46,7 @@ impl Driver {
         self.finished.pop_front().map(|(call, result)| (call, result.and_then(check_outcome)))
     }
 
-    /// Opens a watch, which lasts until [`cancel_watch`](crate::unstable::dispatcher::Dispatcher::cancel_watch), even if it fails. It fails if no
+    /// Opens a watch, which lasts until it is cancelled, even if it fails. It fails if no
     /// node has created it by `create_by`. After that, or without that limit, it resumes through any outage.
     ///
     /// # Errors
