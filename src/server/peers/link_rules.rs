@@ -9,6 +9,7 @@ use super::Peers;
 use super::address_book::AddressBook;
 use super::cluster_view::ClusterView;
 use super::dialler::Dialler;
+use super::membership::MembershipView;
 
 impl Peers {
     /// Checks that the sender of `hello` may connect as a peer. `entry` is the address book entry that this node
@@ -31,14 +32,41 @@ impl Peers {
             if entry.is_none() || !book.is_cut_off(view) {
                 return Err(not_known_yet(member));
             }
-            // A log without a secret has no keys either, so addresses are all that identifies any member.
-            if view.membership().secret().is_some() && !hello.is_endorsed {
+            if lacks_secret(view, hello) {
                 return Err(not_endorsed(view, member));
             }
         }
         view.check_no_rollback(hello)?;
         entry.map_or(Ok(()), |entry| check_dialled(view, book, entry, member, &hello.advertise))
     }
+}
+
+/// Checks that a connection may stay open after the membership has changed from `previous`.
+///
+/// Any node can claim to have joined after the end of this node's log, and [`belongs`] cannot refute that. A node that
+/// has only this claim left must connect again, and so pass [`Peers::may_link`].
+pub(super) fn may_stay(
+    view: &ClusterView,
+    book: &AddressBook,
+    previous: &MembershipView,
+    hello: &PeerHello,
+) -> Result<(), Reject> {
+    belongs(view, book, hello)?;
+    let member = hello.member();
+    let is_trusted = if previous.join_record.is_none() {
+        // Without a log, this node has accepted any process that it found at a listed address.
+        view.membership().current_record(member).is_some()
+    } else if previous.has(member) {
+        view.membership().has(member)
+    } else {
+        view.knows(member) || !lacks_secret(view, hello)
+    };
+    if is_trusted { Ok(()) } else { Err(not_known_yet(member)) }
+}
+
+/// A log without a secret has no keys either, so it demands no endorsement.
+fn lacks_secret(view: &ClusterView, hello: &PeerHello) -> bool {
+    view.membership().secret().is_some() && !hello.is_endorsed
 }
 
 /// Checks that the sender of `hello` may belong to this node's cluster, if there is one, supports the

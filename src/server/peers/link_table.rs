@@ -23,7 +23,7 @@ const CROSSED_DIAL_WINDOW: Duration = Duration::from_secs(3);
 /// A verified connection to another node.
 #[derive(Clone, Debug)]
 pub(super) struct EstablishedConnection {
-    hello: PeerHello,
+    pub(super) hello: PeerHello,
     /// The address book entry that this node dialled, or `None` for an incoming connection.
     entry: Option<usize>,
     /// Whether the node has responded at the address that it advertises.

@@ -283,7 +283,7 @@ impl Peers {
         if has_joined {
             self.book.on_joined();
         }
-        self.recheck_connections();
+        self.recheck_connections(&previous);
         if has_joined {
             self.send_hellos();
         }
@@ -346,12 +346,12 @@ impl Peers {
 
     /// Checks every verified connection against the current membership, and rejects those whose node does not
     /// belong to the cluster. Chooses a link among the rest.
-    fn recheck_connections(&mut self) {
+    fn recheck_connections(&mut self, previous: &MembershipView) {
         for connection in self.connections().collect::<Vec<_>>() {
             // An earlier iteration may have closed this connection as a duplicate.
             let Some(handshaken) = self.links.get(connection) else { continue };
             let node = handshaken.member();
-            match handshaken.belongs(&self.view, &self.book) {
+            match link_rules::may_stay(&self.view, &self.book, previous, &handshaken.hello) {
                 Ok(()) => self.choose_link(node),
                 Err(rejection) => self.drop_link(connection, node, rejection),
             }

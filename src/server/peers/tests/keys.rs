@@ -290,3 +290,38 @@ fn removed_member_is_trusted_after_a_restart_only_if_its_removal_may_be_uncommit
         assert_eq!(links_at(&mut peers, 2, hello(4, 1)), expected, "{length}");
     }
 }
+
+#[test]
+fn stranger_that_a_new_node_has_dialled_loses_its_link_before_it_is_sent_the_secret() {
+    let mut peers = peers(4, &[1, 2, 3], None);
+    let stranger = PeerHello { advertise: "10.0.0.2:9".to_owned(), is_endorsed: false, ..newer_member(9) };
+    assert!(links_at(&mut peers, 1, stranger));
+    assert!(links_at(&mut peers, 0, hello(1, 1)));
+    peers.set_membership(at(2), at_index_7(vec![cluster_of(&[1, 2, 3, 4])]));
+    assert_eq!(peers.link(member(9)), None);
+    for effect in peers.take_effects() {
+        if let Effect::SendJoinAccept(link, _) | Effect::Introduce(link, _) = effect {
+            assert_eq!(Some(link), peers.link(member(1)));
+        }
+    }
+}
+
+#[test]
+fn unknown_member_without_an_endorsement_loses_its_link_once_the_log_has_a_secret() {
+    let mut configuration = without_keys();
+    configuration.secret = None;
+    let mut peers = first_node(configuration);
+    refuse(&mut peers, 0);
+    refuse(&mut peers, 1);
+    assert!(links_at(&mut peers, 2, PeerHello { is_endorsed: false, ..newer_member(4) }));
+    peers.set_membership(at(2), at_index_7(vec![cluster_of(&[1, 2, 3])]));
+    assert_eq!(peers.link(member(4)), None);
+}
+
+#[test]
+fn removed_member_cannot_keep_its_link_by_claiming_to_have_joined_later() {
+    let mut peers = first_node(cluster_of(&[1, 2, 3]));
+    assert!(links_at(&mut peers, 0, newer_member(2)));
+    peers.set_membership(at(2), at_index_7(vec![cluster_of(&[1, 3])]));
+    assert_eq!(peers.link(member(2)), None);
+}
