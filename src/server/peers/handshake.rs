@@ -33,7 +33,7 @@ impl Peers {
             return self.on_hello_again(connection, &hello);
         }
         if hello.member() == self.view.local_member() {
-            return self.on_hello_from_self(now, connection, entry, hello.dial);
+            return self.on_hello_from_self(now, connection, entry, &hello);
         }
         if entry.is_none() && self.discovery.veto_if_dialled_by_cluster(&self.view, &hello) {
             self.announce();
@@ -149,20 +149,22 @@ impl Peers {
         now: Instant,
         connection: ConnectionId,
         entry: Option<usize>,
-        dial: DialNumber,
+        hello: &PeerHello,
     ) -> Result<(), Reject> {
         let Some(entry) = entry else {
             // Respond, so that the dialling end learns that it has reached itself. Then close the connection,
             // because the sender could also be an attacker that replays this node's hello endlessly.
-            self.book.on_loopback(dial);
+            self.book.on_loopback(hello.dial);
             self.effects.extend([Effect::Hello(connection), Effect::Close(connection)]);
             return Ok(());
         };
-        if dial != DialNumber::NONE {
+        if hello.dial != DialNumber::NONE {
             let address = self.address(entry);
             let message = format!("{address} is not a node: it only echoes its input; correct the peer list");
             return Err(Reject::new(RejectReason::Contradiction, message));
         }
+        // Any process could otherwise make this node exit as a clone, or stop dialling a member's address.
+        self.view.check_key(hello)?;
         // A stale DNS record can lead to this node if it has taken over another node's IP address. That node
         // may have data, so a bootstrap must still wait for it.
         link_rules::check_listed_id(&self.view, &self.book[entry], self.view.local_id())?;

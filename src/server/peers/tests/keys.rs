@@ -325,3 +325,13 @@ fn removed_member_cannot_keep_its_link_by_claiming_to_have_joined_later() {
     peers.set_membership(at(2), at_index_7(vec![cluster_of(&[1, 3])]));
     assert_eq!(peers.link(member(2)), None);
 }
+
+#[test]
+fn process_without_the_key_cannot_pose_as_the_node_that_has_dialled_it() {
+    for key in [None, Some(key_of(66).public())] {
+        let mut peers = bootstrapped(1);
+        let result = peers.on_hello(at(1), connection(1000), Some(0), PeerHello { key, ..hello(1, 1) });
+        assert_eq!(reason(result), RejectReason::NotConfirmed);
+        assert_eq!(peers.take_effects(), []);
+    }
+}
