@@ -120,7 +120,7 @@ impl ClusterView {
     /// Returns whether it has done so.
     ///
     /// The endorsement shows that the sender has the cluster's log. That log must list it at its address, which excludes
-    /// a clone.
+    /// a clone that was started elsewhere.
     pub(super) fn add_self_introduced(&mut self, hello: &PeerHello) -> bool {
         let is_known = self.knows(hello.member()) || self.membership.has(hello.member());
         if is_known || !hello.is_endorsed || hello.has_moved || self.self_introduced.len() == MAX_MEMBERS {

@@ -81,9 +81,12 @@ impl Peers {
         connection: ConnectionId,
         hello: PeerHello,
     ) -> Result<(), Reject> {
-        // If no known member is left to introduce a newer one, its hello is the only way to learn its address.
+        // If no known member is left to introduce a newer one, its hello is the only way to learn its address. The same
+        // holds if the member that vouches for it lags too.
+        let is_vouched_for =
+            !self.view.has_leader && self.view.membership().vouched.contains(&hello.member());
         if self.is_member()
-            && self.book.is_cut_off(&self.view)
+            && (is_vouched_for || self.book.is_cut_off(&self.view))
             && link_rules::belongs(&self.view, &self.book, &hello).is_ok()
             && self.view.add_self_introduced(&hello)
         {

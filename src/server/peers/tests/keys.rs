@@ -335,3 +335,12 @@ fn process_without_the_key_cannot_pose_as_the_node_that_has_dialled_it() {
         assert_eq!(peers.take_effects(), []);
     }
 }
+
+#[test]
+fn newer_member_may_introduce_itself_if_a_member_that_lags_too_vouches_for_it() {
+    let mut peers = first_node(cluster_of(&[1, 2, 3]));
+    assert!(links_at(&mut peers, 0, hello(2, 1)));
+    assert!(peers.on_hello(at(1), connection(1), None, dialling(1, newer_member(9))).is_err());
+    vouch_for(&mut peers, 9);
+    assert_eq!(peers.on_hello(at(2), connection(2), None, dialling(2, newer_member(9))), Ok(()));
+}
