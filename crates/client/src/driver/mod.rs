@@ -125,7 +125,8 @@ impl Driver {
         self.dialler.tls.as_ref()
     }
 
-    /// Uses `credential` from now on. The open connections are replaced once their calls have finished.
+    /// Uses `credential` from now on. The open connections are replaced once their calls have finished. A busy
+    /// one carries new calls until then, so create a new driver if none of them may be sent in plain text.
     pub fn set_tls(&mut self, credential: Credential) {
         self.dispatcher.set_certified_name(user_of(&credential));
         self.dialler.tls = Some(credential);

@@ -140,7 +140,8 @@ impl Advice {
         format!(
             "--force-new-cluster was also set at the last start. Unless a majority responds within {wait:?}, this \
              member discards the others again, but yields if they return with a quorum and later writes, so wipe them. If the flag was only \
-             left set, stop this member now and remove the flag"
+             left set, stop this member now and remove the flag. Never start a spare copy of a data directory without the \
+             flag, because it would take the original's place"
         )
     }
 

@@ -149,7 +149,8 @@ impl Runner<'_> {
             Ok(nodes) => {
                 let mut cluster = ClusterStatus::of(&nodes);
                 if !self.arguments.json {
-                    cluster.fetch_names(&self.client.with_timeout(NAMES_TIMEOUT));
+                    let timeout = NAMES_TIMEOUT.min(self.arguments.options().timeout / 10);
+                    cluster.fetch_names(&self.client.with_timeout(timeout));
                 }
                 ended(if cluster.has_leader() { DONE } else { NO }, self.output.status(&cluster))
             }

@@ -142,6 +142,7 @@ fn read_file(bytes: &[u8], intact: &[u8]) {
         let mut check = SnapshotCheck::begin(Some(id));
         let fed = bytes.chunks(piece).try_for_each(|piece| check.feed(piece).map(drop));
         let snapshot = fed.and_then(|()| check.finish()).ok();
+        assert_eq!(snapshot.is_some(), bytes == intact);
         (state, Ok(snapshot))
     };
     let whole = read(bytes.len().max(1));
