@@ -96,6 +96,6 @@ fn node_bootstraps_once_and_records_the_advertised_addresses() {
 #[test]
 fn node_whose_only_peer_address_leads_to_itself_does_not_bootstrap() {
     let mut peers = peers(1, &[2], None);
-    peers.on_hello_from_self(at(0), connection(1000), Some(0), DialNumber::NONE).unwrap();
+    peers.on_hello_from_self(at(0), connection(1000), Some(0), &hello(1, 1)).unwrap();
     assert!(!bootstraps(&mut peers));
 }
