@@ -39,12 +39,15 @@ impl Advice {
     }
 
     /// Explains a stop in favour of the member at `address`, whose cluster is `None` if it no longer responds.
-    pub(super) fn yielded(&self, address: &str, cluster: Option<Cluster>) -> String {
+    pub(super) fn yielded(&self, local: &Local, address: &str, cluster: Option<Cluster>) -> String {
         let unreachable = "That cluster is not running now: start it, and then this member, to get the commands for joining it";
+        let condition = match local.is_empty() {
+            true => "only if that cluster is lost and this member should start without any data,",
+            false => "to keep this member's data, stop that cluster permanently and",
+        };
         format!(
             "this member would serve other data than the cluster at {address}, because one of the two was wiped, \
-             restored or forced without the other. {}. Alternatively, to keep this member's data, stop that cluster \
-             permanently and run {}",
+             restored or forced without the other. {}. Alternatively, {condition} run {}",
             cluster.map_or(unreachable.to_owned(), |cluster| self.rejoin(&cluster)),
             self.delete(Marker::Yielded)
         )

@@ -47,6 +47,15 @@ pub(super) struct Local {
     pub(super) advice: Advice,
 }
 
+impl Local {
+    /// Returns whether the member has neither a store nor data to import.
+    pub(super) fn is_empty(&self) -> bool {
+        self.report.configuration.is_none()
+            && self.defect.is_none()
+            && self.plan.as_ref().is_none_or(|plan| plan.lineage.source == Source::Empty)
+    }
+}
+
 /// What a member does next.
 pub(super) enum Decision {
     /// Start the node, or let it keep running.
@@ -85,7 +94,7 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
             find_cluster(local, survey).into_iter().chain(other).map(|other| survey.cluster_of(other));
         let cluster = found.max_by_key(Cluster::may_serve);
         return match cluster.as_ref().is_some_and(Cluster::may_serve) || local.waited >= SURVEY_WAIT {
-            true => Decision::Fail(advice.yielded(address, cluster)),
+            true => Decision::Fail(advice.yielded(local, address, cluster)),
             false => Decision::Wait("looking for the cluster to which this member has yielded".to_owned()),
         };
     }
@@ -116,11 +125,11 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     {
         return Decision::Yield {
             address: other.address.clone(),
-            message: advice.yielded(&other.address, None),
+            message: advice.yielded(local, &other.address, None),
         };
     }
     if let Some(other) = survey.with_logs().find(|other| rivals::must_yield(local, other, survey)) {
-        let message = advice.yielded(&other.address, Some(survey.cluster_of(other)));
+        let message = advice.yielded(local, &other.address, Some(survey.cluster_of(other)));
         return match report.is_verified() || report.is_only_voter() {
             true => Decision::Yield { address: other.address.clone(), message },
             // This member cannot start without the others, and the operator may be about to restore them too.
@@ -157,7 +166,7 @@ fn decide_without_log(local: &Local, survey: &Survey) -> Decision {
             // A follower may not have received the `MemberAdd` yet.
             None if !cluster.has_leader() => Decision::Wait(advice.not_added(&cluster)),
             Some(_) if !local.peers.contains(&address) => {
-                Decision::Yield { message: advice.yielded(&address, Some(cluster)), address }
+                Decision::Yield { message: advice.yielded(local, &address, Some(cluster)), address }
             }
             _ => Decision::Fail(advice.not_added(&cluster)),
         };

@@ -301,3 +301,15 @@ fn only_a_copy_exits_for_a_successor_at_an_address_that_it_does_not_know() {
         assert_eq!(decisions(&reports), expected);
     }
 }
+
+#[test]
+fn only_a_member_with_data_offers_to_stop_the_other_cluster() {
+    let old = local(&cluster(Source::Empty, 1, &[1, 2, 4])[0], &[]);
+    let wiped = local(&Report { address: "m1".to_owned(), ..Report::default() }, &[]);
+    let survey = Survey { reports: without_first(Source::Succession), ..Survey::default() };
+    for (local, is_offered) in [(old, true), (wiped, false)] {
+        let local = Local { yielded_to: Some("m4".to_owned()), ..local };
+        let Decision::Fail(message) = decide(&local, &survey) else { panic!("the member must not start") };
+        assert_eq!(message.contains("stop that cluster"), is_offered, "{message}");
+    }
+}
