@@ -5,10 +5,13 @@ use std::collections::VecDeque;
 use std::io;
 
 use kvstore_core::wire::client::{Request, Response};
-use kvstore_core::wire::frame::{self, FrameKind};
+use kvstore_core::wire::frame::{self, FrameError, FrameKind};
 use kvstore_core::wire::hello::{Reject, ServerHello};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Reader, Writer};
 use kvstore_net::{SocketIo, Stream};
+
+/// The first byte of the alert with which a TLS server rejects plain text.
+const TLS_ALERT: u8 = 0x15;
 
 /// Returns the encoded client hello, which is the first frame on every connection.
 #[must_use]
@@ -77,8 +80,7 @@ impl<S: SocketIo> NodeConnection<S> {
     /// # Errors
     /// Fails if the frame is malformed or unexpected, or if the node rejects the connection.
     pub fn next_said(&mut self) -> io::Result<Option<ServerFrame>> {
-        let Some(frame) =
-            frame::cut(&mut self.stream.input, MAX_CLIENT_FRAME_BYTES).map_err(protocol_error)?
+        let Some(frame) = frame::cut(&mut self.stream.input, MAX_CLIENT_FRAME_BYTES).map_err(frame_error)?
         else {
             self.stream.compact();
             return Ok(None);
@@ -106,6 +108,13 @@ impl<S: SocketIo> NodeConnection<S> {
     pub fn arriving_id(&self) -> u64 {
         let payload = self.stream.input.get(frame::HEADER_BYTES..).unwrap_or_default();
         payload.first_chunk().map_or(0, |id| u64::from_le_bytes(*id))
+    }
+}
+
+fn frame_error(error: FrameError) -> io::Error {
+    match error {
+        FrameError::Magic(TLS_ALERT) => io::Error::other("this port requires TLS"),
+        _ => protocol_error(error),
     }
 }
 
@@ -148,6 +157,13 @@ mod tests {
             assert_eq!(connection.flush(), Err(unsent.to_vec()), "{taken} bytes");
             assert_eq!(connection.stream.unsent(), 0);
         }
+    }
+
+    #[test]
+    fn alert_in_response_to_plain_text_is_explained() {
+        let mut connection = connection([], []);
+        connection.stream.input.extend_from_slice(&[0x15, 3, 3, 0, 2, 2, 50]);
+        assert!(connection.next_said().is_err_and(|error| error.to_string().contains("requires TLS")));
     }
 
     #[test]
