@@ -22,6 +22,7 @@ impl Newcomer {
     ///
     /// # Errors
     /// Fails if that node could never join. `kv_etcd` has no option for its id, and finds its invitation by the address.
+    /// Also fails if etcdctl would spell the id differently.
     pub(crate) fn of(change: &MemberChange, client: &Client) -> Result<Option<Self>, Failure> {
         let (id, needs_address) = match *change {
             MemberChange::Add { id, .. } | MemberChange::Replace { new: Some(id), .. } => (id, true),
@@ -35,6 +36,13 @@ impl Newcomer {
             Err(error) => return Err(error.into()),
         };
         let runs_kv_etcd = configuration.records().iter().any(|record| !record.metadata.is_empty());
+        // An id that is copied from one program to the other could otherwise name another member.
+        if runs_kv_etcd && id > NodeId(9) && id.is_decimal() && configuration.record(id).is_none() {
+            return Err(Failure::Usage(format!(
+                "etcdctl would show the id {id} as {:x}: choose one digit, or 11 to 16 hexadecimal digits",
+                id.0
+            )));
+        }
         if runs_kv_etcd && needs_address && configuration.record(id).is_none() {
             let then = match change {
                 MemberChange::Replace { .. } => " --read-only, and then repeat this command",

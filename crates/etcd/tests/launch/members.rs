@@ -312,6 +312,8 @@ fn kv_client_adds_replaces_and_removes_members() -> Result<()> {
         let rejected = kv_client_member(&members[0], words)?;
         assert!(rejected.status == 2 && rejected.stderr.contains("member add 4 --address"), "{rejected:?}");
     }
+    let ambiguous = kv_client_member(&members[0], "add 16 --address 127.0.0.1:1")?;
+    assert!(ambiguous.status == 2 && ambiguous.stderr.contains("the id 16 as 10"), "{ambiguous:?}");
     change(&members[0], &format!("add 4 --address 127.0.0.1:{} --read-only", new.peer_port.number()))?;
     assert_eq!(listed(&members[0], 4)?.peer_urls, [new.peer_url()]);
     let advice = change(&members[0], &format!("replace {old} 4"))?;
