@@ -292,10 +292,10 @@ fn removed_member_is_trusted_after_a_restart_only_if_its_removal_may_be_uncommit
 }
 
 #[test]
-fn stranger_that_a_new_node_has_dialled_loses_its_link_before_it_is_sent_the_secret() {
+fn impostor_that_a_new_node_has_dialled_loses_its_link_before_it_is_sent_the_secret() {
     let mut peers = peers(4, &[1, 2, 3], None);
-    let stranger = PeerHello { advertise: "10.0.0.2:9".to_owned(), is_endorsed: false, ..newer_member(9) };
-    assert!(links_at(&mut peers, 1, stranger));
+    let impostor = PeerHello { advertise: "10.0.0.2:9".to_owned(), is_endorsed: false, ..newer_member(9) };
+    assert!(links_at(&mut peers, 1, impostor));
     assert!(links_at(&mut peers, 0, hello(1, 1)));
     peers.set_membership(at(2), at_index_7(vec![cluster_of(&[1, 2, 3, 4])]));
     assert_eq!(peers.link(member(9)), None);
