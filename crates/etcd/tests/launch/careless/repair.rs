@@ -19,7 +19,7 @@ use crate::peer_port::survey;
 
 /// How long the operator lets the members try before following advice that is meant for a wait that does not end.
 const STUCK_AFTER: Duration = Duration::from_secs(4);
-/// The pause before a member that has exited is started again.
+/// The shortest time between two restarts of a member.
 const RESTART_PAUSE: Duration = Duration::from_secs(2);
 /// Advice that takes more interventions than this leads in a circle.
 const MAX_INTERVENTIONS: usize = 2 * MACHINES;
@@ -85,8 +85,8 @@ impl Operator {
     fn wait_for_next(&mut self) -> Result<(Next, Vec<View>)> {
         let began = Instant::now();
         let (mut changed_at, mut failed_before) = (began, Machines::new());
+        self.start_wanted()?;
         loop {
-            self.start_wanted()?;
             let views = self.settle()?;
             let failing = &self.wanted - &views.iter().map(|view| view.machine).collect();
             if views.iter().any(|view| !view.agrees_with(&views[0])) {
@@ -110,6 +110,8 @@ impl Operator {
                 began.elapsed() < TIMEOUT + STUCK_AFTER,
                 "{failing:?} do not serve, and give no usable advice"
             );
+            // The pause follows the restart, so that even a slow member has exited by the time its message is read.
+            self.start_wanted()?;
             let (paused, ready) = (Instant::now(), self.ready(&failing));
             while paused.elapsed() < RESTART_PAUSE.max(began.elapsed() / 4) && self.ready(&failing) == ready {
                 thread::sleep(4 * POLL);
