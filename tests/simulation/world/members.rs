@@ -219,6 +219,12 @@ impl World {
         if record.is_awaited() {
             self.nodes[node].purpose = Purpose::Node;
             self.queue.add(self.now, SimEvent::Start { node });
+            // A node can join only at the address of its invitation, and the members' logs say so.
+            let address = self.advertise(node);
+            if self.phase == Phase::Settling && record.invited_at().is_some_and(|invited| invited != address)
+            {
+                self.ask_leader(MemberChange::Move { id: record.id, address });
+            }
         } else if record.goal.is_none() && (is_retired || record.member() != Some(present)) {
             let change = match self.streams.faults.chance(700_000) || self.phase == Phase::Settling {
                 true => MemberChange::Replace { old: record.id, new: None },
