@@ -146,9 +146,10 @@ fn overheard(cluster: &Cluster, node: usize, talk: impl FnOnce() -> Result<()>) 
         .spawn();
     let Ok(tracer) = tracer else { return Ok(None) };
     let mut tracer = ChildGuard(tracer);
-    // The first line from `strace` says whether it has attached.
+    // The first line from `strace` says whether it has attached. The pipe stays open, because
+    // a later warning would otherwise kill `strace` with SIGPIPE.
     let mut first = String::new();
-    BufReader::new(tracer.0.stderr.take().context("no stderr")?).read_line(&mut first)?;
+    BufReader::new(tracer.0.stderr.as_mut().context("no stderr")?).read_line(&mut first)?;
     if !first.contains("attached") {
         return Ok(None);
     }

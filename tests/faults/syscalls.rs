@@ -28,8 +28,9 @@ impl Injection {
             .spawn();
         let Ok(tracer) = tracer else { return Ok(None) };
         let mut injection = Self { tracer, report: report.to_owned() };
-        let stderr = injection.tracer.stderr.take().context("a tracer without stderr")?;
-        // The first line from `strace` says whether it has attached.
+        let stderr = injection.tracer.stderr.as_mut().context("a tracer without stderr")?;
+        // The first line from `strace` says whether it has attached. The pipe stays open, because
+        // a later warning would otherwise kill `strace` with SIGPIPE.
         let first = BufReader::new(stderr).lines().next().transpose()?.unwrap_or_default();
         Ok(first.contains("attached").then_some(injection))
     }
