@@ -24,7 +24,7 @@
 //! # The node
 //!
 //! The other modules are the node. [`server`] is its event loop, which drives a [`replica`]. The replica connects
-//! Raft and the log on disk to the state machine in [`kv`]. These modules are not a stable API.
+//! Raft and the log on disk to the state machine in [`kvstore_store`]. These modules are not a stable API.
 //! `docs/learning/architecture.md` explains how they fit together.
 
 // The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic APIs.
@@ -32,9 +32,9 @@
 // Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-pub mod kv;
 pub mod replica;
 pub mod server;
+pub mod status_json;
 
 #[doc(inline)]
 pub use kvstore_client as client;

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use criterion::{Criterion, Throughput};
-use kvstore::kv::{SessionLimits, SnapshotReader, SnapshotWriter, StateMachine};
 use kvstore_core::types::{ClientId, ClusterTime, Sequence};
 use kvstore_core::wire::MAX_SNAPSHOT_CHUNK_BYTES;
-use kvstore_core::wire::client::{Command, KeyRange, Operation, Range, Write};
+use kvstore_protocol::client::{Command, KeyRange, Operation, Range, Write};
+use kvstore_store::{SessionLimits, SnapshotReader, SnapshotWriter, StateMachine};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

@@ -6,10 +6,10 @@ use bytes::{Bytes, BytesMut};
 use criterion::{Criterion, Throughput};
 use kvstore_core::raft::{AppendEntries, Message};
 use kvstore_core::types::{ClientId, ClusterTime, LogIndex, Sequence, Term};
-use kvstore_core::wire::client::{Command, Operation, Request, RequestBody, Write};
 use kvstore_core::wire::entry::{Entry, Payload};
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
+use kvstore_protocol::client::{Command, Operation, Request, RequestBody, Write};
 
 pub(crate) fn run() {
     let mut criterion = Criterion::default().configure_from_args();

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{PutRequest, StatusRequest, StatusResponse};
-use kvstore_support::local_cluster::{Port, free_ports};
+use kvstore_local_cluster::{Port, free_ports};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use testkit::grpc_client::GrpcClient;

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
-use kvstore_support::local_cluster::cleanup::prepare;
-use kvstore_support::local_cluster::{Cluster, list_of_others};
+use kvstore_local_cluster::cleanup::prepare;
+use kvstore_local_cluster::{Cluster, list_of_others};
 use rustix::process::Signal;
 use testkit::footprint::Footprint;
 use testkit::mesh::{LinkConditions, Mesh, prepare_with_links};

@@ -16,11 +16,11 @@
 use kvstore_core::raft::ProposeError;
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Account;
-use kvstore_core::wire::client::properties::{Flag, Subject, Timing};
-use kvstore_core::wire::client::users::{AuthError, Author, Secret, UserCommand, UserReport};
-use kvstore_core::wire::client::{Command, RequestBody, RequestError, ResponseBody};
 use kvstore_core::wire::cluster_version::USERS;
-use kvstore_core::wire::peer::PeerMessage;
+use kvstore_protocol::client::properties::{Flag, Subject, Timing};
+use kvstore_protocol::client::users::{AuthError, Author, Secret, UserCommand, UserReport};
+use kvstore_protocol::client::{Command, RequestBody, RequestError, ResponseBody};
+use kvstore_protocol::peer::PeerMessage;
 use kvstore_storage::Disk;
 
 use super::Replica;

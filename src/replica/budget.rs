@@ -97,7 +97,7 @@ mod tests {
     use kvstore_core::wire::USUAL_FRAME_BYTES;
 
     use super::*;
-    use crate::kv::SessionLimits;
+    use kvstore_store::SessionLimits;
 
     /// The memory of a session that has written once.
     const SESSION_BYTES: u64 = 280;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use kvstore_core::raft::Cause;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
-use kvstore_support::histogram::{Histogram, doubling_bounds};
+use kvstore_process::histogram::{Histogram, doubling_bounds};
 
 /// The maximum number of event loop turns for which the proposal time is kept, to measure commit latency.
 /// Beyond this limit, new entries are timed as if they were proposed in the last recorded turn.

@@ -5,8 +5,7 @@
 //! byte for each byte that was freed.
 
 use kvstore_core::time::{Duration, Instant};
-
-use crate::kv::StateMachine;
+use kvstore_store::StateMachine;
 
 /// The stored data must have shrunk by at least this many bytes.
 const MIN_FREED_BYTES: u64 = 32 << 20;

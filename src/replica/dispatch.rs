@@ -9,25 +9,25 @@ use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::TimerKey;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClientId, LeaseId, LogIndex, Revision};
-use kvstore_core::wire::client::properties::{Flag, Properties, Route, Timing};
-use kvstore_core::wire::client::users::{AuthError, Author};
-use kvstore_core::wire::client::{
-    Command, ExportStep, ITEM_BYTES, Operation, Range, RangeResult, RequestBody, RequestError, ResponseBody,
-    StoreError, Txn, UnresponsiveLeader, Write,
-};
 use kvstore_core::wire::cluster_version::LARGE_REQUESTS;
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::layout::to_bytes;
-use kvstore_core::wire::peer::RelayRequest;
 use kvstore_core::wire::{MAX_RESPONSE_BYTES, USUAL_REQUEST_BYTES};
+use kvstore_protocol::client::properties::{Flag, Properties, Route, Timing};
+use kvstore_protocol::client::users::{AuthError, Author};
+use kvstore_protocol::client::{
+    Command, ExportStep, ITEM_BYTES, Operation, Range, RangeResult, RequestBody, RequestError, ResponseBody,
+    StoreError, Txn, UnresponsiveLeader, Write,
+};
+use kvstore_protocol::peer::RelayRequest;
 use kvstore_storage::Disk;
+use kvstore_store::{Recorded, StateMachine};
 
 use super::membership::is_joining;
 use super::requests::{Pacer, PendingRequest, digest_of};
 use super::transport::{ClientConnection, Header, Progress, Transport, Waiter, busy};
 use super::watches::NewWatch;
 use super::{Replica, leases};
-use crate::kv::{self, Recorded, StateMachine};
 
 /// The maximum number of reads that one call to `respond_to_reads` serves. The rest wait for the next call,
 /// which keeps each turn of the event loop short.
@@ -72,7 +72,7 @@ impl<D: Disk> Replica<D> {
         if let RequestBody::Write(write) = &pending.request.body
             && self.configuration().is_some_and(|latest| latest.cluster_version < LARGE_REQUESTS)
         {
-            kv::check_write_size(&write.operation, USUAL_REQUEST_BYTES)?;
+            kvstore_store::check_write_size(&write.operation, USUAL_REQUEST_BYTES)?;
         }
         if let Some(leader) = self.relay_target(&pending) {
             // The leader checks the user, but it may have been started without the root password.
@@ -324,7 +324,7 @@ impl<D: Disk> Replica<D> {
         mut pending: PendingRequest,
         has_turn: bool,
     ) -> Result<(), RequestError> {
-        kv::check_write(&write)?;
+        kvstore_store::check_write(&write)?;
         // The check above also runs on old log entries, so it must accept this operation.
         if matches!(write.operation, Operation::Follow { .. }) {
             return Err(RequestError::Store(StoreError::OutOfStep));
@@ -584,7 +584,7 @@ impl<D: Disk> Replica<D> {
             if max_bytes <= MAX_RESPONSE_BYTES {
                 return Err(RequestError::Store(StoreError::ResultTooLarge));
             }
-            self.retention.hold_for_page(now, kv::oldest_read(txn, self.state.revision()));
+            self.retention.hold_for_page(now, kvstore_store::oldest_read(txn, self.state.revision()));
         }
         Ok(body)
     }

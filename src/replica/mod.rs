@@ -70,12 +70,12 @@ use kvstore_core::raft::{self, Envelope, Message, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{BootNumber, LogIndex, Term};
-use kvstore_core::wire::client::{Command, Request, ResponseBody};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{
     ClusterSecret, Configuration, Entry, HighWaterMark, Member, Payload, PublicKey,
 };
-use kvstore_core::wire::peer::{JoinRequest, PeerMessage};
+use kvstore_protocol::client::{Command, Request, ResponseBody};
+use kvstore_protocol::peer::{JoinRequest, PeerMessage};
 use kvstore_storage::{Disk, Recovered, Storage, StorageEvent, WriteError};
 use leases::LeaseKeeper;
 pub use membership::{Contact, ContactOf};
@@ -99,7 +99,7 @@ pub(crate) use viewers::ViewerLogin;
 pub use watches::WatchCounters;
 use watches::Watches;
 
-use crate::kv::{Applied, SessionLimits, StateMachine};
+use kvstore_store::{Applied, SessionLimits, StateMachine};
 
 /// The settings for creating a replica.
 #[derive(Clone, Debug)]

@@ -12,8 +12,8 @@
 //! quarantined again if they lead to a wrong state.
 
 use kvstore_core::time::Instant;
-use kvstore_core::wire::client::Command;
-use kvstore_core::wire::peer::SpaceLevel;
+use kvstore_protocol::client::Command;
+use kvstore_protocol::peer::SpaceLevel;
 use kvstore_storage::Disk;
 
 use super::{Replica, Transport};

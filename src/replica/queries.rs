@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvstore_core::raft::{Raft, RaftEvent};
 use kvstore_core::time::Instant;
 use kvstore_core::types::{LogIndex, NodeId};
-use kvstore_core::wire::client::{NodeStatus, ResourceUsage, SecurityStatus, SeenMembers, Warning};
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member};
-use kvstore_core::wire::hello::ServerHello;
+use kvstore_protocol::client::{NodeStatus, ResourceUsage, SecurityStatus, SeenMembers, Warning};
+use kvstore_protocol::hello::ServerHello;
 use kvstore_storage::Disk;
+use kvstore_store::StateMachine;
 
 use super::membership::seen_members;
 use super::{CatchUp, Counters, Replica, WatchCounters, resource_usage};
-use crate::kv::StateMachine;
 
 impl<D: Disk> Replica<D> {
     /// Returns the Raft state.

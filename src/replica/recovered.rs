@@ -3,12 +3,11 @@
 use bytes::Bytes;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::DecodeError;
-use kvstore_core::wire::client::Command;
 use kvstore_core::wire::entry::{Entry, Payload, Snapshot};
+use kvstore_protocol::client::Command;
 use kvstore_storage::RecoveredSnapshot;
+use kvstore_store::{SessionLimits, SnapshotError, SnapshotReader, StateMachine};
 use thiserror::Error;
-
-use crate::kv::{SessionLimits, SnapshotError, SnapshotReader, StateMachine};
 
 /// Data on disk that passed its checksum, but that this program cannot decode.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

@@ -16,8 +16,7 @@ use std::collections::VecDeque;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Revision;
 use kvstore_storage::{Disk, Storage};
-
-use crate::kv::StateMachine;
+use kvstore_store::StateMachine;
 
 /// How long a revision is held for the next page of a scan or of a transaction's results.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use kvstore_core::raft::Log;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
-use kvstore_support::slow_log::SlowLog;
+use kvstore_process::slow_log::SlowLog;
 
 use super::transport::{ClientConnection, FinishedCall, Progress, Trace, Transport};
 
@@ -117,7 +117,7 @@ fn describe(call: &FinishedCall, parts: [Duration; 4], transport: &impl Transpor
 
 #[cfg(test)]
 mod tests {
-    use kvstore_core::wire::client::RequestBody;
+    use kvstore_protocol::client::RequestBody;
 
     use super::*;
 

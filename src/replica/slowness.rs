@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use kvstore_core::raft::{Cause, MemberProgress, Raft, RaftEvent, Stall, StepDown};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
-use kvstore_core::wire::client::{Warning, WarningKind};
 use kvstore_core::wire::entry::Member;
+use kvstore_protocol::client::{Warning, WarningKind};
 
 use super::space::Space;
 

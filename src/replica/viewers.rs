@@ -8,8 +8,8 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Caller;
-use kvstore_core::wire::client::users::Secret;
-use kvstore_core::wire::client::{Request, RequestBody, RequestError};
+use kvstore_protocol::client::users::Secret;
+use kvstore_protocol::client::{Request, RequestBody, RequestError};
 use kvstore_storage::Disk;
 use ring::hmac;
 

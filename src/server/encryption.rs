@@ -2,8 +2,8 @@
 
 use std::io;
 
-use kvstore_core::wire::client::SecurityStatus;
-use kvstore_net::tls::{Credential, Role, Tls};
+use kvstore_protocol::client::SecurityStatus;
+use kvstore_tls::{Credential, Role, Tls};
 
 /// A node's TLS policy: its credential, and whether it accepts plain text.
 #[derive(Clone, Debug, Default)]

@@ -7,10 +7,10 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use kvstore_core::time::{Clock, Duration, Instant};
-use kvstore_core::wire::survey::{SurveyRequest, SurveyResponse};
 use kvstore_core::wire::{MAX_MEMBERS, Reader};
 use kvstore_core::worker::Wake;
 use kvstore_net::{PassedConnection, PipeSocket};
+use kvstore_protocol::survey::{SurveyRequest, SurveyResponse};
 
 use super::NodeMetrics;
 

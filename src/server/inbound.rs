@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{BootNumber, LogIndex};
-use kvstore_core::wire::client::Request;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{ClusterSecret, Configuration, Member, PublicKey};
-use kvstore_core::wire::peer::{JoinRequest, PeerMessage};
 use kvstore_net::ConnectionId;
+use kvstore_protocol::client::Request;
+use kvstore_protocol::peer::{JoinRequest, PeerMessage};
 
 use super::http::HttpRoute;
 use crate::replica::ClientConnection;

@@ -51,11 +51,10 @@ mod turns;
 use std::io;
 use std::sync::Arc;
 
+use ::kvstore_net as net;
 use kvstore_core::time::{Clock, Duration, Instant};
 use kvstore_core::worker::Wake;
-use kvstore_net::{
-    self as net, ConnectionId, ListenerKind, NodeSocket, PassedConnection, Resolver, Stream, tls,
-};
+use kvstore_net::{ConnectionId, ListenerKind, NodeSocket, PassedConnection, Resolver, Stream};
 use kvstore_storage::{FileDisk, Recovered, Storage};
 use log::{info, warn};
 use mio::{Events, Interest, Poll, Token, Waker};
@@ -133,7 +132,7 @@ impl Server {
         let now = self.clock.now();
         let report_at = self.handle.is_some().then_some(self.report_at);
         // No event announces a reload of the certificates, after which a turn must close the affected connections.
-        let recheck_at = self.has_tls.then_some(now + tls::RELOAD_PERIOD);
+        let recheck_at = self.has_tls.then_some(now + kvstore_tls::RELOAD_PERIOD);
         let wake = [self.node.end_turn(now), recheck_at, report_at].into_iter().flatten().min();
         self.reactor.poll(&mut self.node, &self.clock, wake.map(|wake| wake.since(now)))
     }
@@ -153,7 +152,7 @@ impl Server {
     fn measure_memory(&mut self, now: Instant) {
         if now >= self.measure_at {
             self.measure_at = now + MEMORY_PERIOD;
-            if let Some(bytes) = kvstore_support::process::anonymous_bytes() {
+            if let Some(bytes) = kvstore_process::resources::anonymous_bytes() {
                 self.node.on_memory_measured(bytes);
             }
         }

@@ -5,9 +5,9 @@
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
-use kvstore_core::wire::client::users::AuthError;
-use kvstore_core::wire::hello::VotersAt;
 use kvstore_net::{ConnectionId, Socket};
+use kvstore_protocol::client::users::AuthError;
+use kvstore_protocol::hello::VotersAt;
 use kvstore_storage::{Disk, WriteError};
 
 use super::handle::Report;

@@ -3,8 +3,8 @@ use std::net::TcpStream;
 
 use kvstore_core::types::{Incarnation, NodeId};
 use kvstore_core::wire::Writer;
-use kvstore_core::wire::client::{Request, RequestBody};
 use kvstore_core::wire::frame::{self, FrameKind};
+use kvstore_protocol::client::{Request, RequestBody};
 use kvstore_storage::{FileDisk, StorageOptions};
 use tempfile::TempDir;
 
@@ -37,7 +37,7 @@ fn open() -> (Server, String, TempDir) {
         max_watches: None,
         max_memory_bytes: 8 << 30,
         max_data_bytes: None,
-        tls: kvstore_support::terminal::ListenFlags::default(),
+        tls: kvstore_cli::ListenFlags::default(),
         insecure: false,
         unsafe_no_fsync: true,
     };

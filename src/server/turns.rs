@@ -1,7 +1,7 @@
 //! Measures how long turns take, and detects stalls of the event loop.
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_support::histogram::Histogram;
+use kvstore_process::histogram::Histogram;
 use log::warn;
 
 /// Long turns are logged at most this often.

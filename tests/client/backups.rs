@@ -4,7 +4,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, Stdio};
 
 use kvstore_core::types::{LogIndex, NodeId};
-use kvstore_core::wire::client::{ExportId, ExportStep, RequestBody, RequestError, ResponseBody};
+use kvstore_protocol::client::{ExportId, ExportStep, RequestBody, RequestError, ResponseBody};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::command_line::{command, line};
@@ -36,7 +36,7 @@ fn send(signal: Signal, child: &Child) {
 /// Returns whether this process, and therefore its children, ignores `signal`. Background jobs of a shell
 /// ignore SIGINT.
 fn is_ignored(signal: Signal) -> bool {
-    kvstore_support::process::ignores_signal(signal.as_raw())
+    kvstore_process::resources::ignores_signal(signal.as_raw())
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::thread;
 use std::time::Duration;
 
 use kvstore::client::{Client, Deadline, Error, KeyValue, LeaseId, Options, Rejection, Revision};
-use kvstore_core::wire::client::{
+use kvstore_protocol::client::{
     OpResult, Operation, Outcome, RangeResult, RequestBody, RequestError, ResponseBody, StoreError, TxnResult,
 };
 

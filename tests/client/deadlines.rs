@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvstore::client::{Client, Error, Options};
-use kvstore_core::wire::client::{Operation, RequestBody, ResponseBody, Write};
+use kvstore_protocol::client::{Operation, RequestBody, ResponseBody, Write};
 use socket2::{Domain, Socket, Type};
 use testkit::stalls::StallWatch;
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use kvstore::client::{Client, Error, Options, Rejection};
 use kvstore_core::types::{ClientId, NodeId, Sequence, Term};
-use kvstore_core::wire::client::{Operation, Request, RequestBody, RequestError, UnresponsiveLeader, Write};
-use kvstore_core::wire::hello::MemberAddress;
+use kvstore_protocol::client::{Operation, Request, RequestBody, RequestError, UnresponsiveLeader, Write};
+use kvstore_protocol::hello::MemberAddress;
 use testkit::stalls::StallWatch;
 
 use crate::fake_node::{FakeNode, Reaction, address, listener, reject, written};

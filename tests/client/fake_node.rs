@@ -10,15 +10,15 @@ use std::thread;
 
 use bytes::{Bytes, BytesMut};
 use kvstore_core::types::{ClientId, ClusterId, ClusterTime, LogIndex, NodeId, Revision, Sequence, Term};
-use kvstore_core::wire::client::{
+use kvstore_core::wire::frame::{self, Frame, FrameKind};
+use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
+use kvstore_local_cluster::free_ports;
+use kvstore_protocol::client::{
     DiskStatus, KeyValue, MAX_MISMATCH_BYTES, NodeStatus, Operation, Outcome, QuotaStatus, Range, RangeEnd,
     RangeResult, Request, RequestBody, RequestError, Response, ResponseBody, RoleName, SecurityStatus,
     SessionInfo, Write,
 };
-use kvstore_core::wire::frame::{self, Frame, FrameKind};
-use kvstore_core::wire::hello::{MemberAddress, ServerHello};
-use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
-use kvstore_support::local_cluster::free_ports;
+use kvstore_protocol::hello::{MemberAddress, ServerHello};
 
 /// What a node does with a request.
 pub(crate) enum Reaction {

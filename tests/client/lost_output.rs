@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use kvstore_core::wire::client::RequestBody;
+use kvstore_protocol::client::RequestBody;
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use socket2::{Domain, Socket, Type};
 

@@ -8,7 +8,7 @@ use kvstore::client::{
     Client, ClientId, ClientName, Consistency, Error, KeyRange, LeaseId, OpResult, Options, Put, Range,
     RangeResult, Revision, Sequence, StoreError, Txn, TxnResult, WriteId,
 };
-use kvstore_core::wire::client::{
+use kvstore_protocol::client::{
     KeyValue, Operation, Outcome, Request, RequestBody, RequestError, ResponseBody, Write,
 };
 

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use kvstore_core::types::{ClusterId, LogIndex, NodeId, Term};
-use kvstore_core::wire::client::{
+use kvstore_protocol::client::{
     NodeStatus, RequestBody, RequestError, ResponseBody, RoleName, Warning, WarningKind,
 };
-use kvstore_core::wire::hello::MemberAddress;
+use kvstore_protocol::hello::MemberAddress;
 use testkit::stalls::StallWatch;
 
 use crate::command_line::line;

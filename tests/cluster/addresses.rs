@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use kvstore_support::local_cluster::Cluster;
+use kvstore_local_cluster::Cluster;
 use rustix::process::Signal;
 use socket2::{Domain, Socket, Type};
 use testkit::setup::{bootstrapped, bootstrapped_with, eventually, kv, prepared_with, program, voters};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use kvstore::client::unstable::Admin;
 use kvstore::client::{Client, Error, Options, Rejection};
-use kvstore_support::local_cluster::{Cluster, TIMEOUT};
+use kvstore_local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, bootstrapped, eventually, kv, kv_client, run};
 use testkit::writers::Writers;

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use kvstore_support::local_cluster::{Cluster, Port, free_ports, list_of_others};
+use kvstore_local_cluster::{Cluster, Port, free_ports, list_of_others};
 use rustix::process::Signal;
 use testkit::setup::{
     CALM, ProcessOutput, bootstrapped, kv, prepared, prepared_with, program, run, with_options,

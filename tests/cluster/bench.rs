@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use kvstore_support::local_cluster::Cluster;
+use kvstore_local_cluster::Cluster;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use testkit::setup::{bootstrapped, kv, run, stop};

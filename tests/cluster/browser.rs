@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use kvstore_support::local_cluster::{TIMEOUT, free_ports};
+use kvstore_local_cluster::{TIMEOUT, free_ports};
 use rustix::process::{Signal, geteuid};
 use serde_json::{Value, json};
 use testkit::require_program;

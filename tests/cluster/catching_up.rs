@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use kvstore_support::local_cluster::Cluster;
+use kvstore_local_cluster::Cluster;
 use rustix::process::Signal;
 use testkit::require_program;
 use testkit::setup::{bootstrapped, eventually, kv, run};

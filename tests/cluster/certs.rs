@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use kvstore_net::tls::{Credential, Policy, Role};
+use kvstore_tls::{Credential, Policy, Role};
 use tempfile::TempDir;
 use testkit::certificates::{REVOCATION_LIST, credential, files, issue};
 use testkit::require_program;

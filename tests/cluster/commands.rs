@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use kvstore_support::local_cluster::{Cluster, free_ports};
+use kvstore_local_cluster::{Cluster, free_ports};
 use rustix::process::Signal;
 use testkit::setup::{
     PATIENT, ProcessOutput, answered_by, bootstrapped, bootstrapped_with, eventually, kv, kv_client, run,

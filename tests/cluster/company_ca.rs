@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use kvstore::client::{Client, Options};
-use kvstore_support::local_cluster::{Cluster, TIMEOUT, list_of_others};
+use kvstore_local_cluster::{Cluster, TIMEOUT, list_of_others};
 use rustix::process::Signal;
 use tempfile::TempDir;
 use testkit::certificates::{credential, dial_options, listen_options, revoke};

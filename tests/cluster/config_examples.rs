@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use kvstore_support::local_cluster::{Cluster, Port, TIMEOUT, free_ports};
+use kvstore_local_cluster::{Cluster, Port, TIMEOUT, free_ports};
 use testkit::require_program;
 use testkit::setup::{ChildGuard, bootstrapped, eventually};
 

@@ -10,8 +10,8 @@ use kvstore::client::{
     Changes, Client, ClientId, ClientName, Compare, Deadline, Error, EventKind, KeyRange, KeyValue, NodeId,
     Put, Range, Relation, Revision, Sequence, SortTarget, StoreError, Txn, WatchOptions, Watcher, WriteId,
 };
-use kvstore_core::wire::client::{MemberChange, RoleName};
-use kvstore_support::local_cluster::{Cluster, TIMEOUT};
+use kvstore_local_cluster::{Cluster, TIMEOUT};
+use kvstore_protocol::client::{MemberChange, RoleName};
 use rustix::process::Signal;
 use testkit::setup::{bootstrapped, client_of, eventually, running, stop};
 

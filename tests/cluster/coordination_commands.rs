@@ -1,7 +1,7 @@
 //! Runs the `kv_client` commands for revisions, transactions, watches and leases against a real cluster.
 
 use anyhow::{Context, Result, ensure};
-use kvstore_support::local_cluster::Cluster;
+use kvstore_local_cluster::Cluster;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use testkit::setup::{ProcessOutput, bootstrapped, eventually, kv, kv_client, running};

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use kvstore_support::local_cluster::Cluster;
+use kvstore_local_cluster::Cluster;
 use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, bootstrapped, kv, run};
 

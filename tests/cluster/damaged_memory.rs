@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use kvstore::client::{Compare, Put, Relation, Txn};
+use kvstore_local_cluster::Cluster;
 use kvstore_storage::{FileDisk, salvage};
-use kvstore_support::local_cluster::Cluster;
 use rustix::process::Signal;
 use testkit::bit_flips::flip_in_process;
 use testkit::setup::{eventually, kv, running, stop};

@@ -8,10 +8,10 @@ use anyhow::{Result, bail, ensure};
 use bytes::BytesMut;
 use kvstore_core::types::{ClientId, ClientName, ClusterTime, Sequence};
 use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
-use kvstore_core::wire::client::{Operation, RequestBody, RequestError, Response, ResponseBody, Write};
 use kvstore_core::wire::frame::{self, Frame};
-use kvstore_net::tls::BlockingTls;
-use kvstore_support::local_cluster::{Cluster, TIMEOUT};
+use kvstore_local_cluster::{Cluster, TIMEOUT};
+use kvstore_protocol::client::{Operation, RequestBody, RequestError, Response, ResponseBody, Write};
+use kvstore_tls::BlockingTls;
 use rustix::process::Signal;
 use testkit::certificates::credential;
 

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::unstable::Admin;
-use kvstore_support::local_cluster::{Cluster, DIRECTORY_PREFIX};
+use kvstore_local_cluster::{Cluster, DIRECTORY_PREFIX};
 use rustix::process::Signal;
 use testkit::setup::{CALM, eventually, kv, kv_client, prepared_with, run};
 use testkit::skip;

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
-use kvstore_support::local_cluster::{Cluster, TIMEOUT, free_ports};
+use kvstore_local_cluster::{Cluster, TIMEOUT, free_ports};
 use rustix::process::Signal;
 use testkit::setup::{PATIENT, bootstrapped, eventually, kv, prepared, prepared_with, run, stop};
 use testkit::slow_disks::SlowDisks;

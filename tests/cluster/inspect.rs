@@ -12,8 +12,8 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use kvstore_core::wire::entry::{Configuration, Entry, Member, Payload, Snapshot};
+use kvstore_local_cluster::Cluster;
 use kvstore_storage::{Batch, FileDisk, Storage, StorageEvent, StorageOptions};
-use kvstore_support::local_cluster::Cluster;
 use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, as_another, bootstrapped, eventually, kv, prepared, program, run};
 

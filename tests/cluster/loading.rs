@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use kvstore_support::local_cluster::{Cluster, TIMEOUT, free_ports};
+use kvstore_local_cluster::{Cluster, TIMEOUT, free_ports};
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::require_program;
 use testkit::setup::{ChildGuard, bootstrapped, client_of, eventually, kv, run, stop};

@@ -1,13 +1,12 @@
 //! Tests `kv_client lock` and `elect`: mutual exclusion, and the supervision of the command.
 
-use std::fs;
 use std::process::Command;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::Deadline;
-use kvstore_support::local_cluster::{Cluster, TIMEOUT};
+use kvstore_local_cluster::{Cluster, TIMEOUT};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use testkit::exits::has_ended;
 use testkit::require_program;

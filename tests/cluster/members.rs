@@ -7,8 +7,8 @@ use std::{fs, thread};
 use anyhow::{Context, Result, ensure};
 use kvstore::client::unstable::Admin;
 use kvstore::client::{KeyRange, WatchOptions};
-use kvstore_core::wire::client::RoleName;
-use kvstore_support::local_cluster::{Cluster, free_ports, list_of_others};
+use kvstore_local_cluster::{Cluster, free_ports, list_of_others};
+use kvstore_protocol::client::RoleName;
 use rustix::process::Signal;
 use testkit::setup::{CALM, ProcessOutput, eventually, kv, program, run, stop, voters, with_options};
 use testkit::writers::{Writers, check_nothing_is_lost};
@@ -160,7 +160,7 @@ fn idle_and_watching_clients_follow_a_cluster_whose_members_were_all_replaced() 
     change(&cluster, 1, "remove 1 --force --wait")?;
     cluster.wait_for_exit(0)?;
     let revision = idle.put("key", "new")?.revision;
-    let changes = watcher.next_timeout(kvstore_support::local_cluster::TIMEOUT)?;
+    let changes = watcher.next_timeout(kvstore_local_cluster::TIMEOUT)?;
     assert_eq!(changes.map(|changes| changes.revision), Some(revision));
     Ok(())
 }

@@ -12,9 +12,9 @@ use bytes::{Bytes, BytesMut};
 use kvstore::client::{Client, Error, Options};
 use kvstore_core::types::{ClientId, ClusterTime};
 use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
-use kvstore_core::wire::client::{KeyRange, Range, RequestBody};
 use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_support::local_cluster::{Cluster, TIMEOUT, free_ports, list_of_others};
+use kvstore_local_cluster::{Cluster, TIMEOUT, free_ports, list_of_others};
+use kvstore_protocol::client::{KeyRange, Range, RequestBody};
 use rustix::process::Signal;
 use tempfile::TempDir;
 use testkit::certificates::{

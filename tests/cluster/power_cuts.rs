@@ -7,7 +7,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::Result;
-use kvstore_support::local_cluster::{Cluster, TIMEOUT};
+use kvstore_local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{prepared_with, stop};
 use testkit::writers::{Writers, check_nothing_is_lost};

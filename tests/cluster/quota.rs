@@ -8,7 +8,7 @@ use std::{env, thread};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Error, LeaseId, Put, Rejection, StoreError, Txn};
-use kvstore_support::local_cluster::Cluster;
+use kvstore_local_cluster::Cluster;
 use testkit::cgroup::Cgroup;
 use testkit::footprint::Footprint;
 use testkit::setup::{CALM, client_of, kv, kv_client, prepared_with};

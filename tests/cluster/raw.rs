@@ -7,11 +7,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::{Bytes, BytesMut};
 use kvstore_core::types::{ClientId, Sequence};
-use kvstore_core::wire::client::{Operation, Request, RequestBody, Response, Write as ClientWrite};
 use kvstore_core::wire::frame::{self, Frame, FrameKind};
-use kvstore_core::wire::hello::ServerHello;
 use kvstore_core::wire::{MAX_PEER_FRAME_BYTES, Reader, Writer};
-use kvstore_support::local_cluster::TIMEOUT;
+use kvstore_local_cluster::TIMEOUT;
+use kvstore_protocol::client::{Operation, Request, RequestBody, Response, Write as ClientWrite};
+use kvstore_protocol::hello::ServerHello;
 use socket2::SockRef;
 
 /// Encodes a frame whose payload is written by `write`.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvstore_core::types::ClusterId;
-use kvstore_support::local_cluster::{Cluster, TIMEOUT};
+use kvstore_local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, bootstrapped, client_of, kv, kv_client, prepared, program, run};
 use testkit::writers::{Writers, Written, check_nothing_is_lost};

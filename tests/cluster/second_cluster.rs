@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use kvstore::client::Consistency;
-use kvstore_support::local_cluster::{Cluster, list_of_others};
+use kvstore_local_cluster::{Cluster, list_of_others};
 use rustix::process::Signal;
 use testkit::setup::{CALM, ProcessOutput, kv, program, run, stop, with_options};
 

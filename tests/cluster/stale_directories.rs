@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Options};
-use kvstore_support::local_cluster::{Cluster, TIMEOUT, free_ports, list_of_others};
+use kvstore_local_cluster::{Cluster, TIMEOUT, free_ports, list_of_others};
 use rustix::process::Signal;
 use testkit::setup::{
     CALM, ChildGuard, bootstrapped, bootstrapped_with, client_of, eventually, kv, program, run, with_options,

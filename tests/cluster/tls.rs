@@ -1,17 +1,16 @@
 //! Tests clusters with TLS: rejection of bad certificates, renewal, CA rotation and handshake floods.
 
-use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Error, Options};
-use kvstore_net::tls::Credential;
-use kvstore_support::local_cluster::{Cluster, TIMEOUT, list_of_others};
+use kvstore_local_cluster::{Cluster, TIMEOUT, list_of_others};
+use kvstore_tls::Credential;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use testkit::certificates::{certify, credential, dial_options, issue, listen_options};

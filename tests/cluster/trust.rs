@@ -9,10 +9,10 @@ use anyhow::{Context, Result, ensure};
 use bytes::BytesMut;
 use kvstore_core::types::{BootNumber, LogIndex, NodeId};
 use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_core::wire::hello::{PeerHello, Reject, RejectReason};
 use kvstore_core::wire::{MAX_HELLO_BYTES, Reader};
-use kvstore_net::tls::{Credential, Policy, Role, Tls};
-use kvstore_support::local_cluster::{Cluster, TIMEOUT, list_of_others};
+use kvstore_local_cluster::{Cluster, TIMEOUT, list_of_others};
+use kvstore_protocol::hello::{PeerHello, Reject, RejectReason};
+use kvstore_tls::{Credential, Policy, Role, Tls};
 use testkit::certificates::{dial_options, files, revoke};
 use testkit::setup::{CALM, bootstrapped, eventually, kv, program, voters, with_options};
 

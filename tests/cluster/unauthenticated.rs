@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use kvstore_core::types::{ClientId, ClusterTime};
-use kvstore_support::local_cluster::Cluster;
+use kvstore_local_cluster::Cluster;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use testkit::certificates::dial_options;

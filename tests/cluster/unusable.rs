@@ -1,15 +1,14 @@
 //! Tests for data directories that are intact but inaccessible. The startup error must name the path and the
 //! fix, `inspect` must report the same, and after the fix the node must start with all its data.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
+use std::{fs, io};
 
 use anyhow::{Context, Result, ensure};
-use kvstore_support::local_cluster::Cluster;
+use kvstore_local_cluster::Cluster;
 use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, as_another, bootstrapped, kv, kv_client, prepared, program, run};
 

@@ -9,9 +9,9 @@ use kvstore::client::{Client, Error, KeyRange, Options, StoreError, WatchOptions
 use kvstore::replica::hash_password;
 use kvstore_core::types::account::Caller;
 use kvstore_core::types::{ClientId, Sequence};
-use kvstore_core::wire::client::users::*;
-use kvstore_core::wire::client::{Operation, Outcome, RequestBody, ResponseBody, Write};
-use kvstore_support::local_cluster::{Cluster, TIMEOUT};
+use kvstore_local_cluster::{Cluster, TIMEOUT};
+use kvstore_protocol::client::users::*;
+use kvstore_protocol::client::{Operation, Outcome, RequestBody, ResponseBody, Write};
 use tempfile::TempDir;
 use testkit::binary;
 use testkit::certificates::{certify, issue, listen_options};

@@ -9,8 +9,8 @@ use kvstore::client::{
     OpResult, Put, Range, RangeResult, Rejection, Relation, Reply, Revision, RevisionBounds, Sequence,
     SortTarget, StoreError, Term, Txn, TxnResult,
 };
-use kvstore::kv::{Applied, StateBuilder, StateMachine};
-use kvstore_core::wire::client::{Command, Write};
+use kvstore_protocol::client::{Command, Write};
+use kvstore_store::{Applied, StateBuilder, StateMachine};
 
 const SORTS: [SortTarget; 5] =
     [SortTarget::Key, SortTarget::Version, SortTarget::Create, SortTarget::Mod, SortTarget::Value];

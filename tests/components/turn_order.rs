@@ -10,7 +10,6 @@ use std::io;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use kvstore::kv::SessionLimits;
 use kvstore::replica::{ClientConnection, Replica, ReplicaOptions, SnapshotOptions, Transport};
 use kvstore_core::raft::{
     AppendEntries, AppendEntriesResponse, AppendResult, Config, Heartbeat, Message, PreVoteResponse,
@@ -20,11 +19,12 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{
     BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Sequence, Term,
 };
-use kvstore_core::wire::client::{Operation, Request, RequestBody, Response, Write};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Entry, Member, Payload};
-use kvstore_core::wire::peer::PeerMessage;
+use kvstore_protocol::client::{Operation, Request, RequestBody, Response, Write};
+use kvstore_protocol::peer::PeerMessage;
 use kvstore_storage::{self as storage, Disk, FileDisk, FinishedJob, Job, Storage, WriteError};
+use kvstore_store::SessionLimits;
 use tempfile::TempDir;
 
 /// An observable effect of a turn.

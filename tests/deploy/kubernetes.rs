@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use kvstore_support::local_cluster::{Port, free_ports};
+use kvstore_local_cluster::{Port, free_ports};
 use tempfile::TempDir;
 use testkit::kubernetes::{TOKEN, apiserver_command};
 use testkit::require_program;

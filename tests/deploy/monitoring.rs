@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::unstable::Admin;
-use kvstore_support::local_cluster::{Cluster, Port, TIMEOUT, free_ports};
+use kvstore_local_cluster::{Cluster, Port, TIMEOUT, free_ports};
 use rustix::process::Signal;
 use serde_json::Value;
 use testkit::require_program;

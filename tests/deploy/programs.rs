@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use kvstore_support::local_cluster::{TIMEOUT, free_ports};
+use kvstore_local_cluster::{TIMEOUT, free_ports};
 use testkit::certificates::{certify, dial_options};
 use testkit::setup::{ProcessOutput, as_another, eventually, prepared, program, run};
 

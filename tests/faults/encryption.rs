@@ -4,7 +4,7 @@ use std::mem;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use kvstore_net::tls::Credential;
+use kvstore_tls::Credential;
 use tempfile::TempDir;
 use testkit::certificates::{certify, credential, listen_options};
 

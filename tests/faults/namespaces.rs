@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use kvstore_support::local_cluster::{Cluster, list_of_others};
+use kvstore_local_cluster::{Cluster, list_of_others};
 use testkit::setup::{CALM, eventually, program};
 use testkit::skip;
 

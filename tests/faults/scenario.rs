@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use anyhow::{Context, Error, Result, anyhow, ensure};
-use kvstore_core::wire::client::{KeyRange, Range, RoleName};
-use kvstore_support::local_cluster::{Cluster, TIMEOUT, place_of};
+use kvstore_local_cluster::{Cluster, TIMEOUT, place_of};
+use kvstore_protocol::client::{KeyRange, Range, RoleName};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};

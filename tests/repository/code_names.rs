@@ -153,7 +153,9 @@ impl<'a> Code<'a> {
     fn is_ambiguous(&self, name: &str) -> bool {
         self.types.get(name).is_some_and(|count| *count > 1)
             && !self.has_in(name, |path| {
-                path.starts_with("crates/core/src/wire") || path.starts_with("crates/gateway/src/api")
+                ["crates/core/src/wire", "crates/protocol", "crates/gateway/src/api"]
+                    .iter()
+                    .any(|folder| path.starts_with(folder))
             })
     }
 

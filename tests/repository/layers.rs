@@ -14,17 +14,24 @@ use std::process::Command;
 
 use serde_json::Value;
 
-/// Each crate in `crates/`, and the others that it or its tests may depend on.
+/// Each crate in `crates/`, and the others that it may depend on. Its tests may also use the testkit and a local
+/// cluster.
 const CRATES: &[(&str, &str)] = &[
     ("core", ""),
-    ("net", "core"),
-    ("storage", "core"),
-    ("client", "core net"),
-    ("support", "core net client"),
-    // The testkit's gRPC client uses the gateway's messages. Only the gateway's tests use the testkit.
-    ("testkit", "core net storage client support gateway"),
-    ("gateway", "core net storage client support testkit"),
-    ("etcd", "core net storage client support testkit gateway kvstore"),
+    ("protocol", "core"),
+    ("tls", "core"),
+    ("process", "core"),
+    ("net", "core tls"),
+    ("http", "protocol"),
+    ("storage", "core protocol"),
+    ("store", "core protocol"),
+    ("client", "core protocol tls net"),
+    ("cli", "protocol tls process client"),
+    ("local-cluster", "core protocol client"),
+    ("gateway", "core protocol tls process net http client cli"),
+    ("etcd", "core protocol tls process net http storage store client cli gateway node"),
+    // The testkit's gRPC client uses the gateway's messages.
+    ("testkit", "core protocol tls net storage client local-cluster gateway"),
 ];
 
 /// The modules that are layers inside their crate, and the parts of kvstore that each may import.
@@ -35,38 +42,50 @@ const LAYERS: &[(&str, &str)] = &[
     ("kvstore_core::timer_wheel", "kvstore_core::time kvstore_core::types"),
     ("kvstore_core::wire", "kvstore_core::time kvstore_core::types"),
     ("kvstore_core::raft", "kvstore_core::wire kvstore_core::time kvstore_core::types"),
-    ("kvstore_net::tls", "kvstore_core::types"),
-    ("kvstore_storage", "kvstore_core::wire kvstore_core::time kvstore_core::types kvstore_core::worker"),
-    ("kvstore::kv", "kvstore_core::wire kvstore_core::time kvstore_core::types"),
+    ("kvstore_tls", "kvstore_core::types"),
+    (
+        "kvstore_storage",
+        "kvstore_protocol kvstore_core::wire kvstore_core::time kvstore_core::types kvstore_core::worker",
+    ),
+    ("kvstore_store", "kvstore_protocol kvstore_core::wire kvstore_core::time kvstore_core::types"),
     (
         "kvstore::replica",
-        "kvstore::kv kvstore_core kvstore_storage kvstore_support::histogram kvstore_support::slow_log",
+        "kvstore_core kvstore_protocol kvstore_storage kvstore_store kvstore_process::histogram kvstore_process::slow_log",
     ),
     (
         "kvstore::server",
-        "kvstore::replica kvstore::kv kvstore_core kvstore_net kvstore_storage kvstore_support",
+        "kvstore::replica kvstore::status_json kvstore_core kvstore_protocol kvstore_tls kvstore_net kvstore_http kvstore_storage kvstore_store kvstore_process kvstore_cli",
     ),
     (
         "kvstore::bin::kv_client",
-        "kvstore::client kvstore_client kvstore_core kvstore_net kvstore_storage kvstore_support",
+        "kvstore::client kvstore::status_json kvstore_client kvstore_core kvstore_protocol kvstore_tls kvstore_net kvstore_http kvstore_storage kvstore_process kvstore_cli",
     ),
 ];
 
 /// The crates and programs that must not use Raft, although they depend on its crate.
-const WITHOUT_RAFT: &[&str] =
-    &["kvstore_net", "kvstore_client", "kvstore_support", "kvstore::bin::kv_client"];
+const WITHOUT_RAFT: &[&str] = &[
+    "kvstore_net",
+    "kvstore_client",
+    "kvstore_protocol",
+    "kvstore_process",
+    "kvstore_local_cluster",
+    "kvstore::bin::kv_client",
+];
 
 /// Each source of I/O or real time, and parts of the paths that may use it. The binaries may use all of them.
 const IO: &[(&str, &str)] = &[
     (
         "std::fs",
-        "local_cluster/ storage/src/disk/ tls/reload.rs server/startup/ support/src/process.rs terminal/generate.rs",
+        "local-cluster/ storage/src/disk/ tls/src/reload.rs server/startup/ process/src/resources.rs cli/src/generate.rs",
     ),
-    ("std::net", "local_cluster/ crates/net/ server/ client/src/driver/ wire/address.rs types/account.rs"),
+    (
+        "std::net",
+        "local-cluster/ crates/net/ server/ client/src/driver/ protocol/src/address.rs crates/tls/ types/account.rs",
+    ),
     (
         "std::thread",
-        "local_cluster/ core/src/worker.rs storage/src/disk/ tls/reload.rs client/src/driver/ \
-         client/src/shared/ terminal/",
+        "local-cluster/ core/src/worker.rs storage/src/disk/ tls/src/reload.rs client/src/driver/ \
+         client/src/shared/ crates/cli/ crates/process/",
     ),
     (
         "kvstore_core::time::Clock",
@@ -78,8 +97,8 @@ const IO: &[(&str, &str)] = &[
         "net/src/tcp.rs net/src/in_process.rs server/mod.rs server/startup/ client/src/driver/ \
          client/src/shared/polling.rs client/src/nonblocking.rs",
     ),
-    ("socket2", "local_cluster/ net/src/tcp.rs"),
-    ("rustls", "net/src/tls/"),
+    ("socket2", "local-cluster/ net/src/tcp.rs"),
+    ("rustls", "crates/tls/"),
 ];
 
 /// A path that a source file mentions.
@@ -98,7 +117,7 @@ fn is_within(path: &str, prefix: &str) -> bool {
 /// Returns the module that `file` defines. Each binary counts as a module below `kvstore::bin`.
 fn module_of(file: &str) -> String {
     let path = match file.strip_prefix("crates/") {
-        Some(path) => format!("kvstore_{}", path.replacen("/src", "", 1)),
+        Some(path) => format!("kvstore_{}", path.replacen("/src", "", 1).replace('-', "_")),
         None => file.replacen("src", "kvstore", 1),
     };
     let path = path.trim_end_matches(".rs").replace('/', "::");
@@ -249,9 +268,11 @@ pub(crate) fn sources(folder: &Path) -> Vec<(String, String)> {
 
 /// Returns the sources of the node and of the crates that it depends on.
 fn node_and_libraries() -> Vec<(String, String)> {
-    let libraries = ["core", "net", "storage", "client", "support"]
-        .map(|name| sources(&Path::new("crates").join(name).join("src")));
-    [sources(Path::new("src")), libraries.concat()].concat()
+    let libraries = CRATES
+        .iter()
+        .take_while(|(name, _)| *name != "gateway")
+        .flat_map(|(name, _)| sources(&Path::new("crates").join(name).join("src")));
+    libraries.chain(sources(Path::new("src"))).collect()
 }
 
 /// Cargo allows a dev-dependency on a dependant, and then compiles the crate twice for its unit tests.
@@ -264,12 +285,17 @@ fn crates_depend_only_on_lower_crates() {
         package["name"].as_str().unwrap().trim_start_matches("kvstore-").trim_start_matches("kv_").to_owned()
     };
     for package in
-        metadata["packages"].as_array().unwrap().iter().filter(|package| package["name"] != "kvstore")
+        metadata["packages"].as_array().unwrap().iter().filter(|package| package["name"] != "kvstore-node")
     {
         let name = short_name(package);
         let (_, lower) = CRATES.iter().find(|(known, _)| *known == name).expect("every crate is in CRATES");
         let ours = package["dependencies"].as_array().unwrap().iter().filter(|each| each["path"].is_string());
-        for dependency in ours.map(short_name) {
+        for dependency in ours {
+            let is_for_tests = dependency["kind"] == "dev";
+            let dependency = short_name(dependency);
+            if is_for_tests && ["testkit", "local-cluster"].contains(&&*dependency) {
+                continue;
+            }
             assert!(lower.split(' ').any(|lower| lower == dependency), "{name} depends on {dependency}");
         }
     }

@@ -11,7 +11,7 @@ use crate::layers::sources;
 use crate::size::{TEST_ATTRIBUTES, skip_item, split_attribute};
 
 /// The folders whose code runs in both `kvstore` and `kv_etcd`, or in both `kv_gateway` and `kv_etcd`.
-const SHARED: &str = "src/kv src/replica src/server crates/core/src crates/net/src crates/storage/src \
+const SHARED: &str = "crates/store/src src/replica src/server crates/core/src crates/protocol/src crates/tls/src crates/net/src crates/storage/src \
                       crates/client/src crates/gateway/src";
 /// The files in those folders that belong to one program, or whose flags are in responses to `kv_client` only.
 const OF_ONE_PROGRAM: &str = "src/server/startup/config.rs crates/gateway/src/config.rs crates/gateway/src/main.rs \

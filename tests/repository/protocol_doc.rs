@@ -7,16 +7,16 @@ use kvstore_core::types::account::Caller;
 use kvstore_core::types::{
     ClientId, ClientName, ClusterId, ClusterTime, LeaseId, LogIndex, NodeId, Revision, Sequence, Term,
 };
-use kvstore_core::wire::client::users::*;
-use kvstore_core::wire::client::*;
 use kvstore_core::wire::entry::SnapshotId;
 use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_core::wire::hello::{MemberAddress, Reject, RejectReason, ServerHello};
 use kvstore_core::wire::layout::take_whole;
 use kvstore_core::wire::{
     MAX_ADDRESS_BYTES, MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_KEY_BYTES, MAX_MEMBERS,
     MAX_REQUEST_BYTES, MAX_VALUE_BYTES, Reader, Writer,
 };
+use kvstore_protocol::client::users::*;
+use kvstore_protocol::client::*;
+use kvstore_protocol::hello::{MemberAddress, Reject, RejectReason, ServerHello};
 
 const CLUSTER: ClusterId = ClusterId(0x0102_0304_0506_0708_090A_0B0C_0D0E_0F10);
 const DOCUMENT: &str = include_str!("../../docs/reference/protocol.md");
@@ -333,7 +333,7 @@ fn each_authentication_error_is_listed() {
 
 #[test]
 fn each_documented_limit_matches_the_code() {
-    let sessions = kvstore::kv::SessionLimits::STANDARD;
+    let sessions = kvstore_store::SessionLimits::STANDARD;
     let cluster_time = |duration: kvstore_core::time::Duration| {
         format!("{} ms of cluster time", grouped(usize::try_from(duration.as_millis()).expect("minutes")))
     };

@@ -103,8 +103,8 @@ fn code_in(folders: &[&str]) -> String {
 
 #[test]
 fn documented_types_can_grow_and_expose_no_internal_type() {
-    let code = code_in(&["crates/client/src", "crates/net/src/tls"]);
-    let protocol = code_in(&["crates/core/src/types", "crates/core/src/wire"]);
+    let code = code_in(&["crates/client/src", "crates/tls/src"]);
+    let protocol = code_in(&["crates/core/src/types", "crates/core/src/wire", "crates/protocol/src"]);
     let mut found = violations(EXPORTS, &code, &protocol);
     // The documentation of `Credential` says that the methods with these types are not stable.
     let unstable = ["Certificate", "Policy", "Role", "Tls"].map(|name| format!("Credential exposes {name}"));
@@ -117,7 +117,7 @@ fn documented_types_can_grow_and_expose_no_internal_type() {
 #[test]
 fn stable_api_omits_the_format_of_the_log_and_hides_nothing() {
     assert_eq!(names(EXPORTS).find(|name| ["Operation", "Outcome"].contains(name)), None);
-    assert!(!code_in(&["crates/client/src", "crates/net/src"]).contains("doc(hidden)"));
+    assert!(!code_in(&["crates/client/src", "crates/net/src", "crates/tls/src"]).contains("doc(hidden)"));
 }
 
 #[test]

@@ -10,14 +10,13 @@ use kvstore::replica::Replica;
 use kvstore::server::conn::Limits;
 use kvstore::server::message_bus::{Encryption, MessageBus};
 use kvstore::server::node::{Node, membership};
-use kvstore::server::peers::PeerEntry;
-use kvstore::server::peers::{LocalIdentity, NodeKey, Peers};
+use kvstore::server::peers::{LocalIdentity, NodeKey, PeerEntry, Peers};
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::wire::client::Response;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::frame::FrameKind;
-use kvstore_core::wire::peer::PeerMessage;
 use kvstore_net::{ConnectionId, Readiness};
+use kvstore_protocol::client::Response;
+use kvstore_protocol::peer::PeerMessage;
 use kvstore_storage::{Recovered, WriteError};
 use testkit::sim_disk::SimDisk;
 

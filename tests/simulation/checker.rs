@@ -10,13 +10,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore::replica::Replica;
-use kvstore_core::raft::invariants;
 use kvstore_core::raft::test_util::{self, InvariantState};
-use kvstore_core::raft::{AppendResult, InstallResult, Message, Raft};
+use kvstore_core::raft::{AppendResult, InstallResult, Message, Raft, invariants};
 use kvstore_core::types::{BootNumber, LogIndex, Term};
-use kvstore_core::wire::client::{Command, ResponseBody, RoleName};
 use kvstore_core::wire::entry::{Entry, HardState, Member, Payload};
-use kvstore_core::wire::peer::PeerMessage;
+use kvstore_protocol::client::{Command, ResponseBody, RoleName};
+use kvstore_protocol::peer::PeerMessage;
 use kvstore_storage::Recovered;
 use testkit::sim_disk::SimDisk;
 

@@ -8,8 +8,8 @@ use kvstore::client::WriteId;
 use kvstore::client::unstable::dispatcher::{Dispatcher, LinkId};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClientId, ClientName, Sequence};
-use kvstore_core::wire::client::users::Secret;
-use kvstore_core::wire::client::{ExportId, ExportStep, Operation};
+use kvstore_protocol::client::users::Secret;
+use kvstore_protocol::client::{ExportId, ExportStep, Operation};
 
 use super::coordination::Coordinator;
 use super::node::{Connection, address, id_of};

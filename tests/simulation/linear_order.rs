@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use kvstore_core::wire::client::{Operation as Written, Outcome, ResponseBody};
+use kvstore_protocol::client::{Operation as Written, Outcome, ResponseBody};
 use testkit::checker::linearizability::{self, Operation, Return, Verdict};
 use testkit::checker::store_model::{Input, Output, Store, Value};
 

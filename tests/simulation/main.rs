@@ -38,7 +38,7 @@ use std::time::Duration;
 
 use case::Case;
 use coordination::Counter;
-use kvstore_support::terminal::allocator::Allocator;
+use kvstore_process::allocator::Allocator;
 use pipe_plan::Mode;
 use plan::{Fault, Plan};
 use settings::{modes, number};

@@ -6,7 +6,7 @@ use kvstore_core::raft::{Log, Message, Raft};
 use kvstore_core::time::Duration;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{Configuration, Member};
-use kvstore_core::wire::peer::PeerMessage;
+use kvstore_protocol::peer::PeerMessage;
 
 use super::checker::violated;
 use super::pipe_plan::Mode;

@@ -12,10 +12,10 @@ use kvstore::server::node::membership;
 use kvstore::server::peers::MembershipView;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
-use kvstore_core::wire::client::{Request, Response};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Member};
-use kvstore_core::wire::peer::{JoinAccept, JoinRequest, PeerMessage};
+use kvstore_protocol::client::{Request, Response};
+use kvstore_protocol::peer::{JoinAccept, JoinRequest, PeerMessage};
 use kvstore_storage::WriteError;
 use testkit::sim_disk::SimDisk;
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kvstore_core::raft::Message;
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::wire::peer::PeerMessage;
+use kvstore_protocol::peer::PeerMessage;
 
 use super::node::Connection;
 use super::pipes::Pipes;

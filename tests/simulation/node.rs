@@ -14,12 +14,12 @@ use kvstore_core::raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, Incarnation, LogIndex, NodeId};
 use kvstore_core::wire::Writer;
-use kvstore_core::wire::client::Response;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Entry, HighWaterMark, Member, Payload};
-use kvstore_core::wire::hello::ServerHello;
-use kvstore_core::wire::peer::PeerMessage;
 use kvstore_core::worker::Wake;
+use kvstore_protocol::client::Response;
+use kvstore_protocol::hello::ServerHello;
+use kvstore_protocol::peer::PeerMessage;
 use kvstore_storage::{self as storage, OpenError, Recovered, Storage, WriteError};
 use testkit::sim_disk::{End, SimDisk};
 

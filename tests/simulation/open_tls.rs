@@ -7,8 +7,8 @@
 use std::sync::LazyLock;
 
 use bytes::{Buf, BytesMut};
-use kvstore_net::test_util::TestCa;
-use kvstore_net::tls::{Credential, Role, Tls};
+use kvstore_tls::test_util::TestCa;
+use kvstore_tls::{Credential, Role, Tls};
 use rustls::crypto::cipher::{
     AeadKey, InboundOpaqueMessage, InboundPlainMessage, Iv, MessageDecrypter, MessageEncrypter,
     OutboundOpaqueMessage, OutboundPlainMessage, PrefixedPayload, Tls13AeadAlgorithm,

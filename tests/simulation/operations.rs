@@ -12,7 +12,7 @@ use kvstore::client::unstable::dispatcher::Completion;
 use kvstore::client::{Error, WriteId};
 use kvstore_core::time::Instant;
 use kvstore_core::types::{ClientId, NodeId, Revision, Sequence};
-use kvstore_core::wire::client::{
+use kvstore_protocol::client::{
     ExportStep, KeyRange, Operation, Outcome, Range, RequestBody, ResponseBody, Write,
 };
 

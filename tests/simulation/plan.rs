@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use kvstore::kv::{Quota, SessionLimits};
 use kvstore::replica::SnapshotOptions;
 use kvstore_core::raft::Config;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::entry::Member;
+use kvstore_store::{Quota, SessionLimits};
 
 use super::pipe_plan::{Mode, PipePlan, for_streams};
 use super::rng::Rng;

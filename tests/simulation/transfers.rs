@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kvstore_core::raft::{InstallSnapshot, Message, Raft};
 use kvstore_core::wire::entry::{Member, SnapshotId};
-use kvstore_core::wire::peer::PeerMessage;
+use kvstore_protocol::peer::PeerMessage;
 
 /// Counts of snapshot events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

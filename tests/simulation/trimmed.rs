@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use kvstore_core::raft::{AppendEntries, Message};
-use kvstore_core::wire::peer::PeerMessage;
+use kvstore_protocol::peer::PeerMessage;
 
 use super::node::encoded;
 use super::rng::Rng;

@@ -10,11 +10,11 @@ use kvstore::client::Error;
 use kvstore::client::unstable::dispatcher::{Completion, Dispatcher};
 use kvstore::replica::{UserOptions, hash_password};
 use kvstore_core::time::Duration;
-use kvstore_core::wire::client::users::{
+use kvstore_core::wire::entry::{Entry, Payload};
+use kvstore_protocol::client::users::{
     Access, AuthError, Grant, ROOT, Secret, TokenId, UserChange, UserCommand,
 };
-use kvstore_core::wire::client::{Command, KeyRange, Operation, Outcome, StoreError};
-use kvstore_core::wire::entry::{Entry, Payload};
+use kvstore_protocol::client::{Command, KeyRange, Operation, Outcome, StoreError};
 use ring::digest::{SHA256, digest};
 
 use super::checker::violated;

@@ -33,8 +33,8 @@ use std::collections::{BTreeMap, BinaryHeap};
 use bytes::Bytes;
 use kvstore::client::unstable::dispatcher::LinkId;
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::wire::client::{Request, Response};
-use kvstore_core::wire::hello::ServerHello;
+use kvstore_protocol::client::{Request, Response};
+use kvstore_protocol::hello::ServerHello;
 use kvstore_storage::JobKind;
 use testkit::sim_disk::{End, SimDisk};
 

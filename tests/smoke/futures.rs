@@ -13,7 +13,7 @@ use kvstore::client::{
     AsyncClient, Client, Consistency, Deadline, Error, KeyRange, Options, Put, Range, Stream, Txn,
     WatchOptions,
 };
-use kvstore_support::local_cluster::{Cluster, TIMEOUT};
+use kvstore_local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{bootstrapped, eventually, running, stop};
 

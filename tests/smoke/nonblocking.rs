@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use kvstore::client::nonblocking::mio::{Events, Poll, Token};
 use kvstore::client::nonblocking::{Clock, Driver, Operation, Registration, RequestBody};
 use kvstore::client::{Error, KeyRange, MAX_VALUE_BYTES, Rejection, WatchOptions};
-use kvstore_support::local_cluster::TIMEOUT;
+use kvstore_local_cluster::TIMEOUT;
 use testkit::setup::bootstrapped;
 
 /// More than a node reads ahead on one connection.

@@ -5,7 +5,7 @@ use std::thread;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, NodeId};
-use kvstore_support::local_cluster::{Cluster, TIMEOUT};
+use kvstore_local_cluster::{Cluster, TIMEOUT};
 use testkit::mesh::{LinkConditions, Mesh};
 use testkit::setup::{bootstrapped, client_of, eventually, program};
 

@@ -2,7 +2,7 @@
 //! after a restart.
 
 use anyhow::{Result, ensure};
-use kvstore_support::local_cluster::Cluster;
+use kvstore_local_cluster::Cluster;
 use rustix::process::Signal;
 use testkit::setup::{bootstrapped, kv};
 

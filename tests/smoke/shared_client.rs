@@ -6,7 +6,7 @@ use std::thread;
 
 use anyhow::{Result, ensure};
 use kvstore::client::{Client, Comparison, Options};
-use kvstore_support::local_cluster::TIMEOUT;
+use kvstore_local_cluster::TIMEOUT;
 use rustix::process::Signal;
 use testkit::setup::{bootstrapped, eventually};
 

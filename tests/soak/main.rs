@@ -8,14 +8,13 @@ mod load;
 mod phase;
 mod verdict;
 
-use std::env;
 use std::sync::atomic::Ordering;
-use std::thread;
 use std::time::Duration;
+use std::{env, thread};
 
 use anyhow::{Context, Result, ensure};
-use kvstore_support::local_cluster::Cluster;
-use kvstore_support::local_cluster::stall_detector::StallDetector;
+use kvstore_local_cluster::Cluster;
+use kvstore_local_cluster::stall_detector::StallDetector;
 use load::{Requests, Shared, keep_busy, probe};
 use phase::{PhaseReport, Soak, SoakPhase};
 use testkit::mesh::{Mesh, prepare_with_links};

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::Client;
-use kvstore_support::local_cluster::{Cluster, place_of};
+use kvstore_local_cluster::{Cluster, place_of};
 use rustix::process::Signal;
 use testkit::footprint::Footprint;
 use testkit::mesh::{LinkConditions, Mesh};

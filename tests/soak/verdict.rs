@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::server::config::DEFAULT_ELECTION_MS;
-use kvstore_support::local_cluster::stall_detector::StallDetector;
-use kvstore_support::local_cluster::{Cluster, LogLine};
+use kvstore_local_cluster::stall_detector::StallDetector;
+use kvstore_local_cluster::{Cluster, LogLine};
 
 use super::NODES;
 use super::load::Requests;

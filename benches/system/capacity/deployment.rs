@@ -1,13 +1,14 @@
 //! One running system: calls to it, its nodes' states, and what its processes use.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::{Context, Result, bail, ensure};
 use kv_gateway::api::{Code, PutRequest, Rpc, Status, StatusRequest};
 use kvstore::client::unstable::Admin;
-use kvstore_support::local_cluster::TIMEOUT;
+use kvstore_local_cluster::TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::exits::has_ended;
 use testkit::grpc_client::GrpcClient;

@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use kvstore_support::local_cluster::{Cluster, Port, free_ports, list_of_others};
+use kvstore_local_cluster::{Cluster, Port, free_ports, list_of_others};
 use rustix::process::Pid;
 use testkit::setup::program;
 

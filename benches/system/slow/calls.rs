@@ -1,13 +1,14 @@
 //! The calls to etcd's API, which are the same for both systems.
 
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use kv_gateway::api::{LeaseGrantRequest, PutRequest, RangeRequest, Rpc};
-use kvstore_support::local_cluster::TIMEOUT;
+use kvstore_local_cluster::TIMEOUT;
 use testkit::grpc_client::{ClientLimits, GrpcClient};
 
 use crate::rounds::millis;

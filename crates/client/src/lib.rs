@@ -88,21 +88,19 @@ pub use bytes::Bytes;
 #[doc(no_inline)]
 pub use futures_core::Stream;
 #[doc(inline)]
-pub use kvstore_core::{
-    types::{
-        ClientId, ClientName, ClusterId, ClusterTime, LeaseId, LogIndex, NodeId, ParseLeaseIdError, Revision,
-        Sequence, Term,
-    },
-    wire::client::{
-        Compare, CompareTarget, DeleteRange, Event, EventKind, HistoryInfo, KeyRange, KeyValue, LeaseInfo,
-        MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS, Op, OpResult, Put, Range, RangeEnd,
-        RangeResult, Relation, RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
-        users::{AuthError, Secret},
-    },
-    wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES},
+pub use kvstore_core::types::{
+    ClientId, ClientName, ClusterId, ClusterTime, LeaseId, LogIndex, NodeId, ParseLeaseIdError, Revision,
+    Sequence, Term,
+};
+pub use kvstore_core::wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
+pub use kvstore_protocol::client::users::{AuthError, Secret};
+pub use kvstore_protocol::client::{
+    Compare, CompareTarget, DeleteRange, Event, EventKind, HistoryInfo, KeyRange, KeyValue, LeaseInfo,
+    MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS, Op, OpResult, Put, Range, RangeEnd,
+    RangeResult, Relation, RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
 };
 #[doc(inline)]
-pub use kvstore_net::tls::{Credential, CredentialError, CredentialFiles};
+pub use kvstore_tls::{Credential, CredentialError, CredentialFiles};
 
 pub use self::blocking::{Client, Lease, Lock, Observer, Scan, Watcher};
 pub use self::core::{

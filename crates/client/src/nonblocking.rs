@@ -50,12 +50,10 @@
 //! results if they are large. A [`Pager`] reads the rest.
 
 #[doc(inline)]
-pub use kvstore_core::{
-    time::{Clock, Instant},
-    wire::client::{
-        ExportId, ExportStep, Operation, Outcome, RequestBody, RequestError, ResponseBody,
-        users::{Proof, Requester},
-    },
+pub use kvstore_core::time::{Clock, Instant};
+pub use kvstore_protocol::client::users::{Proof, Requester};
+pub use kvstore_protocol::client::{
+    ExportId, ExportStep, Operation, Outcome, RequestBody, RequestError, ResponseBody,
 };
 #[doc(no_inline)]
 pub use mio;

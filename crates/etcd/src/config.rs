@@ -4,22 +4,22 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use anyhow::Result;
-use kvstore::replica::Budget;
-use kvstore::server::NodeHandle;
-use kvstore::server::config::{DEFAULT_SNAPSHOT_LOG_KIB, DEFAULT_UPGRADE_AFTER_SECS, ServerConfig};
-use kvstore::server::conn::ListenerRole;
-use kvstore_core::types::NodeId;
-use kvstore_net::ListenerKind;
-use kvstore_net::tls::{Credential, Policy, Role};
-use kvstore_support::terminal::ListenFlags;
-
-use super::settings::Settings;
-use super::{contact, local_node, peer_tls};
 use kv_gateway::config::{Config, resolve};
 use kv_gateway::server::{Endpoint, ListenAddress, Security};
 use kv_gateway::service::{Attributes, LocalMember, ServiceConfig};
 use kv_gateway::shares::Limits;
 use kv_gateway::url::Url;
+use kvstore::replica::Budget;
+use kvstore::server::NodeHandle;
+use kvstore::server::config::{DEFAULT_SNAPSHOT_LOG_KIB, DEFAULT_UPGRADE_AFTER_SECS, ServerConfig};
+use kvstore::server::conn::ListenerRole;
+use kvstore_cli::ListenFlags;
+use kvstore_core::types::NodeId;
+use kvstore_net::ListenerKind;
+use kvstore_tls::{Credential, Policy, Role};
+
+use super::settings::Settings;
+use super::{contact, local_node, peer_tls};
 
 /// Reads the peer certificates, and returns the node's configuration. [`start::open`](super::start::open) completes
 /// it with what depends on the data directory: the id, the advertised address and the peers.

@@ -3,9 +3,8 @@
 use kv_gateway::service::Attributes;
 use kv_gateway::url::Url;
 use kvstore::replica::Contact;
-use kvstore_core::wire::address::{self, parse_reachable};
 use kvstore_core::wire::entry::MemberRecord;
-use kvstore_support::http1;
+use kvstore_protocol::address::{self, parse_reachable};
 
 /// Returns the name and the client address that a member has published. Both are empty until its first start.
 pub(super) fn of_member(record: &MemberRecord) -> Contact {
@@ -19,7 +18,7 @@ pub(super) fn of_member(record: &MemberRecord) -> Contact {
 pub(super) fn client_url<'a>(urls: &'a [Url], peer_address: &str) -> Option<&'a Url> {
     let mut dialable = urls.iter().filter(|url| parse_reachable(&url.address()).is_some());
     let remote = dialable.clone().find(|url| !address::is_loopback(url.host()));
-    if http1::is_loopback(peer_address) { remote.or(dialable.next()) } else { remote }
+    if kvstore_http::is_loopback(peer_address) { remote.or(dialable.next()) } else { remote }
 }
 
 #[cfg(test)]

@@ -39,9 +39,8 @@ use anyhow::{Context, Result, anyhow};
 use kvstore::server::config::ServerConfig;
 use kvstore::server::{NodeHandle, exit_on_second_signal, prepare_process};
 use kvstore_core::worker::Wake;
-use kvstore_net::tls;
-use kvstore_support::terminal::log_writer::{self, LogWriter, write_with_timeout};
-use kvstore_support::terminal::{allocator, notify_systemd, pid_one, stderr, stdout};
+use kvstore_process::log_writer::{self, LogWriter, write_with_timeout};
+use kvstore_process::{allocator, notify_systemd, pid_one, stderr, stdout};
 use rustls::crypto::CryptoProvider;
 
 use self::settings::Settings;
@@ -116,8 +115,10 @@ fn serve(settings: Settings) -> Result<()> {
     allocator::prefer_low_addresses();
     allocator::start_purging(Some(settings.memory_bytes)).context("cannot start a thread")?;
     // Every TLS configuration uses this provider, and `rustls` disables a version that has no suite in it.
-    let provider =
-        CryptoProvider { cipher_suites: settings.cipher_suites.clone(), ..(*tls::provider()).clone() };
+    let provider = CryptoProvider {
+        cipher_suites: settings.cipher_suites.clone(),
+        ..(*kvstore_tls::provider()).clone()
+    };
     provider.install_default().expect("nothing has used TLS yet");
 
     let node = NodeHandle::default();

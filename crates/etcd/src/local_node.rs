@@ -4,15 +4,14 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use kv_gateway::server::LocalNode;
+use kv_gateway::url::Url;
 use kvstore::server::NodeHandle;
 use kvstore_client::nonblocking::{ClientSocket, Network};
 use kvstore_net::PassedConnection;
-use kvstore_support::Exposition;
+use kvstore_process::Exposition;
 use mio::net::UnixStream;
 use mio::{Registry, Token};
-
-use kv_gateway::server::LocalNode;
-use kv_gateway::url::Url;
 
 use crate::metrics;
 

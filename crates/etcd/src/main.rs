@@ -9,9 +9,9 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use kv_etcd::settings::{self, Invocation};
-use kvstore_support::process;
-use kvstore_support::terminal::allocator::Allocator;
-use kvstore_support::terminal::{ignore_broken_pipe, ignore_file_size_signal, pid_one, print_error, stdout};
+use kvstore_cli::{ignore_broken_pipe, print_error};
+use kvstore_process::allocator::Allocator;
+use kvstore_process::{ignore_file_size_signal, pid_one, resources, stdout};
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
@@ -22,7 +22,8 @@ const WRONG_USAGE: u8 = 2;
 fn main() -> ExitCode {
     pid_one::exit_on_signal();
     ignore_file_size_signal();
-    let result = match settings::read(env::args_os().skip(1), env::vars_os(), process::memory_limit_bytes()) {
+    let result = match settings::read(env::args_os().skip(1), env::vars_os(), resources::memory_limit_bytes())
+    {
         Ok(Invocation::Serve(settings)) => return kv_etcd::run(*settings),
         Ok(Invocation::Check(settings, snapshot)) => kv_etcd::check_conversion(&settings, &snapshot),
         Ok(Invocation::Print(text)) => ignore_broken_pipe(writeln!(stdout(), "{}", text.trim_end()))

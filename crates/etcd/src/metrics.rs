@@ -3,8 +3,8 @@
 //! The gateway reports what concerns its callers. `docs/reference/metrics.md` describes both parts.
 
 use kvstore::server::NodeMetrics;
-use kvstore_core::wire::client::RoleName;
-use kvstore_support::Exposition;
+use kvstore_process::Exposition;
+use kvstore_protocol::client::RoleName;
 
 /// Writes the node's metrics, and then those that etcd also has under etcd's names.
 pub(super) fn write(out: &mut Exposition, NodeMetrics { page, status, syncs, peers }: &NodeMetrics) {

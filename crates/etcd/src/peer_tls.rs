@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use kv_gateway::url::Url;
-use kvstore_net::tls::{Credential, Policy, Role};
+use kvstore_tls::{Credential, Policy, Role};
 
 use super::settings::Settings;
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use kvstore_client::KeyRange;
 use kvstore_client::nonblocking::Instant;
 use kvstore_core::types::account::Caller;
-use kvstore_core::wire::client::users::{Proof, Requester, Secret, is_valid_name};
+use kvstore_protocol::client::users::{Proof, Requester, Secret, is_valid_name};
 
 use crate::api::{Event, EventType, Method, Request, Response, Status, WatchResponse};
 use crate::shares::Permit;

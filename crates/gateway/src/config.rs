@@ -8,12 +8,13 @@ use anyhow::{Context, ensure};
 use clap::{Args, value_parser};
 use http::Uri;
 use jiff::SignedDuration;
-use kvstore_core::wire::client::MAX_TXN_ITEMS;
-use kvstore_core::wire::{MAX_REQUEST_BYTES, address};
-use kvstore_net::tls::{Credential, CredentialError, Role};
+use kvstore_cli::{DialFlags, ENDPOINTS_VARIABLE, ListenFlags, Nodes, find_nodes};
+use kvstore_core::wire::MAX_REQUEST_BYTES;
 use kvstore_net::{self as net, ListenerKind};
-use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
-use kvstore_support::terminal::{DialFlags, ENDPOINTS_VARIABLE, ListenFlags, Nodes, find_nodes};
+use kvstore_process::slow_log::DEFAULT_SLOW_CALL_MS;
+use kvstore_protocol::address;
+use kvstore_protocol::client::MAX_TXN_ITEMS;
+use kvstore_tls::{Credential, CredentialError, Role};
 use thiserror::Error;
 
 use crate::server::{Endpoint, ListenAddress, LocalNode, Security};

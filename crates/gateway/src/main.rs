@@ -12,12 +12,12 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use kv_gateway::config::{Config, Flags, Unavailable};
 use kv_gateway::server::Server;
-use kvstore_support::terminal::allocator::{self, Allocator};
-use kvstore_support::terminal::log_writer::{self, write_with_timeout};
-use kvstore_support::terminal::{
-    GenerateFlags, Variables, announce_ready, chain_with_hint, ignore_file_size_signal, one_line, pid_one,
-    print_error, print_help, removed_tls_setting, stderr,
+use kvstore_cli::{
+    GenerateFlags, Variables, chain_with_hint, one_line, print_error, print_help, removed_tls_setting,
 };
+use kvstore_process::allocator::{self, Allocator};
+use kvstore_process::log_writer::{self, write_with_timeout};
+use kvstore_process::{announce_ready, ignore_file_size_signal, pid_one, stderr};
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;

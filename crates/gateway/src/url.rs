@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::str::FromStr;
 
-use kvstore_core::wire::address;
+use kvstore_protocol::address;
 use thiserror::Error;
 
 /// A URL of the form `http://HOST:PORT` or `https://HOST:PORT`. The host may be a wildcard, and the port may be 0.

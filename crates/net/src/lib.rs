@@ -1,4 +1,4 @@
-//! Non-blocking sockets, buffered byte streams and [`tls`].
+//! Non-blocking sockets, and buffered byte streams over them.
 //!
 //! The server uses edge-triggered readiness: the kernel reports once that a socket has become readable or
 //! writable, and may not report it again until the socket has been drained. [`Stream`] therefore follows
@@ -29,7 +29,6 @@ mod stream;
 mod tcp;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
-pub mod tls;
 
 use std::io;
 use std::net::SocketAddr;

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use kvstore_net::test_util::TestCa;
-use kvstore_net::tls::{Credential, CredentialFiles};
+use kvstore_tls::test_util::TestCa;
+use kvstore_tls::{Credential, CredentialFiles};
 
 use crate::setup::{program, run};
 

@@ -15,9 +15,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use kvstore_support::local_cluster::cleanup::{Cleaner, prepare};
-use kvstore_support::local_cluster::proxy::identify_dialler;
-use kvstore_support::local_cluster::{Cluster, Port, free_ports};
+use kvstore_local_cluster::cleanup::{Cleaner, prepare};
+use kvstore_local_cluster::proxy::identify_dialler;
+use kvstore_local_cluster::{Cluster, Port, free_ports};
 use rand::RngExt;
 
 /// The maximum size of one read. Each read is delayed and forwarded as one chunk.

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvstore_client::{Client, Options};
-use kvstore_support::local_cluster::{Cluster, TIMEOUT, list_of_others};
+use kvstore_local_cluster::{Cluster, TIMEOUT, list_of_others};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kvstore_client::{Client, KeyRange, Options, Range};
-use kvstore_support::local_cluster::{Cluster, TIMEOUT};
+use kvstore_local_cluster::{Cluster, TIMEOUT};
 
 use crate::setup::eventually;
 

@@ -5,10 +5,10 @@ use std::{slice, thread};
 
 use kvstore::client::unstable::Admin;
 use kvstore::client::{Client, Reply};
+use kvstore_cli::{ProgressReporter, print_error, with_hint};
 use kvstore_core::types::{Incarnation, LogIndex, NodeId};
-use kvstore_core::wire::client::{MemberChange, MemberList};
 use kvstore_core::wire::entry::{Goal, MemberRole};
-use kvstore_support::terminal::{ProgressReporter, print_error, with_hint};
+use kvstore_protocol::client::{MemberChange, MemberList};
 
 use crate::Failure;
 
@@ -131,9 +131,9 @@ impl TrackedChange<'_> {
 #[cfg(test)]
 mod tests {
     use kvstore_core::types::{Revision, Term};
-    use kvstore_core::wire::client::MemberInfo;
-    use kvstore_core::wire::client::SeenMembers;
     use kvstore_core::wire::entry::MemberRecord;
+    use kvstore_protocol::client::MemberInfo;
+    use kvstore_protocol::client::SeenMembers;
 
     use super::*;
 

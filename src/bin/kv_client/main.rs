@@ -26,11 +26,10 @@ use std::process::ExitCode;
 
 use arguments::{Arguments, asks_for_json};
 use kvstore::client;
+use kvstore_cli::{ignore_broken_pipe, one_line, print_help, with_hint};
 use kvstore_core::types::{LeaseId, NodeId};
+use kvstore_process::{ignore_file_size_signal, pid_one};
 use kvstore_storage::BackupError;
-use kvstore_support::terminal::{
-    ignore_broken_pipe, ignore_file_size_signal, one_line, pid_one, print_help, with_hint,
-};
 use output::Output;
 
 /// The reason a command failed.

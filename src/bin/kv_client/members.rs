@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use kvstore::client::unstable::{Admin, NodeView};
 use kvstore::client::{Bytes, Client, Error, Reply};
+use kvstore::status_json;
+use kvstore_cli::write_table;
 use kvstore_core::types::NodeId;
-use kvstore_core::wire::address;
-use kvstore_core::wire::client::{MemberChange, MemberInfo, MemberList};
 use kvstore_core::wire::cluster_version::Release;
 use kvstore_core::wire::entry::{Goal, MemberRole};
-use kvstore_support::status_json;
-use kvstore_support::terminal::write_table;
+use kvstore_protocol::address;
+use kvstore_protocol::client::{MemberChange, MemberInfo, MemberList};
 use serde_json::{Value, json};
 
 use crate::Failure;

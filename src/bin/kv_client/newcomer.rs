@@ -3,7 +3,7 @@
 use kvstore::client::unstable::Admin;
 use kvstore::client::{Client, Error, Rejection};
 use kvstore_core::types::NodeId;
-use kvstore_core::wire::client::{MemberChange, MemberInfo};
+use kvstore_protocol::client::{MemberChange, MemberInfo};
 
 use crate::Failure;
 

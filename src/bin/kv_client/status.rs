@@ -5,11 +5,11 @@ use std::io::{self, Write};
 
 use kvstore::client::Client;
 use kvstore::client::unstable::{Admin, NodeView};
+use kvstore::status_json;
+use kvstore_cli::{print_error, write_table};
 use kvstore_core::types::{ClusterId, LogIndex, NodeId, Term, in_words};
-use kvstore_core::wire::client::{NodeStatus, RoleName};
-use kvstore_net::tls::{NOTICE_SECONDS, day, unix_now};
-use kvstore_support::status_json;
-use kvstore_support::terminal::{print_error, write_table};
+use kvstore_protocol::client::{NodeStatus, RoleName};
+use kvstore_tls::{NOTICE_SECONDS, day, unix_now};
 use prost::Message;
 use serde_json::{Value, json};
 

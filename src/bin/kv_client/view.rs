@@ -16,9 +16,10 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use kvstore_net::tls::{BlockingTls, Credential, Tls};
-use kvstore_support::http1::{self, Head, Responder, Response};
-use kvstore_support::terminal::{ignore_broken_pipe, stdout};
+use kvstore_cli::ignore_broken_pipe;
+use kvstore_http::{Head, Responder, Response};
+use kvstore_process::stdout;
+use kvstore_tls::{BlockingTls, Credential, Tls};
 
 use crate::Failure;
 
@@ -158,7 +159,7 @@ fn respond(browser: &mut TcpStream, response: &Response, headers: &[(&str, &str)
 /// Reads a browser's request. Returns the request to forward and the node it is for, if the page named one,
 /// or else the response that rejects the request.
 fn read_request(browser: &mut impl Read) -> io::Result<Result<(String, Option<String>), Response>> {
-    let (mut input, mut buffer) = (BytesMut::new(), [0; http1::MAX_HEAD_BYTES]);
+    let (mut input, mut buffer) = (BytesMut::new(), [0; kvstore_http::MAX_HEAD_BYTES]);
     loop {
         match browser.read(&mut buffer)? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -190,7 +191,7 @@ fn request(head: &Head) -> Result<(String, Option<String>), Response> {
         field("ticket=").map_or_else(|| head.path.clone(), |ticket| format!("{}?{ticket}", head.path));
     let headers = ["last-event-id", "authorization"].into_iter();
     let headers: Vec<_> = headers.filter_map(|name| Some((name, head.header(name)?))).collect();
-    Ok((http1::get("localhost", &target, &headers), node))
+    Ok((kvstore_http::get("localhost", &target, &headers), node))
 }
 
 /// The status line of a node's HTTP response, and the stream with the rest.
@@ -205,7 +206,7 @@ fn send(address: &SocketAddr, tls: Tls, request: &str) -> io::Result<NodeRespons
     node.write_all(request.as_bytes())?;
     let mut rest = BufReader::new(node);
     let mut status_line = Vec::new();
-    rest.by_ref().take(http1::MAX_HEAD_BYTES as u64).read_until(b'\n', &mut status_line)?;
+    rest.by_ref().take(kvstore_http::MAX_HEAD_BYTES as u64).read_until(b'\n', &mut status_line)?;
     if !status_line.ends_with(b"\n") {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }

@@ -9,10 +9,11 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use kvstore_core::wire::address;
-use kvstore_core::wire::client::users::is_valid_name;
-use kvstore_net::tls::Credential;
-use kvstore_support::terminal::{Part, part_of_list, print_error, stdout};
+use kvstore_cli::{Part, part_of_list, print_error};
+use kvstore_process::stdout;
+use kvstore_protocol::address;
+use kvstore_protocol::client::users::is_valid_name;
+use kvstore_tls::Credential;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyPair, KeyUsagePurpose,

@@ -21,16 +21,17 @@ use anyhow::Context;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use kvstore::server::config::{Flags, ServerConfig};
 use kvstore::server::{self, Ports, Server, StartError, prepare_process};
-use kvstore_core::types::Incarnation;
-use kvstore_core::wire::address;
-use kvstore_storage::{FileDisk, Storage, has_joined};
-use kvstore_support::local_cluster::cleanup::end_with;
-use kvstore_support::terminal::allocator::{self, Allocator};
-use kvstore_support::terminal::log_writer::{self, write_with_timeout};
-use kvstore_support::terminal::{
-    GenerateFlags, Invocation, Variables, announce_ready, ignore_broken_pipe, ignore_file_size_signal,
-    one_line, pid_one, print_error, print_help, removed_tls_setting, stderr, stdout,
+use kvstore_cli::{
+    GenerateFlags, Invocation, Variables, ignore_broken_pipe, one_line, print_error, print_help,
+    removed_tls_setting,
 };
+use kvstore_core::types::Incarnation;
+use kvstore_local_cluster::cleanup::end_with;
+use kvstore_process::allocator::{self, Allocator};
+use kvstore_process::log_writer::{self, write_with_timeout};
+use kvstore_process::{announce_ready, ignore_file_size_signal, pid_one, stderr, stdout};
+use kvstore_protocol::address;
+use kvstore_storage::{FileDisk, Storage, has_joined};
 
 use self::advice::with_advice;
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
+use kvstore_cli::{DialFlags, Scheme, print_error};
 use kvstore_net as net;
-use kvstore_net::tls::{BlockingTls, Credential};
-use kvstore_support::http1;
-use kvstore_support::terminal::{DialFlags, Scheme, print_error, stdout};
+use kvstore_process::stdout;
+use kvstore_tls::{BlockingTls, Credential};
 
 use crate::after_printing;
 
@@ -84,7 +84,7 @@ fn check(flags: &ProbeFlags) -> anyhow::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => bail!("no response within {timeout:?}"),
         result => result.context("no response")?,
     };
-    let (status, body) = http1::split_response(&bytes)
+    let (status, body) = kvstore_http::split_response(&bytes)
         .context("the response is not HTTP: if the server uses TLS, give an https:// URL")?;
     let body = String::from_utf8_lossy(body);
     ensure!(status == 200, "status {status}: {}", body.lines().next().unwrap_or_default().escape_debug());
@@ -93,7 +93,7 @@ fn check(flags: &ProbeFlags) -> anyhow::Result<()> {
 
 /// Requests `page`, and returns the response.
 fn get(mut stream: impl Read + Write, page: &Page) -> io::Result<Vec<u8>> {
-    stream.write_all(http1::get(&page.address, &format!("/{}", page.path), &[]).as_bytes())?;
+    stream.write_all(kvstore_http::get(&page.address, &format!("/{}", page.path), &[]).as_bytes())?;
     let mut bytes = Vec::new();
     stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut bytes)?;
     Ok(bytes)

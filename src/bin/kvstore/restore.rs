@@ -11,17 +11,18 @@ use std::time::SystemTime;
 use anyhow::{Context, ensure};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, CommandFactory};
-use kvstore::kv::{SessionLimits, StateMachine};
 use kvstore::replica::whole_state;
 use kvstore::server::config::{Flags, ServerConfig};
 use kvstore::server::{revision_at, write_restored};
+use kvstore_cli::{ProgressReporter, ignore_broken_pipe, print_error, shell_word};
 use kvstore_core::types::{ClusterId, Incarnation, Revision, Term};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Member, Snapshot};
+use kvstore_process::stdout;
 use kvstore_storage::{
     BackupError, Damage, FileDisk, Loss, OpenError, RestoreError, Salvaged, inspect, salvage,
 };
-use kvstore_support::terminal::{ProgressReporter, ignore_broken_pipe, print_error, shell_word, stdout};
+use kvstore_store::{SessionLimits, StateMachine};
 
 use crate::inspect::{BackupFile, STDIN_PATH, rejection, watch_reading};
 use crate::{Cli, wrong_usage};

@@ -15,9 +15,8 @@ use std::collections::BTreeMap;
 use kvstore_core::raft::Raft;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{Entry, Member};
-use kvstore_core::wire::peer::DigestReport;
-
-use crate::kv::StateMachine;
+use kvstore_protocol::peer::DigestReport;
+use kvstore_store::StateMachine;
 
 /// The cluster time between checkpoints, in milliseconds. It must be equal on all members.
 const CHECKPOINT_MS: u64 = 100;

@@ -13,16 +13,16 @@ use comparison::Comparison;
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
-use kvstore_core::wire::client::{Warning, WarningKind};
 use kvstore_core::wire::cluster_version;
 use kvstore_core::wire::entry::{Configuration, Member};
-use kvstore_core::wire::peer::{DigestReport, PeerMessage};
+use kvstore_protocol::client::{Warning, WarningKind};
+use kvstore_protocol::peer::{DigestReport, PeerMessage};
 use kvstore_storage::{Disk, Storage};
+use kvstore_store::StateMachine;
 use scan::Scan;
 
 use super::snapshots::Snapshots;
 use super::transport::Transport;
-use crate::kv::StateMachine;
 
 /// The time between reports. A verdict needs a checkpoint, a report and its echoes, and so less than a second.
 const REPORT_PERIOD: Duration = Duration::from_millis(250);

@@ -7,8 +7,8 @@ use std::sync::mpsc::Receiver;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_storage::{Disk, Storage};
+use kvstore_store::StateMachine;
 
-use crate::kv::StateMachine;
 use crate::replica::snapshots::{Parts, Verification};
 
 /// The pause between scans grows by one second for this much state, so that scans take a small share of one core.

@@ -20,7 +20,7 @@ mod renewals;
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClusterTime, LogIndex, Term};
-use kvstore_core::wire::client::{Command, RequestError, ResponseBody, StoreError};
+use kvstore_protocol::client::{Command, RequestError, ResponseBody, StoreError};
 pub(super) use reads::{lease_info, list_leases};
 use renewals::Renewals;
 
@@ -28,7 +28,7 @@ use super::requests::{MAX_UNAPPLIED_BYTES, PendingRequest};
 use super::space::Space;
 use super::time::{ClusterClock, LeaseState};
 use super::transport::Waiter;
-use crate::kv::StateMachine;
+use kvstore_store::StateMachine;
 
 /// The shortest and longest time that a leader leaves the log without a new timestamp while leases exist.
 const MIN_TIMESTAMP_INTERVAL: Duration = Duration::from_millis(100);

@@ -3,9 +3,8 @@
 use bytes::Bytes;
 use kvstore_core::types::{ClusterTime, LeaseId};
 use kvstore_core::wire::MAX_RESPONSE_BYTES;
-use kvstore_core::wire::client::{LeaseInfo, RequestError, ResponseBody};
-
-use crate::kv::Leases;
+use kvstore_protocol::client::{LeaseInfo, RequestError, ResponseBody};
+use kvstore_store::Leases;
 
 /// Describes a lease at the cluster time `now`, with one page of its keys if `keys_from` is set. Adds
 /// the size of the listed keys to `work_bytes`.
@@ -47,7 +46,7 @@ mod tests {
     use kvstore_core::types::Revision;
 
     use super::*;
-    use crate::kv::StateBuilder;
+    use kvstore_store::StateBuilder;
 
     fn list(count: usize) -> ResponseBody {
         let mut state = StateBuilder::new(Revision::FIRST);

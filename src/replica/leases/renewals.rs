@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use kvstore_core::raft::Raft;
 use kvstore_core::types::account::Usage;
 use kvstore_core::types::{ClusterTime, LeaseId, LogIndex, Term};
-use kvstore_core::wire::client::{Command, RequestError};
+use kvstore_protocol::client::{Command, RequestError};
 
 use crate::replica::transport::{Waiter, busy};
 

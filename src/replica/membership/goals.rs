@@ -7,9 +7,9 @@ use bytes::Bytes;
 use kvstore_core::raft::Log;
 use kvstore_core::types::{LogIndex, NodeId, in_words, nodes_in_words};
 use kvstore_core::wire::MAX_MEMBERS;
-use kvstore_core::wire::address::parse_reachable;
-use kvstore_core::wire::client::MemberChange;
 use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
+use kvstore_protocol::address::parse_reachable;
+use kvstore_protocol::client::MemberChange;
 
 use super::member_list::few;
 use super::next_step::{ClusterFacts, ids_of, is_voter, stay, with_addresses, with_record, with_records};

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use kvstore_core::raft::Raft;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{Configuration, JoinRecord, Member};
-use kvstore_core::wire::peer::JoinAccept;
+use kvstore_protocol::peer::JoinAccept;
 use kvstore_storage::{Batch, Disk, Storage, WriteError};
 
 use super::members::Members;

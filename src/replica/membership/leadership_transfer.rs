@@ -3,8 +3,8 @@
 use kvstore_core::raft::{Config, Raft, TransferError};
 use kvstore_core::time::Instant;
 use kvstore_core::types::{NodeId, Term};
-use kvstore_core::wire::client::{RequestError, ResponseBody};
 use kvstore_core::wire::entry::{Member, MemberRecord, MemberRole};
+use kvstore_protocol::client::{RequestError, ResponseBody};
 
 use super::Membership;
 use crate::replica::transport::{ClientConnection, Responder, Waiter, busy};

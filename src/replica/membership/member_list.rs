@@ -4,9 +4,9 @@
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{mebibytes, nodes_in_words};
-use kvstore_core::wire::client::{MemberChange, MemberInfo, MemberList, SeenMembers};
 use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
-use kvstore_core::wire::peer::{DiskSpace, SpaceLevel};
+use kvstore_protocol::client::{MemberChange, MemberInfo, MemberList, SeenMembers};
+use kvstore_protocol::peer::{DiskSpace, SpaceLevel};
 
 use super::members::Members;
 use super::next_step::{ClusterFacts, ids_of};

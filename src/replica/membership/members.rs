@@ -8,10 +8,10 @@ use kvstore_core::time::Instant;
 use kvstore_core::types::{BootNumber, LogIndex};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member, MemberRecord};
-use kvstore_core::wire::hello::MemberAddress;
+use kvstore_protocol::hello::MemberAddress;
+use kvstore_protocol::peer::PeerStatus;
 
 use super::contact::{Contact, ContactOf};
-use kvstore_core::wire::peer::PeerStatus;
 
 /// What this node has learned about the members over its peer connections. This does not determine who is a
 /// member; only the configuration does.

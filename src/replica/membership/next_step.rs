@@ -15,7 +15,7 @@ use kvstore_core::wire::cluster_version::MEMBER_KEYS;
 use kvstore_core::wire::entry::{
     ClusterSecret, Configuration, Goal, Member, MemberRecord, MemberRole, PublicKey,
 };
-use kvstore_core::wire::peer::JoinRequest;
+use kvstore_protocol::peer::JoinRequest;
 
 use super::upgrade::{Program, Upgrade, note_versions, raise_cluster_version};
 

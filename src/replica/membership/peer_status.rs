@@ -17,7 +17,7 @@ use kvstore_core::raft::Raft;
 use kvstore_core::time::Instant;
 use kvstore_core::types::BootNumber;
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member};
-use kvstore_core::wire::peer::{Capacity, DiskSpace, JoinRequest, PeerMessage, PeerStatus, SpaceLevel};
+use kvstore_protocol::peer::{Capacity, DiskSpace, JoinRequest, PeerMessage, PeerStatus, SpaceLevel};
 
 use super::members::Members;
 use crate::replica::space::Space;

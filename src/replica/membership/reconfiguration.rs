@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, VecDeque};
 use kvstore_core::raft::{ChangeError, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, NodeId};
-use kvstore_core::wire::client::{MemberChange, RequestError};
 use kvstore_core::wire::cluster_version::{Release, VersionRange, after};
 use kvstore_core::wire::entry::{ClusterSecret, Goal, Member, PublicKey};
-use kvstore_core::wire::peer::{JoinRequest, PeerMessage, SpaceLevel};
+use kvstore_protocol::client::{MemberChange, RequestError};
+use kvstore_protocol::peer::{JoinRequest, PeerMessage, SpaceLevel};
 
 use super::goals::{ChangePlan, is_finished_replacement, plan};
 use super::member_list::{describe_next_steps, describe_no_change};

@@ -23,9 +23,9 @@ use kvstore_core::raft::Config;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::BootNumber;
 use kvstore_core::types::account::{Account, Usage};
-use kvstore_core::wire::client::{Request, RequestError, Response, ResponseBody};
 use kvstore_core::wire::entry::Member;
-use kvstore_core::wire::peer::{PeerMessage, RelayRequest, RelayResponse};
+use kvstore_protocol::client::{Request, RequestError, Response, ResponseBody};
+use kvstore_protocol::peer::{PeerMessage, RelayRequest, RelayResponse};
 use outbox::Outbox;
 
 use super::QueueLimit;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use kvstore_core::types::account::{Account, Usage};
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::layout::to_bytes;
-use kvstore_core::wire::peer::PeerMessage;
+use kvstore_protocol::peer::PeerMessage;
 
 use crate::replica::transport::Transport;
 

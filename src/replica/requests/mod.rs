@@ -24,8 +24,8 @@ use kvstore_core::raft::{ProposeError, Raft};
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClusterTime, LogIndex, Revision, Term};
-use kvstore_core::wire::client::{Command, Request, RequestBody, RequestError, ResponseBody};
 use kvstore_core::wire::entry::Member;
+use kvstore_protocol::client::{Command, Request, RequestBody, RequestError, ResponseBody};
 pub(super) use pacing::{MAX_UNAPPLIED_BYTES, Pacer};
 use parking::Parking;
 pub(super) use pending::{PendingRequest, digest_of};
@@ -36,7 +36,7 @@ pub(super) use writes::command_of;
 use super::Budget;
 use super::time::Timers;
 use super::transport::{ClientConnection, Header, Responses, Waiter, busy};
-use crate::kv::Applied;
+use kvstore_store::Applied;
 
 /// The largest result that is copied for every attempt of a write that waits for the same entry.
 const MAX_COPIED_BYTES: usize = 1 << 10;

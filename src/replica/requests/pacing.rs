@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use kvstore_core::raft::{Log, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
-use kvstore_core::wire::client::RequestError;
+use kvstore_protocol::client::RequestError;
 
 use super::fair_queue::{EXPENSIVE_BYTES, FairQueue};
 use super::pending::{Backlog, PendingRequest};

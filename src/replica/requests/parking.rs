@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::TimerKey;
-use kvstore_core::wire::client::RequestError;
+use kvstore_protocol::client::RequestError;
 use slab::Slab;
 
 use super::pending::{Backlog, PendingRequest};

@@ -3,9 +3,9 @@
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Revision;
 use kvstore_core::types::account::{Account, Usage};
-use kvstore_core::wire::client::properties::Subject;
-use kvstore_core::wire::client::users::{Author, Proof, Requester};
-use kvstore_core::wire::client::{Operation, RangeEnd, Request, RequestBody};
+use kvstore_protocol::client::properties::Subject;
+use kvstore_protocol::client::users::{Author, Proof, Requester};
+use kvstore_protocol::client::{Operation, RangeEnd, Request, RequestBody};
 use ring::digest::{SHA256, digest};
 
 use super::fair_queue::EXPENSIVE_BYTES;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use kvstore_core::raft::{Raft, ReadState};
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
-use kvstore_core::wire::client::RequestError;
+use kvstore_protocol::client::RequestError;
 
 use super::fair_queue::FairQueue;
 use super::pending::{Backlog, PendingRequest};

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 use kvstore_core::raft::Log;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClientId, LogIndex, Term};
-use kvstore_core::wire::client::{Command, RequestError, Write};
 use kvstore_core::wire::entry::{Entry, Payload};
+use kvstore_protocol::client::{Command, RequestError, Write};
 use smallvec::{SmallVec, smallvec};
 
 use super::pending::Backlog;
@@ -213,7 +213,7 @@ pub(crate) fn command_of(entry: &Entry) -> Option<Command> {
 #[cfg(test)]
 mod tests {
     use kvstore_core::types::{ClusterTime, Sequence};
-    use kvstore_core::wire::client::Operation;
+    use kvstore_protocol::client::Operation;
 
     use super::*;
 

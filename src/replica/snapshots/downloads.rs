@@ -16,13 +16,13 @@ use std::sync::mpsc::{Receiver, TryRecvError};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{LogIndex, NodeId};
-use kvstore_core::wire::client::users::AuthError;
-use kvstore_core::wire::client::{ExportId, RequestError, StoreError};
+use kvstore_protocol::client::users::AuthError;
+use kvstore_protocol::client::{ExportId, RequestError, StoreError};
 use kvstore_storage::{Disk, Storage};
+use kvstore_store::StateMachine;
 
 use super::Verification;
 use super::encoder::Encoder;
-use crate::kv::StateMachine;
 use crate::replica::transport::{ClientConnection, Responder, Waiter, busy};
 
 /// The maximum number of concurrent downloads.

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use kvstore_core::wire::MAX_SNAPSHOT_CHUNK_BYTES;
-use kvstore_core::wire::client::{ExportId, ResponseBody};
+use kvstore_protocol::client::{ExportId, ResponseBody};
+use kvstore_store::{EtcdSnapshotWriter, StateMachine};
 
 use super::{Parts, Verification};
-use crate::kv::{EtcdSnapshotWriter, StateMachine};
 
 /// The latest chunk of an export, and the source of the following ones.
 ///

@@ -18,10 +18,10 @@ use kvstore_core::raft::{InstallResult, Raft};
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
 use kvstore_storage::{Disk, Storage, WriteError};
+use kvstore_store::{SnapshotReader, StateMachine};
 
 use super::receiving::ReceivedSnapshot;
 use super::{SnapshotWork, Snapshots, Verification};
-use crate::kv::{SnapshotReader, StateMachine};
 use crate::replica::recovered::whole_state;
 
 /// A received snapshot that is becoming the node's state.

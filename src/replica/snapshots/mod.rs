@@ -24,8 +24,8 @@ use kvstore_core::raft::{InstallSnapshot, Raft, SnapshotInput};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::MAX_SNAPSHOT_CHUNK_BYTES;
-use kvstore_core::wire::client::{RequestError, ResponseBody};
 use kvstore_core::wire::entry::{Entry, Member, Snapshot, SnapshotId};
+use kvstore_protocol::client::{RequestError, ResponseBody};
 use kvstore_storage::{Disk, Storage, WriteError};
 use loading::Loading;
 use receiving::ReceivedSnapshot;
@@ -34,7 +34,7 @@ pub(super) use verification::{Parts, Verification};
 
 use super::space::{Space, timeout};
 use super::transport::{ClientConnection, Responder, Transport, Waiter, busy};
-use crate::kv::{SessionLimits, StateMachine};
+use kvstore_store::{SessionLimits, StateMachine};
 
 /// The maximum number of clients that can wait for a snapshot. Further requests are rejected as busy.
 const MAX_WAITERS: usize = 64;

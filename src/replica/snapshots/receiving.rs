@@ -13,10 +13,10 @@ use kvstore_core::raft::{InstallResult, InstallSnapshot, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::entry::{Member, SnapshotId};
 use kvstore_storage::{Disk, SnapshotFileError, Storage};
+use kvstore_store::SnapshotReader;
 
 use super::loading::Loading;
 use super::{SnapshotWork, Snapshots};
-use crate::kv::SnapshotReader;
 use crate::replica::transport::Responder;
 
 /// How long an unusable snapshot is ignored. The leader keeps offering it, but retrying is pointless until

@@ -15,7 +15,7 @@ use kvstore_core::raft::{
 };
 use kvstore_core::time::Instant;
 use kvstore_core::wire::entry::Member;
-use kvstore_core::wire::peer::PeerMessage;
+use kvstore_protocol::peer::PeerMessage;
 use kvstore_storage::{Disk, OpenSnapshot, Storage, WriteError};
 
 use crate::replica::transport::Transport;

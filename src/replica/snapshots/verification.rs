@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use kvstore_core::types::LogIndex;
-
-use crate::kv::{SnapshotWriter, StateMachine};
+use kvstore_store::{SnapshotWriter, StateMachine};
 
 /// The consecutive parts of a serialized state, which are encoded on demand.
 pub(crate) type Parts = Box<dyn Iterator<Item = Bytes> + Send>;

@@ -20,15 +20,14 @@ use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{NodeId, mebibytes};
 use kvstore_core::wire::USUAL_FRAME_BYTES;
-use kvstore_core::wire::client::properties::Effect;
-use kvstore_core::wire::client::{DiskStatus, Operation, RequestError};
 use kvstore_core::wire::entry::Member;
-use kvstore_core::wire::peer::{DiskSpace, PeerStatus, SpaceLevel};
+use kvstore_protocol::client::properties::Effect;
+use kvstore_protocol::client::{DiskStatus, Operation, RequestError};
+use kvstore_protocol::peer::{DiskSpace, PeerStatus, SpaceLevel};
 use kvstore_storage::{Disk, Storage};
+use kvstore_store::StateMachine;
 use peer_reports::PeerReports;
 use quota::QuotaState;
-
-use crate::kv::StateMachine;
 
 /// The minimum interval between measurements of free disk space.
 const PERIOD: Duration = Duration::from_millis(100);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::entry::Member;
-use kvstore_core::wire::peer::{Capacity, DiskSpace};
+use kvstore_protocol::peer::{Capacity, DiskSpace};
 
 /// The last report of each peer that is connected, or was connected recently.
 #[derive(Default)]

@@ -13,12 +13,12 @@
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, Term, mebibytes};
-use kvstore_core::wire::client::{Command, QuotaStatus, StorageLimits};
 use kvstore_core::wire::entry::{Configuration, Member};
-use kvstore_core::wire::peer::Capacity;
+use kvstore_protocol::client::{Command, QuotaStatus, StorageLimits};
+use kvstore_protocol::peer::Capacity;
+use kvstore_store::StateMachine;
 
 use super::Space;
-use crate::kv::StateMachine;
 use crate::replica::time::ClusterClock;
 
 /// A node is low on memory once it uses this percentage of its limit. The rest is for the kernel's buffers, and for

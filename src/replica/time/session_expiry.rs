@@ -2,10 +2,10 @@
 
 use kvstore_core::raft::Raft;
 use kvstore_core::time::Instant;
-use kvstore_core::wire::client::Command;
+use kvstore_protocol::client::Command;
+use kvstore_store::StateMachine;
 
 use super::cluster_clock::ClusterClock;
-use crate::kv::StateMachine;
 
 /// Paces the leader's `ExpireSessions` proposals.
 #[derive(Default)]

@@ -4,9 +4,9 @@ mod responses;
 mod trace;
 
 use kvstore_core::time::Instant;
-use kvstore_core::wire::client::{ResourceUsage, Response, SecurityStatus};
 use kvstore_core::wire::entry::Member;
-use kvstore_core::wire::peer::PeerMessage;
+use kvstore_protocol::client::{ResourceUsage, Response, SecurityStatus};
+use kvstore_protocol::peer::PeerMessage;
 pub(super) use responses::{FinishedCall, Header, Responder, Responses, Waiter, busy};
 pub(super) use trace::{Progress, Trace};
 

@@ -2,7 +2,7 @@
 
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{LogIndex, Revision, Term};
-use kvstore_core::wire::client::{RequestError, Response, ResponseBody};
+use kvstore_protocol::client::{RequestError, Response, ResponseBody};
 
 use super::{ClientConnection, Trace, Transport};
 

@@ -2,9 +2,9 @@
 
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
-use kvstore_core::wire::client::properties::{Effect, Subject};
-use kvstore_core::wire::client::{DeleteRange, Op, Operation, Range, RequestBody, Txn};
-use kvstore_support::slow_log::KeyPrefix;
+use kvstore_process::slow_log::KeyPrefix;
+use kvstore_protocol::client::properties::{Effect, Subject};
+use kvstore_protocol::client::{DeleteRange, Op, Operation, Range, RequestBody, Txn};
 
 /// The description and the progress of one request. It has no field that could hold a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

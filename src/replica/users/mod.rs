@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 use kvstore_core::raft::Log;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, Term};
-use kvstore_core::wire::client::users::{MAX_TOKENS_PER_ENTRY, ROOT, Secret, TokenId, UserCommand};
-use kvstore_core::wire::client::{Command, Operation};
 use kvstore_core::wire::entry::Entry;
+use kvstore_protocol::client::users::{MAX_TOKENS_PER_ENTRY, ROOT, Secret, TokenId, UserCommand};
+use kvstore_protocol::client::{Command, Operation};
 
 pub(super) use self::passwords::Passwords;
 pub use self::passwords::hash_password;
 use super::requests::command_of;
-use crate::kv::{MAX_TOKENS, Users};
+use kvstore_store::{MAX_TOKENS, Users};
 
 /// A node reports the tokens that were used at most this many times per TTL.
 const REPORTS_PER_TTL: u32 = 16;

@@ -13,12 +13,12 @@ use std::sync::mpsc::Receiver;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::{Account, Caller};
-use kvstore_core::wire::client::users::{AuthError, MAX_PASSWORD_BYTES, MAX_USERS_AND_ROLES, Secret};
-use kvstore_core::wire::client::{RequestBody, RequestError};
 use kvstore_core::wire::layout::to_bytes;
+use kvstore_protocol::client::users::{AuthError, MAX_PASSWORD_BYTES, MAX_USERS_AND_ROLES, Secret};
+use kvstore_protocol::client::{RequestBody, RequestError};
 use kvstore_storage::{Disk, JobKind, Storage};
+use kvstore_store::Users;
 
-use crate::kv::Users;
 use crate::replica::requests::{PendingRequest, digest_of};
 use crate::replica::transport::{ClientConnection, busy};
 

@@ -2,10 +2,9 @@
 
 use kvstore_core::types::Revision;
 use kvstore_core::types::account::Account;
-use kvstore_core::wire::client::users::Author;
-use kvstore_core::wire::client::{Event, ResponseBody};
-
-use crate::kv::{Change, History, Span};
+use kvstore_protocol::client::users::Author;
+use kvstore_protocol::client::{Event, ResponseBody};
+use kvstore_store::{Change, History, Span};
 
 /// The maximum size of the events in one frame. A larger event gets a frame to itself.
 const FRAME_BYTES: usize = 128 << 10;

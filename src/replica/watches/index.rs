@@ -7,8 +7,9 @@
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
+use kvstore_store::{End, Span};
+
 use super::WatchId;
-use crate::kv::{End, Span};
 
 /// A set of ids for each interval.
 ///
@@ -142,7 +143,7 @@ fn summarize(node: &mut Node) {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use kvstore_core::wire::client::{KeyRange, RangeEnd};
+    use kvstore_protocol::client::{KeyRange, RangeEnd};
     use rand::rngs::StdRng;
     use rand::{RngExt, SeedableRng};
 

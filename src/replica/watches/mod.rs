@@ -11,7 +11,7 @@
 //!    says that all events up to that revision have been sent. Events above `complete` are the first part of
 //!    a revision that later frames continue. A frame may have no events and only raise `complete`. The
 //!    revision in a frame's header is the store's, and says nothing about the stream.
-//! 3. **Credit.** Each event uses up [`Event::payload_bytes`](kvstore_core::wire::client::Event::payload_bytes) of
+//! 3. **Credit.** Each event uses up [`Event::payload_bytes`](kvstore_protocol::client::Event::payload_bytes) of
 //!    the watch's credit, and `WatchCredit` adds to it. The node begins a revision only while the credit is
 //!    positive, but always finishes it, so the credit can become negative. A client returns what it has
 //!    consumed, and needs no credit to receive the rest of a revision.
@@ -59,15 +59,15 @@ use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Revision;
 use kvstore_core::types::account::Usage;
-use kvstore_core::wire::client::users::{Author, TokenId};
-use kvstore_core::wire::client::{KeyRange, RequestError, ResponseBody, StoreError};
+use kvstore_protocol::client::users::{Author, TokenId};
+use kvstore_protocol::client::{KeyRange, RequestError, ResponseBody, StoreError};
+use kvstore_store::{History, Span, StateMachine, check_not_empty};
 use leader_check::LeaderCheck;
 use output::{Output, STEP_WORK};
 use round_robin::RoundRobin;
 use subscriber::{Ending, Subscriber};
 
 use super::transport::{ClientConnection, Header, Transport, Waiter, busy};
-use crate::kv::{History, Span, StateMachine, check_not_empty};
 
 /// The keys that delimit the watched ranges may take this many bytes for each watch that the node allows.
 const KEY_BYTES_PER_WATCH: usize = 256;

@@ -1,6 +1,6 @@
 //! Sends the frames of watches, and counts the work that they take.
 
-use kvstore_core::wire::client::ResponseBody;
+use kvstore_protocol::client::ResponseBody;
 
 use crate::replica::transport::{ClientConnection, Header, Transport};
 

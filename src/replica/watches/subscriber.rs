@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::types::Revision;
-use kvstore_core::wire::client::{RequestError, ResponseBody};
+use kvstore_protocol::client::{RequestError, ResponseBody};
 
 use super::cursor::{Cursor, FrameSize, Position};
 use super::output::Output;

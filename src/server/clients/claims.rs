@@ -4,8 +4,8 @@
 use std::net::SocketAddr;
 
 use kvstore_core::types::account::{Account, Caller, Certified};
-use kvstore_core::wire::client::RequestBody;
-use kvstore_core::wire::client::users::{Proof, ROOT};
+use kvstore_protocol::client::RequestBody;
+use kvstore_protocol::client::users::{Proof, ROOT};
 
 /// Replaces the claims in a request from another process that its sender is not entitled to make. `certified` is from
 /// the sender's certificate. The user [`ROOT`] may speak for any caller.
@@ -39,7 +39,7 @@ pub(super) fn restrict(body: &mut RequestBody, certified: &Certified, address: O
 
 #[cfg(test)]
 mod tests {
-    use kvstore_core::wire::client::users::{Requester, Secret};
+    use kvstore_protocol::client::users::{Requester, Secret};
 
     use super::*;
 

@@ -1,8 +1,8 @@
 //! Keeps the members' addresses from a client that cannot use them, for example because they require TLS and it has
 //! none. It would take the failure of its dial to the leader for final, although this node relays its requests.
 
-use kvstore_core::wire::client::{RequestError, Response, ResponseBody};
-use kvstore_core::wire::hello::MemberAddress;
+use kvstore_protocol::client::{RequestError, Response, ResponseBody};
+use kvstore_protocol::hello::MemberAddress;
 
 pub(crate) fn hide_addresses<'a>(members: impl IntoIterator<Item = &'a mut MemberAddress>) {
     for member in members {

@@ -34,17 +34,17 @@ use bytes::Bytes;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::{Account, Certified};
 use kvstore_core::types::{LogIndex, Revision, Term};
-use kvstore_core::wire::client::properties::Flag;
-use kvstore_core::wire::client::{
-    Outcome, Request, RequestDecodeError, RequestError, Response, ResponseBody, StoreError,
-};
 use kvstore_core::wire::frame::{self, FrameKind, HEADER_BYTES};
-use kvstore_core::wire::hello::{ClientHello, Reject};
 use kvstore_core::wire::layout::to_bytes;
 use kvstore_core::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES, MAX_RESPONSE_BYTES, USUAL_FRAME_BYTES};
-use kvstore_net::tls::MAX_RECORD_BYTES;
 use kvstore_net::{ConnectionId, Socket, Stream};
-use kvstore_support::slow_log::describe_caller;
+use kvstore_process::slow_log::describe_caller;
+use kvstore_protocol::client::properties::Flag;
+use kvstore_protocol::client::{
+    Outcome, Request, RequestDecodeError, RequestError, Response, ResponseBody, StoreError,
+};
+use kvstore_protocol::hello::{ClientHello, Reject};
+use kvstore_tls::MAX_RECORD_BYTES;
 
 use self::shares::AccountShares;
 use self::stream_window::StreamWindow;

@@ -5,9 +5,9 @@ use std::io;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::timer_wheel::TimerKey;
 use kvstore_core::wire::frame::FrameError;
-use kvstore_core::wire::hello::{PeerHello, Process, Proof, Reject};
-use kvstore_net::tls::TlsError;
 use kvstore_net::{self as net, ConnectionId, Socket, Stream};
+use kvstore_protocol::hello::{PeerHello, Process, Proof, Reject};
+use kvstore_tls::TlsError;
 use thiserror::Error;
 
 use super::Adopted;

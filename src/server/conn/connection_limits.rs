@@ -15,8 +15,8 @@ use std::collections::BTreeSet;
 
 use kvstore_core::types::account::{Account, Usage};
 use kvstore_core::wire::MAX_MEMBERS;
-use kvstore_core::wire::hello::DialBack;
 use kvstore_net::ConnectionId;
+use kvstore_protocol::hello::DialBack;
 
 use crate::replica::Budget;
 

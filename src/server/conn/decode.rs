@@ -1,8 +1,8 @@
 //! Turns payloads that cannot be decoded into rejections.
 
 use bytes::Bytes;
-use kvstore_core::wire::hello::{Reject, RejectReason};
 use kvstore_core::wire::{DecodeError, Reader};
+use kvstore_protocol::hello::{Reject, RejectReason};
 
 /// Returns the rejection for input that cannot be decoded.
 pub(crate) fn malformed(message: String) -> Reject {

@@ -6,8 +6,8 @@
 //! given up.
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_net::tls::Tls;
 use kvstore_net::{ConnectionId, Socket};
+use kvstore_tls::Tls;
 
 use super::{CloseCause, ConnectionKind, Connections};
 

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 
-use kvstore_core::wire::hello::{Reject, RejectReason};
+use kvstore_protocol::hello::{Reject, RejectReason};
 
 /// Whom a listener serves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

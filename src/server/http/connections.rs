@@ -5,8 +5,8 @@
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::{Account, Caller};
+use kvstore_http::{MAX_HEAD_BYTES, Responder, Response};
 use kvstore_net::{ConnectionId, ListenerKind, Socket};
-use kvstore_support::http1::{MAX_HEAD_BYTES, Responder, Response};
 
 use super::protocol::{self, AfterResponse, HttpResponse, HttpRoute, RequestOrigin};
 use crate::server::conn::{CloseCause, ConnectionKind, ConnectionMap, ConnectionSlot, Connections, Priority};

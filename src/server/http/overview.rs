@@ -2,14 +2,14 @@
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
-use kvstore_core::wire::client::{NodeStatus, ResourceUsage, RoleName};
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
-use kvstore_core::wire::hello::MemberAddress;
+use kvstore_protocol::client::{NodeStatus, ResourceUsage, RoleName};
+use kvstore_protocol::hello::MemberAddress;
 use kvstore_storage::Disk;
-use kvstore_support::status_json;
 use serde_json::{Value, json};
 
 use crate::server::metrics::NodeRef;
+use crate::status_json;
 
 /// The number of most recent log entries whose terms are sent to the view.
 const LAST_ENTRIES: u64 = 24;

@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
-use kvstore_core::wire::hello::MemberAddress;
+use kvstore_protocol::hello::MemberAddress;
 use kvstore_storage::Disk;
-use kvstore_support::{http1, status_json};
 
 use super::overview;
 use super::protocol::{HttpResponse, HttpRoute, Viewer};
 use crate::replica::Replica;
 use crate::server::metrics::{NodeRef, is_joining, prometheus};
+use crate::status_json;
 
 /// The HTML page of the live cluster view. It contacts only cluster members and never interprets their data
 /// as HTML.
@@ -150,7 +150,7 @@ fn is_of_member(origin: &str, members: &[MemberAddress]) -> bool {
     let address = origin.strip_prefix("https://").or(origin.strip_prefix("http://"));
     let Some(address) = address else { return false };
     let port = |address: &str| address.rsplit(':').next().map(str::to_owned);
-    let is_local = http1::is_loopback(address);
+    let is_local = kvstore_http::is_loopback(address);
     members
         .iter()
         .any(|member| member.address == address || is_local && port(&member.address) == port(address))
@@ -165,15 +165,15 @@ pub(crate) fn yes_or_no(why_not: Option<&str>) -> HttpResponse {
 mod tests {
     use kvstore_core::raft::{AppendEntries, Config, Message, ReadIndexResponse};
     use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, NodeId, Term};
-    use kvstore_core::wire::client::Response;
     use kvstore_core::wire::entry::{Configuration, Entry, Goal, Member, MemberRecord, MemberRole, Payload};
-    use kvstore_core::wire::peer::{JoinAccept, PeerMessage};
+    use kvstore_protocol::client::Response;
+    use kvstore_protocol::peer::{JoinAccept, PeerMessage};
     use kvstore_storage::{FileDisk, Storage};
     use tempfile::TempDir;
 
     use super::*;
-    use crate::kv::SessionLimits;
     use crate::replica::{ClientConnection, ReplicaOptions, SnapshotOptions, Transport};
+    use kvstore_store::SessionLimits;
 
     const NOW: Instant = Instant::ZERO;
 

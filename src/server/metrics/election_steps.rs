@@ -7,9 +7,10 @@ use std::collections::VecDeque;
 use kvstore_core::raft::{Cause, Message, RaftEvent};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, NodeId, Term};
-use kvstore_core::wire::peer::PeerMessage;
-use kvstore_support::status_json;
+use kvstore_protocol::peer::PeerMessage;
 use serde_json::json;
+
+use crate::status_json;
 
 /// The number of most recent steps to keep.
 const KEPT: usize = 512;

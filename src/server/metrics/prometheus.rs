@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 
 use kvstore_core::time::Duration;
 use kvstore_core::types::NodeId;
-use kvstore_core::wire::client::{NodeStatus, RoleName};
 use kvstore_core::wire::entry::{Configuration, Member};
-use kvstore_net::tls::unix_now;
+use kvstore_process::Exposition;
+use kvstore_process::histogram::Histogram;
+use kvstore_protocol::client::{NodeStatus, RoleName};
 use kvstore_storage::Disk;
-use kvstore_support::Exposition;
-use kvstore_support::histogram::Histogram;
+use kvstore_tls::unix_now;
 
 use super::{NodeRef, PeerMetrics, is_joining};
 

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use kvstore_core::raft::{Heartbeat, HeartbeatResponse};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
-use kvstore_core::wire::client::properties::{Effect, Subject};
-use kvstore_core::wire::client::{
+use kvstore_process::histogram::{Histogram, doubling_bounds};
+use kvstore_protocol::client::properties::{Effect, Subject};
+use kvstore_protocol::client::{
     Operation, Outcome, RangeEnd, RangeResult, RequestBody, RequestError, ResponseBody, StoreError, Write,
 };
-use kvstore_support::histogram::{Histogram, doubling_bounds};
 
 /// The values of the `kind` label on requests.
 const KINDS: [&str; 7] = ["write", "get", "scan", "txn", "lease", "watch", "other"];

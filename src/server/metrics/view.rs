@@ -1,10 +1,10 @@
 //! Read-only access to a node, for the metrics and the HTTP pages.
 
 use kvstore_core::time::Instant;
-use kvstore_core::wire::client::NodeStatus;
 use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRole};
+use kvstore_process::histogram::Histogram;
+use kvstore_protocol::client::NodeStatus;
 use kvstore_storage::Disk;
-use kvstore_support::histogram::Histogram;
 
 use super::{ElectionSteps, HandshakeCounts, PeerTraffic, RequestCounts};
 use crate::replica::{Replica, Transport};

@@ -29,8 +29,8 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::MAX_MEMBERS;
 use kvstore_core::wire::entry::{Configuration, Member};
-use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Reject, RejectReason};
 use kvstore_net::ConnectionId;
+use kvstore_protocol::hello::{Confirmation, DialBack, DialNumber, PeerHello, Reject, RejectReason};
 use rand::rngs::StdRng;
 
 use super::addresses::{LOOK_UP_PAUSE, ProbeResult};

@@ -15,8 +15,8 @@
 use kvstore_core::time::Instant;
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::entry::Member;
-use kvstore_core::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
 use kvstore_net::ConnectionId;
+use kvstore_protocol::hello::{DialNumber, PeerHello, Reject, RejectReason};
 
 use super::Peers;
 use super::address_book::AlternateAddresses;

@@ -8,7 +8,7 @@ use kvstore_core::wire::cluster_version::{MEMBER_KEYS, VersionRange};
 use kvstore_core::wire::entry::{
     Configuration, HighWaterMark, Member, MemberRecord, MemberRole, PublicKey, RollbackEvidence,
 };
-use kvstore_core::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
+use kvstore_protocol::hello::{DialNumber, PeerHello, Reject, RejectReason};
 
 use super::membership::MembershipView;
 use super::proof::NodeKey;

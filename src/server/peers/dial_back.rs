@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::entry::Member;
-use kvstore_core::wire::hello::DialNumber;
+use kvstore_protocol::hello::DialNumber;
 
 use super::addresses::{Addresses, ProbeResult};
 use super::dialler::MAX_PAUSE;

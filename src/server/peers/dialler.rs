@@ -16,8 +16,8 @@ use std::net::SocketAddr;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::entry::Member;
-use kvstore_core::wire::hello::{DialBack, DialNumber, PeerHello};
 use kvstore_net::ConnectionId;
+use kvstore_protocol::hello::{DialBack, DialNumber, PeerHello};
 use rand::RngExt;
 use rand::rngs::StdRng;
 

@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::entry::{Member, MemberRecord};
-use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello};
-use kvstore_core::wire::peer::JoinRequest;
 use kvstore_net::ConnectionId;
+use kvstore_protocol::hello::{Confirmation, DialBack, DialNumber, PeerHello};
+use kvstore_protocol::peer::JoinRequest;
 use rand::RngExt;
 
 use super::address_book::AlternateAddresses;

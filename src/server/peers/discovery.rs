@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use kvstore_core::types::{ClusterId, LogIndex};
 use kvstore_core::wire::cluster_version::MEMBER_KEYS;
 use kvstore_core::wire::entry::{ClusterSecret, Configuration, Member, MemberRecord, MemberRole};
-use kvstore_core::wire::hello::PeerHello;
+use kvstore_protocol::hello::PeerHello;
 use rand::RngExt;
 use rand::rngs::StdRng;
 

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::Member;
-use kvstore_core::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
 use kvstore_net::ConnectionId;
+use kvstore_protocol::hello::{DialNumber, PeerHello, Reject, RejectReason};
 
 use super::addresses::ProbeResult;
 use super::dialler::min_pause;

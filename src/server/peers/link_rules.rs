@@ -3,7 +3,7 @@
 
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::entry::{Member, MemberRecord};
-use kvstore_core::wire::hello::{PeerHello, Reject, RejectReason};
+use kvstore_protocol::hello::{PeerHello, Reject, RejectReason};
 
 use super::Peers;
 use super::address_book::AddressBook;

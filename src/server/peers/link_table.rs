@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, LogIndex, NodeId};
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member};
-use kvstore_core::wire::hello::{PeerHello, Reject, RejectReason};
-use kvstore_core::wire::peer::JoinAccept;
 use kvstore_net::ConnectionId;
+use kvstore_protocol::hello::{PeerHello, Reject, RejectReason};
+use kvstore_protocol::peer::JoinAccept;
 
 use super::address_book::AddressBook;
 use super::cluster_view::ClusterView;

@@ -13,10 +13,10 @@ use kvstore_core::wire::DecodeError;
 use kvstore_core::wire::cluster_version::MEMBER_KEYS;
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::frame::FrameKind;
-use kvstore_core::wire::hello::{Confirmation, DialBack, PeerHello, Proof, Reject};
-use kvstore_core::wire::peer::PeerMessage;
-use kvstore_net::tls::Tls;
 use kvstore_net::{ConnectionId, Socket};
+use kvstore_protocol::hello::{Confirmation, DialBack, PeerHello, Proof, Reject};
+use kvstore_protocol::peer::PeerMessage;
+use kvstore_tls::Tls;
 use log::{debug, info};
 use rand::RngExt;
 

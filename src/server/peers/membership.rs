@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::cluster_version::MEMBER_KEYS;
 use kvstore_core::wire::entry::{ClusterSecret, Configuration, JoinRecord, Member, MemberRecord, PublicKey};
-use kvstore_core::wire::hello::VotersAt;
+use kvstore_protocol::hello::VotersAt;
 
 /// The members of the cluster according to this node's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

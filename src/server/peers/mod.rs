@@ -51,9 +51,9 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, ClusterId, LogIndex, NodeId};
 use kvstore_core::wire::cluster_version::{MEMBER_KEYS, VersionRange};
 use kvstore_core::wire::entry::{ClusterSecret, Configuration, HighWaterMark, Member, PublicKey};
-use kvstore_core::wire::hello::{DialNumber, PeerHello, Reject};
-use kvstore_core::wire::peer::{JoinAccept, JoinRequest};
 use kvstore_net::ConnectionId;
+use kvstore_protocol::hello::{DialNumber, PeerHello, Reject};
+use kvstore_protocol::peer::{JoinAccept, JoinRequest};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

@@ -18,8 +18,8 @@
 //! key, which only a node with the cluster's secret can compute.
 
 use kvstore_core::wire::entry::{ClusterSecret, PublicKey};
-use kvstore_core::wire::hello::{PeerHello, Process, Proof, Reject, RejectReason};
 use kvstore_core::wire::layout::to_bytes;
+use kvstore_protocol::hello::{PeerHello, Process, Proof, Reject, RejectReason};
 use ring::hmac;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
@@ -117,7 +117,7 @@ fn verify(transcript: &[u8], proof: &Proof) -> Result<(), Reject> {
 
 #[cfg(test)]
 mod tests {
-    use kvstore_core::wire::hello::DialNumber;
+    use kvstore_protocol::hello::DialNumber;
 
     use super::*;
     use crate::server::peers::tests::{hello, key_of};

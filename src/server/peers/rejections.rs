@@ -13,7 +13,7 @@
 //! proves nothing, because the data directory may predate that node.
 
 use kvstore_core::types::LogIndex;
-use kvstore_core::wire::hello::{PeerHello, Reject, RejectReason};
+use kvstore_protocol::hello::{PeerHello, Reject, RejectReason};
 
 use super::cluster_view::ClusterView;
 

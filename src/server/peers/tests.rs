@@ -3,7 +3,7 @@ use std::net::SocketAddr;
 
 use kvstore_core::types::{ClusterId, Incarnation};
 use kvstore_core::wire::entry::{JoinRecord, MemberRecord, MemberRole};
-use kvstore_core::wire::hello::{Confirmation, DialBack, RejectReason};
+use kvstore_protocol::hello::{Confirmation, DialBack, RejectReason};
 
 use super::dialler::DialFailure;
 use super::*;
@@ -169,9 +169,9 @@ fn connect_and_confirm(peers: &mut Peers, now: Instant, number: u32, hello: Peer
     Ok(())
 }
 
-fn dial_back_of(node: u64, advertise: &str, dials: &[DialNumber]) -> kvstore_core::wire::hello::DialBack {
+fn dial_back_of(node: u64, advertise: &str, dials: &[DialNumber]) -> kvstore_protocol::hello::DialBack {
     let advertise = advertise.to_owned();
-    kvstore_core::wire::hello::DialBack { node: NodeId(node), advertise, dials: dials.to_vec() }
+    kvstore_protocol::hello::DialBack { node: NodeId(node), advertise, dials: dials.to_vec() }
 }
 
 fn up(id: u64, boot: u64) -> Effect {
@@ -746,7 +746,7 @@ fn empty_node_does_not_invent_a_version_for_an_existing_cluster() {
 
 #[test]
 fn voters_contradict_only_a_committed_log_or_that_of_the_only_voter() {
-    let at = |index, ids: &[u64]| kvstore_core::wire::hello::VotersAt {
+    let at = |index, ids: &[u64]| kvstore_protocol::hello::VotersAt {
         index: LogIndex(index),
         voters: ids.iter().copied().map(member).collect(),
     };

@@ -111,7 +111,7 @@ fn warn_of_memory(config: &ServerConfig) {
             config.max_data_bytes, config.memory_bytes
         );
     }
-    if !kvstore_support::process::has_huge_pages() {
+    if !kvstore_process::resources::has_huge_pages() {
         info!(
             "transparent huge pages are off, which slows failover with much data; see docs/internals/failover.md"
         );
@@ -129,7 +129,7 @@ fn replica_options(config: &ServerConfig, seed: u64) -> replica::ReplicaOptions 
             resumes_leadership: true,
             ..raft::Config::new(kvstore_core::wire::entry::Member::default(), seed)
         },
-        sessions: crate::kv::SessionLimits::STANDARD,
+        sessions: kvstore_store::SessionLimits::STANDARD,
         versions: VersionRange::SUPPORTED,
         upgrade_after: config.upgrade_after,
         slow_call: config.slow_call,

@@ -7,21 +7,22 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use kvstore_cli::ListenFlags;
 use kvstore_core::time::Duration;
 use kvstore_core::types::{ClusterId, NodeId};
-use kvstore_core::wire::{MAX_MEMBERS, address};
-use kvstore_net::tls::Credential;
+use kvstore_core::wire::MAX_MEMBERS;
+use kvstore_process::resources::memory_limit_bytes;
+use kvstore_process::slow_log::DEFAULT_SLOW_CALL_MS;
+use kvstore_protocol::address;
 use kvstore_storage::StorageOptions;
-use kvstore_support::process::memory_limit_bytes;
-use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
-use kvstore_support::terminal::ListenFlags;
+use kvstore_tls::Credential;
 
 pub use super::user_flags::UserFlags;
-use crate::kv::StateMachine;
 use crate::replica::{Budget, ContactOf, UserOptions};
 use crate::server::conn::ListenerRole;
 use crate::server::handle::NodeHandle;
 use crate::server::peers::PeerEntry;
+use kvstore_store::StateMachine;
 
 /// The default address to listen on.
 pub const DEFAULT_HOST: &str = "127.0.0.1";

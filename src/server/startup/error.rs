@@ -4,8 +4,8 @@ use std::io;
 use std::path::Path;
 
 use kvstore_core::types::{LogIndex, NodeId};
-use kvstore_net::tls::CredentialError;
 use kvstore_storage::{Recovered, WriteError};
+use kvstore_tls::CredentialError;
 use thiserror::Error;
 
 use crate::replica;

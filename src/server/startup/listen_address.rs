@@ -3,8 +3,8 @@
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 
-use kvstore_net::tls::Role;
 use kvstore_net::{self as net, ListenerKind, Port, resolve};
+use kvstore_tls::Role;
 
 use super::config::ServerConfig;
 use super::error::StartError;

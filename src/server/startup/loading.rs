@@ -16,11 +16,11 @@ use std::os::unix::net::UnixStream;
 
 use kvstore_core::time::{Clock, Instant};
 use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_core::wire::hello::{PeerHello, Reject, RejectReason};
 use kvstore_core::wire::{MAX_HELLO_BYTES, Reader};
 use kvstore_core::worker::Worker;
-use kvstore_net::{ListenerKind, Port, Readiness, Socket, Stream, TcpSocket, tls};
-use kvstore_support::http1::{MAX_HEAD_BYTES, Responder};
+use kvstore_http::{MAX_HEAD_BYTES, Responder};
+use kvstore_net::{ListenerKind, Port, Readiness, Socket, Stream, TcpSocket};
+use kvstore_protocol::hello::{PeerHello, Reject, RejectReason};
 use log::warn;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -174,7 +174,7 @@ impl EarlyConnection {
             self.stream.input.clear();
         } else {
             if self.stream.tls().is_none()
-                && self.stream.input.first() == Some(&tls::FIRST_BYTE)
+                && self.stream.input.first() == Some(&kvstore_tls::FIRST_BYTE)
                 && let Some(tls) = service.encryption.accept()
             {
                 self.stream.secure(tls)?;

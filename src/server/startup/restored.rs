@@ -6,8 +6,7 @@ use kvstore_core::types::{Revision, Term};
 use kvstore_core::wire::MAX_SNAPSHOT_CHUNK_BYTES;
 use kvstore_core::wire::entry::{Configuration, Member, Snapshot};
 use kvstore_storage::{FileDisk, RestoreError, StorageOptions, restore};
-
-use crate::kv::{SnapshotWriter, StateMachine};
+use kvstore_store::{SnapshotWriter, StateMachine};
 
 /// The time from which [`revision_at`] counts: the start of 2026, in Unix time.
 const REVISION_EPOCH: Duration = Duration::from_secs(1_767_225_600);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use kvstore_core::wire::client::{KeyRange, Range, RequestBody, Txn};
+use kvstore_protocol::client::{KeyRange, Range, RequestBody, Txn};
 use testkit::setup::{CALM, eventually};
 
 use super::Target;

@@ -18,8 +18,8 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::Client;
-use kvstore_core::wire::client::NodeStatus;
-use kvstore_support::local_cluster::{Cluster, TIMEOUT};
+use kvstore_local_cluster::{Cluster, TIMEOUT};
+use kvstore_protocol::client::NodeStatus;
 use testkit::setup::{CALM, bootstrapped_with, client_of, eventually};
 
 /// How much more memory a node may hold after an attack than before it, including warm caches.

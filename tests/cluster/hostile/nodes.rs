@@ -16,8 +16,8 @@ use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, 
 use kvstore_core::wire::Reader;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::frame::FrameKind;
-use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Proof, Reject, RejectReason};
-use kvstore_support::local_cluster::{Cluster, TIMEOUT};
+use kvstore_local_cluster::{Cluster, TIMEOUT};
+use kvstore_protocol::hello::{Confirmation, DialBack, DialNumber, PeerHello, Proof, Reject, RejectReason};
 use rustix::process::Signal;
 use testkit::setup::{client_of, eventually, stop};
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvstore_core::types::{ClientId, ClientName};
-use kvstore_core::wire::client::{RequestBody, RequestError, ResponseBody};
+use kvstore_protocol::client::{RequestBody, RequestError, ResponseBody};
 use rustix::process::Signal;
 use testkit::setup::{PATIENT, eventually, kv, stop};
 

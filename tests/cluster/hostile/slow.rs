@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
-use kvstore_core::wire::client::{Response, ResponseBody};
 use kvstore_core::wire::frame::FrameKind;
+use kvstore_protocol::client::{Response, ResponseBody};
 use testkit::setup::eventually;
 
 use super::{Target, processor_time};
@@ -150,7 +150,7 @@ fn half_close_ends_the_connection_without_spinning() -> Result<()> {
             raw.rest().context("half closed")?;
         }
         let (mut raw, _) = Raw::client(target.port())?;
-        raw.send(&request(1, kvstore_core::wire::client::RequestBody::Status))?;
+        raw.send(&request(1, kvstore_protocol::client::RequestBody::Status))?;
         raw.close_half()?;
         raw.rest().context("half closed after a request")?;
         Ok(())

@@ -8,7 +8,7 @@ use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 
-use kvstore_core::wire::client::RoleName;
+use kvstore_protocol::client::RoleName;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

@@ -1,7 +1,7 @@
 //! Tests that one client identity cannot exhaust a replica's limits for the others, or hold memory that the
 //! limits do not count.
 
-use kvstore_core::wire::client::{KeyRange, Range, Txn};
+use kvstore_protocol::client::{KeyRange, Range, Txn};
 
 use super::*;
 

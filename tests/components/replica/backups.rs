@@ -2,9 +2,9 @@
 
 use std::io::Cursor;
 
-use kvstore::kv::EtcdSnapshot;
 use kvstore_core::types::Revision;
-use kvstore_core::wire::client::{ExportId, ExportStep};
+use kvstore_protocol::client::{ExportId, ExportStep};
+use kvstore_store::EtcdSnapshot;
 
 use super::taking_snapshots::TINY;
 use super::*;

@@ -1,9 +1,9 @@
 //! Tests that the log stays out of memory, and that followers catch up from the leader's disk.
 
-use kvstore::kv::EtcdSnapshot;
 use kvstore_core::types::{LogIndex, Revision};
-use kvstore_core::wire::client::{Command, ExportStep, FollowStage, FollowStep, StoreError};
 use kvstore_core::wire::entry::{Entry, Payload};
+use kvstore_protocol::client::{Command, ExportStep, FollowStage, FollowStep, StoreError};
+use kvstore_store::EtcdSnapshot;
 
 use super::taking_snapshots::TINY;
 use super::*;

@@ -2,7 +2,7 @@
 
 use kvstore_core::types::LeaseId;
 use kvstore_core::wire::MAX_RESPONSE_BYTES;
-use kvstore_core::wire::client::{LeaseInfo, Put, StoreError, Txn};
+use kvstore_protocol::client::{LeaseInfo, Put, StoreError, Txn};
 
 use super::*;
 

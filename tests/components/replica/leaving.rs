@@ -1,6 +1,6 @@
 //! Tests that a leader that is being removed transfers leadership first, whatever happens to its successor.
 
-use kvstore_core::wire::client::MemberChange;
+use kvstore_protocol::client::MemberChange;
 
 use super::*;
 

@@ -1,8 +1,8 @@
 //! Tests a follower that has given up its state in order to load a snapshot.
 
-use kvstore::kv::SnapshotWriter;
 use kvstore_core::raft::InstallSnapshot;
 use kvstore_storage::{SnapshotCheck, encode_snapshot};
+use kvstore_store::SnapshotWriter;
 
 use super::taking_snapshots::TINY;
 use super::*;

@@ -6,7 +6,6 @@ use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use kvstore::kv::SessionLimits;
 use kvstore::replica::{ClientConnection, Replica, ReplicaOptions, SnapshotOptions, Transport};
 use kvstore_core::raft::{Config, Heartbeat, Message};
 use kvstore_core::time::{Duration, Instant};
@@ -14,14 +13,15 @@ use kvstore_core::types::account::Account;
 use kvstore_core::types::{
     BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Sequence, Term,
 };
-use kvstore_core::wire::client::{
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{Configuration, Member, RollbackEvidence};
+use kvstore_protocol::client::{
     KeyRange, Operation, Outcome, Put, Range, Request, RequestBody, RequestError, ResourceUsage, Response,
     ResponseBody, Txn, UnresponsiveLeader, Write,
 };
-use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::entry::{Configuration, Member, RollbackEvidence};
-use kvstore_core::wire::peer::{JoinAccept, PeerMessage};
+use kvstore_protocol::peer::{JoinAccept, PeerMessage};
 use kvstore_storage::{self as storage, Recovered, Storage};
+use kvstore_store::SessionLimits;
 use limited_disk::{Free, LimitedDisk};
 use tempfile::TempDir;
 

@@ -2,7 +2,7 @@
 //! count work and log entries, and never measure time.
 
 use kvstore_core::types::{LeaseId, Revision};
-use kvstore_core::wire::client::{Compare, CompareTarget, KeyRange, Put, Range, Relation, SortTarget, Txn};
+use kvstore_protocol::client::{Compare, CompareTarget, KeyRange, Put, Range, Relation, SortTarget, Txn};
 
 use super::ranges::{delete_prefix, write};
 use super::*;

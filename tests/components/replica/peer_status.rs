@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use kvstore_core::wire::client::MemberChange;
 use kvstore_core::wire::entry::HighWaterMark;
-use kvstore_core::wire::peer::{Capacity, DiskSpace, PeerStatus};
+use kvstore_protocol::client::MemberChange;
+use kvstore_protocol::peer::{Capacity, DiskSpace, PeerStatus};
 
 use super::*;
 
@@ -213,7 +213,7 @@ fn reported_progress_of_the_local_node_or_a_non_member_is_ignored() {
     let mut world = World::bootstrapped(3);
     let far = HighWaterMark { boot: BootNumber(99), before: LogIndex(0), index: LogIndex(1 << 40) };
     let high_water_mark = vec![(member(1), far), (member(77), far)];
-    let status = kvstore_core::wire::peer::PeerStatus {
+    let status = kvstore_protocol::peer::PeerStatus {
         disk_space: DiskSpace::default(),
         high_water_mark,
         links: Vec::new(),

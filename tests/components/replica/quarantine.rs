@@ -1,7 +1,7 @@
 //! Tests members whose state is wrong: how that is noticed, what is withheld, and how they are repaired.
 
-use kvstore_core::wire::client::{ExportStep, WarningKind};
 use kvstore_core::wire::entry::MemberRole;
+use kvstore_protocol::client::{ExportStep, WarningKind};
 use testkit::bit_flips::flip;
 
 use super::*;

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use kvstore::client::Reply;
 use kvstore::client::nonblocking::{Completion, Pager};
 use kvstore_core::types::Revision;
-use kvstore_core::wire::client::{
+use kvstore_protocol::client::{
     Compare, CompareTarget, DeleteRange, KeyRange, OpResult, Put, Range, RangeResult, Relation, SortTarget,
     StoreError, Txn, TxnResult,
 };

@@ -4,7 +4,7 @@
 use kvstore_core::raft::{AppendEntries, Message};
 use kvstore_core::types::{ClusterId, ClusterTime, LogIndex, Term};
 use kvstore_core::wire::entry::{Configuration, Entry, Payload};
-use kvstore_core::wire::peer::{JoinAccept, PeerMessage};
+use kvstore_protocol::peer::{JoinAccept, PeerMessage};
 
 use super::{World, cluster_of, follower_bootstrapped_late, member};
 

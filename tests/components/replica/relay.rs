@@ -2,8 +2,8 @@
 
 use kvstore_core::raft::{AppendEntriesResponse, AppendResult};
 use kvstore_core::types::{BootNumber, LeaseId};
-use kvstore_core::wire::client::{KeyRange, Put, Range, Txn};
-use kvstore_core::wire::peer::RelayRequest;
+use kvstore_protocol::client::{KeyRange, Put, Range, Txn};
+use kvstore_protocol::peer::RelayRequest;
 
 use super::*;
 

@@ -1,8 +1,8 @@
 //! Tests replicas whose log writes take many turns, and whose processes pause.
 
 use kvstore_core::types::LeaseId;
-use kvstore_core::wire::client::MemberChange;
-use kvstore_core::wire::peer::JoinRequest;
+use kvstore_protocol::client::MemberChange;
+use kvstore_protocol::peer::JoinRequest;
 
 use super::*;
 

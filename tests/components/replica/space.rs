@@ -1,9 +1,9 @@
 //! Tests how a cluster behaves when disk space runs low.
 
 use kvstore_core::types::{LeaseId, Revision};
-use kvstore_core::wire::client::{MemberChange, NodeStatus, Put, Txn};
 use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::peer::JoinRequest;
+use kvstore_protocol::client::{MemberChange, NodeStatus, Put, Txn};
+use kvstore_protocol::peer::JoinRequest;
 
 use super::ranges::{delete_prefix, write};
 use super::*;

@@ -3,10 +3,10 @@
 use kvstore::replica::{UserOptions, hash_password};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{LeaseId, Revision};
-use kvstore_core::wire::client::users::AuthError::{Denied, InvalidToken, NoUser, WrongPassword};
-use kvstore_core::wire::client::users::*;
-use kvstore_core::wire::client::{Command, ExportStep};
 use kvstore_core::wire::entry::Payload;
+use kvstore_protocol::client::users::AuthError::{Denied, InvalidToken, NoUser, WrongPassword};
+use kvstore_protocol::client::users::*;
+use kvstore_protocol::client::{Command, ExportStep};
 
 use super::taking_snapshots::IMPATIENT;
 use super::*;

@@ -2,9 +2,9 @@
 
 use kvstore_core::raft::{AppendEntries, AppendEntriesResponse, AppendResult};
 use kvstore_core::types::Revision;
-use kvstore_core::wire::client::{KeyRange, NodeStatus, Range};
 use kvstore_core::wire::entry::{Entry, Payload};
-use kvstore_core::wire::hello::MemberAddress;
+use kvstore_protocol::client::{KeyRange, NodeStatus, Range};
+use kvstore_protocol::hello::MemberAddress;
 use kvstore_storage::FileDisk;
 
 use super::*;

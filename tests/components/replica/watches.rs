@@ -2,7 +2,7 @@
 //! shipped.
 
 use kvstore_core::types::{LeaseId, Revision};
-use kvstore_core::wire::client::{DeleteRange, Event, EventKind, KeyRange, Op, Put, StoreError, Txn};
+use kvstore_protocol::client::{DeleteRange, Event, EventKind, KeyRange, Op, Put, StoreError, Txn};
 
 use super::taking_snapshots::IMPATIENT;
 use super::*;

@@ -14,17 +14,17 @@ use kvstore_core::types::{
     Revision, Sequence, Term,
 };
 use kvstore_core::wire::Writer;
-use kvstore_core::wire::client::*;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{
     Configuration, Entry, HardState, HighWaterMark, Member, Payload, SnapshotId,
 };
 use kvstore_core::wire::frame::{self, Frame, FrameKind};
-use kvstore_core::wire::hello::{
+use kvstore_protocol::client::*;
+use kvstore_protocol::hello::{
     Confirmation, DialBack, DialNumber, MemberAddress, PeerHello, Reject, ServerHello,
 };
-use kvstore_core::wire::peer::*;
-use kvstore_core::wire::survey::SurveyResponse;
+use kvstore_protocol::peer::*;
+use kvstore_protocol::survey::SurveyResponse;
 
 use super::Format;
 
@@ -60,7 +60,7 @@ fn assert_frame<F: Format>(kind: FrameKind, value: &F, listing: &str) {
 fn frame_of_a_client_hello_is_a_bare_header() {
     assert_frame(
         FrameKind::ClientHello,
-        &kvstore_core::wire::hello::ClientHello,
+        &kvstore_protocol::hello::ClientHello,
         "4B 56  magic
          01  version
          02  kind: client hello

@@ -6,14 +6,14 @@ use kvstore_core::types::{
     BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision,
     Sequence, Term,
 };
-use kvstore_core::wire::client::*;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload, SnapshotId};
-use kvstore_core::wire::hello::{
+use kvstore_core::wire::{self, DecodeError, Reader, Writer};
+use kvstore_protocol::client::*;
+use kvstore_protocol::hello::{
     ClientHello, DialBack, DialNumber, MemberAddress, PeerHello, Reject, RejectReason, ServerHello,
 };
-use kvstore_core::wire::peer::PeerMessage;
-use kvstore_core::wire::{self, DecodeError, Reader, Writer};
+use kvstore_protocol::peer::PeerMessage;
 
 use super::{Format, assert_decodes_to_itself};
 

@@ -11,12 +11,12 @@ mod values;
 
 use bytes::Bytes;
 use kvstore_core::types::{ClusterTime, LogIndex, Term};
-use kvstore_core::wire::client::{Command, Outcome, Request, Response};
 use kvstore_core::wire::entry::{Configuration, ENTRY_HEADER_BYTES, Entry, HardState};
-use kvstore_core::wire::hello::{ClientHello, Confirmation, DialBack, PeerHello, Proof, Reject, ServerHello};
-use kvstore_core::wire::peer::PeerMessage;
-use kvstore_core::wire::survey::SurveyResponse;
 use kvstore_core::wire::{DecodeError, Reader, Writer};
+use kvstore_protocol::client::{Command, Outcome, Request, Response};
+use kvstore_protocol::hello::{ClientHello, Confirmation, DialBack, PeerHello, Proof, Reject, ServerHello};
+use kvstore_protocol::peer::PeerMessage;
+use kvstore_protocol::survey::SurveyResponse;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;

@@ -2,7 +2,7 @@
 
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{ClusterTime, LeaseId, Revision};
-use kvstore_core::wire::client::*;
+use kvstore_protocol::client::*;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;

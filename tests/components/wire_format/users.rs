@@ -6,9 +6,9 @@ use bytes::Bytes;
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{LogIndex, Revision, Term};
 use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
-use kvstore_core::wire::client::users::*;
-use kvstore_core::wire::client::*;
-use kvstore_core::wire::peer::PeerMessage;
+use kvstore_protocol::client::users::*;
+use kvstore_protocol::client::*;
+use kvstore_protocol::peer::PeerMessage;
 use proptest::prelude::*;
 
 use super::Format;

@@ -11,15 +11,15 @@ use kvstore_core::types::{
     BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision,
     Sequence, Term,
 };
-use kvstore_core::wire::client::*;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{
     Configuration, Entry, HighWaterMark, Member, Payload, PublicKey, SnapshotId,
 };
-use kvstore_core::wire::hello::{
+use kvstore_protocol::client::*;
+use kvstore_protocol::hello::{
     Confirmation, DialBack, DialNumber, MemberAddress, PeerHello, Proof, Reject, RejectReason, ServerHello,
 };
-use kvstore_core::wire::peer::*;
+use kvstore_protocol::peer::*;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
@@ -440,7 +440,7 @@ pub(super) fn response() -> impl Strategy<Value = Response> {
 pub(super) fn peer_hello() -> impl Strategy<Value = PeerHello> {
     let numbers = (any::<Option<u128>>(), 1..=u64::MAX, any::<(u64, u64, u64, u64)>());
     let voters = (any::<u64>(), vec(member(), 0..5))
-        .prop_map(|(index, voters)| kvstore_core::wire::hello::VotersAt { index: LogIndex(index), voters });
+        .prop_map(|(index, voters)| kvstore_protocol::hello::VotersAt { index: LogIndex(index), voters });
     (numbers, text(), vec(member(), 0..5), proptest::option::of(voters), any::<(u64, bool, u32, u32)>())
         .prop_map(
             |(

@@ -6,7 +6,7 @@ use kvstore::client::Error;
 use kvstore::client::unstable::dispatcher::{CallId, Completion, LinkId};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LeaseId;
-use kvstore_core::wire::client::{Operation, Outcome, RequestBody, ResponseBody, StoreError};
+use kvstore_protocol::client::{Operation, Outcome, RequestBody, ResponseBody, StoreError};
 
 use super::{Counter, Counts, Guarantees, Locker, Model, Requests, Watcher};
 use crate::operations::Asked;

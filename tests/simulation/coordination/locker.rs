@@ -6,7 +6,7 @@ use kvstore::client::unstable::dispatcher::{
 use kvstore::client::{Bytes, Error};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LeaseId;
-use kvstore_core::wire::client::{Operation, Outcome, ResponseBody};
+use kvstore_protocol::client::{Operation, Outcome, ResponseBody};
 
 use super::{Counter, Counts, Guarantees, Requests};
 

@@ -4,15 +4,15 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvstore::kv::StateMachine;
 use kvstore_core::time::Duration;
 use kvstore_core::types::{ClusterTime, LeaseId, Revision};
-use kvstore_core::wire::client::{
+use kvstore_core::wire::entry::{Entry, Payload};
+use kvstore_protocol::client::{
     Command, Compare, CompareTarget, DeleteRange, Event, EventKind, KeyRange, KeyValue, Op, OpResult,
     Operation, Outcome, Put, Range, RangeResult, Relation, RequestBody, ResponseBody, SortTarget, StoreError,
     Txn, TxnResult,
 };
-use kvstore_core::wire::entry::{Entry, Payload};
+use kvstore_store::StateMachine;
 
 type Pairs = BTreeMap<Bytes, KeyValue>;
 

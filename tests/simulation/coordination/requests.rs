@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kvstore::client::WatchOptions;
 use kvstore_core::types::{LeaseId, Revision};
-use kvstore_core::wire::client::{
+use kvstore_protocol::client::{
     Compare, DeleteRange, KeyRange, Op, Operation, Put, Range, Relation, RequestBody, Txn,
 };
 

@@ -3,7 +3,7 @@
 use kvstore::client::unstable::dispatcher::{Dispatcher, WatchId};
 use kvstore::client::{AuthError, Changes, Error, WatchOptions};
 use kvstore_core::types::Revision;
-use kvstore_core::wire::client::{Event, KeyRange, RequestBody, StoreError};
+use kvstore_protocol::client::{Event, KeyRange, RequestBody, StoreError};
 
 use super::{Counter, Counts, Model};
 use crate::checker::violated;

@@ -8,9 +8,9 @@ use kvstore_core::types::{BootNumber, Term};
 use kvstore_core::wire::Reader;
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::frame::{self, Frame, FrameKind};
-use kvstore_core::wire::hello::PeerHello;
-use kvstore_core::wire::peer::PeerMessage;
 use kvstore_net::ConnectionId;
+use kvstore_protocol::hello::PeerHello;
+use kvstore_protocol::peer::PeerMessage;
 
 use super::{Pipe, Pipes, State};
 use crate::node::Connection;

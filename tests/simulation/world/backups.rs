@@ -3,8 +3,8 @@
 use std::io::Cursor;
 
 use bytes::Bytes;
-use kvstore::kv::EtcdSnapshot;
-use kvstore_core::wire::client::{ExportId, ExportStep};
+use kvstore_protocol::client::{ExportId, ExportStep};
+use kvstore_store::EtcdSnapshot;
 
 use super::World;
 use crate::checker::violated;

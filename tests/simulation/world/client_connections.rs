@@ -6,8 +6,8 @@ use std::io;
 use kvstore::client::unstable::connection::{NodeConnection as Talk, ServerFrame};
 use kvstore::client::unstable::dispatcher::LinkId;
 use kvstore_core::time::Duration;
-use kvstore_core::wire::client::{Request, Response, ResponseBody};
 use kvstore_net::{Readiness, Stream};
+use kvstore_protocol::client::{Request, Response, ResponseBody};
 
 use super::World;
 use crate::checker::violated;

@@ -4,8 +4,8 @@ use kvstore::client::unstable::dispatcher::{Action, Completion, LinkId};
 use kvstore::client::{Error, Rejection, StoreError, WriteId};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::ClientId;
-use kvstore_core::wire::client::users::{Proof, ROOT, Requester};
-use kvstore_core::wire::client::{Operation, Request, RequestBody, Response, ResponseBody};
+use kvstore_protocol::client::users::{Proof, ROOT, Requester};
+use kvstore_protocol::client::{Operation, Request, RequestBody, Response, ResponseBody};
 
 use super::{ClientEnd, Phase, SimEvent, ToClient, World};
 use crate::clients::ClientLink;

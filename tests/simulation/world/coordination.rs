@@ -5,7 +5,7 @@ use kvstore::client::Error;
 use kvstore::client::unstable::dispatcher::{CallId, Completion, LinkId};
 use kvstore_core::time::Duration;
 use kvstore_core::types::Revision;
-use kvstore_core::wire::client::{Operation, Request, RequestBody, Response, ResponseBody};
+use kvstore_protocol::client::{Operation, Request, RequestBody, Response, ResponseBody};
 
 use super::{Phase, SimEvent, World};
 use crate::checker::violated;

@@ -4,11 +4,11 @@
 //! noticed. All other checks therefore still hold, including those of backups, disks and the other nodes' states.
 
 use bytes::Bytes;
-use kvstore::kv::SessionLimits;
 use kvstore::replica::Replica;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClientId, ClientName, Sequence};
-use kvstore_core::wire::client::{Compare, Operation, Put, Relation, Request, RequestBody, Txn, Write};
+use kvstore_protocol::client::{Compare, Operation, Put, Relation, Request, RequestBody, Txn, Write};
+use kvstore_store::SessionLimits;
 use testkit::bit_flips::flip;
 use testkit::sim_disk::SimDisk;
 

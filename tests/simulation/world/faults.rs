@@ -1,7 +1,7 @@
 //! Schedules faults and injects them.
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::wire::client::{Request, RequestBody, RoleName};
+use kvstore_protocol::client::{Request, RequestBody, RoleName};
 use testkit::sim_disk::{self, End};
 
 use super::{Phase, SimEvent, World};

@@ -1,9 +1,9 @@
 //! Checks disk images: what a node would recover after a power cut or a flipped bit.
 
-use kvstore::kv::{SessionLimits, SnapshotReader, StateMachine};
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::Member;
 use kvstore_storage::{self as storage, OpenError, Recovered, Storage};
+use kvstore_store::{SessionLimits, SnapshotReader, StateMachine};
 use testkit::sim_disk::End;
 
 use super::World;

@@ -19,8 +19,8 @@ use std::ops::Range;
 use bytes::Bytes;
 use kvstore_core::time::Duration;
 use kvstore_core::types::{BootNumber, ClientId, ClientName, Sequence};
-use kvstore_core::wire::client::{MemberChange, Operation, Request, RequestBody, Write};
 use kvstore_core::wire::entry::{Configuration, Member, MemberRecord};
+use kvstore_protocol::client::{MemberChange, Operation, Request, RequestBody, Write};
 use testkit::sim_disk::{End, SimDisk};
 
 use super::{SimEvent, World};

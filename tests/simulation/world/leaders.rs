@@ -4,7 +4,7 @@
 use kvstore_core::raft::{Cause, Message, Raft};
 use kvstore_core::types::Term;
 use kvstore_core::wire::entry::Member;
-use kvstore_core::wire::peer::PeerMessage;
+use kvstore_protocol::peer::PeerMessage;
 
 use super::World;
 use crate::checker::violated;

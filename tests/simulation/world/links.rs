@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::entry::Member;
-use kvstore_core::wire::peer::PeerMessage;
+use kvstore_protocol::peer::PeerMessage;
 
 use super::{SimEvent, World};
 use crate::handshake::Hello;

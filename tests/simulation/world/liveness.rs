@@ -8,7 +8,7 @@ use kvstore::replica::{ClientConnection, Replica};
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, NodeId, Term};
-use kvstore_core::wire::client::{Request, RequestBody, ResponseBody, RoleName};
+use kvstore_protocol::client::{Request, RequestBody, ResponseBody, RoleName};
 use testkit::sim_disk::{self, End, SimDisk};
 
 use super::{Phase, SimEvent, World};
@@ -427,9 +427,9 @@ fn ask_replica(replica: &mut Replica<SimDisk>, now: Instant, request: Request) -
 }
 
 impl kvstore::replica::Transport for ResponseSink {
-    fn send(&mut self, _: kvstore_core::wire::entry::Member, _: &kvstore_core::wire::peer::PeerMessage) {}
+    fn send(&mut self, _: kvstore_core::wire::entry::Member, _: &kvstore_protocol::peer::PeerMessage) {}
 
-    fn reply(&mut self, client: ClientConnection, response: &kvstore_core::wire::client::Response) {
+    fn reply(&mut self, client: ClientConnection, response: &kvstore_protocol::client::Response) {
         if client == ClientConnection(0) {
             self.0 = Some(response.body.clone());
         }

@@ -3,9 +3,9 @@
 use kvstore::server::node::membership;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
-use kvstore_core::wire::client::{MemberChange, Request, RequestBody};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, MemberRecord, MemberRole};
+use kvstore_protocol::client::{MemberChange, Request, RequestBody};
 use testkit::sim_disk::{End, SimDisk};
 
 use super::{Phase, SimEvent, World};

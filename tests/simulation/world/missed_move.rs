@@ -2,7 +2,7 @@
 //! corrects the `--peers` of any node.
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::wire::client::MemberChange;
+use kvstore_protocol::client::MemberChange;
 use testkit::sim_disk::End;
 
 use super::{SimEvent, World, behind};

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::wire::client::MemberChange;
 use kvstore_core::wire::entry::{Configuration, MemberRecord};
+use kvstore_protocol::client::MemberChange;
 use testkit::sim_disk::End;
 
 use super::pipes::FaultEnd;

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use kvstore_core::types::NodeId;
-use kvstore_core::wire::client::{
+use kvstore_core::wire::entry::SnapshotId;
+use kvstore_protocol::client::{
     ExportId, ExportStep, MemberChange, MemberList, NodeStatus, Operation, Outcome, RequestBody,
     ResponseBody, Roster, SessionInfo,
 };
-use kvstore_core::wire::entry::SnapshotId;
-use kvstore_core::wire::hello::MemberAddress;
+use kvstore_protocol::hello::MemberAddress;
 
 use super::Client;
 use crate::core::{Error, Reply};

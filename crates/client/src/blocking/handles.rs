@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvstore_core::types::{LeaseId, Revision};
-use kvstore_core::wire::client::{Compare, KeyValue, RangeResult};
+use kvstore_protocol::client::{Compare, KeyValue, RangeResult};
 
 use super::Client;
 use crate::core::{Changes, Error, Reply};

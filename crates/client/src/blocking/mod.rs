@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvstore_core::types::{ClientId, LeaseId, Revision};
-use kvstore_core::wire::client::{
+use kvstore_protocol::client::{
     HistoryInfo, KeyRange, KeyValue, LeaseInfo, Range, RangeResult, Txn, TxnResult,
 };
-use kvstore_net::tls::Credential;
+use kvstore_tls::Credential;
 
 pub use self::admin::{Admin, ExportChunk};
 pub use self::handles::{Lease, Lock, Observer, Scan, Watcher};

@@ -45,7 +45,7 @@
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{NodeId, Term};
-use kvstore_core::wire::client::{RequestError, UnresponsiveLeader};
+use kvstore_protocol::client::{RequestError, UnresponsiveLeader};
 
 use super::error::{Error, Rejection, UnknownReason, WriteId};
 use super::known_nodes::LinkId;

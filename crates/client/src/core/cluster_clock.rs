@@ -2,8 +2,8 @@
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::ClusterTime;
-use kvstore_core::wire::client::SESSION_LIFETIME;
-use kvstore_core::wire::hello::ServerHello;
+use kvstore_protocol::client::SESSION_LIFETIME;
+use kvstore_protocol::hello::ServerHello;
 
 /// How far the time of the last log entry can be behind the cluster time. An idle leader appends an entry this
 /// often.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::time::Duration;
 use kvstore_core::types::{ClientId, ClusterTime, Sequence};
-use kvstore_core::wire::client::{SESSION_GRACE, SESSION_WINDOW};
+use kvstore_protocol::client::{SESSION_GRACE, SESSION_WINDOW};
 use rand::Rng;
 use rand::rngs::StdRng;
 

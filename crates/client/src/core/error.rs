@@ -3,7 +3,7 @@
 use std::io;
 
 use kvstore_core::types::{ClientId, ClusterId, NodeId, Revision, Sequence};
-use kvstore_core::wire::client::StoreError;
+use kvstore_protocol::client::StoreError;
 use thiserror::Error;
 
 /// The unique id of a write. Any process that has it can retry the write without applying it twice.

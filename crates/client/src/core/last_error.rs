@@ -3,8 +3,8 @@
 use std::io::{self, ErrorKind};
 
 use kvstore_core::types::{ClusterId, Revision};
-use kvstore_core::wire::hello::{Reject, RejectReason};
 use kvstore_net::{is_exhausted, tls_error};
+use kvstore_protocol::hello::{Reject, RejectReason};
 
 use super::error::{ConnectFailure, Error};
 use super::known_nodes::NO_CLUSTER;

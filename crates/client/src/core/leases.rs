@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LeaseId;
-use kvstore_core::wire::client::{ResponseBody, StoreError};
+use kvstore_protocol::client::{ResponseBody, StoreError};
 
 use super::dispatcher::CallId;
 use super::error::Error;

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::wire::client::Request;
+use kvstore_protocol::client::Request;
 
 use super::dispatcher::CallId;
 

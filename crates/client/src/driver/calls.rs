@@ -4,7 +4,7 @@
 //! too large, which would disturb every other call on it.
 
 use kvstore_core::time::Instant;
-use kvstore_core::wire::client::{KeyRange, Operation, Outcome, RequestBody, ResponseBody};
+use kvstore_protocol::client::{KeyRange, Operation, Outcome, RequestBody, ResponseBody};
 
 use super::Driver;
 use super::check::{check_keys, check_operation, check_request};

@@ -4,11 +4,11 @@
 use std::collections::VecDeque;
 use std::io;
 
-use kvstore_core::wire::client::{Request, Response};
 use kvstore_core::wire::frame::{self, FrameError, FrameKind};
-use kvstore_core::wire::hello::{Reject, ServerHello};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Reader, Writer};
 use kvstore_net::{SocketIo, Stream};
+use kvstore_protocol::client::{Request, Response};
+use kvstore_protocol::hello::{Reject, ServerHello};
 
 /// The first byte of the alert with which a TLS server rejects plain text.
 const TLS_ALERT: u8 = 0x15;
@@ -127,9 +127,9 @@ mod tests {
     use std::io::ErrorKind;
 
     use kvstore_core::types::{LogIndex, Revision, Term};
-    use kvstore_core::wire::client::{RequestBody, ResponseBody};
     use kvstore_core::wire::codec::Writer;
     use kvstore_net::test_util::ScriptedSocket;
+    use kvstore_protocol::client::{RequestBody, ResponseBody};
 
     use super::*;
 

@@ -11,9 +11,9 @@ use std::sync::mpsc::{self, Receiver};
 use std::thread;
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::wire::client::Request;
-use kvstore_net::tls::{Credential, Tls};
 use kvstore_net::{Readiness, Stream, resolve};
+use kvstore_protocol::client::Request;
+use kvstore_tls::{Credential, Tls};
 use mio::Token;
 use mio::net::UnixStream;
 

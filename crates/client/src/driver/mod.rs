@@ -15,9 +15,9 @@ use std::io;
 use std::sync::Arc;
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::wire::client::Request;
-use kvstore_net::tls::{Credential, Tls};
 use kvstore_net::{Readiness, readiness};
+use kvstore_protocol::client::Request;
+use kvstore_tls::{Credential, Tls};
 use mio::Token;
 use mio::event::Event;
 
@@ -259,8 +259,8 @@ mod tests {
     use std::net::TcpListener;
 
     use kvstore_core::types::{ClusterId, ClusterTime, LogIndex, NodeId, Revision, Term};
-    use kvstore_core::wire::hello::ServerHello;
-    use kvstore_net::test_util::TestCa;
+    use kvstore_protocol::hello::ServerHello;
+    use kvstore_tls::test_util::TestCa;
 
     use super::*;
 

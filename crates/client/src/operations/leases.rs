@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvstore_core::types::LeaseId;
-use kvstore_core::wire::client::{LeaseInfo, Operation, Outcome, Put, RequestBody, ResponseBody, Txn};
+use kvstore_protocol::client::{LeaseInfo, Operation, Outcome, Put, RequestBody, ResponseBody, Txn};
 
 use super::{AsyncClient, copy};
 use crate::core::dispatcher::CallId;

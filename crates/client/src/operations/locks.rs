@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_core::Stream;
 use kvstore_core::time;
 use kvstore_core::types::{LeaseId, Revision};
-use kvstore_core::wire::client::{Compare, EventKind, KeyRange, KeyValue, Range, StoreError};
+use kvstore_protocol::client::{Compare, EventKind, KeyRange, KeyValue, Range, StoreError};
 
 use super::leases::AsyncLease;
 use super::steps::Steps;

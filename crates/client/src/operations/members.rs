@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use kvstore_core::time::Instant;
 use kvstore_core::types::{Incarnation, NodeId};
-use kvstore_core::wire::client::{MemberChange, MemberList, RequestBody, ResponseBody};
 use kvstore_core::wire::entry::{Goal, MemberRole};
+use kvstore_protocol::client::{MemberChange, MemberList, RequestBody, ResponseBody};
 
 use super::AsyncClient;
 use crate::core::{Error, Rejection, Reply, UnknownReason};

@@ -30,9 +30,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClientId, LeaseId};
-use kvstore_core::wire::client::users::Secret;
-use kvstore_core::wire::client::{Operation, Outcome, RequestBody, ResponseBody};
-use kvstore_net::tls::Credential;
+use kvstore_protocol::client::users::Secret;
+use kvstore_protocol::client::{Operation, Outcome, RequestBody, ResponseBody};
+use kvstore_tls::Credential;
 
 pub use self::deadline::Deadline;
 pub use self::leases::AsyncLease;

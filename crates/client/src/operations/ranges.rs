@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 
 use futures_core::Stream;
 use kvstore_core::types::Revision;
-use kvstore_core::wire::client::{
+use kvstore_protocol::client::{
     DeleteRange, HistoryInfo, KeyRange, KeyValue, OpResult, Operation, Range, RangeResult, RequestBody,
     ResponseBody, StoreError, Txn,
 };

@@ -5,7 +5,7 @@ use std::io;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClusterId, NodeId};
-use kvstore_core::wire::client::{NodeStatus, RequestBody, ResponseBody, Warning};
+use kvstore_protocol::client::{NodeStatus, RequestBody, ResponseBody, Warning};
 
 use super::{AsyncClient, Options, reply};
 use crate::core::{Error, LastError, none_reachable};

@@ -1,6 +1,6 @@
 //! Transactions.
 
-use kvstore_core::wire::client::{Operation, Outcome, ResponseBody, Txn, TxnResult};
+use kvstore_protocol::client::{Operation, Outcome, ResponseBody, Txn, TxnResult};
 
 use super::AsyncClient;
 use crate::core::{Error, Pager, Reply};

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use futures_core::Stream;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Revision;
-use kvstore_core::wire::client::KeyRange;
+use kvstore_protocol::client::KeyRange;
 
 use super::AsyncClient;
 use crate::core::dispatcher::{WatchId, WatchStatus};

@@ -17,8 +17,8 @@ use std::thread;
 
 use kvstore_core::time::{Clock, Duration, Instant};
 use kvstore_core::types::LeaseId;
-use kvstore_core::wire::client::{Operation, Outcome, ResponseBody};
-use kvstore_net::tls::Credential;
+use kvstore_protocol::client::{Operation, Outcome, ResponseBody};
+use kvstore_tls::Credential;
 
 pub(super) use self::polling::Mode;
 use self::polling::Poller;

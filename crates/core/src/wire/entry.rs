@@ -355,7 +355,7 @@ impl Field for Configuration {
 }
 
 /// The codec for a configuration whose receiver need not be a member. It leaves out the secret.
-pub(super) struct WithoutSecret;
+pub struct WithoutSecret;
 
 impl Field<Configuration> for WithoutSecret {
     fn put(configuration: &Configuration, out: &mut Writer) {
@@ -431,7 +431,7 @@ pub enum Payload {
     },
     /// A new configuration, which takes effect from this entry on.
     Configuration(Configuration),
-    /// A command for the state machine, opaque to Raft: see [`super::client::Command`].
+    /// A command for the state machine, opaque to Raft: see `Command`.
     Command(Bytes),
 }
 

@@ -33,31 +33,31 @@ const USUAL_BYTES: usize = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum FrameKind {
-    /// A [`super::hello::PeerHello`], the first frame in each direction between nodes.
+    /// A `PeerHello`, the first frame in each direction between nodes.
     PeerHello = 1,
-    /// A [`super::hello::ClientHello`], the first frame that a client sends.
+    /// A `ClientHello`, the first frame that a client sends.
     ClientHello = 2,
-    /// A [`super::hello::ServerHello`], the node's response to a client's hello.
+    /// A `ServerHello`, the node's response to a client's hello.
     ServerHello = 3,
-    /// A [`super::hello::Reject`], after which the sender closes the connection.
+    /// A `Reject`, after which the sender closes the connection.
     Reject = 4,
-    /// A [`super::peer::PeerMessage`] from one node to another.
+    /// A `PeerMessage` from one node to another.
     Message = 5,
-    /// A [`super::client::Request`] from a client to a node.
+    /// A `Request` from a client to a node.
     Request = 6,
-    /// A [`super::client::Response`] from a node to a client.
+    /// A `Response` from a node to a client.
     Response = 7,
-    /// A [`super::hello::DialBack`], which asks a peer to confirm that it opened certain connections. The
+    /// A `DialBack`, which asks a peer to confirm that it opened certain connections. The
     /// sender writes no other frame on this connection.
     DialBack = 8,
-    /// A [`super::hello::Confirmation`], in which a node confirms the connections that it opened, in response
+    /// A `Confirmation`, in which a node confirms the connections that it opened, in response
     /// to a `DialBack` frame. The sender then closes the connection.
     Confirmation = 9,
     /// Asks a member of `kv_etcd` to describe its log. The payload is ignored.
     Survey = 10,
-    /// A [`super::survey::SurveyResponse`], after which the sender closes the connection.
+    /// A `SurveyResponse`, after which the sender closes the connection.
     SurveyResponse = 11,
-    /// A [`super::hello::Proof`], which each node sends once, after the dialling node's hello.
+    /// A `Proof`, which each node sends once, after the dialling node's hello.
     Proof = 12,
 }
 

@@ -15,14 +15,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::MAX_ADDRESS_BYTES;
 use super::codec::{DecodeError, Reader, Writer};
 use super::entry::PublicKey;
-use super::hello::{DialNumber, Reject};
-use super::{MAX_ADDRESS_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use crate::types::account::Account;
+use crate::types::account::{Account, Caller};
 use crate::types::{
-    BootNumber, ClientName, ClusterId, ClusterTime, Incarnation, LeaseId, LogIndex, NodeId, Revision,
-    Sequence, Term,
+    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LeaseId, LogIndex, NodeId,
+    Revision, Sequence, Term,
 };
 
 /// A codec for values of type `T`. Most types are their own codec; marker types such as `Key` add validation.
@@ -104,6 +103,7 @@ pub use layout;
 
 /// Adds public `encode` and `decode` methods to types. A `whole` type fills an entire payload; a `part` may
 /// be followed by other values.
+#[macro_export]
 macro_rules! formats {
     ($kind:ident $type:ident) => {
         impl $type {
@@ -129,7 +129,7 @@ macro_rules! formats {
     };
 }
 
-pub(crate) use formats;
+pub use formats;
 
 /// Encodes a value with its type's default codec.
 #[inline]
@@ -204,8 +204,16 @@ macro_rules! newtypes {
 }
 
 newtypes! {
-    NodeId, Term, LogIndex, Revision, Incarnation, BootNumber, Sequence, ClusterTime, Account, DialNumber,
+    NodeId, Term, LogIndex, Revision, Incarnation, BootNumber, Sequence, ClusterTime, Account,
     PublicKey, ClusterId
+}
+
+layout! { struct Caller { client, connection } }
+layout! {
+    enum ClientId "client id" {
+        0 => Ephemeral { born, nonce },
+        1 => Named(name),
+    }
 }
 
 impl<const N: usize> Field for [u8; N] {
@@ -304,39 +312,8 @@ impl<T: Field> Field for Box<T> {
     }
 }
 
-/// The codec for a key, which must have 1 byte to 4 KiB.
-pub(super) struct Key;
-
-impl Field<Bytes> for Key {
-    #[inline]
-    fn put(key: &Bytes, out: &mut Writer) {
-        out.byte_string(key);
-    }
-
-    #[inline]
-    fn take(bytes: &mut Reader, _: &'static str) -> Result<Bytes, DecodeError> {
-        let key = bytes.byte_string("key", MAX_KEY_BYTES)?;
-        if key.is_empty() { Err(DecodeError::Invalid("key: it must have 1 byte to 4 KiB")) } else { Ok(key) }
-    }
-}
-
-/// The codec for a value, which may have up to 10 MiB.
-pub(super) struct Value;
-
-impl Field<Bytes> for Value {
-    #[inline]
-    fn put(value: &Bytes, out: &mut Writer) {
-        out.byte_string(value);
-    }
-
-    #[inline]
-    fn take(bytes: &mut Reader, _: &'static str) -> Result<Bytes, DecodeError> {
-        bytes.byte_string("value", MAX_VALUE_BYTES)
-    }
-}
-
 /// The codec for a byte string or list with at most `MOST` elements.
-pub(super) struct UpTo<const MOST: usize>;
+pub struct UpTo<const MOST: usize>;
 
 impl<const MOST: usize> Field<Bytes> for UpTo<MOST> {
     #[inline]
@@ -368,29 +345,13 @@ impl<T: Field, const MOST: usize> Field<Vec<T>> for UpTo<MOST> {
 }
 
 /// The codec for a field that is not part of a layout. It is decoded as its default value.
-pub(super) struct Omitted;
+pub struct Omitted;
 
 impl<T: Default> Field<T> for Omitted {
     fn put(_: &T, _: &mut Writer) {}
 
     fn take(_: &mut Reader, _: &'static str) -> Result<T, DecodeError> {
         Ok(T::default())
-    }
-}
-
-/// The codec for a human-readable message. A message can list many addresses, so encoding truncates it to the
-/// receiver's limit.
-pub(super) struct Line;
-
-impl Field<String> for Line {
-    #[inline]
-    fn put(line: &String, out: &mut Writer) {
-        out.byte_string(&line.as_bytes()[..line.floor_char_boundary(Reject::MAX_MESSAGE_BYTES)]);
-    }
-
-    #[inline]
-    fn take(bytes: &mut Reader, _: &'static str) -> Result<String, DecodeError> {
-        bytes.string("message", Reject::MAX_MESSAGE_BYTES)
     }
 }
 

@@ -1,7 +1,7 @@
 //! The binary encodings used on the network and on disk.
 //!
-//! A connection carries [`frame`]s. The first frame in each direction is a [`hello`]. After that, nodes
-//! exchange [`peer::PeerMessage`]s, while clients send [`client::Request`]s and receive [`client::Response`]s.
+//! A connection carries [`frame`]s. This module has Raft's messages, and the crate `kvstore-protocol` has
+//! all others.
 //! Types that are also stored, such as [`entry::Entry`], use the same encoding on disk, so they are encoded
 //! only once.
 //!
@@ -12,18 +12,13 @@
 //! Integers are little-endian. A byte string is a `u32` length followed by the bytes. An optional value is
 //! the byte 0, or the byte 1 followed by the value. A list is a `u32` count followed by the values.
 
-pub mod address;
-pub mod client;
 pub mod cluster_version;
 pub mod codec;
 pub mod entry;
 pub mod frame;
-pub mod hello;
 mod high_water_mark;
 pub mod layout;
-pub mod peer;
-pub(crate) mod raft;
-pub mod survey;
+pub mod raft;
 
 pub use codec::{DecodeError, Reader, Writer};
 
@@ -44,7 +39,7 @@ pub const MAX_HELLO_BYTES: u32 = 16 << 10;
 pub const MAX_CLIENT_FRAME_BYTES: u32 = (2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + (4 << 10)) as u32;
 /// The same limit while no transaction or value exceeds [`USUAL_REQUEST_BYTES`].
 pub const USUAL_FRAME_BYTES: usize = 2 * (MAX_KEY_BYTES + USUAL_REQUEST_BYTES) + (4 << 10);
-/// The maximum [`payload_bytes`](client::ResponseBody::payload_bytes) of a response. Only a value above
+/// The maximum payload of a response, in bytes. Only a value above
 /// [`USUAL_REQUEST_BYTES`] can make one larger, because a pair or an event is never split.
 pub const MAX_RESPONSE_BYTES: usize = USUAL_FRAME_BYTES - (1 << 10);
 /// The maximum total size of the entries in one AppendEntries message. A single entry may be larger.

@@ -17,17 +17,17 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
+use kv_gateway::service::Tuning;
+use kv_gateway::url::Url;
 use kvstore::replica::UserOptions;
 use kvstore::server::config::Timing;
-use kvstore_net::tls::CredentialFiles;
-use kvstore_support::terminal::ListenFlags;
-use kvstore_support::terminal::log_writer::Format;
+use kvstore_cli::ListenFlags;
+use kvstore_process::log_writer::Format;
+use kvstore_tls::CredentialFiles;
 use log::LevelFilter;
 use rustls::SupportedCipherSuite;
 
 use self::values::{Values, items};
-use kv_gateway::service::Tuning;
-use kv_gateway::url::Url;
 
 const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";

@@ -3,8 +3,8 @@
 use anyhow::{Result, ensure};
 use kvstore::replica::UserOptions;
 use kvstore::server::config::UserFlags;
-use kvstore_net::tls::{self, CredentialFiles};
-use kvstore_support::terminal::ListenFlags;
+use kvstore_cli::ListenFlags;
+use kvstore_tls::CredentialFiles;
 use rustls::SupportedCipherSuite;
 
 use super::PeerTlsSettings;
@@ -64,7 +64,7 @@ pub(super) fn cipher_suites(values: &Values) -> Result<Vec<SupportedCipherSuite>
     let names = values.list("cipher-suites");
     ensure!(allows_tls12 || allows_tls13, "--tls-min-version is above --tls-max-version: change one of them");
     ensure!(allows_tls12 || names.is_empty(), "--cipher-suites does not apply to TLS 1.3: remove it");
-    let mut suites = tls::provider().cipher_suites.clone();
+    let mut suites = kvstore_tls::provider().cipher_suites.clone();
     for name in &names {
         // rustls omits these suites as insecure. A list may still allow them.
         let is_obsolete = ["TLS_RSA_", "_CBC_", "_RC4_"].iter().any(|part| name.contains(part));

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use kvstore::kv::DEFAULT_HISTORY_AGE_MS;
+use kv_gateway::service::Tuning;
 use kvstore::server::config::{Timing, default_max_data_bytes};
 use kvstore_core::wire::MAX_REQUEST_BYTES;
-use kvstore_core::wire::client::MAX_TXN_ITEMS;
+use kvstore_protocol::client::MAX_TXN_ITEMS;
+use kvstore_store::DEFAULT_HISTORY_AGE_MS;
 use log::LevelFilter;
 
 use super::values::Values;
-use kv_gateway::service::Tuning;
 
 /// etcd's default for `--heartbeat-interval`.
 const HEARTBEAT_MS: u64 = 100;

@@ -8,14 +8,14 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kvstore_support::terminal::shell_word;
+use kv_gateway::url::Url;
+use kvstore_cli::shell_word;
 
 use super::directory::{Marker, move_aside};
 use super::report::{Cluster, Report};
 use super::rules::Local;
 use super::survey::Survey;
 use crate::settings::Settings;
-use kv_gateway::url::Url;
 
 /// The values that the commands in a message need.
 #[derive(Default)]

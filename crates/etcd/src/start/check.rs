@@ -6,10 +6,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use kvstore::kv::EtcdSnapshot;
 use kvstore::server::NodeHandle;
+use kvstore_cli::{ProgressReporter, ignore_broken_pipe, write_table};
 use kvstore_core::types::mebibytes;
-use kvstore_support::terminal::{ProgressReporter, ignore_broken_pipe, stdout, write_table};
+use kvstore_process::stdout;
+use kvstore_store::EtcdSnapshot;
 
 use super::etcd_files::{self, Ending};
 use crate::config;

@@ -18,7 +18,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
-use kvstore::kv::StateMachine;
 use kvstore::server::write_restored;
 use kvstore_core::types::{Incarnation, NodeId, Term};
 use kvstore_core::wire::entry::{Configuration, Entry, Member, MemberRecord, Payload};
@@ -27,6 +26,7 @@ use kvstore_storage::{
     FileDisk, OpenError, Recovered, RecoveredSnapshot, Salvaged, Storage, StorageOptions, inspect,
     is_node_file_name, salvage,
 };
+use kvstore_store::StateMachine;
 
 use super::advice::quoted;
 use super::etcd_files;

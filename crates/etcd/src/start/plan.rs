@@ -8,13 +8,14 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
-use kvstore::kv::StateMachine;
+use kv_gateway::url::Url;
 use kvstore_core::layout;
 use kvstore_core::types::{NodeId, Revision, Term, mebibytes};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Member, MemberRecord, MemberRole};
 use kvstore_core::wire::layout::to_bytes;
 use kvstore_storage::Batch;
+use kvstore_store::StateMachine;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::comparison::{self, Summary, Verdict};
@@ -26,7 +27,6 @@ use super::rules::{Decision, Local};
 use super::successor::skip_ahead;
 use super::survey::Survey;
 use super::{Start, cluster_id, main_address, new_cluster_id};
-use kv_gateway::url::Url;
 
 /// The cluster that this member wants to form.
 #[derive(Default)]

@@ -4,7 +4,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kvstore_support::process::transferred_bytes;
+use kvstore_process::resources::transferred_bytes;
 
 const LOG_PERIOD: Duration = Duration::from_secs(1);
 

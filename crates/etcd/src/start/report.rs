@@ -6,7 +6,7 @@ use kvstore_core::layout;
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, Term};
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member, MemberRecord};
 use kvstore_core::wire::layout::{take_whole, to_bytes};
-use kvstore_core::wire::survey::SurveyResponse;
+use kvstore_protocol::survey::SurveyResponse;
 
 use super::plan::Proposal;
 

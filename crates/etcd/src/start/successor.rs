@@ -6,17 +6,17 @@
 use std::time::SystemTime;
 
 use anyhow::{Context, Result};
-use kvstore::kv::SessionLimits;
+use kv_gateway::service::cluster::short_id;
 use kvstore::replica::whole_state;
 use kvstore::server::revision_at;
 use kvstore_core::types::{Incarnation, Revision, Term};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, MemberRecord, MemberRole};
+use kvstore_store::SessionLimits;
 
 use super::directory::Marker;
 use super::report::{Lineage, Report, Source};
 use super::{Start, new_cluster_id};
-use kv_gateway::service::cluster::short_id;
 
 /// The number of revisions by which [`revision_at`] rises in a second.
 const REVISIONS_PER_SECOND: u64 = 100_000;

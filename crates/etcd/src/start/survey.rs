@@ -13,11 +13,11 @@ use anyhow::{Context, Result, anyhow, ensure};
 use kvstore::server::NodeHandle;
 use kvstore::server::config::ServerConfig;
 use kvstore_core::wire::frame::{self, FrameError, FrameKind};
-use kvstore_core::wire::hello::{Reject, RejectReason};
-use kvstore_core::wire::survey::{SurveyRequest, SurveyResponse};
 use kvstore_core::wire::{MAX_MEMBERS, MAX_PEER_FRAME_BYTES, Reader};
-use kvstore_net::tls::Credential;
 use kvstore_net::{Stream, TcpSocket, readiness, resolve};
+use kvstore_protocol::hello::{Reject, RejectReason};
+use kvstore_protocol::survey::{SurveyRequest, SurveyResponse};
+use kvstore_tls::Credential;
 use mio::{Events, Poll, Token};
 
 use super::report::{Cluster, Report};

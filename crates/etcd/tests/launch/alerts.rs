@@ -9,7 +9,7 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{DeleteRangeRequest, MoveLeaderRequest, PutRequest, StatusRequest};
-use kvstore_support::local_cluster::{Port, TIMEOUT, free_ports};
+use kvstore_local_cluster::{Port, TIMEOUT, free_ports};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{PutRequest, RangeRequest, StatusRequest};
-use kvstore_support::local_cluster::{Port, TIMEOUT, free_ports};
+use kvstore_local_cluster::{Port, TIMEOUT, free_ports};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;

@@ -11,7 +11,7 @@ use kv_gateway::api::{
     Code, PutRequest, RangeRequest, RequestOp, Status, StatusRequest, TxnRequest, WatchCreateRequest,
     WatchRequest,
 };
-use kvstore_support::local_cluster::{Port, free_ports};
+use kvstore_local_cluster::{Port, free_ports};
 
 use crate::harness::{KV_ETCD, Member, leader, new_cluster, start_all};
 use crate::snapshots::{save, start_from};

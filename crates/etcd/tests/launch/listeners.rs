@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use kv_gateway::api::StatusRequest;
-use kvstore_support::local_cluster::{TIMEOUT, free_ports};
+use kvstore_local_cluster::{TIMEOUT, free_ports};
 use testkit::grpc_client::{GrpcClient, TlsFiles};
 
 use crate::harness::{Ca, KV_ETCD, Member, http_get, output_of};

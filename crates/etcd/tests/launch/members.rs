@@ -11,7 +11,7 @@ use kv_gateway::api::{
     MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, Rpc, Status, StatusRequest,
 };
 use kvstore_core::types::NodeId;
-use kvstore_support::local_cluster::{Port, free_ports};
+use kvstore_local_cluster::{Port, free_ports};
 use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, eventually, run};
 

@@ -11,11 +11,11 @@ use kv_gateway::api::{
 use kvstore_client::unstable::Admin;
 use kvstore_client::{AuthError, Client, Error, Options, StoreError};
 use kvstore_core::wire::Reader;
-use kvstore_core::wire::client::users::{Proof, ROOT, Requester};
-use kvstore_core::wire::client::{Request, RequestBody, RequestError, Response, ResponseBody};
 use kvstore_core::wire::frame::{Frame, FrameKind};
-use kvstore_core::wire::hello::{Reject, RejectReason};
-use kvstore_support::local_cluster::{Port, TIMEOUT, free_ports};
+use kvstore_local_cluster::{Port, TIMEOUT, free_ports};
+use kvstore_protocol::client::users::{Proof, ROOT, Requester};
+use kvstore_protocol::client::{Request, RequestBody, RequestError, Response, ResponseBody};
+use kvstore_protocol::hello::{Reject, RejectReason};
 use rustix::process::Signal;
 use testkit::grpc_client::GrpcClient;
 use testkit::setup::{ChildGuard, eventually};

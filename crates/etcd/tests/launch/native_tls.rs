@@ -10,8 +10,8 @@ use kv_gateway::api::{AuthenticateRequest, PutRequest};
 use kvstore_client::{AuthError, Client, Error, Options, StoreError};
 use kvstore_core::wire::Writer;
 use kvstore_core::wire::frame::{self, FrameKind, MAGIC};
-use kvstore_net::tls::{BlockingTls, Credential};
-use kvstore_support::local_cluster::{TIMEOUT, free_ports};
+use kvstore_local_cluster::{TIMEOUT, free_ports};
+use kvstore_tls::{BlockingTls, Credential};
 
 use crate::harness::{Ca, Member, leader, new_cluster, output_of, start_all};
 use crate::native::Gateway;

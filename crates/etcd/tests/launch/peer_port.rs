@@ -7,8 +7,8 @@ use anyhow::{Result, ensure};
 use bytes::BytesMut;
 use kvstore_core::wire::Writer;
 use kvstore_core::wire::frame::{self, Frame, FrameKind};
-use kvstore_core::wire::survey::SurveyResponse;
-use kvstore_support::local_cluster::TIMEOUT;
+use kvstore_local_cluster::TIMEOUT;
+use kvstore_protocol::survey::SurveyResponse;
 
 use crate::harness::Member;
 

@@ -13,8 +13,8 @@ use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId};
 use kvstore_core::wire::Reader;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::frame::{Frame, FrameKind};
-use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Proof};
-use kvstore_net::tls::RELOAD_PERIOD;
+use kvstore_protocol::hello::{Confirmation, DialBack, DialNumber, PeerHello, Proof};
+use kvstore_tls::RELOAD_PERIOD;
 use rcgen::{
     CertificateParams, CertificateRevocationListParams, Issuer, KeyIdMethod, KeyPair, RevokedCertParams,
 };

@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result};
 use kv_gateway::api::{RangeRequest, StatusRequest};
 use kv_gateway::server::protocol::HTTP2_PREFACE;
-use kvstore_support::local_cluster::{TIMEOUT, free_ports};
+use kvstore_local_cluster::{TIMEOUT, free_ports};
 use rustix::process::{Resource, Rlimit, Signal, prlimit};
 use serde_json::Value;
 use testkit::setup::{ChildGuard, eventually};

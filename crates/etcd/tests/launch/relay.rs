@@ -10,7 +10,7 @@ use kv_gateway::api::{
 };
 use kvstore_core::wire::Writer;
 use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_support::local_cluster::{TIMEOUT, free_ports};
+use kvstore_local_cluster::{TIMEOUT, free_ports};
 use rustix::process::Signal;
 
 use crate::harness::{Member, leader, new_cluster, running, start_all};

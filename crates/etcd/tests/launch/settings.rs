@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::Result;
 use kv_gateway::api::RangeRequest;
-use kvstore_support::local_cluster::{TIMEOUT, free_ports};
+use kvstore_local_cluster::{TIMEOUT, free_ports};
 use testkit::setup::eventually;
 
 use crate::harness::{KV_ETCD, Member, READY, http_get, output_of};

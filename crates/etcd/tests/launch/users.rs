@@ -9,7 +9,7 @@ use kv_gateway::api::{
     AuthenticateRequest, HashKvRequest, LeaseGrantRequest, PutRequest, RangeRequest, SnapshotRequest, Status,
     StatusRequest,
 };
-use kvstore_support::local_cluster::TIMEOUT;
+use kvstore_local_cluster::TIMEOUT;
 use rustix::process::Signal;
 use testkit::setup::eventually;
 

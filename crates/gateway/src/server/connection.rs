@@ -8,8 +8,8 @@ use std::rc::Rc;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::{Account, Caller, Certified};
 use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_net::tls::{FIRST_BYTE, Tls};
 use kvstore_net::{Readiness, Socket, Stream, TcpSocket};
+use kvstore_tls::{FIRST_BYTE, Tls};
 
 use super::limits::{FIRST_BYTES_TIMEOUT, READING_BYTES, READING_TIME, REQUEST_TIMEOUT};
 use super::metrics::Traffic;

@@ -8,7 +8,7 @@ use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_net::{Readiness, Stream, TcpSocket};
-use kvstore_support::{Exposition, RateLimitedLog};
+use kvstore_process::{Exposition, RateLimitedLog};
 
 use super::connection::Connection;
 use super::limits::{

@@ -48,14 +48,14 @@ pub const MAX_STREAMS: u32 = 2_048;
 pub const MAX_RESETS_PER_SECOND: u32 = 10_000;
 
 /// The largest header section of a request, in bytes. It is the same for HTTP/2 and HTTP/1.1.
-pub const MAX_HEAD_BYTES: usize = kvstore_support::http1::MAX_HEAD_BYTES;
+pub const MAX_HEAD_BYTES: usize = kvstore_http::MAX_HEAD_BYTES;
 /// The largest size of the HTTP/2 frames that carry one header section, in bytes. Above it, the connection is closed.
 pub const MAX_HEADER_BLOCK_BYTES: usize = 4 * MAX_HEAD_BYTES;
 /// The largest request of a streaming call or a health check, in bytes. It can hold two keys in base64.
 pub const MAX_STREAM_MESSAGE_BYTES: usize = 16 << 10;
 /// The most comparisons and operations that are decoded for one transaction, including nested ones. An empty
 /// one takes 2 bytes on the wire, and about 100 in memory.
-pub const MAX_TXN_ELEMENTS: usize = kvstore_core::wire::client::MAX_TXN_ITEMS;
+pub const MAX_TXN_ELEMENTS: usize = kvstore_protocol::client::MAX_TXN_ITEMS;
 /// The most fields and array elements in one JSON request, for the same reason.
 pub const MAX_JSON_ELEMENTS: usize = 8 * MAX_TXN_ELEMENTS;
 

@@ -5,8 +5,8 @@
 use std::cell::{Cell, RefCell};
 
 use kvstore_core::time::Instant;
-use kvstore_support::Exposition;
-use kvstore_support::histogram::Histogram;
+use kvstore_process::Exposition;
+use kvstore_process::histogram::Histogram;
 
 use crate::api::{Code, Method};
 

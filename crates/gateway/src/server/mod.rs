@@ -30,10 +30,9 @@ use bytes::Bytes;
 use kvstore_client::nonblocking::{Network, Registration};
 use kvstore_core::time::{Clock, Instant};
 use kvstore_core::worker::Wake;
-use kvstore_net::tls::{Credential, generation};
 use kvstore_net::{self as net, LISTENER, ListenerKind, PassedConnection, Stream};
-use kvstore_support::Exposition;
-use kvstore_support::http1;
+use kvstore_process::Exposition;
+use kvstore_tls::{Credential, generation};
 use mio::{Events, Interest, Poll, Registry, Token, Waker};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook_mio::v1_0::Signals;
@@ -349,14 +348,14 @@ impl Server {
         due
     }
 
-    fn render(&self, page: Page, now: Instant) -> http1::Response {
+    fn render(&self, page: Page, now: Instant) -> kvstore_http::Response {
         if let Some(reason) =
             self.node.as_ref().and_then(|node| node.restart_reason()).filter(|_| page.is_probe())
         {
-            return http1::Response::json(503, format!(r#"{{"health":"false","reason":"{reason}"}}"#));
+            return kvstore_http::Response::json(503, format!(r#"{{"health":"false","reason":"{reason}"}}"#));
         }
         if page == Page::Health && self.service.is_corrupt(now) {
-            return http1::Response::json(503, r#"{"health":"false","reason":"ALARM CORRUPT"}"#);
+            return kvstore_http::Response::json(503, r#"{"health":"false","reason":"ALARM CORRUPT"}"#);
         }
         page.render(self.is_ready(), || self.metrics_page.get_or_init(|| self.metrics(now).into()).clone())
     }

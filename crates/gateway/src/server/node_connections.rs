@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::BytesMut;
 use kvstore_core::types::account::{Account, Usage};
 use kvstore_core::wire::frame::{self, FrameError};
-use kvstore_core::wire::hello::{Reject, RejectReason};
-use kvstore_support::http1::Head;
+use kvstore_http::Head;
+use kvstore_protocol::hello::{Reject, RejectReason};
 
 /// The longest first frame, in bytes. A client's hello is empty so far.
 const MAX_HELLO_BYTES: u32 = 1 << 10;

@@ -1,7 +1,7 @@
 //! The pages that are not part of the v3 API: the version, the probes and the metrics.
 
 use bytes::Bytes;
-use kvstore_support::http1::{Head, Response};
+use kvstore_http::{Head, Response};
 
 use crate::api::{API_VERSION, CLUSTER_VERSION};
 

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::io;
 
 use kvstore_core::time::Instant;
+use kvstore_http::{Head, MAX_HEAD_BYTES, Responder, Response};
 use kvstore_net::{Readiness, Socket, Stream, TcpSocket};
-use kvstore_support::http1::{Head, MAX_HEAD_BYTES, Responder, Response};
 
 use super::limits::{MAX_PROBE_CONNECTIONS, PROBE_TIMEOUT};
 use super::pages::Page;

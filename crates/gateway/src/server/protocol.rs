@@ -7,8 +7,7 @@ use std::rc::Rc;
 use bytes::BytesMut;
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::{Caller, Certified};
-use kvstore_net::tls::Credential;
-use kvstore_support::http1;
+use kvstore_tls::Credential;
 
 use super::grpc::GrpcProtocol;
 use super::json::JsonProtocol;
@@ -104,7 +103,7 @@ pub trait Protocol {
     }
 
     /// Responds to the last [`Event::Page`].
-    fn send_page(&mut self, reply: http1::Response);
+    fn send_page(&mut self, reply: kvstore_http::Response);
 
     /// Returns the time at which [`on_deadline`](Self::on_deadline) is due, or [`Instant::MAX`].
     fn deadline(&self) -> Instant;

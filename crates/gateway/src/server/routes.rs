@@ -1,6 +1,6 @@
 //! Finds the method for a request's path, and holds the errors that both protocols share.
 
-use kvstore_core::wire::client::users::Secret;
+use kvstore_protocol::client::users::Secret;
 
 use crate::api::{Code, Method, Status};
 

@@ -1,6 +1,6 @@
 //! Explains why a caller's TLS has failed.
 
-use kvstore_net::tls::TlsError;
+use kvstore_tls::TlsError;
 use rustls::PeerMisbehaved;
 
 /// Explains for the log why a caller's TLS has failed.

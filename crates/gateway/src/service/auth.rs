@@ -4,7 +4,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use kvstore_client::nonblocking::{Operation, Outcome, RequestBody, ResponseBody};
 use kvstore_client::{Error, KeyRange};
 use kvstore_core::types::account::Caller;
-use kvstore_core::wire::client::users::{
+use kvstore_protocol::client::users::{
     Access, Grant, Secret, UserChange, UserQuery, UserReport, is_valid_name,
 };
 

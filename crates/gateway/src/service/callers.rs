@@ -10,7 +10,7 @@ use std::time::Duration;
 use kvstore_client::nonblocking::{Completion, Instant, Proof, RequestBody, Requester, ResponseBody};
 use kvstore_client::{Error, Rejection, StoreError};
 use kvstore_core::types::account::{Account, Caller};
-use kvstore_core::wire::client::users::{Secret, UserQuery, UserReport};
+use kvstore_protocol::client::users::{Secret, UserQuery, UserReport};
 
 use super::DEFAULT_TIMEOUT;
 use super::cluster::{Cluster, NodeRequest, RequestId};

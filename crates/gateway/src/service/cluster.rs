@@ -8,11 +8,11 @@ use kvstore_client::nonblocking::{
 };
 use kvstore_client::{Error, NodeId, Rejection, Revision, Term};
 use kvstore_core::types::ClusterId;
-use kvstore_core::wire::client::{MemberList, QuotaStatus, Warning, WarningKind};
 use kvstore_core::wire::entry::MemberRole;
-use kvstore_core::wire::hello::MemberAddress;
 use kvstore_net::Readiness;
-use kvstore_support::Exposition;
+use kvstore_process::Exposition;
+use kvstore_protocol::client::{MemberList, QuotaStatus, Warning, WarningKind};
+use kvstore_protocol::hello::MemberAddress;
 use mio::Token;
 
 use super::succession::{Succession, Successor};

@@ -1,8 +1,8 @@
 //! Translates the results of the Cluster and Maintenance services.
 
 use kvstore_client::{LogIndex, NodeId, Revision};
-use kvstore_core::wire::client::{MemberList, NodeStatus, WarningKind};
 use kvstore_core::wire::entry::MemberRole;
+use kvstore_protocol::client::{MemberList, NodeStatus, WarningKind};
 
 use super::cluster::Cluster;
 use super::convert::signed;

@@ -41,10 +41,10 @@ use kvstore_client::nonblocking::{DEFAULT_TIMEOUT, Driver, Instant, Registration
 use kvstore_client::{Credential, Error};
 use kvstore_core::types::account::Caller;
 use kvstore_core::wire::USUAL_REQUEST_BYTES;
-use kvstore_core::wire::client::WarningKind;
 use kvstore_net::Readiness;
-use kvstore_support::Exposition;
-use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
+use kvstore_process::Exposition;
+use kvstore_process::slow_log::DEFAULT_SLOW_CALL_MS;
+use kvstore_protocol::client::WarningKind;
 use mio::Token;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use kvstore_client::nonblocking::{Completion, ExportId, ExportStep, Instant, RequestBody, ResponseBody};
 use kvstore_client::{Error, Rejection, StoreError};
-use kvstore_core::wire::client::ETCD_CHECKSUM_BYTES;
+use kvstore_protocol::client::ETCD_CHECKSUM_BYTES;
 
 use super::cluster::{NodeRequest, RequestId};
 use super::{DEFAULT_TIMEOUT, Turn, convert, timeout_status};

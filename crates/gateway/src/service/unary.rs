@@ -37,7 +37,7 @@ use std::time::Duration;
 use kvstore_client::nonblocking::{Completion, Instant};
 use kvstore_client::{Error, StoreError};
 use kvstore_core::types::account::Caller;
-use kvstore_support::slow_log::{KeyPrefix, SlowLog, describe_caller};
+use kvstore_process::slow_log::{KeyPrefix, SlowLog, describe_caller};
 
 use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::cost::Cost;

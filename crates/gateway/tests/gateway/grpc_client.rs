@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Context, Result};
 use kv_gateway::api::{Code, PutRequest, RangeRequest, Status, WatchCreateRequest, WatchRequest};
-use kvstore_net::test_util::TestCa;
+use kvstore_tls::test_util::TestCa;
 use tempfile::TempDir;
 use testkit::grpc_client::{GrpcClient, TlsFiles};
 

@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{RangeRequest, Status};
-use kvstore_core::wire::client::RoleName;
-use kvstore_support::local_cluster::{Cluster, Port, TIMEOUT, free_ports};
+use kvstore_local_cluster::{Cluster, Port, TIMEOUT, free_ports};
+use kvstore_protocol::client::RoleName;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use testkit::grpc_client::{GrpcClient, TlsFiles};

@@ -13,7 +13,7 @@ use kv_gateway::api::{
     WatchRequest,
 };
 use kv_gateway::server::limits::MAX_UNAUTHENTICATED;
-use kvstore_support::local_cluster::{Cluster, free_ports, list_of_others};
+use kvstore_local_cluster::{Cluster, free_ports, list_of_others};
 use rustix::process::Signal;
 use tempfile::TempDir;
 use testkit::certificates::{certify, credential, dial_options, files, issue, listen_options, revoke};

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use kv_gateway::api::*;
 use kvstore_client::unstable::Admin;
 use kvstore_core::wire::{MAX_KEY_BYTES, USUAL_REQUEST_BYTES};
-use kvstore_support::local_cluster::Cluster;
+use kvstore_local_cluster::Cluster;
 use rustix::process::Signal;
 use tempfile::TempDir;
 use testkit::grpc_client::GrpcClient;

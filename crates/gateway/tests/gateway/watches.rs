@@ -3,13 +3,12 @@
 //! To show that a response is *not* sent, a test provokes a later one and expects that next.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{
@@ -17,7 +16,7 @@ use kv_gateway::api::{
     WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use kvstore_client::{Client, DeleteRange, KeyRange, Put, Revision, Txn};
-use kvstore_support::local_cluster::{Cluster, TIMEOUT};
+use kvstore_local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::grpc_client::{GrpcClient, Stream};
 use testkit::setup::{self, eventually};

@@ -3,10 +3,8 @@
 use kv_gateway::api::RangeRequest;
 use kv_gateway::service::Attributes;
 use kvstore_core::types::{LogIndex, Term};
-use kvstore_core::wire::client::properties::Timing;
-use kvstore_core::wire::client::{
-    HistoryInfo, MemberList, QuotaStatus, RangeResult, RequestBody, SeenMembers,
-};
+use kvstore_protocol::client::properties::Timing;
+use kvstore_protocol::client::{HistoryInfo, MemberList, QuotaStatus, RangeResult, RequestBody, SeenMembers};
 
 use super::*;
 

@@ -8,14 +8,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::BytesMut;
 use kvstore_client::nonblocking::{ClientSocket, Network};
 use kvstore_core::types::{ClusterId, ClusterTime, LogIndex, NodeId, Revision, Term};
-use kvstore_core::wire::client::{
+use kvstore_core::wire::frame::{self, FrameKind};
+use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
+use kvstore_net::SocketIo;
+use kvstore_protocol::client::{
     DiskStatus, NodeStatus, QuotaStatus, Request, RequestBody, RequestError, Response, ResponseBody,
     RoleName, SecurityStatus, Warning,
 };
-use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_core::wire::hello::{MemberAddress, Reject, ServerHello};
-use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
-use kvstore_net::SocketIo;
+use kvstore_protocol::hello::{MemberAddress, Reject, ServerHello};
 use mio::Token;
 use mio::net::UnixStream;
 

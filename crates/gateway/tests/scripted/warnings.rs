@@ -2,7 +2,7 @@
 
 use kv_gateway::api::{AlarmMember, AlarmRequest, AlarmType, PutRequest, StatusRequest};
 use kvstore_client::NodeId;
-use kvstore_core::wire::client::{Warning, WarningKind};
+use kvstore_protocol::client::{Warning, WarningKind};
 use testkit::logged::logged;
 
 use super::*;
@@ -46,7 +46,7 @@ fn slow_member_is_named_in_the_log_but_is_no_error_of_the_endpoint() {
     let slow_call = "slow call: Put \"colour\" from an unknown address failed after 7000 ms (queue 0, cluster 7000), \
                      request 12 bytes, result 0 bytes; node 2 is slow";
     assert_eq!(count(slow_call), 1, "{lines:?}");
-    let mut page = kvstore_support::Exposition::new("");
+    let mut page = kvstore_process::Exposition::new("");
     script.service.write_metrics(script.now, &mut page);
     let page = page.finish();
     let slow: Vec<_> = page.lines().filter(|line| line.starts_with("kv_gateway_slow_member")).collect();

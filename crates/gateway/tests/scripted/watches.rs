@@ -3,8 +3,8 @@
 use kv_gateway::api::{
     Code, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
-use kvstore_core::wire::client::{Event, EventKind, KeyValue, RequestBody, RequestError};
-use kvstore_core::wire::hello::{Reject, RejectReason};
+use kvstore_protocol::client::{Event, EventKind, KeyValue, RequestBody, RequestError};
+use kvstore_protocol::hello::{Reject, RejectReason};
 
 use super::*;
 

@@ -4,9 +4,9 @@ use std::io::{self, ErrorKind};
 
 use bytes::BytesMut;
 use kvstore_core::wire::Writer;
+use kvstore_tls::{Tls, TlsError};
 
 use super::{Readiness, SocketIo};
-use crate::tls::{Tls, TlsError};
 
 /// The largest capacity, in bytes, of an empty output buffer that is kept for reuse. The limit is small
 /// because there can be thousands of streams.

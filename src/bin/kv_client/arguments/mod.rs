@@ -17,14 +17,14 @@ use clap::{Arg, Args, CommandFactory, Parser, Subcommand};
 use coordination::{ElectArguments, LeaseCommand, LockArguments, PutLease, TxnArguments, WatchArguments};
 use kvstore::client::nonblocking::DEFAULT_TIMEOUT;
 use kvstore::client::{Error, Options, Rejection, WriteId};
-use kvstore_core::types::{ClientId, ClientName, ClusterTime, NodeId, Sequence};
-use kvstore_core::wire::client::Txn;
-use kvstore_core::wire::client::users::Secret;
-use kvstore_net::tls::{Credential, unix_now};
-use kvstore_support::terminal::{
+use kvstore_cli::{
     DialFlags, ENDPOINTS_VARIABLE, GenerateFlags, Nodes, Part, find_nodes, part_of_list, print_error,
     removed_tls_setting,
 };
+use kvstore_core::types::{ClientId, ClientName, ClusterTime, NodeId, Sequence};
+use kvstore_protocol::client::Txn;
+use kvstore_protocol::client::users::Secret;
+use kvstore_tls::{Credential, unix_now};
 
 use crate::bench::arguments::BenchArguments;
 
@@ -564,7 +564,7 @@ fn parse_ephemeral_id(text: &str) -> Option<ClientId> {
 
 #[cfg(test)]
 mod tests {
-    use kvstore_support::terminal::one_line;
+    use kvstore_cli::one_line;
 
     use super::*;
 

@@ -11,9 +11,9 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
+use kvstore_cli::shell_word;
 use kvstore_core::types::Revision;
-use kvstore_core::wire::client::{Compare, DeleteRange, KeyRange, Op, Put, Range, Relation, Txn};
-use kvstore_support::terminal::shell_word;
+use kvstore_protocol::client::{Compare, DeleteRange, KeyRange, Op, Put, Range, Relation, Txn};
 
 use super::coordination::TxnArguments;
 

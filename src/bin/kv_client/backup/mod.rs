@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use kvstore::client::unstable::{Admin, ExportChunk};
 use kvstore::client::{Client, Reply};
+use kvstore_cli::{ProgressReporter, print_error, with_hint};
 use kvstore_core::types::LogIndex;
+use kvstore_process::stdout;
 use kvstore_storage::{BackupError, BackupWriter, FileDisk};
-use kvstore_support::terminal::{ProgressReporter, print_error, stdout, with_hint};
 use partial_file::PartialFile;
 use ring::digest::{Context, SHA256};
 

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::{fs, io, thread};
 
-use kvstore_support::process::ignores_signal;
-use kvstore_support::terminal::pid_one;
+use kvstore_process::pid_one;
+use kvstore_process::resources::ignores_signal;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::iterator::Signals;
 

@@ -10,7 +10,7 @@ use std::thread;
 
 use kvstore::client::{Client, Deadline, Error, Lock, Options};
 use kvstore_core::time::{Clock, Duration};
-use kvstore_core::wire::client::Outcome;
+use kvstore_protocol::client::Outcome;
 
 use super::arguments::BenchArguments;
 use super::measurements::Measurements;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use hdrhistogram::Histogram;
 use kvstore::client::Error;
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::wire::client::Outcome;
+use kvstore_protocol::client::Outcome;
 
 /// The largest latency that the histogram can hold. Longer ones are clamped to it.
 const LONGEST: Duration = Duration::from_secs(3_600);

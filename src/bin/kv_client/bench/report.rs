@@ -4,8 +4,8 @@
 
 use std::io::{self, Write};
 
+use kvstore_cli::print_error;
 use kvstore_core::types::NodeId;
-use kvstore_support::terminal::print_error;
 use serde_json::{Value, json};
 
 use super::arguments::{BenchArguments, Op, name_of};

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvstore::client::{Client, Error, Options, WatchOptions, Watcher};
 use kvstore_core::types::Revision;
-use kvstore_core::wire::client::KeyRange;
+use kvstore_protocol::client::KeyRange;
 
 use super::measurements::Latencies;
 use super::{cannot_run, connect_blocking};

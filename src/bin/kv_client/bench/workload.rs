@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use kvstore_core::wire::client::{
+use kvstore_protocol::client::{
     Compare, KeyRange, Operation, Outcome, Put, Range, Relation, RequestBody, ResponseBody, Txn,
 };
 use rand::rngs::StdRng;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use kvstore_support::terminal::print_error;
+use kvstore_cli::print_error;
 
 /// How long a command may be without contact before it says so. An ordinary failover is much shorter.
 pub(super) const REPORT_AFTER: Duration = Duration::from_secs(3);

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use kvstore::client::unstable::Admin;
 use kvstore::client::{Error, Reply, WatchOptions, WriteId};
+use kvstore_cli::ignore_broken_pipe;
 use kvstore_core::types::{LeaseId, Revision};
-use kvstore_core::wire::client::{KeyRange, Operation, Put, StoreError, Txn, TxnResult};
-use kvstore_support::terminal::ignore_broken_pipe;
+use kvstore_protocol::client::{KeyRange, Operation, Put, StoreError, Txn, TxnResult};
 
 use super::contact::{Contact, REPORT_AFTER};
 use super::{DONE, NO, Runner, done, ended};

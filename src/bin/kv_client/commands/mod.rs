@@ -14,13 +14,14 @@ use coordination::is_closed;
 use kvstore::client::unstable::Admin;
 use kvstore::client::unstable::dispatcher::ENDPOINT_CHECK_TIMEOUT;
 use kvstore::client::{Client, Consistency, Error, Options, Rejection, Reply};
+use kvstore_cli::{ProgressReporter, ignore_broken_pipe, print_error, with_hint};
 use kvstore_core::types::Revision;
 use kvstore_core::wire::MAX_VALUE_BYTES;
-use kvstore_core::wire::client::{
+use kvstore_process::stdin;
+use kvstore_protocol::client::{
     DeleteRange, KeyRange, MemberChange, OpResult, Operation, Outcome, Put, Range, Txn,
 };
 use kvstore_storage::BackupError;
-use kvstore_support::terminal::{ProgressReporter, ignore_broken_pipe, print_error, stdin, with_hint};
 
 use crate::arguments::coordination::PutLease;
 use crate::arguments::{

@@ -7,8 +7,8 @@ use std::process::{Child, Command, ExitCode};
 use std::thread;
 use std::time::Duration;
 
+use kvstore_cli::print_error;
 use kvstore_core::types::Revision;
-use kvstore_support::terminal::print_error;
 use rustix::io::retry_on_intr;
 use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, WaitIdStatus, getpid, getppid, kill_process, kill_process_group,

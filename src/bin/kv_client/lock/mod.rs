@@ -25,8 +25,9 @@ use std::time::Duration;
 use std::{env, io, thread};
 
 use kvstore::client::{Client, Deadline, Error, Lock};
-use kvstore_support::process::ignores_signal;
-use kvstore_support::terminal::{pid_one, print_error, shell_word, with_hint};
+use kvstore_cli::{print_error, shell_word, with_hint};
+use kvstore_process::pid_one;
+use kvstore_process::resources::ignores_signal;
 use rustix::process::{Signal, getpid, kill_process};
 use signal_hook::iterator::Signals;
 use supervisor::Ending;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kvstore::client::Reply;
 use kvstore_core::types::LeaseId;
-use kvstore_core::wire::client::{
+use kvstore_protocol::client::{
     Event, EventKind, HistoryInfo, KeyValue, LeaseInfo, OpResult, Outcome, TxnResult,
 };
 use serde_json::{Value, json};

@@ -12,10 +12,11 @@ use std::fmt::Display;
 use std::io::{self, BufWriter, Write};
 
 use kvstore::client::{Error, Rejection, Reply, WriteId};
+use kvstore::status_json;
+use kvstore_cli::{print_error, shell_word, write_table};
 use kvstore_core::types::{ClientId, LeaseId};
-use kvstore_core::wire::client::{KeyValue, MemberList, Outcome, RangeResult, SessionInfo, StoreError};
-use kvstore_support::status_json;
-use kvstore_support::terminal::{print_error, shell_word, stderr, stdout, write_table};
+use kvstore_process::{stderr, stdout};
+use kvstore_protocol::client::{KeyValue, MemberList, Outcome, RangeResult, SessionInfo, StoreError};
 use serde_json::{Value, json};
 
 use crate::backup::Summary;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Deadline, WatchOptions};
 use kvstore_core::types::Revision;
-use kvstore_core::wire::client::{KeyRange, Put, Txn};
-use kvstore_support::local_cluster::{Cluster, TIMEOUT};
+use kvstore_local_cluster::{Cluster, TIMEOUT};
+use kvstore_protocol::client::{KeyRange, Put, Txn};
 use rustix::process::Signal;
 
 /// The number of writes that the holder of the lock makes. The leader is killed after half of them.

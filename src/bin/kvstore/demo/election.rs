@@ -9,7 +9,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, bail};
-use kvstore_support::local_cluster::{Cluster, LogLine, TIMEOUT};
+use kvstore_local_cluster::{Cluster, LogLine, TIMEOUT};
 use serde_json::Value;
 
 /// Returns the time at which a node won the election that it reports in `line`, an `elected leader` line.

@@ -21,8 +21,9 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use kvstore_support::local_cluster::cleanup;
-use kvstore_support::terminal::{chain_with_hint, print_error, stdout};
+use kvstore_cli::{chain_with_hint, print_error};
+use kvstore_local_cluster::cleanup;
+use kvstore_process::stdout;
 use thiserror::Error;
 
 /// The arguments of `kvstore demo`.

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, Result, ensure};
 use kvstore::client::WriteId;
 use kvstore_core::types::{ClientId, ClientName, Sequence};
-use kvstore_support::local_cluster::cleanup::prepare;
-use kvstore_support::local_cluster::stall_detector::StallDetector;
-use kvstore_support::local_cluster::{Cluster, TIMEOUT, list_of_others, place_of};
+use kvstore_local_cluster::cleanup::prepare;
+use kvstore_local_cluster::stall_detector::StallDetector;
+use kvstore_local_cluster::{Cluster, TIMEOUT, list_of_others, place_of};
 use rustix::process::Signal;
 
 use super::coordination::{WRITES, survive_leader_kill};

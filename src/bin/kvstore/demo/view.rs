@@ -8,10 +8,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use kvstore::client::{Client, Options};
 use kvstore::server::config::DEFAULT_HEARTBEAT_MS;
-use kvstore_support::local_cluster::cleanup::prepare;
-use kvstore_support::local_cluster::proxy::Proxy;
-use kvstore_support::local_cluster::{Cluster, Port, free_ports};
-use kvstore_support::terminal::{chain_with_hint, stdin};
+use kvstore_cli::chain_with_hint;
+use kvstore_local_cluster::cleanup::prepare;
+use kvstore_local_cluster::proxy::Proxy;
+use kvstore_local_cluster::{Cluster, Port, free_ports};
+use kvstore_process::stdin;
 use rustix::process::Signal;
 
 use super::current_program;

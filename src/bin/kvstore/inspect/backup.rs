@@ -7,13 +7,14 @@ use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::Path;
 
-use kvstore::kv::{
+use kvstore_cli::write_table;
+use kvstore_core::types::{ClusterId, Term};
+use kvstore_process::stdin;
+use kvstore_storage::{BackupError, OpenError, RestoreError, SnapshotCheck, SnapshotFileError};
+use kvstore_store::{
     ETCD_MAGIC_END, EtcdSnapshot, EtcdSnapshotError, SessionLimits, SnapshotError, SnapshotReader,
     StateMachine, is_etcd_snapshot,
 };
-use kvstore_core::types::{ClusterId, Term};
-use kvstore_storage::{BackupError, OpenError, RestoreError, SnapshotCheck, SnapshotFileError};
-use kvstore_support::terminal::{stdin, write_table};
 use serde_json::{Value, json};
 
 use super::progress::watch_reading;

@@ -1,7 +1,7 @@
 //! Shows progress while a large backup or data directory is being read.
 
-use kvstore_support::process::transferred_bytes;
-use kvstore_support::terminal::ProgressReporter;
+use kvstore_cli::ProgressReporter;
+use kvstore_process::resources::transferred_bytes;
 
 /// Starts printing how many MiB this process has read, if reading takes long. Printing stops when the
 /// returned reporter is dropped.

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::Path;
 
-use kvstore::kv::StateMachine;
+use kvstore::status_json;
+use kvstore_cli::write_table;
 use kvstore_core::types::{ClientId, ClusterId, Incarnation};
-use kvstore_core::wire::client::Command;
 use kvstore_core::wire::entry::{Configuration, Entry, Member, Payload};
+use kvstore_protocol::client::Command;
 use kvstore_storage::{FileReport, FileUse, Inspection, Recovered, SegmentReport, TornTail};
-use kvstore_support::status_json;
-use kvstore_support::terminal::write_table;
+use kvstore_store::StateMachine;
 use serde_json::{Value, json};
 
 use super::Findings;

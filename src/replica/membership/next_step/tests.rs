@@ -1,7 +1,7 @@
 use kvstore_core::time::Duration;
 use kvstore_core::types::{ClusterId, Incarnation};
-use kvstore_core::wire::client::MemberChange;
 use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_protocol::client::MemberChange;
 
 use super::*;
 use crate::replica::membership::goals::{ChangePlan, plan};

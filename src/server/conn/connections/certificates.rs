@@ -4,9 +4,9 @@
 use std::io;
 
 use kvstore_core::types::account::Certified;
-use kvstore_core::wire::hello::{Reject, RejectReason};
-use kvstore_net::tls::{self, Tls};
 use kvstore_net::{ConnectionId, Socket};
+use kvstore_protocol::hello::{Reject, RejectReason};
+use kvstore_tls::Tls;
 
 use super::Connections;
 use crate::server::conn::{CloseCause, ConnectionSlot};
@@ -33,7 +33,7 @@ impl<S: Socket> Connections<S> {
     /// connection is closed, for example because this node runs without TLS.
     pub(crate) fn detect_tls(&mut self, id: ConnectionId) -> io::Result<bool> {
         let Some(ConnectionSlot { stream, .. }) = self.get(id) else { return Ok(false) };
-        if stream.tls().is_some() || stream.input.first() != Some(&tls::FIRST_BYTE) {
+        if stream.tls().is_some() || stream.input.first() != Some(&kvstore_tls::FIRST_BYTE) {
             return Ok(true);
         }
         if let (Some(tls), Some(connection)) = (self.encryption.accept(), self.get_mut(id)) {
@@ -77,7 +77,7 @@ impl<S: Socket> Connections<S> {
     ///
     /// After a reload this scans every connection, which is acceptable because a remote peer cannot trigger it.
     pub(crate) fn evict_unwanted(&mut self) {
-        let generation = tls::generation();
+        let generation = kvstore_tls::generation();
         if std::mem::replace(&mut self.tls_generation, generation) != generation {
             let judge = |connection: &ConnectionSlot<S>| {
                 Some((connection.id, connection.stream.tls()?.recheck().err()?))

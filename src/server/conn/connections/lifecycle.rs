@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use kvstore_core::time::Duration;
 use kvstore_core::types::account::Account;
 use kvstore_core::wire::frame::{FrameError, FrameKind};
-use kvstore_core::wire::hello::{Reject, RejectReason};
-use kvstore_net::tls::TlsError;
 use kvstore_net::{self as net, ConnectionId, ListenerKind, Socket, Stream};
+use kvstore_protocol::hello::{Reject, RejectReason};
+use kvstore_tls::TlsError;
 use log::debug;
 
 use super::{ConnectionTimer, Connections};

@@ -14,9 +14,9 @@ use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
 use kvstore_core::wire::Writer;
 use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_net::tls::Tls;
 use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket, Stream};
-use kvstore_support::RateLimitedLog;
+use kvstore_process::RateLimitedLog;
+use kvstore_tls::Tls;
 use slab::Slab;
 
 #[cfg(test)]
@@ -87,7 +87,7 @@ pub(crate) struct Connections<S: Socket> {
     encryption: Encryption,
     /// Connections that must still be closed because their certificate or its CA is no longer accepted.
     unwanted: Vec<(ConnectionId, &'static str)>,
-    /// The [generation](kvstore_net::tls::generation) for which `unwanted` was collected.
+    /// The [generation](kvstore_tls::generation) for which `unwanted` was collected.
     tls_generation: u64,
     pub(crate) handshake_counts: HandshakeCounts,
     log: RateLimitedLog,

@@ -1,6 +1,6 @@
 //! Tests for forged and replayed peer hellos.
 
-use kvstore_core::wire::hello::{Process, Proof};
+use kvstore_protocol::hello::{Process, Proof};
 
 use super::*;
 

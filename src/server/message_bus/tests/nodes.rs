@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kvstore_core::wire::peer::JoinAccept;
+use kvstore_protocol::peer::JoinAccept;
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! Tests that back-pressure works with frames that finish no request, and requests that get no response.
 
-use kvstore_core::wire::client::{Event, EventKind, KeyValue};
+use kvstore_protocol::client::{Event, EventKind, KeyValue};
 
 use super::*;
 

@@ -2,9 +2,9 @@
 
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::frame::FrameError;
-use kvstore_core::wire::hello::Proof;
 use kvstore_net::Stream;
-use kvstore_net::tls::{CredentialFiles, Policy, Role};
+use kvstore_protocol::hello::Proof;
+use kvstore_tls::{CredentialFiles, Policy, Role};
 use tempfile::TempDir;
 
 use super::*;

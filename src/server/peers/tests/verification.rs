@@ -1,6 +1,6 @@
 //! Tests for dial-backs, which verify that an incoming connection comes from the node that it names.
 
-use kvstore_core::wire::hello::VotersAt;
+use kvstore_protocol::hello::VotersAt;
 
 use super::*;
 use crate::server::peers::address_book::AlternateAddresses;

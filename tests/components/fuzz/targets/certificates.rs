@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use kvstore_net::tls::Credential;
+use kvstore_tls::Credential;
 
 /// Certificates from OpenSSL that the CA in `ca.crt` accepts: two that it has signed, and its own.
 const ACCEPTED: [&[u8]; 3] = [

@@ -3,10 +3,9 @@
 use std::io::Cursor;
 use std::sync::OnceLock;
 
-use kvstore::kv::{EtcdSnapshot, EtcdSnapshotWriter, StateBuilder, StateMachine};
 use kvstore_core::types::{LeaseId, Revision};
-use kvstore_core::wire::client::ETCD_CHECKSUM_BYTES;
-use kvstore_core::wire::client::KeyValue;
+use kvstore_protocol::client::{ETCD_CHECKSUM_BYTES, KeyValue};
+use kvstore_store::{EtcdSnapshot, EtcdSnapshotWriter, StateBuilder, StateMachine};
 
 use super::snapshot_reader::with_users;
 use super::source::Source;

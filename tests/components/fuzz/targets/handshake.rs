@@ -9,18 +9,17 @@ use std::rc::Rc;
 
 use kvstore::server::conn::Limits;
 use kvstore::server::message_bus::{Encryption, Inbound, MessageBus};
-use kvstore::server::peers::PeerEntry;
-use kvstore::server::peers::{LocalIdentity, MembershipView, NodeKey, Peers};
+use kvstore::server::peers::{LocalIdentity, MembershipView, NodeKey, PeerEntry, Peers};
 use kvstore_core::raft::{Heartbeat, Message};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Term};
 use kvstore_core::wire::Writer;
-use kvstore_core::wire::client::{Request, RequestBody};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member};
 use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_core::wire::hello::{Confirmation, DialNumber, PeerHello, Process, Proof};
 use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket, SocketIo};
+use kvstore_protocol::client::{Request, RequestBody};
+use kvstore_protocol::hello::{Confirmation, DialNumber, PeerHello, Process, Proof};
 
 use super::source::Source;
 

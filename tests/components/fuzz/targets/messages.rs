@@ -3,11 +3,11 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use kvstore_core::wire::client::{Command, Outcome, Request, Response};
 use kvstore_core::wire::entry::{Configuration, Entry, HardState, SnapshotId};
-use kvstore_core::wire::hello::{PeerHello, Proof, Reject, ServerHello};
-use kvstore_core::wire::peer::PeerMessage;
 use kvstore_core::wire::{Reader, Writer};
+use kvstore_protocol::client::{Command, Outcome, Request, Response};
+use kvstore_protocol::hello::{PeerHello, Proof, Reject, ServerHello};
+use kvstore_protocol::peer::PeerMessage;
 
 use super::source::Source;
 

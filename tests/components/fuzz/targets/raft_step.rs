@@ -12,8 +12,8 @@ use kvstore_core::raft::{
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use kvstore_core::wire::Writer;
-use kvstore_core::wire::client::RoleName;
 use kvstore_core::wire::entry::{Configuration, Entry, HardState, Member, Payload, SnapshotId};
+use kvstore_protocol::client::RoleName;
 
 use super::source::Source;
 

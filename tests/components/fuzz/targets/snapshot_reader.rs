@@ -4,15 +4,15 @@
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use kvstore::kv::{SessionLimits, SnapshotReader, SnapshotWriter, StateMachine};
 use kvstore_core::types::{
     ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Sequence, Term,
 };
-use kvstore_core::wire::client::users::{Access, Author, Grant, ROOT, Secret, UserChange, UserCommand};
-use kvstore_core::wire::client::{Command, KeyRange, Operation, Write};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Entry, HardState, Member, Payload, Snapshot, SnapshotId};
+use kvstore_protocol::client::users::{Access, Author, Grant, ROOT, Secret, UserChange, UserCommand};
+use kvstore_protocol::client::{Command, KeyRange, Operation, Write};
 use kvstore_storage::{Batch, SnapshotCheck, Storage, StorageEvent, StorageOptions};
+use kvstore_store::{SessionLimits, SnapshotReader, SnapshotWriter, StateMachine};
 use testkit::memory_disk::Memory;
 
 use super::source::Source;

@@ -9,7 +9,7 @@ use kv_gateway::api::{CampaignRequest, CampaignResponse, LeaderKey, ResignReques
 use kv_gateway::call::CallKey;
 use kvstore_core::time::Duration;
 use kvstore_core::types::{LeaseId, Revision};
-use kvstore_core::wire::client::{EventKind, KeyValue};
+use kvstore_protocol::client::{EventKind, KeyValue};
 
 use super::callers::Activity;
 use super::{CALLERS, Counter, Run};

@@ -10,7 +10,7 @@ use kv_gateway::api::{
 use kv_gateway::call::CallKey;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Revision;
-use kvstore_core::wire::client::{Event, KeyValue};
+use kvstore_protocol::client::{Event, KeyValue};
 
 use super::callers::{Call, Lease, PREFIX, TTL};
 use super::{CALLERS, Counter, Run};

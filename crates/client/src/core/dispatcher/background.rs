@@ -3,7 +3,7 @@
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LeaseId;
-use kvstore_core::wire::client::{RequestBody, ResponseBody};
+use kvstore_protocol::client::{RequestBody, ResponseBody};
 
 use super::call::{Call, CallId, Pending};
 use super::{DEFAULT_TIMEOUT, Dispatcher, LEADER_HEDGE_DELAY};

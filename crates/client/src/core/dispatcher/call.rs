@@ -3,9 +3,9 @@
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Caller;
 use kvstore_core::types::{NodeId, Revision};
-use kvstore_core::wire::client::properties::Flag;
-use kvstore_core::wire::client::users::Requester;
-use kvstore_core::wire::client::{ExportStep, Operation, RequestBody, ResponseBody};
+use kvstore_protocol::client::properties::Flag;
+use kvstore_protocol::client::users::Requester;
+use kvstore_protocol::client::{ExportStep, Operation, RequestBody, ResponseBody};
 
 use super::{
     EXPORT_HEDGE_DELAY, GIVE_UP, LAST_ATTEMPT_MARGIN, LEADER_HEDGE_DELAY, LEADER_HEDGE_DELAY_MAX,

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LeaseId, Revision};
-use kvstore_core::wire::client::{
+use kvstore_protocol::client::{
     Compare, EventKind, KeyRange, OpResult, Put, Range, Relation, RequestBody, ResponseBody, RevisionBounds,
     SortTarget, StoreError, Txn, TxnResult,
 };

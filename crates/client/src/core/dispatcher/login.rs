@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Caller;
-use kvstore_core::wire::client::properties::Subject;
-use kvstore_core::wire::client::users::{AuthError, Proof, Requester, Secret};
-use kvstore_core::wire::client::{RequestBody, StoreError};
+use kvstore_protocol::client::properties::Subject;
+use kvstore_protocol::client::users::{AuthError, Proof, Requester, Secret};
+use kvstore_protocol::client::{RequestBody, StoreError};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

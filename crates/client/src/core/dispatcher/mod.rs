@@ -104,12 +104,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{NodeId, Revision};
-use kvstore_core::wire::client::users::Requester;
-use kvstore_core::wire::client::{
+use kvstore_core::wire::cluster_version::USERS;
+use kvstore_protocol::client::users::Requester;
+use kvstore_protocol::client::{
     Operation, Request, RequestBody, RequestError, Response, ResponseBody, Write,
 };
-use kvstore_core::wire::cluster_version::USERS;
-use kvstore_core::wire::hello::{MemberAddress, ServerHello};
+use kvstore_protocol::hello::{MemberAddress, ServerHello};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kvstore_core::time::Instant;
 use kvstore_core::types::ClusterId;
-use kvstore_core::wire::hello::MemberAddress;
+use kvstore_protocol::hello::MemberAddress;
 
 use super::{Absence, Dispatcher};
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kvstore_core::types::{ClientId, ClusterId, ClusterTime, LogIndex, NodeId, Sequence, Term};
-use kvstore_core::wire::client::{Outcome, Write};
+use kvstore_protocol::client::{Outcome, Write};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

@@ -2,7 +2,7 @@
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Sequence;
-use kvstore_core::wire::client::{Request, RequestBody, Write};
+use kvstore_protocol::client::{Request, RequestBody, Write};
 use rand::RngExt;
 
 use super::call::{Call, Pending};

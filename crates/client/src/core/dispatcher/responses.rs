@@ -2,7 +2,7 @@
 
 use kvstore_core::time::Instant;
 use kvstore_core::types::NodeId;
-use kvstore_core::wire::client::{RequestBody, RequestError, Response, ResponseBody, StoreError};
+use kvstore_protocol::client::{RequestBody, RequestError, Response, ResponseBody, StoreError};
 
 use super::call::{Call, Pending};
 use super::calls::Wake;

@@ -2,8 +2,8 @@
 
 use kvstore_core::time::Instant;
 use kvstore_core::types::Revision;
-use kvstore_core::wire::client::users::Requester;
-use kvstore_core::wire::client::{KeyRange, RequestBody, RequestError, Response, ResponseBody};
+use kvstore_protocol::client::users::Requester;
+use kvstore_protocol::client::{KeyRange, RequestBody, RequestError, Response, ResponseBody};
 
 use super::call::CallId;
 use super::{Action, Changes, Dispatcher, LinkId, WatchId, WatchOptions, WatchStatus};

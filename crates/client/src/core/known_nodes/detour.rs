@@ -12,7 +12,7 @@
 //! Any response or server hello from the leader ends the detour, and so does a new leader.
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::wire::client::UnresponsiveLeader;
+use kvstore_protocol::client::UnresponsiveLeader;
 
 use super::{KnownNode, KnownNodes, LinkId};
 

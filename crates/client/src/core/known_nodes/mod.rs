@@ -13,9 +13,9 @@ mod round;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClusterId, NodeId, Term};
-use kvstore_core::wire::client::UnresponsiveLeader;
-pub(super) use kvstore_core::wire::client::properties::Route;
-use kvstore_core::wire::hello::{MemberAddress, ServerHello};
+use kvstore_protocol::client::UnresponsiveLeader;
+pub(super) use kvstore_protocol::client::properties::Route;
+use kvstore_protocol::hello::{MemberAddress, ServerHello};
 
 use self::detour::Detour;
 pub use self::replacement::REPLACEMENT_DELAY;

@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use kvstore_core::types::LeaseId;
-use kvstore_core::wire::client::{
+use kvstore_protocol::client::{
     KeyValue, Operation, Outcome, Range, RequestBody, ResponseBody, StoreError, Txn,
 };
 

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use kvstore_core::types::Revision;
-use kvstore_core::wire::client::{
+use kvstore_protocol::client::{
     KeyRange, KeyValue, Range, RangeEnd, RangeResult, RequestBody, ResponseBody, RevisionBounds, SortTarget,
     StoreError,
 };

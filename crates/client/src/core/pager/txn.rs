@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use kvstore_core::types::Revision;
-use kvstore_core::wire::client::{KeyRange, Op, OpResult, Range, RangeEnd, RangeResult, Txn, TxnResult};
+use kvstore_protocol::client::{KeyRange, Op, OpResult, Range, RangeEnd, RangeResult, Txn, TxnResult};
 
 use super::range::{Part, RangePager, successor};
 use crate::core::Error;

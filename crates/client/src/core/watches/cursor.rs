@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 use kvstore_core::types::{Revision, setters};
-use kvstore_core::wire::client::{Event, KeyRange, RequestBody};
+use kvstore_protocol::client::{Event, KeyRange, RequestBody};
 
 /// How many bytes of events a watch lets its node send ahead of the consumer. A node may exceed this by one
 /// revision, because it always finishes a revision that it has begun.
@@ -186,7 +186,7 @@ fn bytes_of(changes: &Changes) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use kvstore_core::wire::client::{EventKind, KeyValue};
+    use kvstore_protocol::client::{EventKind, KeyValue};
 
     use super::*;
 

@@ -21,8 +21,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Revision;
-use kvstore_core::wire::client::users::Requester;
-use kvstore_core::wire::client::{KeyRange, RequestBody, RequestError, ResponseBody, StoreError};
+use kvstore_protocol::client::users::Requester;
+use kvstore_protocol::client::{KeyRange, RequestBody, RequestError, ResponseBody, StoreError};
 
 pub use self::cursor::{Changes, WatchOptions};
 use self::cursor::{Cursor, EventsError};
@@ -210,7 +210,7 @@ pub struct WatchStatus {
     /// The revision up to which the consumer has taken all changes. `None` if the watch starts at the current
     /// revision and no node has said yet which one that is.
     pub revision: Option<Revision>,
-    /// The [`payload_bytes`](kvstore_core::wire::client::Event::payload_bytes) of the buffered events, or 0 if no whole
+    /// The [`payload_bytes`](kvstore_protocol::client::Event::payload_bytes) of the buffered events, or 0 if no whole
     /// revision is ready to be taken.
     pub unread_bytes: u64,
     /// Whether the node may begin another revision before the consumer takes any.

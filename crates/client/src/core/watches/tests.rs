@@ -1,7 +1,7 @@
 //! Scripted tests of one watch, which play the part of the dispatcher and the nodes.
 
 use kvstore_core::types::LeaseId;
-use kvstore_core::wire::client::{Event, EventKind, KeyValue, StoreError};
+use kvstore_protocol::client::{Event, EventKind, KeyValue, StoreError};
 
 use super::cursor::WINDOW_BYTES;
 use super::*;

@@ -14,10 +14,10 @@ use std::path::{self, Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use kvstore::kv::{EtcdSnapshot, EtcdSnapshotError};
 use kvstore::server::config::memory_for_quota;
 use kvstore_core::types::mebibytes;
 use kvstore_storage::StorageOptions;
+use kvstore_store::{EtcdSnapshot, EtcdSnapshotError};
 use ring::digest::{SHA256, digest};
 
 pub(super) use self::replay::EtcdLog;

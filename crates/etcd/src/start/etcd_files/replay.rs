@@ -4,12 +4,14 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use kvstore::kv::{EtcdSnapshot, StateMachine};
+use kv_gateway::api::{AlarmAction, AlarmRequest, LeaseRevokeRequest};
+use kv_gateway::service::{kv, lease};
 use kvstore_core::types::account::Caller;
 use kvstore_core::types::{LeaseId, NodeId, Term};
-use kvstore_core::wire::client::users::Author;
-use kvstore_core::wire::client::{Operation, RequestError, StoreError, Txn};
 use kvstore_core::wire::entry::MemberRecord;
+use kvstore_protocol::client::users::Author;
+use kvstore_protocol::client::{Operation, RequestError, StoreError, Txn};
+use kvstore_store::{EtcdSnapshot, StateMachine};
 use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 
@@ -17,8 +19,6 @@ use super::members::{self, MemberChange};
 use super::wal::{Ending, Entry, Wal};
 use super::{cannot_read, numbered_files};
 use crate::start::comparison::LogPositions;
-use kv_gateway::api::{AlarmAction, AlarmRequest, LeaseRevokeRequest};
-use kv_gateway::service::{kv, lease};
 
 /// The highest term that can be imported. A member that starts empty rejects terms above 2^32 as implausible.
 const MAX_TERM: u64 = 1 << 31;

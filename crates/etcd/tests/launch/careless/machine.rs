@@ -7,7 +7,7 @@ use std::{fs, mem, thread};
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{PutRequest, RangeRequest};
-use kvstore_support::local_cluster::TIMEOUT;
+use kvstore_local_cluster::TIMEOUT;
 use rustix::process::Signal;
 use serde_json::Value;
 use testkit::grpc_client::{ClientLimits, GrpcClient};

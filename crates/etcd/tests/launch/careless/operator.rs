@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{MemberAddRequest, MemberListRequest, MemberRemoveRequest, MemberUpdateRequest};
-use kvstore_support::local_cluster::TIMEOUT;
+use kvstore_local_cluster::TIMEOUT;
 use rustix::process::Signal;
 use testkit::grpc_client::GrpcClient;
 

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use kvstore_support::local_cluster::TIMEOUT;
+use kvstore_local_cluster::TIMEOUT;
 use rustix::process::Signal;
 use testkit::setup::eventually;
 

@@ -22,7 +22,6 @@ use h2::{Reason, RecvStream};
 use http::StatusCode;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::{Caller, Certified};
-use kvstore_support::http1;
 
 use self::authority::AuthorityFilter;
 use self::bandwidth::{BANDWIDTH_PING, DelayedPing};
@@ -227,7 +226,7 @@ impl Protocol for GrpcProtocol {
         self.calls.pause_requests(call, is_paused);
     }
 
-    fn send_page(&mut self, _: http1::Response) {
+    fn send_page(&mut self, _: kvstore_http::Response) {
         unreachable!("pages are requested only over HTTP/1.1");
     }
 

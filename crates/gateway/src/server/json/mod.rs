@@ -9,17 +9,16 @@ use std::time::Duration;
 use bytes::BytesMut;
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::{Caller, Certified};
-use kvstore_core::wire::client::users::Secret;
-use kvstore_support::http1::{self, Body, Head, Responder};
+use kvstore_http::{Body, Head, Responder};
+use kvstore_protocol::client::users::Secret;
 
 use self::splitter::Splitter;
 use super::limits::{CALL_OVERHEAD_BYTES, CALL_UNSENT_BYTES, MAX_HEAD_BYTES, REQUEST_TIMEOUT, RequestLimit};
 use super::metrics::{CANCELLED, CallTimer};
-use super::node_connections;
 use super::pages::Page;
 use super::pieces::Pieces;
 use super::protocol::{Event, Protocol, Shared};
-use super::routes;
+use super::{node_connections, routes};
 use crate::api::{Code, Method, Response, Status};
 use crate::call::{CallHead, Encoding, Input, SharedResponse};
 
@@ -31,7 +30,7 @@ enum Target {
     Call(Method),
     Page(Page),
     /// Nothing that exists or is allowed. The reply follows the body, so that the connection stays usable.
-    Rejected(http1::Response),
+    Rejected(kvstore_http::Response),
 }
 
 /// One request and its response.
@@ -50,7 +49,7 @@ struct Exchange {
     /// The size of a unary request that the service works on, in bytes.
     in_flight_bytes: usize,
     /// The response to a unary call, until the call is finished.
-    reply: Option<http1::Response>,
+    reply: Option<kvstore_http::Response>,
     /// The same for a large range.
     pieces: Option<Box<Pieces>>,
     is_paused: bool,
@@ -104,7 +103,7 @@ impl JsonProtocol {
     }
 
     /// Starts the next exchange if its head has arrived. Returns the head of a call.
-    fn begin(&mut self, now: Instant) -> Result<Option<CallHead>, http1::Response> {
+    fn begin(&mut self, now: Instant) -> Result<Option<CallHead>, kvstore_http::Response> {
         if self.input.is_empty() {
             self.input = BytesMut::new(); // An idle connection keeps no buffer.
             return Ok(None);
@@ -112,7 +111,7 @@ impl JsonProtocol {
         let may_be_view = self.shared.node_connections.is_some() && self.input.starts_with(b"GET /");
         let whole_input = may_be_view.then(|| self.input.clone());
         let Some(head) = Head::take(&mut self.input)? else {
-            return self.await_rest(now).map(|()| None).map_err(|_| http1::Response::plain(408));
+            return self.await_rest(now).map(|()| None).map_err(|_| kvstore_http::Response::plain(408));
         };
         if whole_input.is_some() && self.may_pass_to_node(&head) {
             self.input_for_node = whole_input;
@@ -141,7 +140,7 @@ impl JsonProtocol {
         let limit = self.shared.request_limit.json_bytes() as u64;
         let is_too_large = matches!(head.body, Body::Length(length) if length > limit);
         if head.expects_continue && !is_too_large {
-            self.output.extend_from_slice(http1::CONTINUE);
+            self.output.extend_from_slice(kvstore_http::CONTINUE);
         }
         self.exchange = Some(Exchange {
             number: self.next_number,
@@ -192,7 +191,7 @@ impl JsonProtocol {
         }
         self.check_host(head)?;
         let page = Page::at(head);
-        let rejected = |status| Ok(Target::Rejected(http1::Response::plain(status)));
+        let rejected = |status| Ok(Target::Rejected(kvstore_http::Response::plain(status)));
         let method = routes::json_method(&head.path);
         match (head.method.as_str(), page, method) {
             ("GET" | "HEAD", Some(page), _) => Ok(Target::Page(page)),
@@ -385,10 +384,10 @@ impl Protocol for JsonProtocol {
                 match self.begin(now) {
                     Ok(Some(head)) => return Some(Event::Call(self.next_number - 1, Input::Opened(head))),
                     Ok(None) => {}
-                    Err(rejection @ http1::Response { status, .. }) => {
+                    Err(rejection @ kvstore_http::Response { status, .. }) => {
                         Responder::LAST.respond(&rejection, &[], &mut self.output);
                         self.rejection =
-                            Some(format!("invalid HTTP/1.1: {status} {}", http1::reason(status)));
+                            Some(format!("invalid HTTP/1.1: {status} {}", kvstore_http::reason(status)));
                         self.is_closed = true;
                     }
                 }
@@ -495,7 +494,7 @@ impl Protocol for JsonProtocol {
         self.input_for_node.take()
     }
 
-    fn send_page(&mut self, reply: http1::Response) {
+    fn send_page(&mut self, reply: kvstore_http::Response) {
         self.exchange.as_mut().expect("a page was requested").reply = Some(reply);
         self.end(None);
     }

@@ -1,6 +1,6 @@
 //! Writes the bodies of JSON responses, in the forms that etcd sends.
 
-use kvstore_support::http1::{self, Responder};
+use kvstore_http::Responder;
 use serde::Serialize;
 
 use crate::api::{Event, Response, Status, WatchResponse};
@@ -46,7 +46,7 @@ pub(super) fn end_stream(mut responder: Responder, error: Option<&Status>, out: 
     let status = error.map_or(200, |error| error.code.http_status());
     begin_stream(&mut responder, status, out);
     if let Some(Status { code, message }) = error {
-        let (message, reason) = (quote(message), http1::reason(status));
+        let (message, reason) = (quote(message), kvstore_http::reason(status));
         let codes = format!(r#""grpc_code":{},"http_code":{status}"#, code.0);
         let body = format!(r#"{{"error":{{{codes},"message":{message},"http_status":"{reason}"}}}}"#);
         chunk(responder, body.into_bytes(), out);
@@ -61,14 +61,14 @@ fn chunk(responder: Responder, mut message: Vec<u8>, out: &mut Vec<u8>) {
 }
 
 /// Returns the reply to a unary call that succeeded.
-pub(super) fn success(response: &Response) -> http1::Response {
-    http1::Response::json(200, to_json(response))
+pub(super) fn success(response: &Response) -> kvstore_http::Response {
+    kvstore_http::Response::json(200, to_json(response))
 }
 
 /// Returns the reply to a call that failed. Patroni 3.0 reads `error`, and newer clients read `message`.
-pub(super) fn failure(Status { code, message }: &Status) -> http1::Response {
+pub(super) fn failure(Status { code, message }: &Status) -> kvstore_http::Response {
     let message = quote(message);
-    http1::Response::json(
+    kvstore_http::Response::json(
         code.http_status(),
         format!(r#"{{"error":{message},"code":{},"message":{message}}}"#, code.0),
     )

@@ -13,8 +13,8 @@ mod tests;
 
 use bytes::Bytes;
 use kvstore_client::{LogIndex, NodeId};
-use kvstore_core::wire::client::Roster;
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
+use kvstore_protocol::client::Roster;
 use prost::Message;
 
 pub(super) use self::change::Change;

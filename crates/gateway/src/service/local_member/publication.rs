@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use kvstore_client::nonblocking::{DEFAULT_TIMEOUT, Instant, Proof, RequestBody, Requester, ResponseBody};
 use kvstore_client::{Error, Rejection};
-use kvstore_core::wire::client::Operation;
-use kvstore_core::wire::client::users::ROOT;
 use kvstore_core::wire::entry::MAX_METADATA_BYTES;
+use kvstore_protocol::client::Operation;
+use kvstore_protocol::client::users::ROOT;
 use prost::Message;
 
 use super::{Change, LocalMember, MAX_PEER_URL_BYTES};

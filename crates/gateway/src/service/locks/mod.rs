@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvstore_client::nonblocking::Instant;
-use kvstore_core::wire::client::users::ROOT;
+use kvstore_protocol::client::users::ROOT;
 
 use self::recipe::{Next, Recipe};
 use super::Turn;

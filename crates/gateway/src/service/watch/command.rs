@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kvstore_client::{KeyRange, Revision};
 use kvstore_core::wire::MAX_KEY_BYTES;
-use kvstore_core::wire::client::MAX_BOUND_BYTES;
+use kvstore_protocol::client::MAX_BOUND_BYTES;
 
 use crate::api::{FilterType, Status, WatchCreateRequest, WatchRequest};
 use crate::call::EventFilter;

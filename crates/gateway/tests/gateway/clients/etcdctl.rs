@@ -7,7 +7,7 @@ use kv_gateway::api::{
     CampaignRequest, LeaseGrantRequest, LockRequest, RangeRequest, ResignRequest, UnlockRequest,
     WatchCreateRequest, WatchRequest,
 };
-use kvstore_support::local_cluster::Cluster;
+use kvstore_local_cluster::Cluster;
 use rustix::process::Signal;
 use serde_json::Value;
 use testkit::require_program;

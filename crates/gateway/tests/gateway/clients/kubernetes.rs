@@ -5,13 +5,12 @@
 //! three freezes over ten minutes, which is long enough for kube-apiserver to compare its caches with the
 //! store.
 
-use std::env;
-use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::{env, fs};
 
 use anyhow::{Result, ensure};
-use kvstore_support::local_cluster::{Cluster, free_ports};
+use kvstore_local_cluster::{Cluster, free_ports};
 use testkit::kubernetes::{TOKEN, apiserver_command};
 use testkit::require_program;
 use testkit::setup::{run, running};

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{MemberListRequest, RangeRequest, ResponseHeader};
-use kvstore_support::local_cluster::{Port, free_ports};
+use kvstore_local_cluster::{Port, free_ports};
 use rustix::process::{Signal, getuid};
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::Rpc;
-use kvstore_support::local_cluster::TIMEOUT;
+use kvstore_local_cluster::TIMEOUT;
 use serde::Serialize;
 use serde_json::{Value, json};
 use testkit::grpc_client::GrpcClient;

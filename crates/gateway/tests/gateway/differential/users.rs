@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use kv_gateway::api::{Code, Method, Request, Status};
-use kvstore_support::local_cluster::Cluster;
+use kvstore_local_cluster::Cluster;
 use serde_json::{Value, json};
 use testkit::setup::{CALM, bootstrapped_with};
 

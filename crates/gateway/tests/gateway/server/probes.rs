@@ -8,8 +8,8 @@ use kv_gateway::api::{
     Code, HealthCheckRequest, HealthWatchRequest, PutRequest, RangeRequest, ServingStatus, Status,
 };
 use kv_gateway::server::limits::MAX_PROBE_CONNECTIONS;
-use kvstore_support::http1::MAX_HEAD_BYTES;
-use kvstore_support::local_cluster::{Cluster, Port, TIMEOUT, free_ports};
+use kvstore_http::MAX_HEAD_BYTES;
+use kvstore_local_cluster::{Cluster, Port, TIMEOUT, free_ports};
 use rustix::process::{Signal, kill_process};
 use testkit::grpc_client::GrpcClient;
 use testkit::setup::{self, eventually};

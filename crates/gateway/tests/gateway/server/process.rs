@@ -10,7 +10,7 @@ use kv_gateway::api::{
 };
 use kv_gateway::server::limits::{CONNECTION_UNSENT_BYTES, OVER_BUDGET_GRACE, READING_BYTES, READING_TIME};
 use kvstore_client::unstable::Admin;
-use kvstore_core::wire::client::Operation;
+use kvstore_protocol::client::Operation;
 use rustix::process::{Signal, kill_process};
 use testkit::setup;
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use kv_gateway::api::{
     KeyValue, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
 };
-use kvstore_support::local_cluster::Cluster;
+use kvstore_local_cluster::Cluster;
 use rustix::process::Signal;
 use testkit::grpc_client::GrpcClient;
 use testkit::setup::bootstrapped;

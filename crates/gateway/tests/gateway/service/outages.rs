@@ -9,7 +9,7 @@ use kv_gateway::api::{
     Code, HashRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, LockRequest, MemberListRequest,
     PutRequest, RangeRequest, Status, StatusRequest,
 };
-use kvstore_support::local_cluster::Cluster;
+use kvstore_local_cluster::Cluster;
 use testkit::grpc_client::GrpcClient;
 use testkit::mesh::{LinkConditions, Mesh};
 use testkit::setup::{bootstrapped, eventually, kv, program, run, running, stop};

@@ -10,7 +10,7 @@ use std::net::TcpStream;
 
 use anyhow::Result;
 use kv_gateway::api::Status;
-use kvstore_support::local_cluster::Cluster;
+use kvstore_local_cluster::Cluster;
 use testkit::setup::{CALM, bootstrapped_with};
 
 use crate::harness::Gateway;

@@ -8,7 +8,7 @@ use std::{fs, thread};
 
 use anyhow::Result;
 use kv_gateway::api::{Method, Status};
-use kvstore_support::local_cluster::{Cluster, free_ports};
+use kvstore_local_cluster::{Cluster, free_ports};
 use rustix::process::Signal;
 use serde_json::json;
 use testkit::grpc_client::GrpcClient;

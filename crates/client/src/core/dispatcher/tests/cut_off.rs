@@ -1,6 +1,6 @@
 //! Tests of reads while the first endpoint cannot serve them.
 
-use kvstore_core::wire::client::{HistoryInfo, QuotaStatus};
+use kvstore_protocol::client::{HistoryInfo, QuotaStatus};
 
 use super::*;
 
@@ -52,7 +52,7 @@ fn reads_avoid_an_endpoint_without_a_leader_until_it_has_one_again() {
 #[test]
 fn new_watch_avoids_an_endpoint_without_a_leader() {
     let mut script = Script::with_first_endpoint_cut_off();
-    script.dispatcher.watch(kvstore_core::wire::client::KeyRange::prefix("k"), WatchOptions::default(), None);
+    script.dispatcher.watch(kvstore_protocol::client::KeyRange::prefix("k"), WatchOptions::default(), None);
     assert!(script.pull().starts_with("ask b, wait"));
 }
 

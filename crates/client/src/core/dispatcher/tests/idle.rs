@@ -1,6 +1,6 @@
 //! Tests of clients that have not written for a long time.
 
-use kvstore_core::wire::client::SESSION_GRACE;
+use kvstore_protocol::client::SESSION_GRACE;
 
 use super::*;
 

@@ -3,7 +3,7 @@
 //! A lease that expires deletes its key. No time passes here, so the contender must notice that without a renewal.
 
 use kvstore_core::types::LeaseId;
-use kvstore_core::wire::client::{
+use kvstore_protocol::client::{
     Compare, CompareTarget, Event, EventKind, KeyValue, Op, OpResult, RangeResult, StoreError, Txn, TxnResult,
 };
 

@@ -1,6 +1,6 @@
 //! Tests of the timing of logins.
 
-use kvstore_core::wire::client::users::{AuthError, Secret};
+use kvstore_protocol::client::users::{AuthError, Secret};
 
 use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kvstore_core::wire::client::SESSION_WINDOW;
+use kvstore_protocol::client::SESSION_WINDOW;
 
 use super::*;
 

@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use kvstore_core::types::{ClientId, ClientName, ClusterId, ClusterTime, LogIndex, NodeId, Sequence, Term};
-use kvstore_core::wire::client::Outcome;
-use kvstore_core::wire::hello::{Reject, RejectReason};
+use kvstore_protocol::client::Outcome;
+use kvstore_protocol::hello::{Reject, RejectReason};
 
 use super::*;
 use crate::core::error::UnknownReason;

@@ -1,7 +1,7 @@
 //! Tests of which node a dispatcher tries, when it drops a connection, and when it closes its ephemeral
 //! dispatcher.
 
-use kvstore_core::wire::client::ExportStep;
+use kvstore_protocol::client::ExportStep;
 
 use super::*;
 use crate::core::{ConnectFailure, Rejection};
@@ -92,7 +92,7 @@ fn revocation_during_a_write_makes_its_outcome_unknown() {
 #[test]
 fn backup_continues_only_on_its_node_and_fails_early_if_that_is_dead() {
     let mut script = with_export_begun();
-    let export = kvstore_core::wire::client::ExportId { node: NodeId(1), index: LogIndex(7), number: 0 };
+    let export = kvstore_protocol::client::ExportId { node: NodeId(1), index: LogIndex(7), number: 0 };
     script.respond(A, 7, ResponseBody::ExportChunk { export, remaining_bytes: 90, chunk: vec![0; 9].into() });
     script.done();
     let body = RequestBody::Export(ExportStep::Read { export, offset: 9 });

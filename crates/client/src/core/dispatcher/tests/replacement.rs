@@ -1,6 +1,6 @@
 //! Tests of the rule that decides when another cluster has replaced the dispatcher's cluster.
 
-use kvstore_core::wire::client::KeyRange;
+use kvstore_protocol::client::KeyRange;
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Tests of a client whose connections share a link of limited bandwidth.
 
 use kvstore_core::types::LeaseId;
-use kvstore_core::wire::client::{MemberList, SeenMembers};
+use kvstore_protocol::client::{MemberList, SeenMembers};
 
 use super::*;
 

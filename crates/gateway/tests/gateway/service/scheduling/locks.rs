@@ -43,7 +43,7 @@ impl Fixture {
     }
 
     fn gauge(&self, name: &str) -> usize {
-        let mut page = kvstore_support::Exposition::new("");
+        let mut page = kvstore_process::Exposition::new("");
         self.service.write_metrics(self.clock.now(), &mut page);
         let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok();
         page.finish().lines().find_map(value).expect("the gauge exists")

@@ -1,0 +1,377 @@
+//! Writes, the log commands that carry them, and their outcomes.
+//!
+//! These encodings are also stored on disk: commands in log entries, and outcomes as a session's cached
+//! results.
+
+use bytes::Bytes;
+use kvstore_core::time::Duration;
+use kvstore_core::types::account::{Account, Caller};
+use kvstore_core::types::{ClientId, ClusterTime, LeaseId, Revision, Sequence};
+use kvstore_core::wire::codec::Writer;
+use kvstore_core::wire::layout::{UpTo, formats, layout, to_bytes};
+
+use super::legacy_move::FollowStep;
+use super::range::detach;
+use super::store_error::StoreError;
+use super::txn::{Txn, TxnResult};
+use super::users::{Author, Grant, UserChange, UserCommand};
+use crate::limited_fields::{Key, Value};
+
+/// The maximum number of bytes of the current value that a failed compare-and-set returns.
+pub const MAX_MISMATCH_BYTES: usize = 1 << 10;
+/// The longest prefix in a [`Command::RestrictedWrite`], in bytes.
+const MAX_PREFIX_BYTES: usize = 4096;
+
+/// The number of write results that a session keeps. A client must not send a sequence number that is this far
+/// or further above one whose result it still needs.
+pub const SESSION_WINDOW: usize = 256;
+/// How long an ephemeral session lives after its last write, in cluster time, unless it is evicted.
+pub const SESSION_LIFETIME: Duration = Duration::from_secs(600);
+/// How long a new ephemeral id can open a session, and how long a session is safe from eviction after its last
+/// write, in cluster time.
+pub const SESSION_GRACE: Duration = Duration::from_secs(30);
+
+/// A write operation, with the client id and sequence number that ensure it is applied only once.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Write {
+    /// The session that this write belongs to.
+    pub client: ClientId,
+    /// The write's number within its session. A retry uses the same number.
+    pub sequence: Sequence,
+    /// The client has received the responses to all its writes below this number, so their cached results can
+    /// be dropped. Zero acknowledges nothing.
+    pub acknowledged: Sequence,
+    /// The change to apply.
+    pub operation: Operation,
+}
+
+/// A change to the replicated state. `Put`, `Delete` and `CompareAndSet` are short forms of transactions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// Sets a key's value, creating the key if needed.
+    Put {
+        /// The key to set, 1 byte to 4 KiB.
+        key: Bytes,
+        /// The new value, at most 10 MiB.
+        value: Bytes,
+    },
+    /// Removes a key and its value.
+    Delete {
+        /// The key to remove.
+        key: Bytes,
+    },
+    /// Sets a key only if its current value equals `expected`.
+    CompareAndSet {
+        /// The key to compare and set.
+        key: Bytes,
+        /// The required current value, or `None` if the key must be absent.
+        expected: Option<Bytes>,
+        /// The value to store if the comparison succeeds.
+        new: Bytes,
+    },
+    /// Closes a session, either another client's or the writer's own.
+    CloseSession {
+        /// The id of the session to close.
+        client: ClientId,
+    },
+    /// Runs a transaction.
+    Txn(Txn),
+    /// Creates a lease.
+    GrantLease {
+        /// The id of the new lease, or [`LeaseId::NONE`] to let the cluster pick one.
+        id: LeaseId,
+        /// How long the lease lives after its grant and after each renewal, in milliseconds.
+        ttl_ms: u64,
+        /// The caller of a proxy whose share the lease uses, within the share of the write's sender. A proxy cannot
+        /// count its callers' leases itself, because they outlive it and expire without notice.
+        caller: Caller,
+    },
+    /// Ends a lease and deletes its keys in one revision.
+    RevokeLease {
+        /// The lease to end.
+        id: LeaseId,
+    },
+    /// Drops the history below a revision.
+    Compact {
+        /// The oldest revision that can still be read or watched afterwards.
+        revision: Revision,
+    },
+    /// Sets how long a revision stays in the history after the next one, unless its space is needed earlier.
+    SetHistoryAge {
+        /// The new limit, in milliseconds of cluster time.
+        max_age_ms: u64,
+    },
+    /// Sets a size above which the oldest revisions are dropped from the history, even below the quota.
+    SetHistoryLimit {
+        /// The new limit, in bytes.
+        max_bytes: u64,
+    },
+    /// Sets the maximum number of leases. Existing leases stay, even if there are more.
+    SetLeaseLimit {
+        /// The new limit.
+        max_leases: u64,
+    },
+    /// Changes the users, the roles, or whether authentication is on.
+    ChangeUsers(Box<UserChange>),
+    /// A step of a live move by release 0.1. Nodes apply it from old logs, and reject it in a request.
+    Follow {
+        /// The sender's random number. See [`Following::owner`](super::Following::owner).
+        owner: u64,
+        /// The change.
+        step: FollowStep,
+    },
+}
+
+/// The result of applying a write. Negative results are also cached and returned again for retries.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The operation took effect.
+    Done,
+    /// The key to delete or the session to close did not exist.
+    NotFound,
+    /// A compare-and-set found a different value than expected, and changed nothing.
+    Mismatch {
+        /// The current value, truncated to 1 KiB, or `None` if the key is absent.
+        current: Option<Bytes>,
+        /// Whether `current` is only a prefix of the value.
+        truncated: bool,
+    },
+    /// The transaction was applied, with these results.
+    Txn(TxnResult),
+    /// The transaction was applied, but its pairs exceed a response, take too long to compute, or are no longer
+    /// in the history. This outline has its branches and its numbers of deleted keys, but no pairs and no counts
+    /// of ranges. The client reads those with [`RequestBody::ResultPage`](super::RequestBody::ResultPage).
+    Outline(TxnResult),
+    /// The lease was created.
+    LeaseGranted {
+        /// The id of the new lease.
+        id: LeaseId,
+        /// The lease's TTL, in milliseconds.
+        ttl_ms: u64,
+    },
+    /// The write failed when it was applied, and changed nothing.
+    Failed(StoreError),
+}
+
+/// The buffer space reserved for an encoded write in addition to its key and values. The buffer grows if a
+/// long client name does not fit.
+const USUAL_OVERHEAD_BYTES: usize = 64;
+
+/// A state machine command, carried in a log entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Command {
+    /// A write from a plain-text client.
+    Write(Write),
+    /// A write from a client with a certificate. The leader adds the client's account (a hash of its name),
+    /// so that every node counts the session against the same user's limit.
+    AuthenticatedWrite(Account, Write),
+    /// A write that attaches a key to a lease or revokes a lease, from a client that may write
+    /// only keys with these prefixes. Every node checks the lease's keys against them when it applies the write.
+    /// Only old logs have this command, from the time when certificates carried permissions.
+    RestrictedWrite(Account, Vec<Bytes>, Write),
+    /// A write that names its user, whose permissions every node checks when it applies the write. The prefixes are
+    /// those of a `RestrictedWrite`, so new entries have none.
+    UserWrite(Account, Author, Option<Vec<Bytes>>, Write),
+    /// Changes the tokens, or the root password.
+    Users(UserCommand),
+    /// Removes the ephemeral sessions and the tokens that have expired as of this entry's timestamp.
+    ExpireSessions,
+    /// Restarts the TTL of each of these leases at this entry's timestamp.
+    RenewLeases(Vec<LeaseId>),
+    /// Ends the lease with the earliest deadline, if that is before this entry's timestamp. The leader also
+    /// uses this command just to log a timestamp.
+    ExpireLeases,
+    /// Acts like `ExpireLeases`, but spares a lease unless its deadline is also before the given time. The leader uses
+    /// it while commits are slow, from cluster version 0.2 on.
+    ExpireLeasesBefore(ClusterTime),
+    /// Sets the limits on stored data. The leader derives them from the voters' memory and disks.
+    SetStorageLimits(StorageLimits),
+}
+
+/// The limits on the stored data of a cluster, in bytes. `u64::MAX` means that there is none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StorageLimits {
+    /// The size up to which writes may grow the keys, values and leases. The history gets what is left.
+    pub quota_bytes: u64,
+    /// A further limit on the history, while a voter is low on disk space or memory.
+    pub history_bytes: u64,
+}
+
+impl StorageLimits {
+    /// The limits of a new cluster, until its first leader has set them.
+    pub const NONE: Self = Self { quota_bytes: u64::MAX, history_bytes: u64::MAX };
+}
+
+layout! { struct StorageLimits { quota_bytes, history_bytes } }
+layout! { struct Write { client, sequence, acknowledged, operation } }
+
+impl Operation {
+    /// Returns the operation that creates a lease which lives for `ttl_ms` milliseconds after each renewal. If
+    /// `id` is [`LeaseId::NONE`], the cluster picks the id.
+    #[must_use]
+    pub fn grant_lease(id: LeaseId, ttl_ms: u64) -> Self {
+        Self::GrantLease { id, ttl_ms, caller: Caller::NONE }
+    }
+
+    /// Returns the key of a put, delete or compare-and-set, or `None` for any other operation.
+    #[must_use]
+    pub fn key(&self) -> Option<&Bytes> {
+        match self {
+            Operation::Put { key, .. } | Operation::Delete { key } | Operation::CompareAndSet { key, .. } => {
+                Some(key)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns whether `outcome` shows that this operation changed a key, and so created a revision.
+    #[must_use]
+    pub fn changed_key(&self, outcome: &Outcome) -> bool {
+        match outcome {
+            Outcome::Done => self.key().is_some(),
+            Outcome::Txn(result) | Outcome::Outline(result) => result.changed_key(),
+            _ => false,
+        }
+    }
+
+    /// Returns the total size of the key and values, in bytes.
+    #[must_use]
+    pub fn payload_bytes(&self) -> usize {
+        match self {
+            Operation::Put { key, value } => key.len() + value.len(),
+            Operation::Delete { key } => key.len(),
+            Operation::CompareAndSet { key, expected, new } => {
+                key.len() + expected.as_ref().map_or(0, Bytes::len) + new.len()
+            }
+            Operation::Txn(txn) => txn.payload_bytes(),
+            Operation::ChangeUsers(change) => to_bytes(change).len(),
+            Operation::Follow { .. }
+            | Operation::CloseSession { .. }
+            | Operation::GrantLease { .. }
+            | Operation::RevokeLease { .. }
+            | Operation::Compact { .. }
+            | Operation::SetHistoryLimit { .. }
+            | Operation::SetHistoryAge { .. }
+            | Operation::SetLeaseLimit { .. } => 0,
+        }
+    }
+
+    pub(super) fn detach(&mut self) {
+        match self {
+            Operation::Put { key, value } => [key, value].into_iter().for_each(detach),
+            Operation::Delete { key } => detach(key),
+            Operation::CompareAndSet { key, expected, new } => {
+                [key, new].into_iter().chain(expected).for_each(detach);
+            }
+            Operation::Txn(txn) => txn.detach(),
+            Operation::ChangeUsers(change) => {
+                if let UserChange::Grant(_, Grant { keys, .. }) | UserChange::Revoke(_, keys) = &mut **change
+                {
+                    keys.detach();
+                }
+            }
+            Operation::Follow { .. }
+            | Operation::CloseSession { .. }
+            | Operation::GrantLease { .. }
+            | Operation::RevokeLease { .. }
+            | Operation::Compact { .. }
+            | Operation::SetHistoryLimit { .. }
+            | Operation::SetHistoryAge { .. }
+            | Operation::SetLeaseLimit { .. } => {}
+        }
+    }
+}
+
+layout! {
+    enum Operation "operation" {
+        1 => Put { key: Key, value: Value },
+        2 => Delete { key: Key },
+        3 => CompareAndSet { key: Key, expected: Option<Value>, new: Value },
+        4 => CloseSession { client },
+        5 => Txn(txn),
+        6 => GrantLease { id, ttl_ms, caller },
+        7 => RevokeLease { id },
+        8 => Compact { revision },
+        9 => SetHistoryLimit { max_bytes },
+        10 => SetLeaseLimit { max_leases },
+        11 => SetHistoryAge { max_age_ms },
+        12 => Follow { owner, step },
+        13 => ChangeUsers(change),
+    }
+}
+formats! { part Operation }
+
+impl Command {
+    /// Returns the command for a write that `account` sent.
+    #[must_use]
+    pub fn write(account: Account, write: Write) -> Self {
+        match account {
+            Account::ANONYMOUS => Self::Write(write),
+            _ => Self::AuthenticatedWrite(account, write),
+        }
+    }
+
+    /// Returns the command for a write by `author` that `account` sent.
+    #[must_use]
+    pub fn write_from(account: Account, author: Author, write: Write) -> Self {
+        match author {
+            Author::Anonymous => Self::write(account, write),
+            _ => Self::UserWrite(account, author, None, write),
+        }
+    }
+
+    /// Returns the write in this command, if it is one.
+    #[must_use]
+    pub fn as_write(&self) -> Option<&Write> {
+        match self {
+            Self::Write(write)
+            | Self::AuthenticatedWrite(_, write)
+            | Self::RestrictedWrite(_, _, write)
+            | Self::UserWrite(.., write) => Some(write),
+            Self::ExpireSessions
+            | Self::Users(_)
+            | Self::RenewLeases(_)
+            | Self::ExpireLeases
+            | Self::ExpireLeasesBefore(_)
+            | Self::SetStorageLimits(_) => None,
+        }
+    }
+
+    /// Encodes the command as the payload of a log entry.
+    #[must_use]
+    pub fn to_bytes(&self) -> Bytes {
+        let payload_bytes = self.as_write().map_or(0, |write| write.operation.payload_bytes());
+        let mut out = Writer::with_capacity(USUAL_OVERHEAD_BYTES + payload_bytes);
+        self.encode(&mut out);
+        out.into_bytes()
+    }
+}
+
+layout! {
+    enum Command "command" {
+        1 => Write(write),
+        3 => ExpireSessions,
+        5 => AuthenticatedWrite(account, write),
+        6 => RenewLeases(ids),
+        7 => ExpireLeases,
+        8 => RestrictedWrite(account, prefixes: Vec<UpTo<MAX_PREFIX_BYTES>>, write),
+        9 => SetStorageLimits(limits),
+        10 => ExpireLeasesBefore(time),
+        11 => UserWrite(account, author, prefixes: Option<Vec<UpTo<MAX_PREFIX_BYTES>>>, write),
+        12 => Users(command),
+    }
+}
+formats! { whole Command }
+
+layout! {
+    enum Outcome "outcome" {
+        0 => Done,
+        1 => NotFound,
+        2 => Mismatch { current: Option<UpTo<MAX_MISMATCH_BYTES>>, truncated },
+        3 => Txn(result),
+        4 => Outline(result),
+        5 => LeaseGranted { id, ttl_ms },
+        6 => Failed(error),
+    }
+}
+formats! { part Outcome }

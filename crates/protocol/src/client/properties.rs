@@ -1,0 +1,243 @@
+//! The properties of each request and each write operation. The node, the client and the gateway all look them
+//! up here. The tables have no wildcard arm, so a new variant does not compile until it has a row.
+
+use bytes::Bytes;
+use kvstore_core::types::LeaseId;
+
+use super::users::UserQuery;
+use super::{ExportStep, KeyRange, Operation, Range, RequestBody, ResponseBody, Txn, Write};
+
+/// Which nodes can serve a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Route {
+    /// Only the leader. Other nodes redirect the client, or hold the request until they know a leader.
+    Leader,
+    /// Any node. The client tries them in order of preference, starting with the caller's endpoints.
+    Any,
+    /// Only the endpoints that the caller gave, because the request asks for a node's local state.
+    Given,
+}
+
+/// When a node executes a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Timing {
+    /// As soon as it arrives.
+    Now,
+    /// Once the node has applied a read index, which makes the request linearizable.
+    Read,
+    /// With the turn's other reads, but without a read index.
+    Stale,
+    /// After the node has read its clock again, because a TTL must not start before the request arrived.
+    Clock,
+}
+
+/// A property that only some requests have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flag {
+    /// It reads keys or leases, so it fails on the data of an unfinished live move.
+    Keys,
+    /// A [`RequestBody::Limited`] may contain it.
+    Limitable,
+    /// It changes the cluster, so a caller that gets no response must be told that the outcome is unknown.
+    Changes,
+    /// A node may work on it for a long time.
+    Slow,
+    /// Even a node that has not joined a cluster serves it.
+    Unjoined,
+    /// It gets no response.
+    OneWay,
+    /// A follower never relays it, because a leader of version 0.1.0 could not decode it and would close their link.
+    Direct,
+    /// It needs a cluster version that has users.
+    NeedsUsers,
+}
+
+/// What a request is about. This decides its permission, its size, its cost and its label in the metrics.
+#[derive(Clone, Copy, Debug)]
+pub enum Subject<'a> {
+    /// A write, with its id.
+    Write(&'a Write),
+    /// A read of one key.
+    Key(&'a Bytes),
+    /// The first page of a range.
+    Range(&'a Range),
+    /// A later page of a range, or a page of a transaction's results.
+    Page(&'a Range),
+    /// A transaction that only reads.
+    Txn(&'a Txn),
+    /// A new watch of these keys.
+    Watch(&'a KeyRange),
+    /// A lease, and the key from which to list its keys, if any.
+    Lease(&'a LeaseId, &'a Option<Bytes>),
+    /// The list of all leases.
+    Leases,
+    /// The renewal of a lease.
+    Renewal(&'a LeaseId),
+    /// A read of the users and roles.
+    Users(&'a UserQuery),
+    /// The state of the cluster, or the watches that the connection was already permitted to create.
+    Status,
+    /// The administration of the cluster.
+    Admin,
+}
+
+impl Subject<'_> {
+    /// Returns the total size of the keys and values, in bytes.
+    pub fn payload_bytes(self) -> usize {
+        match self {
+            Self::Write(write) => write.operation.payload_bytes(),
+            Self::Key(key) | Self::Lease(_, Some(key)) => key.len(),
+            Self::Range(Range { keys, .. }) | Self::Page(Range { keys, .. }) | Self::Watch(keys) => {
+                keys.payload_bytes()
+            }
+            Self::Txn(txn) => txn.payload_bytes(),
+            Self::Lease(_, None)
+            | Self::Leases
+            | Self::Renewal(_)
+            | Self::Users(_)
+            | Self::Status
+            | Self::Admin => 0,
+        }
+    }
+}
+
+/// One row of the table of requests.
+#[derive(Clone, Copy, Debug)]
+pub struct Properties<'a> {
+    /// Which nodes serve the request.
+    pub route: Route,
+    /// What the request waits for.
+    pub timing: Timing,
+    flags: &'static [Flag],
+    /// What the request is about.
+    pub subject: Subject<'a>,
+}
+
+impl RequestBody {
+    /// Returns the properties of this request, or of the request that it wraps.
+    #[rustfmt::skip]
+    pub fn properties(&self) -> Properties<'_> {
+        use {Effect::{OnUsers, StartsTtl}, Flag::*, RequestBody as R, Route::*, Subject::*, Timing::*};
+        let (route, timing, flags, subject): (_, _, &[Flag], _) = match self {
+            R::Write(w) if w.operation.has(StartsTtl) => (Leader, Clock, &[Changes],          Write(w)),
+            R::Write(w) if w.operation.has(OnUsers)   => (Leader, Now,   &[Changes, NeedsUsers], Write(w)),
+            R::Write(w)                               => (Leader, Now,   &[Changes],          Write(w)),
+            R::Get { key, stale: false }              => (Any,    Read,  &[Keys, Limitable],  Key(key)),
+            R::Get { key, stale: true }               => (Given,  Stale, &[Keys, Limitable],  Key(key)),
+            R::Range { range, stale: false }          => (Any,    Read,  &[Keys, Limitable],  Range(range)),
+            R::Range { range, stale: true }           => (Given,  Stale, &[Keys, Limitable],  Range(range)),
+            R::ResultPage { range, stale: false }     => (Any,    Read,  &[Keys, Limitable],  Page(range)),
+            R::ResultPage { range, stale: true }      => (Given,  Stale, &[Keys, Limitable],  Page(range)),
+            R::Read { txn, stale: false }             => (Any,    Read,  &[Keys, Limitable],  Txn(txn)),
+            R::Read { txn, stale: true }              => (Given,  Stale, &[Keys, Limitable],  Txn(txn)),
+            R::Watch { keys, .. }                     => (Any,    Read,  &[Keys],             Watch(keys)),
+            R::WatchCredit { .. }                     => (Any,    Now,   &[Unjoined, OneWay], Status),
+            R::CancelWatch { .. }                     => (Any,    Now,   &[Unjoined, OneWay], Status),
+            R::WatchProgress                          => (Any,    Now,   &[Unjoined],         Status),
+            // A renewal is harmless to repeat, so its outcome does not matter to a caller that has given up.
+            R::RenewLease { id }                      => (Leader, Clock, &[],                 Renewal(id)),
+            // Only the leader's cluster clock is running, so only the leader knows a lease's remaining time.
+            R::LeaseInfo { id, keys_from: key }       => (Leader, Read,  &[Keys, Limitable],  Lease(id, key)),
+            R::ListLeases                             => (Any,    Read,  &[Keys, Limitable],  Leases),
+            R::Status | R::Warnings                   => (Given,  Now,   &[Unjoined],         Status),
+            R::History                                => (Any,    Read,  &[],                 Status),
+            R::Members                                => (Leader, Now,   &[],                 Status),
+            R::Roster { stale: false }                => (Leader, Read,  &[Direct],           Status),
+            R::Roster { stale: true }                 => (Given,  Now,   &[Unjoined],         Status),
+            R::LeaderWarnings                         => (Leader, Now,   &[Direct],           Status),
+            R::ChangeMembers { .. }                   => (Leader, Now,   &[Changes],          Admin),
+            R::Transfer { .. }                        => (Leader, Now,   &[Changes],          Admin),
+            R::ListSessions                           => (Any,    Read,  &[],                 Admin),
+            R::Hash { stale: false, .. }              => (Given,  Read,  &[Keys],             Admin),
+            R::Hash { stale: true, .. }               => (Given,  Stale, &[Keys],             Admin),
+            R::Snapshot                               => (Given,  Now,   &[Slow],             Admin),
+            // A download begins with a linearizable read, so that it contains every acknowledged write.
+            R::Export(ExportStep::Begin)              => (Any,    Read,  &[Keys, Slow],       Admin),
+            R::Export(_)                              => (Any,    Now,   &[Slow],             Admin),
+            R::RecordBackup                           => (Any,    Now,   &[],                 Admin),
+            R::LogIn { .. }                           => (Leader, Read,  &[NeedsUsers],       Status),
+            R::HashPassword { .. }                    => (Leader, Read,  &[NeedsUsers],       Admin),
+            R::Users(query)                           => (Any,    Read,  &[NeedsUsers],       Users(query)),
+            R::AsUser { body, .. } | R::Limited { body, .. } => return body.properties(),
+        };
+        Properties { route, timing, flags, subject }
+    }
+
+    /// Returns whether this request, or the request that it wraps, has `flag`.
+    pub fn has(&self, flag: Flag) -> bool {
+        self.properties().flags.contains(&flag)
+    }
+
+    /// Returns whether `response` is the type of response that this request gets if it succeeds.
+    pub fn is_answered_by(&self, response: &ResponseBody) -> bool {
+        use ResponseBody::*;
+        match self {
+            Self::HashPassword { .. } | Self::Users(_) => matches!(response, Users(_)),
+            Self::Write(_) | Self::LogIn { .. } => matches!(response, Written { .. }),
+            Self::Get { .. } => matches!(response, Value(_)),
+            Self::Range { .. } | Self::ResultPage { .. } => matches!(response, Range(_)),
+            Self::Read { .. } => matches!(response, Txn(_) | Outline(_)),
+            Self::Watch { .. } => matches!(response, WatchCreated { .. }),
+            Self::WatchCredit { .. } | Self::CancelWatch { .. } => false,
+            Self::WatchProgress => matches!(response, WatchProgress { .. }),
+            Self::RenewLease { .. } => matches!(response, LeaseRenewed { .. }),
+            Self::LeaseInfo { .. } => matches!(response, Lease(_)),
+            Self::ListLeases => matches!(response, Leases(_)),
+            Self::Status => matches!(response, Status(_)),
+            Self::Warnings | Self::LeaderWarnings => matches!(response, Warnings(_)),
+            Self::History => matches!(response, History(..)),
+            Self::Hash { .. } => matches!(response, Hash { .. }),
+            Self::Members => matches!(response, Members(_)),
+            Self::Roster { .. } => matches!(response, Roster(_)),
+            Self::ChangeMembers { .. } => matches!(response, MembersChanged(_)),
+            Self::Transfer { .. } => matches!(response, Transferred),
+            Self::ListSessions => matches!(response, Sessions(_)),
+            Self::Snapshot => matches!(response, SnapshotSaved(_)),
+            Self::Export(ExportStep::End { .. }) => matches!(response, ExportEnded),
+            Self::Export(_) => matches!(response, ExportChunk { .. }),
+            Self::RecordBackup => matches!(response, BackupRecorded),
+            Self::AsUser { body, .. } | Self::Limited { body, .. } => body.is_answered_by(response),
+        }
+    }
+}
+
+/// A property that only some write operations have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effect {
+    /// It can change keys, leases or the start of the history, so it fails on the data of an unfinished live move.
+    ChangesData,
+    /// It can store more data, so it fails while disk space or memory is low.
+    AddsData,
+    /// It deletes, revokes or compacts, and adds nothing.
+    OnlyRemoves,
+    /// It grants or revokes a lease.
+    ManagesLease,
+    /// It starts the TTL of a lease.
+    StartsTtl,
+    /// It acts on the users and roles.
+    OnUsers,
+}
+
+impl Operation {
+    /// Returns whether this operation has `effect`.
+    pub fn has(&self, effect: Effect) -> bool {
+        use Effect::*;
+        let effects: &[Effect] = match self {
+            Self::Put { .. } | Self::CompareAndSet { .. } => &[ChangesData, AddsData],
+            Self::Delete { .. } | Self::Compact { .. } => &[ChangesData, OnlyRemoves],
+            Self::GrantLease { .. } => &[ChangesData, AddsData, ManagesLease, StartsTtl],
+            Self::RevokeLease { .. } => &[ChangesData, OnlyRemoves, ManagesLease],
+            Self::CloseSession { .. } | Self::SetLeaseLimit { .. } | Self::Follow { .. } => &[],
+            Self::SetHistoryLimit { .. } | Self::SetHistoryAge { .. } => &[],
+            Self::ChangeUsers(_) => &[OnUsers],
+            // A transaction can be long, so examine it only for the effect in question.
+            Self::Txn(txn) => match effect {
+                ChangesData => return true,
+                AddsData => return txn.has_put(),
+                OnlyRemoves => return !txn.has_put() && !txn.is_read_only(),
+                ManagesLease | StartsTtl | OnUsers => return false,
+            },
+        };
+        effects.contains(&effect)
+    }
+}

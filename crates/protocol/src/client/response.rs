@@ -1,0 +1,334 @@
+//! The responses that nodes send to clients.
+
+use bytes::Bytes;
+use kvstore_core::types::{ClusterTime, LeaseId, LogIndex, Revision, Term, setters};
+use kvstore_core::wire::MAX_SNAPSHOT_CHUNK_BYTES;
+use kvstore_core::wire::entry::SnapshotId;
+use kvstore_core::wire::layout::{UpTo, formats, layout, to_bytes};
+
+use super::command::Outcome;
+use super::export::ExportId;
+use super::legacy_move::Following;
+use super::members::{MemberList, Roster};
+use super::range::{Event, ITEM_BYTES, RangeResult};
+use super::status::{NodeStatus, QuotaStatus, SessionInfo, Warning};
+use super::store_error::StoreError;
+use super::txn::TxnResult;
+use super::users::UserReport;
+use crate::hello::MemberAddress;
+use crate::limited_fields::{Key, Line, Value};
+
+/// The maximum number of key-value pairs in one scan response.
+pub const MAX_SCAN_PAIRS: u32 = 10_000;
+/// The maximum total size of the keys and values in one scan response. A single larger pair is still
+/// returned.
+pub const MAX_SCAN_BYTES: usize = 1 << 20;
+
+/// A node's response to one request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Response {
+    /// The id of the request that this response belongs to.
+    pub id: u64,
+    /// The store revision when the node responded, even for a read of the past. For a write, it is the
+    /// revision immediately after the write was applied, also in the response to a retry.
+    pub revision: Revision,
+    /// The index of the last log entry that the node had applied when it responded.
+    pub index: LogIndex,
+    /// The node's term when it responded.
+    pub term: Term,
+    /// The result of the request.
+    pub body: ResponseBody,
+}
+
+/// The result of a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ResponseBody {
+    /// The write was applied.
+    Written {
+        /// The result of applying the write.
+        outcome: Outcome,
+        /// Whether an earlier attempt had already applied the write, so that `outcome` is its cached result.
+        cached: bool,
+    },
+    /// The value of the requested key, or `None` if the key is absent.
+    Value(Option<Bytes>),
+    /// The status of the responding node.
+    Status(Box<NodeStatus>),
+    /// The problems that the responding node currently knows of.
+    Warnings(Vec<Warning>),
+    /// The target of the leadership transfer is now the leader.
+    Transferred,
+    /// The list of named sessions.
+    Sessions(Vec<SessionInfo>),
+    /// The request failed. See [`RequestError::is_definite`] for whether it may still take effect.
+    Error(RequestError),
+    /// The requested snapshot is durable on the responding node.
+    SnapshotSaved(SnapshotId),
+    /// The requested chunk of an export.
+    ExportChunk {
+        /// The export that the chunk belongs to.
+        export: ExportId,
+        /// The number of bytes of the file that follow this chunk.
+        remaining_bytes: u64,
+        /// At most [`MAX_SNAPSHOT_CHUNK_BYTES`] of the file. The file's checksum is a chunk of its own.
+        chunk: Bytes,
+    },
+    /// The export has been released.
+    ExportEnded,
+    /// The responding node has recorded the time of the backup.
+    BackupRecorded,
+    /// The leader's view of the members.
+    Members(MemberList),
+    /// The responding node's configuration.
+    Roster(Box<Roster>),
+    /// The membership change is committed and the leader is carrying it out, or no change was needed. The
+    /// text describes the result and the operator's next step.
+    MembersChanged(String),
+    /// One page of a range.
+    Range(RangeResult),
+    /// The result of a read-only transaction.
+    Txn(TxnResult),
+    /// The result of a read-only transaction without its pairs. See [`Outcome::Outline`].
+    Outline(TxnResult),
+    /// The state of the history, of the quota that it shares with the live data, and of a live move by release 0.1.
+    History(HistoryInfo, QuotaStatus, Option<Box<Following>>),
+    /// The hash of the responding node's key-value pairs.
+    Hash {
+        /// A hash of the keys, values and metadata at the requested revision. It is not cryptographic.
+        hash: u64,
+        /// The revision of the last compaction, or 0 if there was none.
+        compacted: Revision,
+    },
+    /// The renewal is committed.
+    LeaseRenewed {
+        /// The lease's TTL. The lease lives at least this long after the request was sent.
+        ttl_ms: u64,
+    },
+    /// The requested lease, or `None` if it does not exist.
+    Lease(Option<LeaseInfo>),
+    /// The ids of all leases.
+    Leases(Vec<LeaseId>),
+    /// The result of a read of the users, or the hash of a password.
+    Users(UserReport),
+    /// The first response of a watch.
+    WatchCreated {
+        /// The oldest revision in the history.
+        oldest: Revision,
+    },
+    /// The next events of a watch. A large revision may span several responses.
+    Events {
+        /// The events, ordered by revision.
+        events: Vec<Event>,
+        /// All of the watch's events up to and including this revision have now been sent.
+        complete: Revision,
+    },
+    /// The progress of all watches of this connection. The node sends it on request, and with id 0 about
+    /// every 100 ms. It never overtakes events.
+    WatchProgress {
+        /// Every watch that has started has been sent all its events up to and including this revision.
+        complete: Revision,
+        /// The history before this revision has been dropped, or lies in the older half of its size limit. A
+        /// client that would resume a watch there should record its progress now.
+        horizon: Revision,
+    },
+}
+
+/// The state of the history of changes, which serves watches and reads of the past.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HistoryInfo {
+    /// The oldest revision that can be read or watched.
+    pub oldest: Revision,
+    /// The size of the history, in bytes.
+    pub bytes: u64,
+    /// The size above which the oldest revisions are dropped, in bytes: what the live data leaves of the quota, unless
+    /// a lower limit has been set.
+    pub max_bytes: u64,
+    /// The age of the oldest change in the history, in milliseconds of cluster time.
+    pub age_ms: u64,
+    /// How long a revision is kept after the next one, in milliseconds of cluster time.
+    pub max_age_ms: u64,
+}
+
+layout! { struct HistoryInfo { oldest, bytes, max_bytes, age_ms, max_age_ms } }
+
+/// The state of a lease.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeaseInfo {
+    /// The lease's id.
+    pub id: LeaseId,
+    /// The TTL that the lease was granted with, in milliseconds.
+    pub ttl_ms: u64,
+    /// The time until the lease expires unless it is renewed, in milliseconds.
+    pub remaining_ms: u64,
+    /// The attached keys in byte order, if the request asked for them.
+    pub keys: Vec<Bytes>,
+    /// Whether further keys follow, because the response was full.
+    pub more: bool,
+}
+
+impl LeaseInfo {
+    /// Creates the state of a lease without keys.
+    #[must_use]
+    pub fn new(id: LeaseId, ttl_ms: u64, remaining_ms: u64) -> Self {
+        Self { id, ttl_ms, remaining_ms, keys: Vec::new(), more: false }
+    }
+
+    setters! {
+        with_keys(keys: Vec<Bytes>),
+        with_more(more: bool),
+    }
+}
+
+layout! { struct LeaseInfo { id, ttl_ms, remaining_ms, keys: Vec<Key>, more } }
+
+/// The reason why a request failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RequestError {
+    /// This node is not the leader. The client should retry at the leader.
+    NotLeader {
+        /// The responding node's current term.
+        term: Term,
+        /// The leader of that term, if the node knows it.
+        leader: Option<MemberAddress>,
+    },
+    /// The node held the request while waiting for a leader, but none became known in time.
+    NoLeader,
+    /// The node has reached a resource limit, which the text describes. The client should retry later.
+    Busy(String),
+    /// A key or value exceeds its size limit.
+    TooLarge(String),
+    /// The request cannot be decoded or is invalid.
+    Malformed(String),
+    /// The client has already used this sequence number for a different write.
+    SequenceReused,
+    /// The client id has no session and cannot open one. This attempt was not applied.
+    SessionExpired {
+        /// The current cluster time, from which the client can generate a new id.
+        cluster_time: ClusterTime,
+        /// True if the client id never had a session and never will, so that none of its writes can be
+        /// applied. If false, the outcome of earlier attempts is unknown.
+        unused: bool,
+    },
+    /// The sequence number is older than the session's cached results. This attempt was not applied, but an
+    /// earlier one may have been.
+    OutcomeForgotten,
+    /// The node lost leadership after it accepted the write, which may still be applied. For a leadership
+    /// transfer, the target was asked to take over and may still do so. For a relayed request, the leader's
+    /// response did not reach the follower.
+    LeadershipLost,
+    /// The leadership transfer failed, and this request will have no later effect.
+    TransferFailed(String),
+    /// Too many disks are nearly full for a majority of the nodes to store the write.
+    NoSpace(String),
+    /// The node is not in a cluster, either because none is bootstrapped yet or because its empty directory
+    /// has not been allowed to join. The text says what the node is waiting for.
+    NoCluster(String),
+    /// The membership change was rejected. The text says why, and what to do.
+    Members(String),
+    /// The membership has changed since the client listed it, or another change is pending. The client can
+    /// list the members again and retry.
+    MembersMoved,
+    /// The client's certificate lacks a permission, which the text names. Only nodes of release 0.1 send this.
+    Forbidden(String),
+    /// The store rejected a read, a watch, or a write before it reached the log. A write that fails when it
+    /// is applied gets [`Outcome::Failed`] instead.
+    Store(StoreError),
+}
+
+layout! { struct Response { id, revision, index, term, body } }
+formats! { whole Response }
+
+impl ResponseBody {
+    /// Estimates the response's size in memory: its keys and values, plus a fixed overhead per item.
+    #[must_use]
+    pub fn payload_bytes(&self) -> usize {
+        match self {
+            ResponseBody::Value(value) => ITEM_BYTES + value.as_ref().map_or(0, Bytes::len),
+            ResponseBody::Sessions(sessions) => ITEM_BYTES * (1 + sessions.len()),
+            ResponseBody::ExportChunk { chunk, .. } => ITEM_BYTES + chunk.len(),
+            ResponseBody::History(_, quota, following) => {
+                let addresses = following.iter().flat_map(|following| &following.addresses);
+                3 * ITEM_BYTES + quota.alarm.len() + addresses.map(|address| 4 + address.len()).sum::<usize>()
+            }
+            ResponseBody::Range(range) => range.payload_bytes(),
+            ResponseBody::Txn(result)
+            | ResponseBody::Outline(result)
+            | ResponseBody::Written { outcome: Outcome::Txn(result) | Outcome::Outline(result), .. } => {
+                result.payload_bytes()
+            }
+            ResponseBody::Lease(Some(lease)) => {
+                ITEM_BYTES + lease.keys.iter().map(|key| size_of::<Bytes>() + key.len()).sum::<usize>()
+            }
+            ResponseBody::Roster(roster) => {
+                roster.configuration.records().iter().map(|record| ITEM_BYTES + record.metadata.len()).sum()
+            }
+            ResponseBody::Users(report) => ITEM_BYTES + to_bytes(report).len(),
+            ResponseBody::Leases(ids) => ITEM_BYTES + size_of_val(ids.as_slice()),
+            ResponseBody::Events { events, .. } => {
+                ITEM_BYTES + events.iter().map(Event::payload_bytes).sum::<usize>()
+            }
+            _ => ITEM_BYTES,
+        }
+    }
+}
+
+layout! {
+    enum ResponseBody "response type" {
+        1 => Written { outcome, cached },
+        2 => Value(value: Option<Value>),
+        4 => Status(status),
+        5 => Transferred,
+        6 => Sessions(sessions),
+        8 => Error(error),
+        9 => SnapshotSaved(snapshot),
+        11 => Members(list),
+        12 => MembersChanged(message: Line),
+        13 => Range(result),
+        14 => Txn(result),
+        15 => History(info, quota, following),
+        16 => LeaseRenewed { ttl_ms },
+        17 => Lease(info),
+        18 => Leases(ids),
+        19 => WatchCreated { oldest },
+        20 => Events { events, complete },
+        21 => WatchProgress { complete, horizon },
+        22 => Outline(result),
+        23 => ExportChunk { export, remaining_bytes, chunk: UpTo<MAX_SNAPSHOT_CHUNK_BYTES> },
+        24 => ExportEnded,
+        25 => BackupRecorded,
+        26 => Warnings(warnings),
+        27 => Hash { hash, compacted },
+        29 => Roster(roster),
+        30 => Users(report),
+    }
+}
+
+impl RequestError {
+    /// Returns whether the failed attempt was certainly not applied and never will be. An earlier attempt of
+    /// the same request may still have been applied.
+    #[must_use]
+    pub fn is_definite(&self) -> bool {
+        !matches!(self, RequestError::LeadershipLost)
+    }
+}
+
+layout! {
+    enum RequestError "request error" {
+        1 => NotLeader { term, leader },
+        2 => NoLeader,
+        3 => Busy(message: Line),
+        4 => TooLarge(message: Line),
+        5 => Malformed(message: Line),
+        6 => SequenceReused,
+        7 => SessionExpired { cluster_time, unused },
+        8 => OutcomeForgotten,
+        9 => LeadershipLost,
+        10 => TransferFailed(message: Line),
+        11 => NoSpace(message: Line),
+        12 => NoCluster(message: Line),
+        13 => Members(message: Line),
+        14 => MembersMoved,
+        15 => Forbidden(message: Line),
+        16 => Store(error),
+    }
+}

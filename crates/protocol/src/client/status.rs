@@ -1,0 +1,149 @@
+//! The status reports of a node and of the named sessions.
+
+use kvstore_core::types::{ClientName, ClusterId, ClusterTime, LogIndex, NodeId, Revision, Sequence, Term};
+use kvstore_core::wire::layout::layout;
+use kvstore_core::wire::raft::RoleName;
+
+use super::legacy_move::Following;
+use crate::hello::MemberAddress;
+use crate::limited_fields::Line;
+
+/// A node's local view of itself and its cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeStatus {
+    /// The id of the reporting node.
+    pub id: NodeId,
+    /// The cluster id or, if the node has not joined a cluster yet, a description of what it is waiting for.
+    pub cluster: Result<ClusterId, String>,
+    /// The node's current Raft role.
+    pub role: RoleName,
+    /// The node's current term.
+    pub term: Term,
+    /// The leader of the current term, if known.
+    pub leader: Option<NodeId>,
+    /// The highest index known to be committed.
+    pub commit: LogIndex,
+    /// The highest index applied to the state machine.
+    pub applied: LogIndex,
+    /// The first index that is still in the log.
+    pub first_index: LogIndex,
+    /// The index of the last log entry.
+    pub last_index: LogIndex,
+    /// The timestamp of the last applied entry.
+    pub cluster_time: ClusterTime,
+    /// The node's sync setting and disk space.
+    pub disk: DiskStatus,
+    /// The size of the node's data, and the cluster's quota.
+    pub quota: QuotaStatus,
+    /// What a live move by release 0.1 has left, if there was one.
+    pub following: Option<Following>,
+    /// Whether the node accepts plain-text connections from other machines, and when its certificates expire.
+    pub security: SecurityStatus,
+    /// The node's software version.
+    pub version: String,
+    /// All members, including this node.
+    pub members: Vec<MemberAddress>,
+    /// The current usage and the limit of each limited resource.
+    pub resources: Vec<ResourceUsage>,
+}
+
+/// The state of a node's disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskStatus {
+    /// Whether writes are synced before they are acknowledged. False with `--unsafe-no-fsync`.
+    pub fsync: bool,
+    /// The free disk space in bytes, or `u64::MAX` if it is unknown.
+    pub free_bytes: u64,
+    /// The free disk space that the node needs for its next snapshot and its log. The node is low on space
+    /// while `free_bytes` is below this value.
+    pub reserve_bytes: u64,
+}
+
+/// The size of the stored data, and its limit.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct QuotaStatus {
+    /// What the current keys, values and leases count towards the quota, in bytes.
+    pub live_bytes: u64,
+    /// `live_bytes` plus the size of the history.
+    pub stored_bytes: u64,
+    /// The limit on `live_bytes`, or `u64::MAX` until the cluster's first leader has set it.
+    pub quota_bytes: u64,
+    /// A message that says why writes are rejected, if the data has reached the quota or a voter is nearly out of
+    /// memory. Otherwise empty.
+    pub alarm: String,
+}
+
+/// Whether a node accepts unauthenticated connections, and when its certificates expire.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SecurityStatus {
+    /// Whether other machines can connect in plain text, with every permission.
+    pub insecure: bool,
+    /// The earliest expiry of the node's certificate and its CAs, in seconds since the Unix epoch. `None`
+    /// without TLS.
+    pub certificate_expires: Option<u64>,
+    /// The name of the CA that expires at `certificate_expires`, or empty if the node's certificate expires
+    /// first.
+    pub expiring_ca: String,
+    /// A message that says why the certificate files could not be reloaded and what effect that has. Empty if
+    /// there is no error.
+    pub last_error: String,
+}
+
+/// The usage and limit of one resource on a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ResourceUsage {
+    /// The resource's name, including its unit, such as `uncommitted_bytes`.
+    pub name: String,
+    /// The amount currently in use.
+    pub used: u64,
+    /// The maximum amount allowed.
+    pub limit: u64,
+}
+
+/// A problem with one member that a node has noticed, and that an operator should know about.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Warning {
+    /// The kind of problem.
+    pub kind: WarningKind,
+    /// The member that has the problem, which need not be the reporting node.
+    pub member: NodeId,
+    /// One line for people. It names the member, as in "node 2 is slow: its log syncs take 400 ms".
+    pub message: String,
+}
+
+/// The kind of a [`Warning`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WarningKind {
+    /// The member is slow or unresponsive, or recently was. Its data is correct, so health checks ignore this
+    /// warning.
+    Slow,
+    /// The member's data is damaged, or differs from that of other members.
+    Corrupt,
+}
+
+/// A summary of a named session.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SessionInfo {
+    /// The name given with `--client-id`.
+    pub name: ClientName,
+    /// The highest sequence number that the session has used.
+    pub last_sequence: Sequence,
+    /// The number of results cached for retries.
+    pub kept_results: u32,
+    /// The revision of the session's last write.
+    pub last_write: Revision,
+}
+
+layout! {
+    struct NodeStatus {
+        id, cluster: Result<ClusterId, Line>, role, term, leader, commit, applied, first_index, last_index,
+        cluster_time, disk, quota, following, security, version, members, resources,
+    }
+}
+layout! { struct DiskStatus { fsync, free_bytes, reserve_bytes } }
+layout! { struct QuotaStatus { live_bytes, stored_bytes, quota_bytes, alarm: Line } }
+layout! { struct SecurityStatus { insecure, certificate_expires, expiring_ca: Line, last_error: Line } }
+layout! { struct ResourceUsage { name, used, limit } }
+layout! { struct Warning { kind, member, message: Line } }
+layout! { enum WarningKind "warning kind" { 1 => Slow, 2 => Corrupt } }
+layout! { struct SessionInfo { name, last_sequence, kept_results, last_write } }

@@ -1,0 +1,119 @@
+//! The errors that the key-value store returns for a well-formed request.
+
+use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::wire::layout::layout;
+use thiserror::Error;
+
+use super::limits::{MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS};
+use super::users::AuthError;
+
+/// The reason why the store rejected a request. The request changed nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum StoreError {
+    /// The requested revision is no longer in the history.
+    #[error("the revision has been compacted; the oldest available revision is {oldest}")]
+    Compacted {
+        /// The oldest revision that can still be read or watched.
+        oldest: Revision,
+    },
+    /// The requested revision does not exist yet.
+    #[error("the revision is in the future; the current revision is {current}")]
+    FutureRevision {
+        /// The store's current revision.
+        current: Revision,
+    },
+    /// The lease was never granted, has expired, or was revoked.
+    #[error("lease {0} does not exist; it may have expired or been revoked")]
+    LeaseNotFound(LeaseId),
+    /// A lease with the requested id already exists.
+    #[error("lease {0} already exists; choose another id")]
+    LeaseExists(LeaseId),
+    /// A put that keeps the current value or lease names an absent key.
+    #[error("the key does not exist, so the put cannot keep its value or lease")]
+    KeyNotFound,
+    /// A put, or a range of a single key, has an empty key.
+    #[error("the key is empty; a key must have 1 byte to 4 KiB")]
+    EmptyKey,
+    /// A branch puts a key twice, or puts a key that it also deletes.
+    #[error("the transaction writes a key twice; a branch may not put a key that it also puts or deletes")]
+    DuplicateKey,
+    /// The transaction exceeds [`MAX_TXN_ITEMS`].
+    #[error("the transaction has too many operations; the limit is {MAX_TXN_ITEMS}, including compares")]
+    TooManyOperations,
+    /// The transaction exceeds [`MAX_TXN_DEPTH`].
+    #[error("the transaction is nested too deeply; the limit is {MAX_TXN_DEPTH} levels")]
+    TooDeep,
+    /// The TTL is below [`MIN_LEASE_TTL_MS`] or above [`MAX_LEASE_TTL_MS`].
+    #[error("the TTL is out of range; it must be between {MIN_LEASE_TTL_MS} ms and {} s", MAX_LEASE_TTL_MS / 1000)]
+    TtlOutOfRange,
+    /// The lease has a key that the prefixes of a [`RestrictedWrite`](super::Command::RestrictedWrite) do not cover.
+    #[error("lease {0} has keys outside this client's permissions")]
+    LeaseForbidden(LeaseId),
+    /// The request would examine too many keys and changes, and so delay all other requests.
+    #[error(
+        "the request would examine too many keys or changes; use a smaller range or a more recent revision"
+    )]
+    TooExpensive,
+    /// The lease table is full, or the client has used its share of it.
+    #[error(
+        "this client has used its share of the cluster's {limit} leases; revoke some, or raise the limit"
+    )]
+    TooManyLeases {
+        /// The cluster's maximum number of leases.
+        limit: u64,
+    },
+    /// The node has too many watches or watched keys, or the client has used its share of them.
+    #[error(
+        "this client has used its share of the node's {limit} watches or of their keys; cancel some, or raise \
+         the limit"
+    )]
+    TooManyWatches {
+        /// The node's maximum number of watches.
+        limit: u64,
+    },
+    /// The result of a [`Limited`](super::RequestBody::Limited) read exceeds its `max_bytes`.
+    #[error("the result exceeds the size that the request allows; repeat the read without that limit")]
+    ResultTooLarge,
+    /// The write would grow the keys, values and leases beyond the cluster's quota.
+    #[error("the write would exceed the cluster's quota of {quota_bytes} bytes; delete keys")]
+    QuotaExceeded {
+        /// The cluster's quota, in bytes.
+        quota_bytes: u64,
+    },
+    /// The store holds the data of a live move that release 0.1 did not finish, so it rejects reads and writes.
+    #[error(
+        "this cluster has the incomplete data of an unfinished live move from etcd. Discard it, and convert etcd's \
+         data directories instead (see CHANGELOG.md)"
+    )]
+    Following,
+    /// A [`FollowStep`](super::FollowStep) was sent in a request, or is in an old log but did not fit the store.
+    #[error("the step of a live move was rejected, because the live move has been removed")]
+    OutOfStep,
+    /// The user may not make the request, or a change of the users is invalid.
+    #[error("{0}")]
+    Auth(AuthError),
+}
+
+layout! {
+    enum StoreError "store error" {
+        1 => Compacted { oldest },
+        2 => FutureRevision { current },
+        3 => LeaseNotFound(id),
+        4 => LeaseExists(id),
+        5 => KeyNotFound,
+        6 => EmptyKey,
+        7 => DuplicateKey,
+        8 => TooManyOperations,
+        9 => TooDeep,
+        10 => TtlOutOfRange,
+        11 => LeaseForbidden(id),
+        12 => TooExpensive,
+        13 => TooManyLeases { limit },
+        14 => TooManyWatches { limit },
+        15 => ResultTooLarge,
+        16 => QuotaExceeded { quota_bytes },
+        17 => Following,
+        18 => OutOfStep,
+        19 => Auth(error),
+    }
+}

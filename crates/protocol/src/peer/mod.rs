@@ -1,0 +1,66 @@
+//! The messages that nodes exchange after the handshake: Raft's [`Message`]s, and the following ones, which Raft
+//! never sees.
+//!
+//! | message | from | to | response |
+//! |---|---|---|---|
+//! | JoinAccept | a member | a node that does not yet know that it is a member | - |
+//! | JoinRequest | a member | its leader | - |
+//! | PeerStatus | every member | every other member | - |
+//! | DigestReport | every member | every other member | - |
+//! | Introduction | every member | every other member | - |
+//! | Users | follower | leader | - |
+//! | RelayRequest | follower | leader | RelayResponse, when a client would get its response |
+
+mod digests;
+mod join;
+mod relay;
+mod status;
+
+pub use digests::DigestReport;
+pub use join::{JoinAccept, JoinRequest};
+pub use relay::{RelayRequest, RelayResponse};
+pub use status::{Capacity, DiskSpace, PeerStatus, SpaceLevel};
+
+use super::client::users::UserCommand;
+use kvstore_core::wire::entry::Configuration;
+use kvstore_core::wire::layout::{formats, layout};
+use kvstore_core::wire::raft::Message;
+
+/// A message from one member to another.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PeerMessage {
+    /// A message for the receiver's Raft node. This variant adds no bytes to its encoding.
+    Raft(Message),
+    /// Informs the receiver that it has become a member of the cluster.
+    JoinAccept(JoinAccept),
+    /// Informs the leader that a node that the operator has added wants to join.
+    JoinRequest(JoinRequest),
+    /// Reports the sender's disk space, its connections, and the furthest progress that it knows for each
+    /// member. This message has no response.
+    PeerStatus(PeerStatus),
+    /// Passes a request to the leader for a client that cannot reach it.
+    RelayRequest(Box<RelayRequest>),
+    /// The response to a relayed request.
+    RelayResponse(Box<RelayResponse>),
+    /// Reports digests of the sender's state. It is sent from cluster version 0.2 on.
+    DigestReport(DigestReport),
+    /// The sender's latest configuration, committed or not, from which a lagging member learns the addresses of
+    /// the others, and their keys. It is sent to nodes that support cluster version 0.2.
+    Introduction(Configuration),
+    /// Asks the leader to propose a command. It is sent from cluster version 0.2 on.
+    Users(UserCommand),
+}
+
+layout! {
+    enum PeerMessage "message type" {
+        12 => JoinAccept(fields),
+        15 => PeerStatus(fields),
+        16 => JoinRequest(fields),
+        17 => RelayRequest(fields),
+        18 => RelayResponse(fields),
+        19 => DigestReport(fields),
+        20 => Introduction(fields),
+        21 => Users(fields),
+    } else Raft
+}
+formats! { whole PeerMessage }

@@ -1,0 +1,463 @@
+//! Applies log entries to the state machine, in one call or spread over several.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kvstore_core::types::account::Account;
+use kvstore_core::types::{ClientId, ClusterId, ClusterTime, LeaseId, LogIndex, Revision, Sequence};
+use kvstore_core::wire::entry::{Entry, Payload};
+use kvstore_protocol::client::properties::Effect;
+use kvstore_protocol::client::users::{Author, UserCommand};
+use kvstore_protocol::client::{Command, Operation, Outcome, RequestError, StoreError, Write};
+
+use super::keyspace::Budget;
+use super::lease::Payer;
+use super::sessions::{Receipt, SessionCheck, Summary};
+use super::store::Pair;
+use super::txn::{self, Plan, Step};
+use super::{Applied, StateMachine, check_write};
+
+/// The approximate cost of expiring one session, in the unit of `work_bytes`: bytes of data processed.
+const SESSION_WORK_BYTES: u64 = 4 << 10;
+/// The approximate cost of renewing one lease, in the same unit.
+const LEASE_WORK_BYTES: u64 = 2 << 10;
+/// The approximate cost of adding or renewing one token, in the same unit.
+const TOKEN_WORK_BYTES: u64 = 8 << 10;
+/// An entry that needs more work than this, about a millisecond, is spread over several calls.
+const MAX_IMMEDIATE_WORK_BYTES: u64 = 4 << 20;
+
+/// An entry that is partly applied.
+#[derive(Clone)]
+pub(super) struct Unfinished {
+    plan: Plan,
+    /// The number of steps that are complete.
+    done: usize,
+    report: Report,
+    /// The digest of the state before the entry.
+    pub(super) digest: u64,
+}
+
+/// How to describe an entry's result once its steps are complete.
+#[derive(Clone)]
+enum Report {
+    Known(Applied),
+    /// A new write, with what is left of its budget for computing its results.
+    Written(Operation, Receipt, Budget),
+}
+
+/// The client that sent a write, as far as the log entry describes it.
+#[derive(Default)]
+struct Caller<'a> {
+    account: Account,
+    author: Author,
+    /// The key prefixes that the client may write, or `None` if no lease needs to be checked against them.
+    writable: Option<&'a [Bytes]>,
+}
+
+impl StateMachine {
+    /// Applies the command in the next log entry.
+    ///
+    /// An entry that changes many keys returns [`Applied::InProgress`]. Call [`StateMachine::resume`] until it
+    /// is complete.
+    ///
+    /// # Panics
+    /// If `index` is not the next index, which means that this state was built from a different log. Also if the
+    /// previous entry is still in progress.
+    pub fn apply(&mut self, index: LogIndex, timestamp: ClusterTime, command: Command) -> Applied {
+        let timestamp = timestamp.max(self.cluster_time);
+        match command {
+            Command::Write(write) => self.apply_write(index, timestamp, Caller::default(), write),
+            Command::AuthenticatedWrite(account, write) => {
+                self.apply_write(index, timestamp, Caller { account, ..Caller::default() }, write)
+            }
+            Command::RestrictedWrite(account, prefixes, write) => self.apply_write(
+                index,
+                timestamp,
+                Caller { account, author: Author::Anonymous, writable: Some(&prefixes) },
+                write,
+            ),
+            Command::UserWrite(mut account, author, prefixes, write) => {
+                // A named session belongs to its account, and several users can share a certificate.
+                if matches!(write.client, ClientId::Named(_))
+                    && let Ok(Some(user)) = self.users.name_of(&author)
+                {
+                    account = Account::of_owner(user);
+                }
+                self.apply_write(
+                    index,
+                    timestamp,
+                    Caller { account, author, writable: prefixes.as_deref() },
+                    write,
+                )
+            }
+            Command::Users(command) => self.apply_user_command(index, timestamp, command),
+            Command::ExpireSessions => self.execute(index, timestamp, Plan::default(), |state| {
+                Arc::make_mut(&mut state.users.tokens).expire(timestamp);
+                let count = state.sessions.expire(timestamp);
+                state.other_work_bytes += count as u64 * SESSION_WORK_BYTES;
+                Ok(Report::Known(Applied::Expired { count }))
+            }),
+            Command::RenewLeases(ids) => self.execute(index, timestamp, Plan::default(), |state| {
+                state.other_work_bytes += ids.len() as u64 * LEASE_WORK_BYTES;
+                let ttls_ms = ids.iter().map(|id| state.leases.renew(*id, timestamp)).collect();
+                Ok(Report::Known(Applied::Renewed { ttls_ms }))
+            }),
+            Command::SetStorageLimits(limits) => self.execute(index, timestamp, Plan::default(), |state| {
+                state.storage_limits = limits;
+                Ok(Report::Known(Applied::LimitsSet))
+            }),
+            Command::ExpireLeases => self.expire_lease(index, timestamp, timestamp),
+            Command::ExpireLeasesBefore(time) => self.expire_lease(index, timestamp, time.min(timestamp)),
+        }
+    }
+
+    fn apply_user_command(
+        &mut self,
+        index: LogIndex,
+        timestamp: ClusterTime,
+        command: UserCommand,
+    ) -> Applied {
+        self.advance(index, timestamp);
+        let count = if let UserCommand::RenewTokens { tokens, .. } = &command { tokens.len() } else { 1 };
+        self.other_work_bytes += count as u64 * TOKEN_WORK_BYTES;
+        match self.users.apply(timestamp, command) {
+            Ok(()) => Applied::Written { revision: self.revision(), outcome: Outcome::Done, cached: false },
+            Err(error) => Applied::Rejected(error.into()),
+        }
+    }
+
+    /// Ends the lease with the earliest deadline, if that is before `cutoff`.
+    fn expire_lease(&mut self, index: LogIndex, timestamp: ClusterTime, cutoff: ClusterTime) -> Applied {
+        let expired = self.leases.expired(cutoff).next().filter(|_| !self.has_unfinished_move());
+        let plan = expired.map(|id| Plan::end_lease(&self.leases, id)).unwrap_or_default();
+        self.execute(index, timestamp, plan, |_| Ok(Report::Known(Applied::LeaseExpired(expired))))
+    }
+
+    /// Applies the command in the next log entry completely, however long that takes.
+    ///
+    /// # Panics
+    /// Under the same conditions as [`StateMachine::apply`].
+    pub fn apply_fully(&mut self, index: LogIndex, timestamp: ClusterTime, command: Command) -> Applied {
+        let applied = self.apply(index, timestamp, command);
+        let applied = self.resume(u64::MAX).unwrap_or(applied);
+        self.release_history(self.revision().next());
+        applied
+    }
+
+    /// Applies the next log entry completely, and discards its result.
+    ///
+    /// # Panics
+    /// If the entry's command cannot be decoded, and under the same conditions as [`StateMachine::apply`].
+    pub fn replay(&mut self, entry: &Entry) {
+        let Entry { index, timestamp, .. } = *entry;
+        match &entry.payload {
+            Payload::Configuration(next) => self.apply_configuration(index, timestamp, next.cluster),
+            Payload::NoOp { .. } => self.advance(index, timestamp),
+            Payload::Command(command) => {
+                let command = Command::decode(command.clone()).expect("stored commands have been validated");
+                self.apply_fully(index, timestamp, command);
+            }
+        }
+    }
+
+    /// Applies a write from the log of another store to a state that was imported from that store. This uses neither
+    /// a log index nor a session.
+    ///
+    /// # Errors
+    /// Fails, and changes nothing, if `author` would get an error for this write.
+    pub fn apply_imported(&mut self, author: &Author, operation: Operation) -> Result<(), RequestError> {
+        let client = ClientId::Ephemeral { born: self.cluster_time, nonce: 0 };
+        let write = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
+        check_write(&write)?;
+        self.authorize_write(author, &write)?;
+        let (plan, summary) = self.plan(&Caller::default(), &write);
+        if let Summary::Failed(error) = summary {
+            return Err(RequestError::Store(error));
+        }
+        self.perform_steps(&plan, &mut 0, u64::MAX);
+        self.keyspace.commit();
+        Ok(())
+    }
+
+    /// Applies a configuration entry of the cluster `cluster`.
+    ///
+    /// # Panics
+    /// Under the same conditions as [`StateMachine::apply`].
+    pub fn apply_configuration(&mut self, index: LogIndex, timestamp: ClusterTime, cluster: ClusterId) {
+        self.advance(index, timestamp);
+        self.cluster = cluster;
+    }
+
+    /// Advances the index and the cluster time past an entry that changes nothing else, such as a no-op.
+    ///
+    /// # Panics
+    /// Under the same conditions as [`StateMachine::apply`].
+    pub fn advance(&mut self, index: LogIndex, timestamp: ClusterTime) {
+        assert!(!self.is_busy(), "the previous entry is still in progress");
+        assert_eq!(index, self.index.next(), "entries must be applied in order");
+        self.index = index;
+        // Only a faulty leader sends a lower timestamp, but a follower cannot always check that before it stores the entry.
+        self.cluster_time = timestamp.max(self.cluster_time);
+    }
+
+    /// Returns whether an entry is in progress. Until it is complete, the keys must not be read and the state must not be
+    /// saved. The index, the revision, the digest and the history's changes are those from before the entry.
+    pub fn is_busy(&self) -> bool {
+        self.unfinished.is_some()
+    }
+
+    /// Continues the entry in progress for about `work_bytes` of work, and at least one key. Returns its
+    /// result once it is complete, and `None` before that or if no entry is in progress.
+    pub fn resume(&mut self, work_bytes: u64) -> Option<Applied> {
+        let mut entry = self.unfinished.take()?;
+        if self.perform_steps(&entry.plan, &mut entry.done, work_bytes) {
+            return Some(self.finish(entry.report));
+        }
+        self.unfinished = Some(entry);
+        None
+    }
+
+    /// Takes the oldest revision from which the results of the last entry will be read, if its outcome was an
+    /// [`Outcome::Outline`]. That revision may already be compacted.
+    pub fn take_revision_of_results(&mut self) -> Option<Revision> {
+        self.revision_of_results.take()
+    }
+
+    /// Stops retaining the compacted changes before `revision`. Returns their memory, which is freed when it is dropped.
+    /// That can take long, so an event loop should leave large amounts to another thread.
+    pub fn release_history(&mut self, revision: Revision) -> impl Send + use<> {
+        self.keyspace.history.release(revision)
+    }
+
+    /// Moves the pairs from `first` onwards to new allocations, at most a few megabytes of them. Returns the key from which
+    /// to continue, or `None` after the last. This changes nothing that a client or another node can observe.
+    pub fn reallocate(&mut self, first: &[u8]) -> Option<Vec<u8>> {
+        self.keyspace.store.reallocate_leaf(first)
+    }
+
+    fn apply_write(
+        &mut self,
+        index: LogIndex,
+        timestamp: ClusterTime,
+        caller: Caller<'_>,
+        write: Write,
+    ) -> Applied {
+        self.other_work_bytes += match &write.operation {
+            Operation::Txn(txn) => txn::fixed_work_bytes(txn),
+            Operation::ChangeUsers(_) => self.users.table.work_bytes(),
+            _ => 0,
+        };
+        // A write that is denied leaves no result in its session, so its client can retry it after a new login.
+        if let Err(error) =
+            check_write(&write).and_then(|()| Ok(self.authorize_write(&caller.author, &write)?))
+        {
+            self.advance(index, timestamp);
+            return Applied::Rejected(error);
+        }
+        let (mut plan, mut summary) = self.plan(&caller, &write);
+        if let Err(error) = self.check_quota(&plan) {
+            plan.steps.clear();
+            summary = Summary::Failed(error);
+        }
+        let revision = plan.revision_after(self.revision());
+        let budget = plan.budget.rest();
+        self.execute(index, timestamp, plan, |state| {
+            let receipt = Receipt { revision, summary };
+            match state.sessions.record(caller.account, &write, &receipt, timestamp, state.quota_bytes()) {
+                SessionCheck::New => Ok(Report::Written(write.operation, receipt, budget)),
+                SessionCheck::Recorded(receipt) => {
+                    Err(state.written(&write.operation, receipt, true, budget))
+                }
+                SessionCheck::Rejected(error) => Err(Applied::Rejected(error)),
+            }
+        })
+    }
+
+    /// Decides what `write` would do if it is new.
+    fn plan(&self, &Caller { account, writable, .. }: &Caller<'_>, write: &Write) -> (Plan, Summary) {
+        let done = |step| (Plan::of(step), Summary::Done);
+        let unchanged = |summary| (Plan::default(), summary);
+        let put = |key: &Bytes, value: &Bytes| {
+            done(Step::Put { key: key.clone(), value: value.clone(), lease: LeaseId::NONE })
+        };
+        let store = &self.keyspace.store;
+        match &write.operation {
+            Operation::Follow { owner, step } => self.plan_follow(*owner, step),
+            operation if self.has_unfinished_move() && operation.has(Effect::ChangesData) => {
+                unchanged(Summary::Failed(StoreError::Following))
+            }
+            Operation::Put { key, value } => put(key, value),
+            Operation::Delete { key } if store.pair(key).is_some() => done(Step::Delete(key.clone())),
+            Operation::CompareAndSet { key, expected, new } => match store.pair(key).map(|pair| pair.value) {
+                current if current == expected.as_deref() => put(key, new),
+                current => unchanged(Summary::mismatch(current)),
+            },
+            Operation::Txn(txn) => {
+                Plan::txn(&self.keyspace, txn, &mut |id| self.leases.check_access(id, writable))
+            }
+            // Closing the writer's session always succeeds, because this write first opens that session if it
+            // does not exist.
+            Operation::CloseSession { client }
+                if *client == write.client || self.sessions.is_open(client) =>
+            {
+                done(Step::CloseSession(client.clone()))
+            }
+            Operation::Delete { .. } | Operation::CloseSession { .. } => unchanged(Summary::NotFound),
+            &Operation::GrantLease { id, ttl_ms, caller } => {
+                let payer = Payer { account, caller };
+                let has_capacity = self.leases.check_capacity(payer, self.max_leases_in_quota());
+                match has_capacity.and_then(|()| self.leases.new_id(id, self.cluster, self.index)) {
+                    Ok(id) => (
+                        Plan::of(Step::GrantLease { id, ttl_ms, payer }),
+                        Summary::LeaseGranted { id, ttl_ms },
+                    ),
+                    Err(error) => unchanged(Summary::Failed(error)),
+                }
+            }
+            &Operation::RevokeLease { id } => match self.leases.check_access(id, writable) {
+                Ok(()) => (Plan::end_lease(&self.leases, id), Summary::Done),
+                Err(error) => unchanged(Summary::Failed(error)),
+            },
+            Operation::ChangeUsers(change) => match self.users.table.changed(change) {
+                Ok(table) => done(Step::SetUsers(Arc::new(table))),
+                Err(error) => unchanged(Summary::Failed(StoreError::Auth(error))),
+            },
+            Operation::Compact { revision } => Plan::compact(&self.keyspace, *revision),
+            Operation::SetLeaseLimit { max_leases } => done(Step::SetLeaseLimit(*max_leases)),
+            Operation::SetHistoryLimit { max_bytes } => done(Step::SetHistoryLimit(*max_bytes)),
+            Operation::SetHistoryAge { max_age_ms } => done(Step::SetHistoryAge(*max_age_ms)),
+        }
+    }
+
+    /// Advances to the next entry and calls `begin`, which returns `Err` with the entry's result if the plan
+    /// must not run. Otherwise performs the plan, or a part of it if it is large.
+    fn execute(
+        &mut self,
+        index: LogIndex,
+        timestamp: ClusterTime,
+        plan: Plan,
+        begin: impl FnOnce(&mut Self) -> Result<Report, Applied>,
+    ) -> Applied {
+        self.other_work_bytes += plan.budget.work_bytes();
+        let digest = (!plan.is_small()).then(|| self.digest());
+        self.advance(index, timestamp);
+        let report = match begin(self) {
+            Ok(report) => report,
+            Err(applied) => return applied,
+        };
+        let (mut done, work_bytes) = (0, digest.map_or(u64::MAX, |_| MAX_IMMEDIATE_WORK_BYTES));
+        if let (false, Some(digest)) = (self.perform_steps(&plan, &mut done, work_bytes), digest) {
+            self.unfinished = Some(Box::new(Unfinished { plan, done, report, digest }));
+            return Applied::InProgress;
+        }
+        self.finish(report)
+    }
+
+    /// Continues `plan` after `done` steps, for about `work_bytes` of work. Returns whether it is complete.
+    fn perform_steps(&mut self, plan: &Plan, done: &mut usize, work_bytes: u64) -> bool {
+        let end = self.work_bytes().saturating_add(work_bytes);
+        while let Some(step) = plan.steps.get(*done) {
+            *done += usize::from(self.perform(step));
+            if self.work_bytes() >= end {
+                break;
+            }
+        }
+        *done == plan.steps.len()
+    }
+
+    /// Performs `step`, or its next part if it deletes several keys. Returns whether the step is complete.
+    fn perform(&mut self, step: &Step) -> bool {
+        match step {
+            Step::Put { key, value, lease } => self.put_key(key, value, *lease),
+            Step::Delete(key) => return self.delete_some(key, 1, |_| true),
+            Step::DeleteAll(span) => {
+                let store = &self.keyspace.store;
+                let first = store.within(span).next().expect("the span has a key").key.to_vec();
+                return self.delete_some(&first, store.count(span), |_| true);
+            }
+            &Step::DeleteLeased(id) => {
+                let first = self.leases.keys(id).next().expect("the lease has a key").clone();
+                return self.delete_some(&first, self.leases.key_count(id), |pair| pair.lease == id);
+            }
+            Step::GrantLease { id, ttl_ms, payer } => {
+                self.leases.grant(*id, *ttl_ms, *payer, self.cluster_time)
+            }
+            Step::SetUsers(table) => self.users.set_table(Arc::clone(table)),
+            Step::RemoveLease(id) => self.leases.remove(*id),
+            Step::SetLeaseLimit(max_leases) => self.leases.limit = *max_leases,
+            Step::Compact(revision) => self.keyspace.history.compact(*revision),
+            &Step::SetHistoryLimit(max_bytes) => self.keyspace.history.limits.max_bytes = max_bytes,
+            &Step::SetHistoryAge(max_age_ms) => self.keyspace.history.limits.max_age_ms = max_age_ms,
+            Step::Follow(owner, step) => self.follow(*owner, step),
+            Step::CloseSession(client) => self.sessions.close(client, self.cluster_time),
+        }
+        true
+    }
+
+    fn put_key(&mut self, key: &[u8], value: &[u8], lease: LeaseId) {
+        let previous = self.keyspace.put(self.cluster_time, key, value, lease);
+        if previous != lease {
+            self.leases.detach(previous, key, 1);
+            self.leases.attach(lease, key);
+        }
+    }
+
+    /// Deletes some of the `count` keys from `first` onwards that pass `filter`. Returns whether it has deleted them all.
+    pub(super) fn delete_some(
+        &mut self,
+        first: &[u8],
+        mut count: usize,
+        filter: impl Fn(&Pair<'_>) -> bool,
+    ) -> bool {
+        // Consecutive keys of one lease are detached together, which is several times as fast.
+        let mut runs = Vec::<(LeaseId, Vec<u8>, usize)>::new();
+        self.keyspace.delete_some(self.cluster_time, first, count, filter, |pair| {
+            count -= 1;
+            match runs.last_mut() {
+                _ if pair.lease == LeaseId::NONE => {}
+                Some((lease, _, length)) if *lease == pair.lease => *length += 1,
+                _ => runs.push((pair.lease, pair.key.to_vec(), 1)),
+            }
+        });
+        runs.into_iter().for_each(|(lease, first, length)| self.leases.detach(lease, &first, length));
+        count == 0
+    }
+
+    /// Completes the entry's revision and returns its result.
+    fn finish(&mut self, report: Report) -> Applied {
+        self.keyspace.commit();
+        let applied = match report {
+            Report::Known(applied) => applied,
+            Report::Written(operation, receipt, budget) => {
+                let applied = self.written(&operation, receipt, false, budget);
+                if let (Operation::Txn(txn), Applied::Written { outcome: Outcome::Outline(outline), .. }) =
+                    (&operation, &applied)
+                {
+                    let before = Revision(self.revision().0 - u64::from(outline.changed_key()));
+                    self.revision_of_results = Some(txn::oldest_read(txn, before));
+                }
+                applied
+            }
+        };
+        // The results come first, because they may need the history that this drops.
+        self.keyspace.history.trim(
+            self.cluster_time,
+            self.history_capacity_bytes(),
+            self.is_history_ageing(),
+        );
+        applied
+    }
+
+    fn written(
+        &mut self,
+        operation: &Operation,
+        receipt: Receipt,
+        cached: bool,
+        mut budget: Budget,
+    ) -> Applied {
+        let revision = receipt.revision;
+        let outcome = txn::outcome(&self.keyspace, operation, receipt, &mut budget);
+        self.other_work_bytes += budget.work_bytes();
+        Applied::Written { revision, outcome, cached }
+    }
+}

@@ -1,0 +1,178 @@
+//! Validates requests without looking at the state.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+use bytes::Bytes;
+use kvstore_core::types::{ClientId, Sequence};
+use kvstore_core::wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
+use kvstore_protocol::client::{
+    KeyRange, MAX_BOUND_BYTES, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, Op, Operation, RangeEnd, RequestError,
+    StoreError, Txn, Write,
+};
+
+use super::store::{Span, Spans};
+
+/// Validates a write without looking at the state.
+///
+/// The leader calls this before proposing, to keep invalid writes out of the log. Applying calls it again,
+/// because the entry may come from any leader.
+///
+/// # Errors
+/// The errors of [`check_txn`], [`StoreError::TtlOutOfRange`], and [`RequestError::TooLarge`] if a key or
+/// value exceeds its limit. [`RequestError::Malformed`] if:
+/// - the sequence number is 0 or the key is empty,
+/// - the write acknowledges its own response, which the client cannot have received, or
+/// - a named session closes itself (a retry would reopen it).
+pub fn check_write(write: &Write) -> Result<(), RequestError> {
+    let malformed = |message: &str| Err(RequestError::Malformed(message.into()));
+    if write.sequence == Sequence(0) {
+        return malformed("invalid sequence number 0: number writes from 1");
+    }
+    if write.acknowledged > write.sequence {
+        return malformed(
+            "the acknowledged number exceeds the write's sequence number: a write cannot acknowledge itself",
+        );
+    }
+    match write.operation.key().map(Bytes::len) {
+        Some(0) => return malformed("the key is empty: use a key of 1 byte to 4 KiB"),
+        Some(bytes) => check_size("key", bytes, MAX_KEY_BYTES)?,
+        None => {}
+    }
+    match &write.operation {
+        Operation::Put { .. } | Operation::CompareAndSet { .. } => {
+            check_write_size(&write.operation, MAX_VALUE_BYTES)
+        }
+        Operation::Txn(txn) => check_txn(txn),
+        Operation::CloseSession { client: local @ ClientId::Named(_) } if *local == write.client => {
+            malformed("a named session cannot close itself: close it using a different client id")
+        }
+        Operation::GrantLease { ttl_ms, .. } if !(MIN_LEASE_TTL_MS..=MAX_LEASE_TTL_MS).contains(ttl_ms) => {
+            Err(RequestError::Store(StoreError::TtlOutOfRange))
+        }
+        Operation::Delete { .. }
+        | Operation::ChangeUsers(_)
+        | Operation::Follow { .. }
+        | Operation::CloseSession { .. }
+        | Operation::GrantLease { .. }
+        | Operation::RevokeLease { .. }
+        | Operation::Compact { .. }
+        | Operation::SetHistoryLimit { .. }
+        | Operation::SetHistoryAge { .. }
+        | Operation::SetLeaseLimit { .. } => Ok(()),
+    }
+}
+
+/// Checks that no value of `operation`, or its whole transaction, has more than `limit` bytes.
+///
+/// # Errors
+/// [`RequestError::TooLarge`] if one has.
+pub fn check_write_size(operation: &Operation, limit: usize) -> Result<(), RequestError> {
+    match operation {
+        Operation::Put { value, .. } => check_size("value", value.len(), limit),
+        Operation::CompareAndSet { expected, new, .. } => {
+            check_size("value", new.len().max(expected.as_ref().map_or(0, Bytes::len)), limit)
+        }
+        Operation::Txn(txn) => check_size("transaction", txn.payload_bytes(), limit),
+        _ => Ok(()),
+    }
+}
+
+/// Validates both branches of a transaction without looking at the state.
+///
+/// # Errors
+/// [`RequestError::TooLarge`] if a key or the whole transaction is too large. [`RequestError::Store`] if the
+/// transaction has too many operations or levels, has an empty key, or could write a key twice.
+pub fn check_txn(txn: &Txn) -> Result<(), RequestError> {
+    txn.check_limits().map_err(RequestError::Store)?;
+    check_size("transaction", txn.payload_bytes(), MAX_REQUEST_BYTES)?;
+    Writes::of_txn(txn).map(drop)
+}
+
+/// Rejects a range that consists of the empty key.
+pub fn check_not_empty(keys: &KeyRange) -> Result<(), StoreError> {
+    if keys.end == RangeEnd::Single && keys.start.is_empty() { Err(StoreError::EmptyKey) } else { Ok(()) }
+}
+
+fn check_keys(keys: &KeyRange) -> Result<(), RequestError> {
+    check_not_empty(keys).map_err(RequestError::Store)?;
+    match &keys.end {
+        RangeEnd::Single => check_size("key", keys.start.len(), MAX_KEY_BYTES),
+        RangeEnd::Before(end) => check_size("range bound", keys.start.len().max(end.len()), MAX_BOUND_BYTES),
+        RangeEnd::Unbounded => check_size("range bound", keys.start.len(), MAX_BOUND_BYTES),
+    }
+}
+
+fn check_size(what: &str, bytes: usize, limit: usize) -> Result<(), RequestError> {
+    match bytes > limit {
+        true => {
+            Err(RequestError::TooLarge(format!("the {what} has {bytes} bytes, but the limit is {limit}")))
+        }
+        false => Ok(()),
+    }
+}
+
+/// The keys that some operations may put or delete, whichever branches they take.
+#[derive(Default)]
+struct Writes<'a> {
+    puts: BTreeSet<&'a [u8]>,
+    deletes: Spans,
+}
+
+impl<'a> Writes<'a> {
+    fn of_txn(txn: &'a Txn) -> Result<Self, RequestError> {
+        txn.compares.iter().try_for_each(|compare| check_keys(&compare.keys))?;
+        // Only one branch runs, so the two may write the same keys.
+        let (mut writes, otherwise) =
+            Self::of_branch(&txn.then)?.larger_first(Self::of_branch(&txn.otherwise)?);
+        writes.puts.extend(otherwise.puts);
+        otherwise.deletes.into_spans().for_each(|span| writes.deletes.insert(span, drop));
+        Ok(writes)
+    }
+
+    fn of_branch(ops: &'a [Op]) -> Result<Self, RequestError> {
+        let mut writes = Self::default();
+        for op in ops {
+            match op {
+                Op::Range(range) => check_keys(&range.keys)?,
+                Op::Put(put) => {
+                    check_keys(&KeyRange::key(put.key.clone()))?;
+                    writes.add(&[&put.key[..]], Vec::new())?;
+                }
+                Op::Delete(delete) => {
+                    check_keys(&delete.keys)?;
+                    writes.add(&[], vec![Span::of(&delete.keys)])?;
+                }
+                Op::Txn(txn) => {
+                    let (larger, Self { puts, deletes }) = writes.larger_first(Self::of_txn(txn)?);
+                    writes = larger;
+                    writes.add(&Vec::from_iter(puts), deletes.into_spans().collect())?;
+                }
+            }
+        }
+        Ok(writes)
+    }
+
+    /// Orders two sets by size. Merging the smaller into the larger avoids copying a deeply nested transaction's
+    /// keys once per level.
+    fn larger_first(self, other: Self) -> (Self, Self) {
+        let size = |writes: &Self| writes.puts.len() + writes.deletes.len();
+        if size(&self) >= size(&other) { (self, other) } else { (other, self) }
+    }
+
+    /// Adds the writes of one more operation. Deletes may overlap each other, but a put may overlap nothing.
+    fn add(&mut self, puts: &[&'a [u8]], deletes: Vec<Span>) -> Result<(), RequestError> {
+        let covers_a_put = |span: &Span| {
+            let mut later = self.puts.range::<[u8], _>((Bound::Included(&span.start[..]), Bound::Unbounded));
+            later.next().is_some_and(|key| span.end.is_after(key))
+        };
+        if puts.iter().any(|key| self.puts.contains(key) || self.deletes.contains(key))
+            || deletes.iter().any(covers_a_put)
+        {
+            return Err(RequestError::Store(StoreError::DuplicateKey));
+        }
+        self.puts.extend(puts);
+        deletes.into_iter().for_each(|span| self.deletes.insert(span, drop));
+        Ok(())
+    }
+}

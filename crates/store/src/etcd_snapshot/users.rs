@@ -1,0 +1,149 @@
+//! Reads and writes the three buckets in which etcd keeps its users, its roles and the switch.
+
+use std::io::{Read, Seek};
+
+use bytes::Bytes;
+use kvstore_core::wire::layout::{take_whole, to_bytes};
+use kvstore_protocol::client::KeyRange;
+use kvstore_protocol::client::users::{Access, Grant, MAX_USER_TABLE_BYTES, Secret};
+use prost::Message;
+
+use super::EtcdSnapshotError as Error;
+use super::bolt::{BoltReader, Bucket, Entry};
+use crate::users::{Content, Role, Table, User};
+
+pub(super) const SWITCH_BUCKET: &[u8] = b"auth";
+pub(super) const USERS_BUCKET: &[u8] = b"authUsers";
+pub(super) const ROLES_BUCKET: &[u8] = b"authRoles";
+const ENABLED_KEY: &[u8] = b"authEnabled";
+const REVISION_KEY: &[u8] = b"authRevision";
+
+/// The largest table that is imported, in bytes. A reset of the root password can take a table slightly beyond its
+/// limit, and the snapshot of that table must still be restorable.
+const MAX_IMPORTED_BYTES: usize = MAX_USER_TABLE_BYTES + (64 << 10);
+
+/// etcd's message `authpb.User`.
+#[derive(Message)]
+struct UserRecord {
+    #[prost(string, tag = 1)]
+    name: String,
+    #[prost(bytes, tag = 2)]
+    hash: Vec<u8>,
+    #[prost(string, repeated, tag = 3)]
+    roles: Vec<String>,
+    /// The message `UserAddOptions`. prost decodes a `bool` from the first field of a message.
+    #[prost(message, optional, tag = 4)]
+    has_no_password: Option<bool>,
+}
+
+/// etcd's message `authpb.Role`.
+#[derive(Message)]
+struct RoleRecord {
+    #[prost(string, tag = 1)]
+    name: String,
+    #[prost(message, repeated, tag = 2)]
+    grants: Vec<GrantRecord>,
+}
+
+/// etcd's message `authpb.Permission`.
+#[derive(Message)]
+struct GrantRecord {
+    #[prost(uint32, tag = 1)]
+    access: u32,
+    #[prost(bytes = "bytes", tag = 2)]
+    key: Bytes,
+    #[prost(bytes = "bytes", tag = 3)]
+    range_end: Bytes,
+}
+
+/// Reads the table of users. A damaged switch is an error, because taking it as off would open the store.
+pub(super) fn read(
+    database: &mut BoltReader<impl Read + Seek>,
+    [switch, users, roles]: [Option<Entry>; 3],
+) -> Result<Table, Error> {
+    let mut content = Content::default();
+    database.for_each(switch, |entry| {
+        match (&entry.key[..], &entry.value[..]) {
+            (ENABLED_KEY, [flag @ (0 | 1)]) => content.is_enabled = *flag == 1,
+            (REVISION_KEY, value) if let Ok(bytes) = value.try_into() => {
+                content.revision = u64::from_be_bytes(bytes)
+            }
+            _ => return Err(entry.damaged("the state of authentication cannot be decoded")),
+        }
+        Ok(())
+    })?;
+    let mut total_bytes = 0;
+    database.for_each(users, |entry| {
+        let UserRecord { name, hash, mut roles, has_no_password } = decode(&entry, &mut total_bytes)?;
+        roles.sort();
+        roles.dedup();
+        let hash = (has_no_password != Some(true)).then(|| Secret::new(hash));
+        content.users.insert(name, User { hash, roles });
+        Ok(())
+    })?;
+    database.for_each(roles, |entry| {
+        let RoleRecord { name, grants } = decode(&entry, &mut total_bytes)?;
+        // etcd stores a grant of an unknown type, which allows nothing.
+        let grants = grants.into_iter().filter_map(|GrantRecord { access, key, range_end }| {
+            Some(Grant {
+                keys: KeyRange::from_etcd(&key, &range_end),
+                access: *Access::ALL.get(access as usize)?,
+            })
+        });
+        content.roles.insert(name, Role::new(grants.collect()));
+        Ok(())
+    })?;
+    let encoded = to_bytes(&content);
+    check_size(encoded.len())?;
+    // A node must be able to load its own snapshot of this table.
+    take_whole::<Content>(encoded).map_err(|error| Error::Users(error.to_string()))?;
+    Ok(Table::new(content))
+}
+
+/// Decodes a user or a role, and adds its size to `total_bytes`.
+fn decode<M: Message + Default>(entry: &Entry, total_bytes: &mut usize) -> Result<M, Error> {
+    *total_bytes += entry.value.len();
+    check_size(*total_bytes)?;
+    M::decode(entry.value.clone()).map_err(|_| entry.damaged("a user or a role cannot be decoded"))
+}
+
+fn check_size(bytes: usize) -> Result<(), Error> {
+    if bytes > MAX_IMPORTED_BYTES {
+        Err(Error::Users(format!("they exceed {MAX_USER_TABLE_BYTES} bytes")))
+    } else {
+        Ok(())
+    }
+}
+
+/// Returns the three buckets for `content`, with their names.
+pub(super) fn buckets(content: &Content) -> [(&'static [u8], Bucket); 3] {
+    let switch = vec![
+        (ENABLED_KEY.to_vec(), vec![content.is_enabled.into()]),
+        (REVISION_KEY.to_vec(), content.revision.to_be_bytes().to_vec()),
+    ];
+    let users = content.users.iter().map(|(name, User { hash, roles })| {
+        let record = UserRecord {
+            name: name.clone(),
+            hash: hash.clone().unwrap_or_default().expose().to_vec(),
+            roles: roles.clone(),
+            has_no_password: Some(hash.is_none()),
+        };
+        (name.clone().into_bytes(), record.encode_to_vec())
+    });
+    let roles = content.roles.iter().map(|(name, role)| {
+        let grants = role.grants.iter().map(|Grant { keys, access }| GrantRecord {
+            access: *access as u32,
+            key: keys.start.clone(),
+            range_end: keys.etcd_end(),
+        });
+        (
+            name.clone().into_bytes(),
+            RoleRecord { name: name.clone(), grants: grants.collect() }.encode_to_vec(),
+        )
+    });
+    [
+        (SWITCH_BUCKET, Bucket::of(switch)),
+        (USERS_BUCKET, Bucket::of(users.collect())),
+        (ROLES_BUCKET, Bucket::of(roles.collect())),
+    ]
+}

@@ -1,0 +1,286 @@
+//! A few thousand consecutive changes of the history, with an index by key.
+//!
+//! A change is stored as its key's previous pair (unless it creates the key), followed by the new pair (unless it
+//! deletes the key). Long values are shared with the store and with the neighbouring changes of the same key.
+
+use bytes::Bytes;
+use kvstore_core::types::{ClusterTime, Revision};
+use kvstore_protocol::client::{Event, EventKind, KeyRange, RangeEnd};
+
+use crate::store::{KeyValues, Leaf, Pair, shrink};
+
+/// A chunk is full at this many changes. Fewer would make more chunks for a read of the past to search, and more would
+/// make inserting into the index slow.
+const MAX_CHANGES: usize = 4096;
+/// A chunk is also full at this size without its shared values. An append copies that much if a clone shares the chunk.
+pub(super) const MAX_PACKED_BYTES: usize = 512 << 10;
+/// A chunk is also full at this size as stored. A compaction frees only whole chunks.
+const MAX_BYTES: u64 = 8 << 20;
+
+/// A change's revision, and the number of changes before it in that revision.
+pub(super) type Position = (Revision, u32);
+
+/// What a change did to its key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Create,
+    Update,
+    Delete,
+}
+
+/// The size in bytes and the digest of all changes up to some point. The difference of two describes the changes
+/// between them.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Sums {
+    pub(super) bytes: u64,
+    pub(super) digest: u64,
+}
+
+/// The start of a revision's changes in a chunk.
+#[derive(Clone, Copy)]
+pub(super) struct Mark {
+    pub(super) revision: Revision,
+    pub(super) timestamp: ClusterTime,
+    pub(super) before: Sums,
+    /// The index of the first of those changes.
+    change: usize,
+}
+
+/// Consecutive changes.
+///
+/// Invariants:
+/// - `changes` is not empty, and `marks` has one element for each of their revisions.
+/// - `by_key[kind]` lists the changes of that kind, sorted by key and then by age.
+#[derive(Clone, Default)]
+pub(super) struct Chunk {
+    pub(super) first: Position,
+    /// What the changes have added to the store's digest, as a wrapping sum.
+    pub(super) digest_change: u64,
+    pairs: KeyValues,
+    /// Each change is identified by the position of its first pair in `pairs`.
+    changes: Vec<(u16, Kind)>,
+    by_key: [Vec<u16>; 3],
+    marks: Vec<Mark>,
+}
+
+/// One put or deletion of one key, borrowed from a [`History`](super::History).
+#[derive(Clone, Copy)]
+pub struct Change<'a> {
+    mark: &'a Mark,
+    pairs: &'a KeyValues,
+    at: usize,
+    kind: Kind,
+}
+
+impl<'a> Change<'a> {
+    /// Returns the revision that the change belongs to.
+    pub fn revision(&self) -> Revision {
+        self.mark.revision
+    }
+
+    /// Returns the key that was changed.
+    pub fn key(&self) -> &'a [u8] {
+        self.pairs.key(self.at)
+    }
+
+    /// Returns the change as a watch event. It includes the key's previous state if `with_previous` is set
+    /// and the key existed.
+    pub fn to_event(&self, with_previous: bool) -> Event {
+        let (kind, pair) = match self.pair() {
+            Some(pair) => (EventKind::Put, pair),
+            None => (
+                EventKind::Delete,
+                Pair { key: self.key(), mod_revision: self.revision(), ..Pair::default() },
+            ),
+        };
+        let previous = self.previous().filter(|_| with_previous).map(Pair::to_key_value);
+        Event { kind, pair: pair.to_key_value(), previous }
+    }
+
+    /// Returns the timestamp of the change's log entry.
+    pub(crate) fn timestamp(&self) -> ClusterTime {
+        self.mark.timestamp
+    }
+
+    /// Returns the key's state before the change, or `None` if the change created it.
+    pub fn previous(&self) -> Option<Pair<'a>> {
+        (self.kind != Kind::Create).then(|| self.pairs.pair(self.at))
+    }
+
+    /// Returns the key's state after the change, or `None` if the change deleted it.
+    pub fn pair(&self) -> Option<Pair<'a>> {
+        (self.kind != Kind::Delete).then(|| self.pairs.pair(self.at + usize::from(self.kind == Kind::Update)))
+    }
+}
+
+impl Chunk {
+    /// Creates a chunk whose first change must be pushed next.
+    pub(super) fn new(first: Position) -> Self {
+        Self { first, ..Self::default() }
+    }
+
+    /// Returns whether the chunk does not take the change at `next`, given the sums of the whole history.
+    pub(super) fn is_full(&self, next: Position, sums: Sums) -> bool {
+        // The end of a large revision gets a chunk of its own, so that compacting that revision frees all of it.
+        next.1 == 0 && self.first.1 as usize >= MAX_CHANGES
+            || self.changes.len() == MAX_CHANGES
+            || self.pairs.packed_bytes() >= MAX_PACKED_BYTES
+            || sums.bytes - self.marks[0].before.bytes >= MAX_BYTES
+    }
+
+    /// Releases the unused capacity of a chunk that is full.
+    pub(super) fn seal(&mut self) {
+        self.pairs.shrink();
+        shrink(&mut self.changes);
+        shrink(&mut self.marks);
+        self.by_key.iter_mut().for_each(shrink);
+    }
+
+    /// Appends a change, which must have at least one pair. `before` are the sums of all earlier changes.
+    pub(super) fn push(
+        &mut self,
+        (revision, timestamp): (Revision, ClusterTime),
+        before: Sums,
+        [previous, new]: [Option<Pair<'_>>; 2],
+    ) {
+        if self.marks.last().is_none_or(|last| last.revision != revision) {
+            self.marks.push(Mark { revision, timestamp, before, change: self.changes.len() });
+        }
+        let kind = match (previous, new) {
+            (None, _) => Kind::Create,
+            (_, None) => Kind::Delete,
+            _ => Kind::Update,
+        };
+        let at = u16::try_from(self.pairs.len()).expect("a chunk has at most two pairs per change");
+        previous.into_iter().chain(new).for_each(|pair| self.pairs.push(pair));
+        self.changes.push((at, kind));
+
+        let is_earlier = |other: &u16| self.pairs.key((*other).into()) <= self.pairs.key(at.into());
+        let index = &mut self.by_key[kind as usize];
+        // Large deletes and bulk loads arrive in key order.
+        let is_last = index.last().is_none_or(is_earlier);
+        index.insert(if is_last { index.len() } else { index.partition_point(is_earlier) }, at);
+    }
+
+    /// Returns the changes at and after `position`.
+    pub(super) fn tail(&self, (revision, nth): Position) -> Tail<'_> {
+        if (revision, nth) <= self.first {
+            return Tail { chunk: self, mark: 0, change: 0 };
+        }
+        let start_of = |mark: usize| self.marks.get(mark).map_or(self.changes.len(), |mark| mark.change);
+        let mark = self.marks.partition_point(|mark| mark.revision < revision);
+        let skipped = match self.marks.get(mark) {
+            Some(found) if found.revision == revision => nth - if mark == 0 { self.first.1 } else { 0 },
+            _ => 0,
+        };
+        Tail { chunk: self, mark, change: start_of(mark + 1).min(start_of(mark) + skipped as usize) }
+    }
+}
+
+/// The changes of a chunk from some position on. There may be none.
+#[derive(Clone, Copy)]
+pub(super) struct Tail<'a> {
+    chunk: &'a Chunk,
+    mark: usize,
+    change: usize,
+}
+
+impl<'a> Tail<'a> {
+    /// Returns the mark of the revision at which the tail starts.
+    pub(super) fn mark(self) -> Option<&'a Mark> {
+        self.chunk.marks.get(self.mark)
+    }
+
+    /// Returns the changes, oldest first.
+    pub(super) fn changes(self) -> impl Iterator<Item = Change<'a>> {
+        let Chunk { pairs, changes, marks, .. } = self.chunk;
+        let mut mark = self.mark;
+        (self.change..changes.len()).map(move |change| {
+            mark += usize::from(marks.get(mark + 1).is_some_and(|next| next.change == change));
+            let (at, kind) = changes[change];
+            Change { mark: &marks[mark], pairs, at: at.into(), kind }
+        })
+    }
+
+    /// Returns what the changes have added to the store's digest.
+    pub(super) fn digest_change(self) -> u64 {
+        if self.change == 0 {
+            return self.chunk.digest_change;
+        }
+        let hash = |pair: Option<Pair<'_>>| pair.map_or(0, |pair| pair.hashed().hash);
+        let added = self.changes().map(|change| hash(change.pair()).wrapping_sub(hash(change.previous())));
+        added.fold(0, u64::wrapping_add)
+    }
+
+    /// Returns the number of steps in a search of the index.
+    pub(super) fn search_steps(self) -> u32 {
+        self.chunk.changes.len().ilog2() + 1
+    }
+
+    /// Returns the number of changes of this kind to `keys`.
+    pub(super) fn count(self, kind: Kind, keys: &KeyRange) -> u64 {
+        let found = self.search(kind, keys);
+        if self.change == 0 {
+            return found.len() as u64;
+        }
+        found.iter().filter(|at| self.contains(**at)).count() as u64
+    }
+
+    /// Returns the oldest change of this kind to each of `keys`, in ascending or descending key order. The position is
+    /// that of the change's first pair.
+    fn oldest(self, kind: Kind, keys: &KeyRange, descending: bool) -> impl Iterator<Item = usize> + use<'a> {
+        let key = move |at: &u16| self.chunk.pairs.key((*at).into());
+        let mut rest = self.search(kind, keys);
+        let of_next_key = std::iter::from_fn(move || {
+            let next = key(if descending { rest.last()? } else { rest.first()? });
+            match descending {
+                true => rest.split_off(rest.partition_point(|at| key(at) < next)..),
+                false if rest.get(1).is_none_or(|at| key(at) != next) => rest.split_off(..1),
+                false => rest.split_off(..rest.partition_point(|at| key(at) == next)),
+            }
+        });
+        of_next_key.filter_map(move |changes| {
+            changes.get(changes.partition_point(|at| !self.contains(*at))).map(|at| usize::from(*at))
+        })
+    }
+
+    /// Returns the pair that the oldest update or delete (`kind`) replaced at each of `keys`, in ascending or descending
+    /// key order.
+    pub(super) fn replaced(
+        self,
+        kind: Kind,
+        keys: &KeyRange,
+        descending: bool,
+    ) -> impl Iterator<Item = Pair<'a>> + use<'a> {
+        self.oldest(kind, keys, descending).map(move |at| self.chunk.pairs.pair(at))
+    }
+
+    /// Returns the pair that `revision` put at `key`, if that change is in the tail. The tail must start at `revision`.
+    pub(super) fn put_by(self, revision: Revision, key: &[u8]) -> Option<Pair<'a>> {
+        let is_wanted = |pair: &Pair<'_>| pair.mod_revision == revision && pair.key == key;
+        // Most revisions have only one change.
+        self.changes().next()?.pair().filter(is_wanted).or_else(|| {
+            let keys = KeyRange::key(Bytes::copy_from_slice(key));
+            let updated = self.oldest(Kind::Update, &keys, false).map(|at| at + 1);
+            let put = updated.chain(self.oldest(Kind::Create, &keys, false));
+            put.map(|at| self.chunk.pairs.pair(at)).find(is_wanted)
+        })
+    }
+
+    fn contains(self, at: u16) -> bool {
+        self.chunk.changes.get(self.change).is_some_and(|(first, _)| *first <= at)
+    }
+
+    /// Returns the whole chunk's changes of this kind to `keys`.
+    fn search(self, kind: Kind, keys: &KeyRange) -> &'a [u16] {
+        let key = |at: &u16| self.chunk.pairs.key((*at).into());
+        let index = &self.chunk.by_key[kind as usize];
+        let rest = &index[index.partition_point(|at| *key(at) < *keys.start)..];
+        let is_within = |at: &u16| match &keys.end {
+            RangeEnd::Single => *key(at) == *keys.start,
+            RangeEnd::Before(end) => *key(at) < **end,
+            RangeEnd::Unbounded => true,
+        };
+        if rest.last().is_none_or(is_within) { rest } else { &rest[..rest.partition_point(is_within)] }
+    }
+}

@@ -1,0 +1,142 @@
+//! The keys together with their history. Every change to a key goes through [`Keyspace`], so the two always
+//! agree.
+
+mod chunk;
+mod history;
+mod view;
+
+pub use chunk::Change;
+pub(super) use history::HistoryLimits;
+pub use history::{DEFAULT_HISTORY_AGE_MS, History};
+use kvstore_core::types::{ClusterTime, LeaseId, Revision};
+use kvstore_protocol::client::{Range, RangeResult, StoreError};
+pub use view::MAX_EXAMINED;
+pub(super) use view::{Budget, CHUNK_WORK_BYTES, EXAMINED_KEY_BYTES, PageLimits, SKIPPED_VALUE_BYTES, View};
+
+use super::store::{Pair, Store};
+
+/// The keys and their history. A clone shares their memory, and does not see later changes.
+///
+/// Puts and deletions belong to the next revision until [`Keyspace::commit`] completes it. The keyspace must
+/// not be read in between.
+#[derive(Clone)]
+pub(super) struct Keyspace {
+    pub(super) store: Store,
+    pub(super) history: History,
+}
+
+impl Default for Keyspace {
+    fn default() -> Self {
+        Self {
+            store: Store::default(),
+            history: History::new(Revision(0), Revision::FIRST, Revision::FIRST, HistoryLimits::default()),
+        }
+    }
+}
+
+impl Keyspace {
+    /// Returns the last complete revision.
+    pub(super) fn revision(&self) -> Revision {
+        self.history.newest()
+    }
+
+    /// Sets `key` to `value` and attaches it to `lease`. Returns the key's previous lease.
+    pub(super) fn put(
+        &mut self,
+        timestamp: ClusterTime,
+        key: &[u8],
+        value: &[u8],
+        lease: LeaseId,
+    ) -> LeaseId {
+        let revision = self.revision().next();
+        self.store.put(key, value, lease, revision, |previous, new| {
+            self.history.record(timestamp, [previous, Some(new)]);
+            previous.map_or(LeaseId::NONE, |previous| previous.pair.lease)
+        })
+    }
+
+    /// Like [`Keyspace::put`], for a pair of the next revision that has its metadata already.
+    pub(super) fn set(&mut self, timestamp: ClusterTime, pair: Pair<'_>) -> LeaseId {
+        self.store.set(pair, |previous, new| {
+            self.history.record(timestamp, [previous, Some(new)]);
+            previous.map_or(LeaseId::NONE, |previous| previous.pair.lease)
+        })
+    }
+
+    /// Deletes up to `most` keys that pass `filter`, and calls `observe` with each. It starts at the key `first`, and
+    /// stops after at most a few hundred.
+    pub(super) fn delete_some(
+        &mut self,
+        timestamp: ClusterTime,
+        first: &[u8],
+        most: usize,
+        filter: impl Fn(&Pair<'_>) -> bool,
+        mut observe: impl FnMut(Pair<'_>),
+    ) {
+        self.store.delete_in_leaf(first, most, filter, |previous| {
+            self.history.record(timestamp, [Some(previous), None]);
+            observe(previous.pair);
+        });
+    }
+
+    /// Raises the revision by one if any key was changed since the last call.
+    pub(super) fn commit(&mut self) {
+        self.history.commit();
+    }
+
+    /// Returns the keys as they were at `revision`, where 0 means now.
+    pub(super) fn at(&self, revision: Revision) -> Result<View<'_>, StoreError> {
+        self.view(revision, self.history.oldest())
+    }
+
+    /// Returns the digest that the store had at `revision`, where 0 means now. The digest is a sum, so it is enough
+    /// to subtract what later changes added. That reads the pairs of at most one chunk, which it adds to `work_bytes`.
+    pub(super) fn digest_at(&self, revision: Revision, work_bytes: &mut u64) -> Result<u64, StoreError> {
+        let revision = if revision == Revision(0) { self.revision() } else { revision };
+        self.at(revision)?;
+        *work_bytes += chunk::MAX_PACKED_BYTES as u64;
+        let later = self.history.tails((revision.next(), 0));
+        Ok(later.map(chunk::Tail::digest_change).fold(self.store.digest(), u64::wrapping_sub))
+    }
+
+    fn view(&self, revision: Revision, readable: Revision) -> Result<View<'_>, StoreError> {
+        let current = self.revision();
+        let revision = if revision == Revision(0) { current } else { revision };
+        if revision > current {
+            return Err(StoreError::FutureRevision { current });
+        }
+        if revision < readable {
+            return Err(StoreError::Compacted { oldest: self.history.oldest() });
+        }
+        Ok(View::within(self, revision.next(), 0, &[]))
+    }
+
+    /// Returns the first page of `range`, unless its revision is before `readable` or the page exceeds `max_bytes`.
+    /// Adds the work that this takes to `work_bytes`.
+    pub(super) fn range(
+        &self,
+        range: &Range,
+        readable: Revision,
+        max_bytes: usize,
+        work_bytes: &mut u64,
+    ) -> Result<RangeResult, StoreError> {
+        super::check::check_not_empty(&range.keys)?;
+        let mut budget = Budget::default().limited_to(max_bytes);
+        let page = self.view(range.revision, readable)?.range(range, PageLimits::STANDARD, &mut budget);
+        *work_bytes += budget.work_bytes();
+        page
+    }
+
+    /// Returns all keys and changes, and continues without them at `revision`, whose changes are unknown.
+    pub(super) fn restart(&mut self, revision: Revision) -> Self {
+        // The first revision has no changes, so nothing is missing there.
+        let compacted = if revision == Revision::FIRST { Revision(0) } else { revision };
+        let history = History::new(compacted, compacted.next(), revision, self.history.limits);
+        std::mem::replace(self, Self { store: Store::default(), history })
+    }
+
+    /// Discards the history, and continues at `revision`.
+    pub(super) fn restart_history(&mut self, revision: Revision) {
+        self.history = History::new(revision, revision, revision, self.history.limits);
+    }
+}

@@ -1,0 +1,465 @@
+//! The lease table: granting, renewing and expiring leases, and the keys that are attached to them.
+//!
+//! Leases are replicated state. A deadline is the timestamp of the granting or renewing log entry plus the
+//! TTL, and a lease expires only when an `ExpireLeases` entry has a later timestamp. So every node expires
+//! the same leases at the same entry, and the log order decides a race between a renewal and an expiry. The
+//! replica's `leases` module explains why those timestamps never make a lease end early.
+//!
+//! A lease whose deadline has passed can still be renewed until it is removed. Its keys still exist then, and
+//! the renewal keeps them.
+//!
+//! Leases have no owner. The account that granted a lease only pays for its slot in the table.
+
+use bytes::Bytes;
+use kvstore_core::time::Duration;
+use kvstore_core::types::account::{Account, Caller};
+use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, LogIndex};
+use kvstore_core::wire::layout::layout;
+use kvstore_protocol::client::quota::attachment_bytes;
+use kvstore_protocol::client::{DEFAULT_MAX_LEASES, ResourceUsage, StoreError};
+
+use super::store::{Hash64, Keyed, Leaves, Tree};
+
+/// The hash seeds (domains) for the digest of a lease and for generated lease ids.
+const LEASE_DOMAIN: u64 = 20;
+const LEASE_ID_DOMAIN: u64 = 21;
+
+/// One lease, as it is stored in memory and in snapshots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseRecord {
+    /// The lease's id, which is never [`LeaseId::NONE`].
+    pub id: LeaseId,
+    /// How long the lease lives after its grant or its last renewal, in milliseconds of cluster time.
+    pub ttl_ms: u64,
+    /// The last cluster time at which the lease cannot expire.
+    pub deadline: ClusterTime,
+    payer: Payer,
+}
+
+layout! { struct LeaseRecord { id, ttl_ms, deadline, payer } }
+
+/// The shares of the table that a lease uses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Payer {
+    /// The identity that granted the lease.
+    pub(crate) account: Account,
+    /// The caller for which it did so. Any client can name any caller, so this only divides the share of `account`.
+    pub(crate) caller: Caller,
+}
+
+layout! { struct Payer { account, caller } }
+
+/// The accounts that lead to one share, outermost first, followed by [`Account::ANONYMOUS`].
+type Share = [Account; 3];
+
+impl Payer {
+    /// Returns the nested shares, outermost first, each with the account that has it.
+    fn shares(self) -> impl Iterator<Item = (Account, Share)> {
+        let accounts = [self.account, self.caller.client, self.caller.connection];
+        let shares = accounts.into_iter().enumerate().scan(Share::default(), |share, (depth, account)| {
+            share[depth] = account;
+            Some((account, *share))
+        });
+        shares.filter(|(account, _)| *account != Account::ANONYMOUS)
+    }
+}
+
+/// All leases. Cloning takes constant time, and the clone does not see later changes.
+///
+/// Invariants:
+/// - `deadlines` has exactly one item per lease, and `grants` counts the leases in each share.
+/// - `attachments` has exactly one item per stored key that has a lease. It is derived from the keys, so it
+///   is not part of snapshots or digests. `attached_bytes` is the sum of their `attachment_bytes`.
+/// - `digest` is the wrapping sum of the hashes of all leases.
+#[derive(Clone)]
+pub struct Leases {
+    records: Tree<Vec<LeaseRecord>>,
+    deadlines: Tree<Vec<Deadline>>,
+    attachments: Tree<Vec<Attachment>>,
+    attached_bytes: u64,
+    grants: Tree<Vec<Grants>>,
+    digest: u64,
+    /// The number of leases at which grants fail.
+    pub(super) limit: u64,
+}
+
+impl Default for Leases {
+    fn default() -> Self {
+        Self {
+            records: Tree::default(),
+            deadlines: Tree::default(),
+            attachments: Tree::default(),
+            attached_bytes: 0,
+            grants: Tree::default(),
+            digest: 0,
+            limit: DEFAULT_MAX_LEASES,
+        }
+    }
+}
+
+/// A lease's position in the order of expiry.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Deadline(ClusterTime, LeaseId);
+
+/// A key that is deleted with a lease. The keys of one lease are adjacent and in key order.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Attachment(LeaseId, Bytes);
+
+/// The number of existing leases in one share. It is never 0.
+#[derive(Clone, Copy)]
+struct Grants {
+    share: Share,
+    count: u64,
+}
+
+// Queries.
+impl Leases {
+    /// Returns the number of leases.
+    pub fn len(&self) -> usize {
+        self.records.len()
+    }
+
+    /// Returns whether there are no leases.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the lease with this id, if it exists.
+    pub fn get(&self, id: LeaseId) -> Option<&LeaseRecord> {
+        self.records.get(&id)
+    }
+
+    /// Returns whether a lease with this id exists.
+    pub fn contains(&self, id: LeaseId) -> bool {
+        self.get(id).is_some()
+    }
+
+    /// Returns the ids of all leases, in ascending order.
+    pub fn ids(&self) -> impl Iterator<Item = LeaseId> {
+        self.records.iter().map(|lease| lease.id)
+    }
+
+    /// Returns the keys that are attached to a lease, in key order.
+    pub fn keys(&self, id: LeaseId) -> impl Iterator<Item = &Bytes> {
+        self.keys_from(id, Bytes::new())
+    }
+
+    /// Returns the number of keys that are attached to a lease, in logarithmic time.
+    pub(super) fn key_count(&self, id: LeaseId) -> usize {
+        let rank = |id| self.attachments.rank(&Attachment(id, Bytes::new()));
+        id.0.checked_add(1).map_or(self.attachments.len(), |next| rank(LeaseId(next))) - rank(id)
+    }
+
+    /// Returns the keys from `start` on that are attached to a lease, in key order.
+    pub fn keys_from(&self, id: LeaseId, start: Bytes) -> impl Iterator<Item = &Bytes> {
+        let found = self.attachments.range(Some(&Attachment(id, start)));
+        found.map(|(items, at)| &items[at]).take_while(move |item| item.0 == id).map(|item| &item.1)
+    }
+
+    /// Returns whether every key of a lease starts with one of `prefixes`.
+    ///
+    /// The search skips all keys under a matching prefix in one step, so its cost depends on the number of
+    /// prefixes and not on the number of keys.
+    pub fn has_keys_only_within(&self, id: LeaseId, prefixes: &[Bytes]) -> bool {
+        let mut start = Bytes::new();
+        while let Some(key) = self.keys_from(id, start).next() {
+            let Some(prefix) = prefixes.iter().find(|prefix| key.starts_with(prefix)) else { return false };
+            // If the prefix has only 0xFF bytes, all later keys start with it too.
+            let Some(last) = prefix.iter().rposition(|byte| *byte < u8::MAX) else { return true };
+            start = [&prefix[..last], &[prefix[last] + 1]].concat().into();
+        }
+        true
+    }
+
+    /// Returns the earliest timestamp at which an `ExpireLeases` entry would remove a lease.
+    pub fn next_expiry(&self) -> Option<ClusterTime> {
+        self.deadlines.iter().next().map(|deadline| deadline.0.plus(Duration::from_millis(1)))
+    }
+
+    /// Returns the leases that have expired at `timestamp`, in order of deadline. An `ExpireLeases` entry
+    /// removes only the first, so that it creates at most one revision like every other entry.
+    ///
+    /// The comparison is strict because timestamps are rounded down: two that differ by exactly the TTL may
+    /// have been taken almost a millisecond less than the TTL apart.
+    pub fn expired(&self, timestamp: ClusterTime) -> impl Iterator<Item = LeaseId> {
+        self.deadlines.iter().take_while(move |deadline| deadline.0 < timestamp).map(|deadline| deadline.1)
+    }
+
+    /// Checks that a caller may attach a key to a lease, or revoke it. `writable` lists the key prefixes that
+    /// the caller may write, or is `None` if it may write every key.
+    pub(super) fn check_access(&self, id: LeaseId, writable: Option<&[Bytes]>) -> Result<(), StoreError> {
+        match writable {
+            _ if !self.contains(id) => Err(StoreError::LeaseNotFound(id)),
+            Some(prefixes) if !self.has_keys_only_within(id, prefixes) => Err(StoreError::LeaseForbidden(id)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns what all attachments of keys count towards the quota, in bytes.
+    pub(super) fn attached_bytes(&self) -> u64 {
+        self.attached_bytes
+    }
+
+    /// Rejects a grant if the table is full or has `max_leases`, or `payer` has used one of its shares.
+    pub(super) fn check_capacity(&self, payer: Payer, max_leases: u64) -> Result<(), StoreError> {
+        let limit = self.limit.min(max_leases);
+        let free = limit.saturating_sub(self.len() as u64);
+        let allowance = payer.shares().fold(free, |free, (account, share)| {
+            account.allowance(self.grants.get(&share).map_or(0, |grants| grants.count), free)
+        });
+        if allowance == 0 { Err(StoreError::TooManyLeases { limit }) } else { Ok(()) }
+    }
+
+    /// Returns the id for a new lease: `requested`, or an unused positive id if that is [`LeaseId::NONE`].
+    ///
+    /// The id is a hash of the cluster and the log index of the grant. A client that outlives its cluster
+    /// therefore never renews a lease that another client holds in the next one.
+    pub(super) fn new_id(
+        &self,
+        requested: LeaseId,
+        cluster: ClusterId,
+        index: LogIndex,
+    ) -> Result<LeaseId, StoreError> {
+        if requested != LeaseId::NONE {
+            return if self.contains(requested) {
+                Err(StoreError::LeaseExists(requested))
+            } else {
+                Ok(requested)
+            };
+        }
+        let hash = Hash64::new(LEASE_ID_DOMAIN).bytes(&cluster.0.to_le_bytes()).number(index.0);
+        let mut ids = (0..).map(|attempt| LeaseId((hash.number(attempt).finish() >> 1).cast_signed()));
+        Ok(ids.find(|id| *id != LeaseId::NONE && !self.contains(*id)).expect("most ids are unused"))
+    }
+
+    /// Returns a hash of the limit and all leases. It does not depend on the order in which they were granted.
+    pub fn digest(&self) -> u64 {
+        Hash64::new(LEASE_DOMAIN).number(self.limit).number(self.digest).finish()
+    }
+
+    /// Returns the wrapping sum of the hashes of all leases.
+    pub(super) fn sum_of_hashes(&self) -> u64 {
+        self.digest
+    }
+
+    /// Returns the size of all leases in a snapshot, in bytes.
+    pub(super) fn snapshot_bytes(&self) -> u64 {
+        const ITEM_BYTES: u64 = 53;
+        ITEM_BYTES * self.len() as u64
+    }
+
+    /// Returns the current usage of the limit on the number of leases.
+    pub(super) fn resource(&self) -> ResourceUsage {
+        ResourceUsage { name: "leases".to_owned(), used: self.len() as u64, limit: self.limit }
+    }
+}
+
+// Changes.
+impl Leases {
+    /// Removes all leases, and keeps the limit.
+    pub(super) fn clear(&mut self) {
+        *self = Self { limit: self.limit, ..Self::default() };
+    }
+
+    /// Adds a lease that was granted at `timestamp`.
+    ///
+    /// # Panics
+    /// If `id` did not come from [`Leases::new_id`].
+    pub(super) fn grant(&mut self, id: LeaseId, ttl_ms: u64, payer: Payer, timestamp: ClusterTime) {
+        let deadline = timestamp.plus(Duration::from_millis(ttl_ms));
+        assert!(self.insert(LeaseRecord { id, ttl_ms, deadline, payer }), "the lease id {id} is not free");
+    }
+
+    /// Adds a lease, for example one read from a snapshot. Returns `false` if its id is invalid or in use.
+    pub(super) fn insert(&mut self, lease: LeaseRecord) -> bool {
+        if lease.id == LeaseId::NONE || self.contains(lease.id) {
+            return false;
+        }
+        self.records.insert(lease);
+        self.deadlines.insert(Deadline(lease.deadline, lease.id));
+        self.digest = self.digest.wrapping_add(lease.hash());
+        for (_, share) in lease.payer.shares() {
+            if self.grants.update(&share, |grants| grants.count += 1).is_none() {
+                self.grants.insert(Grants { share, count: 1 });
+            }
+        }
+        true
+    }
+
+    /// Restarts the TTL of a lease at `timestamp`. Returns the TTL, or `None` if the lease does not exist.
+    pub(super) fn renew(&mut self, id: LeaseId, timestamp: ClusterTime) -> Option<u64> {
+        let before = *self.get(id)?;
+        let after = LeaseRecord { deadline: timestamp.plus(Duration::from_millis(before.ttl_ms)), ..before };
+        self.records.insert(after);
+        self.deadlines.remove(&Deadline(before.deadline, id));
+        self.deadlines.insert(Deadline(after.deadline, id));
+        self.digest = self.digest.wrapping_sub(before.hash()).wrapping_add(after.hash());
+        Some(after.ttl_ms)
+    }
+
+    /// Removes a lease, if it exists. The caller must delete the lease's keys as part of the same log entry.
+    pub(super) fn remove(&mut self, id: LeaseId) {
+        let Some(lease) = self.records.remove(&id) else { return };
+        self.deadlines.remove(&Deadline(lease.deadline, id));
+        self.digest = self.digest.wrapping_sub(lease.hash());
+        for (_, share) in lease.payer.shares() {
+            let left = self.grants.update(&share, |grants| {
+                grants.count -= 1;
+                grants.count
+            });
+            if left == Some(0) {
+                self.grants.remove(&share);
+            }
+        }
+    }
+
+    /// Records that `key` is attached to a lease. Does nothing for [`LeaseId::NONE`].
+    pub(super) fn attach(&mut self, id: LeaseId, key: &[u8]) {
+        if id != LeaseId::NONE {
+            self.attachments.insert(Attachment(id, Bytes::copy_from_slice(key)));
+            self.attached_bytes += attachment_bytes(key);
+        }
+    }
+
+    /// Detaches `count` consecutive keys from a lease, starting with `first`. Does nothing for [`LeaseId::NONE`].
+    pub(super) fn detach(&mut self, id: LeaseId, first: &[u8], mut count: usize) {
+        if id == LeaseId::NONE {
+            return;
+        }
+        let mut next = Attachment(id, Bytes::copy_from_slice(first));
+        loop {
+            count -= self.attachments.change(&next, |items, at| {
+                let at = at.expect("only attached keys are detached");
+                let detached = items.drain(at..items.len().min(at + count));
+                self.attached_bytes -=
+                    detached.as_slice().iter().map(|item| attachment_bytes(&item.1)).sum::<u64>();
+                detached.len()
+            });
+            if count == 0 {
+                return;
+            }
+            let key = self.keys_from(id, next.1).next().expect("the lease has that many keys");
+            next = Attachment(id, key.clone());
+        }
+    }
+
+    /// Consumes the table and returns the leaves that hold its leases, in order of id, for a snapshot.
+    pub(super) fn into_leaves(self) -> Leaves<Vec<LeaseRecord>> {
+        self.records.into_leaves()
+    }
+}
+
+impl LeaseRecord {
+    pub(super) fn hash(&self) -> u64 {
+        let Payer { account, caller: Caller { client, connection } } = self.payer;
+        let fields =
+            [self.id.0.cast_unsigned(), self.ttl_ms, self.deadline.0, account.0, client.0, connection.0];
+        fields.into_iter().fold(Hash64::new(LEASE_DOMAIN), Hash64::number).finish()
+    }
+}
+
+impl Keyed for LeaseRecord {
+    type Key = LeaseId;
+
+    fn key(&self) -> &LeaseId {
+        &self.id
+    }
+}
+
+impl Keyed for Deadline {
+    type Key = Self;
+
+    fn key(&self) -> &Self {
+        self
+    }
+}
+
+impl Keyed for Attachment {
+    type Key = Self;
+
+    fn key(&self) -> &Self {
+        self
+    }
+}
+
+impl Keyed for Grants {
+    type Key = Share;
+
+    fn key(&self) -> &Share {
+        &self.share
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn payer([account, client, connection]: [u64; 3]) -> Payer {
+        let caller = Caller { client: Account(client), connection: Account(connection) };
+        Payer { account: Account(account), caller }
+    }
+
+    /// Grants leases for these accounts until one is rejected, and returns how many they got.
+    fn fill(leases: &mut Leases, accounts: [u64; 3]) -> usize {
+        let before = leases.len();
+        while leases.check_capacity(payer(accounts), u64::MAX).is_ok() {
+            leases.grant(LeaseId(leases.len() as i64 + 1), 500, payer(accounts), ClusterTime::ZERO);
+        }
+        leases.len() - before
+    }
+
+    #[test]
+    fn one_identity_cannot_fill_the_lease_table() {
+        let mut leases = Leases { limit: 4096, ..Leases::default() };
+        assert_eq!([[1, 0, 0], [0, 0, 0]].map(|accounts| fill(&mut leases, accounts)), [3840, 256]);
+        assert_eq!(
+            leases.check_capacity(payer([2, 0, 0]), u64::MAX),
+            Err(StoreError::TooManyLeases { limit: 4096 })
+        );
+        leases.remove(LeaseId(1));
+        assert!(leases.check_capacity(payer([1, 0, 0]), u64::MAX).is_err());
+        assert_eq!(leases.check_capacity(payer([2, 0, 0]), u64::MAX), Ok(()));
+    }
+
+    #[test]
+    fn callers_divide_the_share_of_their_proxy() {
+        let mut leases = Leases { limit: 4096, ..Leases::default() };
+        // One connection, another of the same client, another client, and the first caller named by another identity.
+        let taken = [[1, 1, 1], [1, 1, 2], [1, 2, 3], [2, 1, 1]].map(|accounts| fill(&mut leases, accounts));
+        assert_eq!(taken, [3375, 210, 224, 236]);
+        (1..=4096).for_each(|id| leases.remove(LeaseId(id)));
+        assert_eq!(leases.grants.len(), 0);
+    }
+
+    #[test]
+    fn generated_id_is_positive_and_skips_an_id_in_use() {
+        let mut leases = Leases::default();
+        for _ in 0..20 {
+            let id = leases.new_id(LeaseId::NONE, ClusterId(7), LogIndex(9)).unwrap();
+            assert!(id.0 > 0);
+            leases.grant(id, 500, Payer::default(), ClusterTime::ZERO);
+        }
+    }
+
+    /// Generates short byte strings from a small alphabet, so that they often are prefixes of each other.
+    fn bytes(min_length: usize) -> impl Strategy<Value = Bytes> {
+        let byte = prop::sample::select(vec![0, 1, 254, 255]);
+        prop::collection::vec(byte, min_length..4).prop_map(Bytes::from)
+    }
+
+    proptest! {
+        #[test]
+        fn prefix_check_agrees_with_checking_every_key(
+            keys in prop::collection::vec((1..4_i64, bytes(1)), 0..12),
+            prefixes in prop::collection::vec(bytes(0), 0..8),
+        ) {
+            let mut leases = Leases::default();
+            keys.iter().for_each(|(id, key)| leases.attach(LeaseId(*id), key));
+            let mut attached = keys.iter().filter(|(id, _)| *id == 2);
+            let expected = attached.all(|(_, key)| prefixes.iter().any(|prefix| key.starts_with(prefix)));
+            prop_assert_eq!(leases.has_keys_only_within(LeaseId(2), &prefixes), expected);
+        }
+    }
+}

@@ -1,0 +1,496 @@
+//! The replicated state machine: the key-value data, its history, and the sessions that make writes
+//! exactly-once.
+//!
+//! The state is a function of the log. Every node applies the same entries in the same order and reaches the
+//! same state, so nothing here reads a clock, draws a random number, or depends on the order of a hash map.
+//! Time comes from the timestamps that the leader puts in the entries. [`StateMachine::digest`] checks that
+//! two nodes at the same log index agree.
+//!
+//! # Applying a write
+//!
+//! The state machine first plans the write (see `txn/mod.rs`). The client's session then checks for a
+//! duplicate and records a summary of the outcome (see the table in `sessions/mod.rs`). Only then is the data
+//! changed, so a rejected write has no effect on it.
+//!
+//! A compare-and-set mismatch and a delete of a missing key are recorded too. A retry must get the same
+//! result even if the data has changed since.
+//!
+//! # Bounded work
+//!
+//! An entry that changes many keys is applied over several calls, and nothing reads the keys until it is complete.
+//! A request examines at most [`MAX_EXAMINED`] keys and changes. `estimate.rs` predicts the work of a request, so
+//! that the replica can keep expensive ones from delaying the others.
+//!
+//! # Responding without a log entry
+//!
+//! A leader may respond to a retry immediately if its result is recorded, because a recorded result is
+//! committed. (A named session needs a linearizable read first, since a closed name can be reused.) The
+//! leader must not reject a write based on the current state, because an entry that is still in flight could
+//! change that state. So [`StateMachine::recorded`] returns only results, and [`check_write`] inspects only
+//! the request.
+//!
+//! # Snapshots
+//!
+//! All state is stored in copy-on-write trees and chunks. Cloning the state machine copies only pointers, and the clone
+//! does not see later changes. [`SnapshotWriter`] serializes such a clone on another thread while the event
+//! loop keeps applying entries. [`SnapshotReader`] rebuilds the state incrementally as the bytes arrive.
+
+// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic APIs.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
+
+mod apply;
+mod builder;
+mod check;
+mod estimate;
+mod etcd_snapshot;
+mod keyspace;
+mod lease;
+mod legacy_move;
+mod quota;
+mod sessions;
+mod snapshot;
+mod store;
+mod txn;
+mod users;
+
+use std::fmt;
+
+use apply::Unfinished;
+pub use builder::{BuildError, StateBuilder};
+use bytes::Bytes;
+pub use check::check_not_empty;
+pub use check::{check_txn, check_write, check_write_size};
+pub use etcd_snapshot::{
+    ETCD_MAGIC_END, EtcdSnapshot, EtcdSnapshotError, EtcdSnapshotWriter, is_etcd_snapshot,
+};
+use keyspace::{Budget, Keyspace};
+pub use keyspace::{Change, DEFAULT_HISTORY_AGE_MS, History, MAX_EXAMINED};
+use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
+use kvstore_core::wire::layout::to_bytes;
+use kvstore_protocol::client::{
+    Following, HistoryInfo, Operation, Outcome, Range, RangeResult, RequestError, ResourceUsage,
+    ResponseBody, SessionInfo, StorageLimits, StoreError, Txn, Write,
+};
+pub use lease::{LeaseRecord, Leases};
+pub use sessions::{Quota, SessionLimits};
+use sessions::{Sessions, Summary};
+pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
+pub use store::{End, Span};
+use store::{Hash64, Store};
+use txn::Plan;
+pub use txn::oldest_read;
+pub use users::MAX_TOKENS;
+pub use users::Users;
+
+/// The seed for the digest of the whole state. Each kind of hashed object has a different seed (domain).
+const STATE_DOMAIN: u64 = 5;
+
+/// The result of applying a command. For a write, it becomes the response to the client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Applied {
+    /// The write was applied, either by this log entry or by an earlier attempt's entry.
+    Written {
+        /// The store's revision just after the write was first applied.
+        revision: Revision,
+        /// Whether the write changed the data, and if not, why.
+        outcome: Outcome,
+        /// Whether this is a retry that received the result of an earlier entry.
+        cached: bool,
+    },
+    /// The write was not applied.
+    Rejected(RequestError),
+    /// Ephemeral sessions that had been idle for longer than their lifetime were removed.
+    Expired {
+        /// The number of open sessions, plus remembered ids of closed sessions, that were removed.
+        count: usize,
+    },
+    /// A `RenewLeases` entry was applied.
+    Renewed {
+        /// The TTL of each lease in the entry, in milliseconds, or `None` for a lease that does not exist.
+        ttls_ms: Vec<Option<u64>>,
+    },
+    /// An `ExpireLeases` entry ended this lease, or none if no lease had expired.
+    LeaseExpired(Option<LeaseId>),
+    /// A `SetStorageLimits` entry was applied.
+    LimitsSet,
+    /// The entry changes too many keys for one call. [`StateMachine::resume`] continues it.
+    InProgress,
+}
+
+/// The result of a write that was applied earlier.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Recorded {
+    /// The store's revision just after the write.
+    pub revision: Revision,
+    /// Whether the write changed the data, and if not, why.
+    pub outcome: Outcome,
+}
+
+/// The data, history, leases, sessions and users after applying a prefix of the log.
+///
+/// Cloning copies only pointers, and the clone does not see later changes.
+///
+/// Invariants:
+/// - `index` increases by exactly one per entry: no entry is skipped or applied twice.
+/// - `cluster_time` is the timestamp of the last entry, and never decreases.
+#[derive(Clone)]
+pub struct StateMachine {
+    /// The cluster's id, or 0 before the first configuration. It makes lease ids differ between clusters.
+    cluster: ClusterId,
+    index: LogIndex,
+    cluster_time: ClusterTime,
+    keyspace: Keyspace,
+    leases: Leases,
+    sessions: Sessions,
+    users: Users,
+    storage_limits: StorageLimits,
+    /// What a live move by release 0.1 has left. See [`legacy_move`].
+    following: Option<Box<Following>>,
+    /// The changes so far of the next revision of the followed store. A pair with version 0 stands for a deletion.
+    staged: Store,
+    // The remaining fields are local: they are in neither snapshots nor the digest.
+    /// The part of `work_bytes` that the store does not count.
+    other_work_bytes: u64,
+    unfinished: Option<Box<Unfinished>>,
+    /// See [`StateMachine::take_revision_of_results`].
+    revision_of_results: Option<Revision>,
+}
+
+impl StateMachine {
+    /// Creates an empty state machine. All nodes of a cluster must use the same `limits`.
+    ///
+    /// # Panics
+    /// If the window in `limits` is 0, or its grace period is longer than its lifetime.
+    pub fn new(limits: SessionLimits) -> Self {
+        Self {
+            cluster: ClusterId(0),
+            index: LogIndex(0),
+            cluster_time: ClusterTime::ZERO,
+            keyspace: Keyspace::default(),
+            leases: Leases::default(),
+            sessions: Sessions::new(limits, ClusterTime::ZERO),
+            users: Users::default(),
+            storage_limits: StorageLimits::NONE,
+            following: None,
+            staged: Store::default(),
+            other_work_bytes: 0,
+            unfinished: None,
+            revision_of_results: None,
+        }
+    }
+
+    /// Returns the id of the cluster that this state comes from, or 0 if it was imported or is empty.
+    pub fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
+    /// Returns the state with which the new cluster `cluster` starts when it is restored from this one. It has no
+    /// history and no tokens, is at `revision`, and follows no other store.
+    ///
+    /// # Panics
+    /// If `revision` is below the current one.
+    #[must_use]
+    pub fn into_restored(mut self, cluster: ClusterId, revision: Revision) -> Self {
+        assert!(revision >= self.revision(), "a restore must not lower the revision");
+        self.keyspace.restart_history(revision);
+        self.abandon_source();
+        self.users.tokens = Default::default();
+        Self { cluster, ..self }
+    }
+
+    /// Returns a clone that keeps no history alive.
+    pub fn without_history(&self) -> Self {
+        let mut clone = self.clone();
+        clone.keyspace.restart_history(self.revision());
+        clone
+    }
+
+    /// Returns the whole state, and leaves an empty one with the same cluster, index, revision, time, quota, users and
+    /// following state.
+    pub fn take_data(&mut self, limits: SessionLimits) -> Self {
+        let Self { cluster, cluster_time, storage_limits, .. } = *self;
+        let (index, following) = (self.index(), self.following.clone());
+        let users = self.users.clone();
+        let mut keyspace = Keyspace::default();
+        keyspace.restart_history(self.revision());
+        std::mem::replace(
+            self,
+            Self {
+                cluster,
+                index,
+                cluster_time,
+                storage_limits,
+                following,
+                keyspace,
+                users,
+                ..Self::new(limits)
+            },
+        )
+    }
+
+    /// Returns the index of the last applied log entry.
+    pub fn index(&self) -> LogIndex {
+        LogIndex(self.index.0 - u64::from(self.is_busy()))
+    }
+
+    /// Returns the store's revision. It starts at 1, and each entry that changes a key adds one.
+    pub fn revision(&self) -> Revision {
+        self.keyspace.revision()
+    }
+
+    /// Returns the timestamp of the last applied log entry.
+    pub fn cluster_time(&self) -> ClusterTime {
+        self.cluster_time
+    }
+
+    /// Returns the total work done by applying entries, measured in bytes processed.
+    ///
+    /// Entry size is a poor measure of work: a small entry can delete a large value or expire a thousand
+    /// sessions.
+    pub fn work_bytes(&self) -> u64 {
+        self.keyspace.store.work_bytes() + self.other_work_bytes
+    }
+
+    /// Returns the value of `key`, or `None` if the key does not exist.
+    pub fn get(&self, key: &[u8]) -> Option<Bytes> {
+        Some(self.readable().store.pair(key)?.owned_value())
+    }
+
+    /// Returns the first page of `range`, with the exact number of keys in the whole range.
+    ///
+    /// The page stays within the response limits of [`kvstore_protocol::client`], unless a single pair exceeds
+    /// them. It is empty only if no pair matches, or only the count was requested.
+    ///
+    /// # Errors
+    /// If the key is empty, the revision is compacted or in the future, or the read would examine more than
+    /// [`MAX_EXAMINED`] keys and changes.
+    pub fn range(&self, range: &Range) -> Result<RangeResult, StoreError> {
+        self.range_counted(range, usize::MAX, &mut 0)
+    }
+
+    /// Does the same as [`StateMachine::range`], and adds the work that it takes to `work_bytes`. Fails if the
+    /// page exceeds `max_bytes`.
+    pub fn range_counted(
+        &self,
+        range: &Range,
+        max_bytes: usize,
+        work_bytes: &mut u64,
+    ) -> Result<RangeResult, StoreError> {
+        self.readable().range(range, self.oldest_revision(), max_bytes, work_bytes)
+    }
+
+    /// Does the same as [`StateMachine::range_counted`], but also reads a compacted revision if the history retains it.
+    pub fn retained_range(
+        &self,
+        range: &Range,
+        max_bytes: usize,
+        work_bytes: &mut u64,
+    ) -> Result<RangeResult, StoreError> {
+        self.readable().range(range, self.changes().oldest_retained(), max_bytes, work_bytes)
+    }
+
+    /// Returns the keys and their history.
+    ///
+    /// # Panics
+    /// If an entry is in progress.
+    fn readable(&self) -> &Keyspace {
+        assert!(!self.is_busy(), "the keys must not be read while an entry is in progress");
+        &self.keyspace
+    }
+
+    /// Runs a read-only transaction. Returns [`ResponseBody::Txn`], in which all ranges are complete, or
+    /// [`ResponseBody::Outline`].
+    ///
+    /// # Errors
+    /// The errors of [`check_txn`]. [`RequestError::Store`] if a revision is unavailable or the compares examine
+    /// too many keys, and [`RequestError::Malformed`] if the transaction can write.
+    pub fn read(&self, txn: &Txn) -> Result<ResponseBody, RequestError> {
+        self.read_counted(txn, usize::MAX, &mut 0)
+    }
+
+    /// Does the same as [`StateMachine::read`], and adds the work that it takes to `work_bytes`. Returns only
+    /// the outline if the pairs exceed `max_bytes`.
+    pub fn read_counted(
+        &self,
+        txn: &Txn,
+        max_bytes: usize,
+        work_bytes: &mut u64,
+    ) -> Result<ResponseBody, RequestError> {
+        *work_bytes += txn::fixed_work_bytes(txn);
+        check_txn(txn)?;
+        if !txn.is_read_only() {
+            return Err(RequestError::Malformed(
+                "the read contains a put or delete: send it as a write".into(),
+            ));
+        }
+        let (plan, summary) = Plan::txn(self.readable(), txn, &mut |_| Ok(()));
+        *work_bytes += plan.budget.work_bytes();
+        let trace = match summary {
+            Summary::Txn { trace, .. } => trace,
+            Summary::Failed(error) => return Err(RequestError::Store(error)),
+            other => unreachable!("a transaction cannot end with {other:?}"),
+        };
+        let mut budget = plan.budget.rest().limited_to(max_bytes);
+        let results = txn::results(&self.keyspace, txn, self.revision(), false, &trace, &mut budget);
+        *work_bytes += budget.work_bytes();
+        Ok(results.map_or_else(ResponseBody::Outline, ResponseBody::Txn))
+    }
+
+    /// Returns the recent changes to the keys.
+    pub fn changes(&self) -> &History {
+        &self.keyspace.history
+    }
+
+    /// Returns the size, limit and age of the history.
+    pub fn history(&self) -> HistoryInfo {
+        self.changes().info(self.cluster_time, self.history_capacity_bytes())
+    }
+
+    /// Returns the oldest revision that can be read.
+    pub fn oldest_revision(&self) -> Revision {
+        self.changes().oldest()
+    }
+
+    /// Returns the leases and the keys that are attached to them.
+    pub fn leases(&self) -> &Leases {
+        &self.leases
+    }
+
+    /// Returns the users, their roles and their tokens.
+    pub fn users(&self) -> &Users {
+        &self.users
+    }
+
+    /// Returns the number of keys.
+    pub fn key_count(&self) -> usize {
+        self.keyspace.store.len()
+    }
+
+    /// Returns the total size of all keys and values, in bytes.
+    pub fn data_bytes(&self) -> u64 {
+        self.keyspace.store.bytes()
+    }
+
+    /// Returns a close upper estimate of the size of a snapshot of this state, in bytes.
+    pub fn snapshot_bytes(&self) -> u64 {
+        const SESSION_OVERHEAD_BYTES: u64 = 169;
+        const CLOSED_ID_BYTES: u64 = 30;
+        const FILE_OVERHEAD_BYTES: u64 = 8 << 10;
+        let pairs = self.keyspace.store.stored_bytes() + self.staged.stored_bytes();
+        let following = self.following().map_or(0, |following| to_bytes(following).len() as u64);
+        let sessions = self.sessions.kept_bytes() + SESSION_OVERHEAD_BYTES * self.sessions.count() as u64;
+        let closed = CLOSED_ID_BYTES * self.sessions.ended.len() as u64;
+        // Pairs and changes take fewer bytes in a snapshot than they count as stored.
+        FILE_OVERHEAD_BYTES
+            + pairs
+            + (self.users.table.bytes + self.users.tokens.bytes()) as u64
+            + following
+            + self.changes().bytes()
+            + self.leases.snapshot_bytes()
+            + sessions
+            + closed
+    }
+
+    /// Returns whether `write` has a recorded result or is the entry in progress, without computing that result.
+    pub fn is_recorded(&self, write: &Write) -> bool {
+        self.sessions.recorded(write).is_some()
+    }
+
+    /// Returns the recorded result of `write`, so that a retry can get its response without a new log entry.
+    /// A transaction's results are recomputed from the history, and are an [`Outcome::Outline`] if it is gone.
+    /// Adds the work that this takes to `work_bytes`.
+    ///
+    /// `None` proves nothing: the write may be new, in flight, or one that its session will reject. Only
+    /// [`StateMachine::apply`] can decide.
+    pub fn recorded(&self, write: &Write, work_bytes: &mut u64) -> Option<Recorded> {
+        // The session already has the receipt of an entry in progress.
+        let receipt = self.sessions.recorded(write).filter(|_| !self.is_busy())?.clone();
+        let revision = receipt.revision;
+        if let Operation::Txn(txn) = &write.operation {
+            *work_bytes += txn::fixed_work_bytes(txn);
+        }
+        let mut budget = Budget::default();
+        let outcome = txn::outcome(&self.keyspace, &write.operation, receipt, &mut budget);
+        *work_bytes += budget.work_bytes();
+        Some(Recorded { revision, outcome })
+    }
+
+    /// Returns the named sessions, sorted by name.
+    pub fn sessions(&self) -> Vec<SessionInfo> {
+        self.sessions.named()
+    }
+
+    /// Returns the number of open sessions, ephemeral and named.
+    pub fn session_count(&self) -> usize {
+        self.sessions.count()
+    }
+
+    /// Returns the current usage of the limits on sessions and leases, for `status`.
+    pub fn resources(&self) -> Vec<ResourceUsage> {
+        self.sessions.resources(self.quota_bytes()).into_iter().chain([self.leases.resource()]).collect()
+    }
+
+    /// Returns a hash of all pairs as they were at `revision`, where 0 means now. Adds the work to `work_bytes`.
+    ///
+    /// # Errors
+    /// If the revision is compacted or in the future.
+    pub fn hash_at(&self, revision: Revision, work_bytes: &mut u64) -> Result<u64, StoreError> {
+        Ok(Hash64::new(STATE_DOMAIN).number(self.keyspace.digest_at(revision, work_bytes)?).finish())
+    }
+
+    /// Returns the cluster time at which the leader should next propose an `ExpireSessions` entry. That
+    /// time may be in the past.
+    ///
+    /// A proposal is due as soon as a session or token has outlived its lifetime. One is also due after a quarter of
+    /// the session lifetime without any entry, to keep the log's timestamps close to the leader's clock.
+    /// Clients create their ids from that clock, but a new leader resumes from the log's last timestamp. If
+    /// the two were far apart, the new leader would reject those ids as too far in the future.
+    pub fn next_expiry(&self) -> ClusterTime {
+        let idle = self.cluster_time.plus(self.sessions.limits.lifetime / 4);
+        self.sessions
+            .next_expiry()
+            .into_iter()
+            .chain(self.users.tokens.next_expiry())
+            .fold(idle, ClusterTime::min)
+    }
+
+    /// Returns a hash of the whole replicated state. It is maintained incrementally, so
+    /// comparing nodes after every entry is cheap.
+    pub fn digest(&self) -> u64 {
+        if let Some(entry) = &self.unfinished {
+            return entry.digest;
+        }
+        let hash = Hash64::new(STATE_DOMAIN);
+        self.following()
+            .map_or(hash, |following| hash.bytes(&to_bytes(following)).number(self.staged.digest()))
+            .bytes(&self.cluster.0.to_le_bytes())
+            .number(self.index.0)
+            .number(self.cluster_time.0)
+            .number(self.keyspace.store.digest())
+            .number(self.changes().digest())
+            .number(self.leases.digest())
+            // Adding the users keeps the digest of a state without any as it was in release 0.1.
+            .number(self.sessions.digest().wrapping_add(self.users.digest()))
+            .number(self.storage_limits.quota_bytes)
+            .number(self.storage_limits.history_bytes)
+            .finish()
+    }
+}
+
+impl fmt::Debug for StateMachine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StateMachine")
+            .field("index", &self.index)
+            .field("revision", &self.revision())
+            .field("cluster_time", &self.cluster_time)
+            .field("key_count", &self.key_count())
+            .field("session_count", &self.session_count())
+            .field("digest", &self.digest())
+            .finish()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,236 @@
+//! Decides what a write will do, without changing the state.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kvstore_core::types::{ClientId, LeaseId, Revision};
+use kvstore_protocol::client::{
+    Compare, CompareTarget, FollowStep, Op, Put, RangeEnd, Relation, StoreError, Txn,
+};
+use smallvec::SmallVec;
+
+use crate::Leases;
+use crate::keyspace::{Budget, Keyspace};
+use crate::lease::Payer;
+use crate::legacy_move::revision_after;
+use crate::sessions::Summary;
+use crate::store::{Pair, Span, Spans, put_varint};
+use crate::users::Table;
+
+/// One change to the state. Performing it cannot fail.
+#[derive(Clone)]
+pub(crate) enum Step {
+    Put {
+        key: Bytes,
+        value: Bytes,
+        lease: LeaseId,
+    },
+    /// Deletes a key that exists.
+    Delete(Bytes),
+    /// Deletes all keys in a span that has at least one.
+    DeleteAll(Span),
+    /// Deletes all keys of a lease that has at least one.
+    DeleteLeased(LeaseId),
+    GrantLease {
+        id: LeaseId,
+        ttl_ms: u64,
+        payer: Payer,
+    },
+    /// Removes a lease that has no keys.
+    RemoveLease(LeaseId),
+    SetLeaseLimit(u64),
+    Compact(Revision),
+    SetHistoryLimit(u64),
+    SetHistoryAge(u64),
+    CloseSession(ClientId),
+    SetUsers(Arc<Table>),
+    /// Replays a step that this owner of a live move sent.
+    Follow(u64, Box<FollowStep>),
+}
+
+/// The changes that a log entry will make, in order. All changes to keys form one revision.
+#[derive(Clone, Default)]
+pub(crate) struct Plan {
+    pub(crate) steps: SmallVec<[Step; 1]>,
+    /// The keys that planning examined.
+    pub(crate) budget: Budget,
+}
+
+impl Plan {
+    /// Returns a plan with a single step.
+    pub(crate) fn of(step: Step) -> Self {
+        Self { steps: SmallVec::from_buf([step]), budget: Budget::default() }
+    }
+
+    /// Returns whether the plan changes a key, and so creates a revision.
+    pub(crate) fn changes_keys(&self) -> bool {
+        self.steps.iter().any(|step| {
+            matches!(step, Step::Put { .. } | Step::Delete(_) | Step::DeleteAll(_) | Step::DeleteLeased(_))
+        })
+    }
+
+    /// Returns the revision of a store at `current` after this plan.
+    pub(crate) fn revision_after(&self, current: Revision) -> Revision {
+        match self.steps.first() {
+            Some(Step::Follow(_, step)) => revision_after(step, current),
+            _ if self.changes_keys() => current.next(),
+            _ => current,
+        }
+    }
+
+    /// Returns whether the plan is certain to need little work beside that for the bytes of its entry.
+    pub(crate) fn is_small(&self) -> bool {
+        !matches!(&self.steps[..], [Step::DeleteAll(_)] | [_, _, ..])
+    }
+
+    /// Plans a transaction that `check_txn` has accepted. `check_lease` decides whether a put may attach its
+    /// key to a lease.
+    pub(crate) fn txn(
+        keyspace: &Keyspace,
+        txn: &Txn,
+        check_lease: &mut dyn FnMut(LeaseId) -> Result<(), StoreError>,
+    ) -> (Self, Summary) {
+        let mut planner = Planner {
+            keyspace,
+            check_lease,
+            plan: Self::default(),
+            trace: Vec::new(),
+            deleted: Spans::default(),
+            range_error: None,
+        };
+        let planned = planner.txn(txn).and_then(|()| planner.range_error.map_or(Ok(()), Err));
+        match planned {
+            Ok(()) => {
+                let summary = Summary::Txn {
+                    changed: planner.plan.changes_keys(),
+                    trace: Bytes::copy_from_slice(&planner.trace),
+                };
+                (planner.plan, summary)
+            }
+            Err(error) => (Self { budget: planner.plan.budget, ..Self::default() }, Summary::Failed(error)),
+        }
+    }
+
+    /// Plans the end of a lease that is revoked or has expired, which deletes its keys in key order.
+    pub(crate) fn end_lease(leases: &Leases, id: LeaseId) -> Self {
+        let delete = leases.keys(id).next().map(|_| Step::DeleteLeased(id));
+        Self { steps: delete.into_iter().chain([Step::RemoveLease(id)]).collect(), budget: Budget::default() }
+    }
+
+    /// Plans a compaction, which fails if `revision` is in the future, or not after an earlier compaction.
+    pub(crate) fn compact(keyspace: &Keyspace, revision: Revision) -> (Self, Summary) {
+        let (oldest, current) = (keyspace.history.oldest(), keyspace.revision());
+        let compacted = keyspace.history.compacted();
+        if revision <= compacted && compacted != Revision(0) {
+            (Self::default(), Summary::Failed(StoreError::Compacted { oldest }))
+        } else if revision > current {
+            (Self::default(), Summary::Failed(StoreError::FutureRevision { current }))
+        } else {
+            (Self::of(Step::Compact(revision)), Summary::Done)
+        }
+    }
+}
+
+/// Walks through the branches that a transaction takes.
+///
+/// It reads only the state before the transaction. That is what compares see, also nested ones. It is enough
+/// for puts and deletes too, because no other operation of a valid transaction writes a key that is put.
+struct Planner<'a> {
+    keyspace: &'a Keyspace,
+    check_lease: &'a mut dyn FnMut(LeaseId) -> Result<(), StoreError>,
+    plan: Plan,
+    /// See [`Summary::Txn`].
+    trace: Vec<u8>,
+    /// The keys that earlier operations delete.
+    deleted: Spans,
+    /// The error of the first range with an unavailable revision. As in etcd, the error of a put takes
+    /// precedence, even if the put comes later.
+    range_error: Option<StoreError>,
+}
+
+impl Planner<'_> {
+    fn txn(&mut self, txn: &Txn) -> Result<(), StoreError> {
+        let mut succeeded = true;
+        for compare in &txn.compares {
+            succeeded = succeeded && self.holds(compare)?;
+        }
+        self.trace.push(u8::from(succeeded));
+        for op in txn.branch(succeeded) {
+            match op {
+                Op::Range(range) => {
+                    self.range_error = self.range_error.or(self.keyspace.at(range.revision).err())
+                }
+                Op::Put(put) => self.put(put)?,
+                Op::Delete(delete) => self.delete(Span::of(&delete.keys)),
+                Op::Txn(nested) => self.txn(nested)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether `compare` holds for every key in its range. An empty range acts as one missing key,
+    /// whose numbers are all 0 and whose value fails every comparison.
+    fn holds(&mut self, compare: &Compare) -> Result<bool, StoreError> {
+        let (store, keys) = (&self.keyspace.store, &compare.keys);
+        let compared_bytes = if let CompareTarget::Value(value) = &compare.target { value.len() } else { 0 };
+        let is_single = keys.end == RangeEnd::Single;
+        // Counting the keys first saves comparing each with the ends of the range.
+        let count = if is_single { 1 } else { store.ranks(keys).len() };
+        let mut is_empty = true;
+        for pair in
+            store.starting_at(&keys.start).take(count).filter(|pair| !is_single || pair.key == keys.start)
+        {
+            self.plan.budget.examine_stored(pair, compared_bytes)?;
+            if !holds_for(compare, pair) {
+                return Ok(false);
+            }
+            is_empty = false;
+        }
+        Ok(!is_empty
+            || !matches!(compare.target, CompareTarget::Value(_)) && holds_for(compare, Pair::default()))
+    }
+
+    fn put(&mut self, put: &Put) -> Result<(), StoreError> {
+        let (store, key) = (&self.keyspace.store, put.key.clone());
+        let value = put
+            .value
+            .clone()
+            .or_else(|| Some(store.pair(&key)?.owned_value()))
+            .ok_or(StoreError::KeyNotFound)?;
+        let lease = match put.lease {
+            None => store.pair(&key).ok_or(StoreError::KeyNotFound)?.lease,
+            Some(LeaseId::NONE) => LeaseId::NONE,
+            Some(lease) => (self.check_lease)(lease).map(|()| lease)?,
+        };
+        self.plan.steps.push(Step::Put { key, value, lease });
+        Ok(())
+    }
+
+    fn delete(&mut self, span: Span) {
+        let mut total = 0;
+        self.deleted.insert(span, |part| {
+            let count = self.keyspace.store.count(&part);
+            if count > 0 {
+                total += count as u64;
+                self.plan.steps.push(Step::DeleteAll(part));
+            }
+        });
+        put_varint(total, |byte| self.trace.push(byte));
+    }
+}
+
+fn holds_for(compare: &Compare, pair: Pair<'_>) -> bool {
+    let order = match &compare.target {
+        CompareTarget::Value(value) => pair.value.cmp(value),
+        CompareTarget::Version(version) => pair.version.cmp(version),
+        CompareTarget::Create(revision) => pair.create_revision.cmp(revision),
+        CompareTarget::Mod(revision) => pair.mod_revision.cmp(revision),
+        CompareTarget::Lease(lease) => pair.lease.cmp(lease),
+    };
+    match compare.relation {
+        Relation::Equal => order.is_eq(),
+        Relation::NotEqual => order.is_ne(),
+        Relation::Less => order.is_lt(),
+        Relation::Greater => order.is_gt(),
+    }
+}

@@ -1,0 +1,245 @@
+//! The table of users and roles, and the rules for changing it.
+//!
+//! Changes are rare and the table is small, so each change builds a new table. Nothing is then updated in place, and
+//! no cache can differ between a node that has applied the log and one that has loaded a snapshot.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use kvstore_core::wire::layout::{Field, layout, put, take, to_bytes};
+use kvstore_core::wire::{DecodeError, Reader, Writer};
+use kvstore_protocol::client::users::{
+    Access, AuthError, Grant, MAX_USER_TABLE_BYTES, MAX_USERS_AND_ROLES, ROOT, Secret, UserChange,
+    is_valid_name,
+};
+use smallvec::SmallVec;
+
+use crate::store::{Hash64, Span, Spans};
+
+/// The seed for the table's digest.
+const TABLE_DOMAIN: u64 = 22;
+/// The work of a change for each byte of the table, in the unit of `StateMachine::work_bytes`.
+const WORK_PER_BYTE: u64 = 16;
+
+/// A user's password and roles.
+#[derive(Clone, Default)]
+pub(crate) struct User {
+    /// The bcrypt hash, or `None` if the user can never have a password.
+    pub(crate) hash: Option<Secret>,
+    /// The names of the roles, in ascending order.
+    pub(crate) roles: Vec<String>,
+}
+
+layout! { struct User { hash, roles } }
+
+impl User {
+    pub(super) fn has_role(&self, name: &str) -> bool {
+        self.roles.iter().any(|role| role == name)
+    }
+}
+
+/// A role's grants, and the keys that they cover.
+#[derive(Default)]
+pub(crate) struct Role {
+    /// The grants, in the order of their first keys.
+    pub(crate) grants: Vec<Grant>,
+    pub(super) readable: Spans,
+    pub(super) writable: Spans,
+}
+
+impl Role {
+    pub(crate) fn new(mut grants: Vec<Grant>) -> Arc<Self> {
+        grants.sort_by(|first, second| first.keys.start.cmp(&second.keys.start));
+        let mut role = Self::default();
+        for Grant { keys, access } in &mut grants {
+            // A slice would keep a whole log record or snapshot in memory.
+            keys.detach();
+            if *access != Access::Write {
+                role.readable.insert(Span::of(keys), drop);
+            }
+            if *access != Access::Read {
+                role.writable.insert(Span::of(keys), drop);
+            }
+        }
+        Arc::new(Self { grants, ..role })
+    }
+}
+
+/// Only the grants of a role are stored.
+impl Field<BTreeMap<String, Arc<Role>>> for Role {
+    fn put(roles: &BTreeMap<String, Arc<Role>>, out: &mut Writer) {
+        out.list(roles.iter(), |out, (name, role)| {
+            put(name, out);
+            put(&role.grants, out);
+        });
+    }
+
+    fn take(bytes: &mut Reader, name: &'static str) -> Result<BTreeMap<String, Arc<Role>>, DecodeError> {
+        let roles: Vec<(String, Vec<Grant>)> = take(bytes, name)?;
+        Ok(roles.into_iter().map(|(name, grants)| (name, Role::new(grants))).collect())
+    }
+}
+
+/// The users, the roles and the switch.
+///
+/// Invariant: no change takes the role [`ROOT`] from the user of that name while `is_enabled` is set.
+#[derive(Clone)]
+pub(crate) struct Content {
+    pub(crate) is_enabled: bool,
+    pub(crate) revision: u64,
+    pub(crate) users: BTreeMap<String, User>,
+    pub(crate) roles: BTreeMap<String, Arc<Role>>,
+}
+
+layout! { struct Content { is_enabled, revision, users, roles: Role } }
+
+impl Default for Content {
+    fn default() -> Self {
+        Self { is_enabled: false, revision: 1, users: BTreeMap::new(), roles: BTreeMap::new() }
+    }
+}
+
+/// The roles of each user, or `None` for one that has the role [`ROOT`]. Every request needs this, and searching the two
+/// ordered maps of a [`Content`] would be most of the cost of its check.
+#[cfg_attr(
+    not(test),
+    expect(clippy::disallowed_types, reason = "nothing iterates over this map, so its order has no effect")
+)]
+type RolesByUser = std::collections::HashMap<String, Option<SmallVec<[Arc<Role>; 2]>>>;
+
+/// A [`Content`] that no longer changes, with its size and digest. Both are 0 for the default content, so the state of
+/// a cluster without users has the same digest and snapshot as in release 0.1.
+#[derive(Default)]
+pub(crate) struct Table {
+    pub(crate) content: Content,
+    pub(crate) bytes: usize,
+    pub(crate) digest: u64,
+    pub(super) roles_by_user: RolesByUser,
+}
+
+impl Table {
+    pub(crate) fn new(content: Content) -> Self {
+        let encoded = to_bytes(&content);
+        if encoded == to_bytes(&Content::default()) {
+            return Self::default();
+        }
+        let roles_by_user = RolesByUser::from_iter(content.users.iter().map(|(name, user)| {
+            let roles = user.roles.iter().filter_map(|role| content.roles.get(role).cloned());
+            (name.clone(), (!user.has_role(ROOT)).then(|| roles.collect()))
+        }));
+        Self { content, bytes: encoded.len(), roles_by_user, digest: Self::hash(&encoded) }
+    }
+
+    /// Returns the digest of an encoded content.
+    pub(crate) fn hash(encoded: &[u8]) -> u64 {
+        Hash64::new(TABLE_DOMAIN).bytes(encoded).finish()
+    }
+
+    fn is_within_limits(&self) -> bool {
+        self.bytes <= MAX_USER_TABLE_BYTES
+            && self.content.users.len() + self.content.roles.len() <= MAX_USERS_AND_ROLES
+    }
+
+    /// Returns the work of one change, in the unit of `StateMachine::work_bytes`.
+    pub(crate) fn work_bytes(&self) -> u64 {
+        self.bytes as u64 * WORK_PER_BYTE
+    }
+
+    /// Returns the table after `change`.
+    pub(crate) fn changed(&self, change: &UserChange) -> Result<Self, AuthError> {
+        let mut content = self.content.clone();
+        if content.apply(change.clone())? {
+            content.revision = content.revision.wrapping_add(1);
+        }
+        let next = Self::new(content);
+        if next.bytes > self.bytes && !next.is_within_limits() {
+            return Err(AuthError::TableFull);
+        }
+        Ok(next)
+    }
+}
+
+impl Content {
+    /// Applies `change`, and returns whether it raises the revision. After an error, the content must be discarded.
+    fn apply(&mut self, change: UserChange) -> Result<bool, AuthError> {
+        match change {
+            UserChange::Enable => {
+                let root = self.users.get(ROOT).ok_or(AuthError::NoRootUser)?;
+                require(root.has_role(ROOT), AuthError::NoRootRole)?;
+                self.is_enabled = true;
+                return Ok(false);
+            }
+            UserChange::Disable => return Ok(std::mem::take(&mut self.is_enabled)),
+            UserChange::AddUser(name, hash) => {
+                require(is_valid_name(&name), AuthError::InvalidUserName)?;
+                require(
+                    self.users.insert(name, User { hash, roles: Vec::new() }).is_none(),
+                    AuthError::UserExists,
+                )?;
+            }
+            UserChange::DeleteUser(name) => {
+                require(!self.is_protected(&name), AuthError::RootRequired)?;
+                self.users.remove(&name).ok_or(AuthError::UserNotFound)?;
+            }
+            UserChange::SetPassword(name, new) => {
+                if let Some(hash) = &mut self.user(&name)?.hash {
+                    *hash = new;
+                }
+            }
+            UserChange::GrantRole { user, role } => {
+                let exists = role == ROOT || self.roles.contains_key(&role);
+                let roles = &mut self.user(&user)?.roles;
+                require(exists, AuthError::RoleNotFound)?;
+                let Err(position) = roles.binary_search(&role) else { return Ok(false) };
+                roles.insert(position, role);
+            }
+            UserChange::RevokeRole { user, role } => {
+                require(!(self.is_protected(&user) && role == ROOT), AuthError::RootRequired)?;
+                let roles = &mut self.user(&user)?.roles;
+                roles.remove(roles.binary_search(&role).map_err(|_| AuthError::RoleNotGranted)?);
+            }
+            UserChange::AddRole(name) => {
+                require(is_valid_name(&name), AuthError::InvalidRoleName)?;
+                require(self.roles.insert(name, Arc::default()).is_none(), AuthError::RoleExists)?;
+            }
+            UserChange::DeleteRole(name) => {
+                require(!self.is_protected(&name), AuthError::RootRequired)?;
+                self.roles.remove(&name).ok_or(AuthError::RoleNotFound)?;
+                for user in self.users.values_mut() {
+                    user.roles.retain(|role| *role != name);
+                }
+            }
+            UserChange::Grant(name, grant) => {
+                let start = &grant.keys.start;
+                require(!start.is_empty() && grant.keys.contains(start), AuthError::EmptyRange)?;
+                let role = self.role(&name)?;
+                let others = role.grants.iter().filter(|other| other.keys != grant.keys);
+                *role = Role::new(others.chain([&grant]).cloned().collect());
+            }
+            UserChange::Revoke(name, keys) => {
+                let role = self.role(&name)?;
+                let others = Vec::from_iter(role.grants.iter().filter(|other| other.keys != keys).cloned());
+                require(others.len() < role.grants.len(), AuthError::RangeNotGranted)?;
+                *role = Role::new(others);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns whether the user or role `name` is the one that the operator needs to get in.
+    fn is_protected(&self, name: &str) -> bool {
+        self.is_enabled && name == ROOT
+    }
+
+    fn user(&mut self, name: &str) -> Result<&mut User, AuthError> {
+        self.users.get_mut(name).ok_or(AuthError::UserNotFound)
+    }
+
+    fn role(&mut self, name: &str) -> Result<&mut Arc<Role>, AuthError> {
+        self.roles.get_mut(name).ok_or(AuthError::RoleNotFound)
+    }
+}
+
+fn require(condition: bool, error: AuthError) -> Result<(), AuthError> {
+    if condition { Ok(()) } else { Err(error) }
+}
