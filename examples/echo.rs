@@ -167,7 +167,8 @@ mod tests {
     fn echoes_every_complete_line_before_closing() -> io::Result<()> {
         let mut client = connect(NEVER)?;
         let lines: String = (0..20_000).map(|number| format!("{number:99}\n")).collect();
-        let (mut writer, input) = (client.try_clone()?, format!("{lines}incomplete"));
+        let mut writer = client.try_clone()?;
+        let input = format!("{lines}incomplete");
         thread::spawn(move || {
             writer.write_all(input.as_bytes()).and_then(|()| writer.shutdown(Shutdown::Write))
         });

@@ -18,7 +18,8 @@ pub(crate) fn run(client: &Client) -> Result<(), Box<dyn Error>> {
     loop {
         let (alice, alice_revision) = balance(client, ALICE)?;
         let (bob, bob_revision) = balance(client, BOB)?;
-        let (alice, bob) = (alice.checked_sub(AMOUNT).ok_or("alice has too little money")?, bob + AMOUNT);
+        let alice = alice.checked_sub(AMOUNT).ok_or("alice has too little money")?;
+        let bob = bob + AMOUNT;
         // The writes happen only if neither account has changed since it was read. Otherwise, start again.
         let transfer = Txn::default()
             .when(Compare::modified(ALICE, Relation::Equal, alice_revision))

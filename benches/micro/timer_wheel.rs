@@ -170,7 +170,8 @@ impl Deadlines {
 }
 
 fn filled<T: Timers>(count: usize) -> (T, Vec<T::Key>) {
-    let (mut timers, mut deadlines) = (T::empty(), Deadlines::new());
+    let mut timers = T::empty();
+    let mut deadlines = Deadlines::new();
     let keys = (0..count).map(|number| timers.set(deadlines.next(), number as u32)).collect();
     (timers, keys)
 }
@@ -203,7 +204,8 @@ fn fire_all<T: Timers>(criterion: &mut Criterion, name: &str, count: usize) {
         bencher.iter_batched(
             || filled::<T>(count).0,
             |mut timers| {
-                let (mut now, mut fired) = (Instant::ZERO, 0);
+                let mut now = Instant::ZERO;
+                let mut fired = 0;
                 while fired < count {
                     now += step;
                     fired += timers.fire(now);

@@ -102,7 +102,8 @@ fn frames(criterion: &mut Criterion) {
 }
 
 fn cut(stream: &[u8], read_bytes: usize) -> usize {
-    let (mut received, mut frames) = (BytesMut::new(), 0);
+    let mut received = BytesMut::new();
+    let mut frames = 0;
     for read in stream.chunks(read_bytes) {
         received.extend_from_slice(read);
         while let Some(frame) =

@@ -73,8 +73,10 @@ impl Etcd {
 
     /// Reserves the ports and the directory, but starts no process.
     pub(crate) fn new(program: Program, hosts: Hosts, options: Vec<String>) -> Result<Self> {
-        let (nodes, mesh) = (hosts.nodes, hosts.mesh()?);
-        let (ports, directory) = (free_ports(2 * nodes)?, TempDir::with_prefix("kvstore-compare-etcd-")?);
+        let nodes = hosts.nodes;
+        let mesh = hosts.mesh()?;
+        let ports = free_ports(2 * nodes)?;
+        let directory = TempDir::with_prefix("kvstore-compare-etcd-")?;
         if let Some(mesh) = &mesh {
             mesh.connect(|node| format!("127.0.0.1:{}", ports[nodes + node].number()))?;
             // The proxies recognise only kvstore's nodes, and treat etcd's as clients.
@@ -174,7 +176,8 @@ impl Etcd {
         };
         let cluster =
             (0..nodes).map(|node| format!("n{node}={}", advertised(node))).collect::<Vec<_>>().join(",");
-        let (client, peer) = (url(node), url(nodes + node));
+        let client = url(node);
+        let peer = url(nodes + node);
         let mut command = Command::new(self.program.path());
         command.args(["--name", &format!("n{node}"), "--log-level", "error"]);
         command.arg("--data-dir").arg(self.data_dir(node));
@@ -204,7 +207,8 @@ impl Etcd {
 
     fn find_leader(&self) -> Option<usize> {
         let views = (0..self.hosts.nodes).map(|node| self.status(node)).collect::<Option<Vec<_>>>()?;
-        let (leader, index) = (views[0].leader, views[0].raft_index);
+        let leader = views[0].leader;
+        let index = views[0].raft_index;
         if views.iter().any(|view| (view.leader, view.raft_index) != (leader, index)) {
             return None;
         }

@@ -215,7 +215,8 @@ impl<D: Disk> Replica<D> {
 
     /// Returns the leader if the request should be relayed there, and this node can do that.
     fn relay_target(&self, pending: &PendingRequest) -> Option<Member> {
-        let (leader, body) = (self.leader().filter(|_| !self.raft.is_leader())?, &pending.request.body);
+        let leader = self.leader().filter(|_| !self.raft.is_leader())?;
+        let body = &pending.request.body;
         let asking = UnresponsiveLeader { id: leader.id, term: self.raft.term(), relay: true };
         let is_asked = pending.request.unresponsive_leader == Some(asking) && !body.has(Flag::Direct);
         let is_wanted = body.is_for_leader() && (is_asked || self.relays_unasked(pending));
@@ -282,7 +283,8 @@ impl<D: Disk> Replica<D> {
         if !self.has_state() {
             return Err(busy("this node is loading a snapshot"));
         }
-        let (complete, horizon) = (self.state.revision(), self.state.changes().horizon());
+        let complete = self.state.revision();
+        let horizon = self.state.changes().horizon();
         self.respond(waiter, ResponseBody::WatchProgress { complete, horizon });
         Ok(())
     }
@@ -448,7 +450,8 @@ impl<D: Disk> Replica<D> {
             return 0;
         }
         let applied = self.raft.log().applied();
-        let (mut work_bytes, mut has_scanned) = (0, false);
+        let mut work_bytes = 0;
+        let mut has_scanned = false;
         for _ in 0..MAX_ANSWERED_READS {
             let Some(read) = self.requests.reads.next_answerable(applied, may_scan) else { break };
             has_scanned |= read.is_scan();
@@ -539,7 +542,8 @@ impl<D: Disk> Replica<D> {
     fn respond_to_read(&mut self, now: Instant, mut pending: PendingRequest) -> u64 {
         // The login may have been applied only while the read waited.
         self.identify(&mut pending);
-        let (waiter, mut work_bytes) = (pending.waiter(), 0);
+        let waiter = pending.waiter();
+        let mut work_bytes = 0;
         let estimate = if pending.is_overdue(now) { 0 } else { pending.work_bytes };
         let error = if pending.is_abandoned_scan(now) {
             busy("the deadline passed while the read waited for other expensive reads")

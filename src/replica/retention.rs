@@ -96,7 +96,8 @@ impl Retention {
     ) {
         let history = state.changes();
         let before = std::mem::replace(&mut self.watchable, history.watchable());
-        let (retained_bytes, paged) = (history.retained_bytes(), self.pages.oldest(now));
+        let retained_bytes = history.retained_bytes();
+        let paged = self.pages.oldest(now);
         if retained_bytes == 0 {
             return;
         }

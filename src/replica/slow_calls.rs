@@ -106,7 +106,9 @@ fn describe(call: &FinishedCall, parts: [Duration; 4], transport: &impl Transpor
         ClientConnection::RELAY => "a client of another node".to_owned(),
         client => transport.describe_client(client).unwrap_or_else(|| "an unknown client".to_owned()),
     };
-    let (key, bytes, total) = (waiter.trace.key, waiter.bytes, parts.iter().sum::<Duration>().as_millis());
+    let key = waiter.trace.key;
+    let bytes = waiter.bytes;
+    let total = parts.iter().sum::<Duration>().as_millis();
     let took = if *has_failed { "failed after" } else { "took" };
     let [queue, sync, replication, apply] = parts.map(|part| part.as_millis());
     format!(

@@ -149,8 +149,9 @@ impl Slowness {
             self.check_follower(now, raft, member);
         }
         if let Some(Stall { member, length, .. }) = raft.recurring_stall() {
-            let (local, ms, timeout_ms) =
-                (raft.member(), length.as_millis(), raft.election_min().as_millis());
+            let local = raft.member();
+            let ms = length.as_millis();
+            let timeout_ms = raft.election_min().as_millis();
             let reason = format!(
                 "it was repeatedly {ms} ms late, so node {local} has raised its election timeout to {timeout_ms} ms"
             );
@@ -193,7 +194,8 @@ impl Slowness {
     }
 
     fn step_aside(&mut self, now: Instant, elapsed: Duration, raft: &mut Raft, space: &Space) {
-        let (local, voters) = (raft.write_latency().current(now), raft.log().voters());
+        let local = raft.write_latency().current(now);
+        let voters = raft.log().voters();
         let is_faster = |member: Member| {
             raft.progress_of(member).is_some_and(|progress| {
                 // A new leader has timed too few writes for a median, which is then zero.

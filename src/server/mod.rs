@@ -177,7 +177,8 @@ impl Server {
         if requests.should_stop && !std::mem::replace(&mut reactor.is_leaving, true) {
             node.begin_leadership_transfer(now);
         }
-        let (registry, token) = (reactor.poll.registry(), |id: ConnectionId| Token(id.to_u64() as usize));
+        let registry = reactor.poll.registry();
+        let token = |id: ConnectionId| Token(id.to_u64() as usize);
         // A client that connected before the node is in a cluster would have to poll for that.
         while node.replica().configuration().is_some()
             && let Some(pipe) = handle.next_connection()
@@ -192,7 +193,8 @@ impl Server {
             });
         }
         for observer in requests.observers {
-            let (bus, raft) = (node.bus(), node.replica().raft());
+            let bus = node.bus();
+            let raft = node.replica().raft();
             _ = observer.send((bus.survey_response(raft), bus.linked_addresses(raft)));
         }
         if *report_at <= now {
@@ -229,7 +231,8 @@ impl Server {
         if let Some(removed) = StartError::of_removed(&recovered, &config.data_dir) {
             return Err(removed);
         }
-        let (clock, poll) = (Clock::start(), Poll::new()?);
+        let clock = Clock::start();
+        let poll = Poll::new()?;
         let waker = Waker::new(poll.registry(), WAKER)?;
         let wake: Wake = Arc::new(move || waker.wake().expect("failed to wake the event loop"));
         storage.start_workers(&wake)?;

@@ -42,7 +42,8 @@ impl<D: Disk, S: Socket> Node<D, S> {
     /// Creates a node from its message bus and replica. Turns that take longer than `heartbeat` are logged.
     pub fn new(bus: MessageBus<S>, replica: Replica<D>, heartbeat: Duration, now: Instant) -> Self {
         let configured = replica.configuration_version();
-        let (turns, pages) = (Turns::new(heartbeat, now), Pages::default());
+        let turns = Turns::new(heartbeat, now);
+        let pages = Pages::default();
         Self { bus, replica, turns, pages, configured, removed_at: None, unfit: None }
     }
 
@@ -227,7 +228,8 @@ impl<D: Disk, S: Socket> Node<D, S> {
     /// stream.
     fn update_viewers(&mut self, now: Instant) {
         // Use the bus's time for the events: it is later than `now` if this turn has synced the log.
-        let (at, steps) = (self.bus.now(), &mut self.bus.steps);
+        let at = self.bus.now();
+        let steps = &mut self.bus.steps;
         for event in self.replica.events() {
             steps.on_role_event(at, self.replica.raft().member().id, *event);
         }

@@ -42,7 +42,8 @@ fn is_ignored(signal: Signal) -> bool {
 #[test]
 fn backup_that_is_interrupted_leaves_nothing() {
     for signal in [Signal::HUP, Signal::INT, Signal::TERM].into_iter().filter(|signal| !is_ignored(*signal)) {
-        let (node, place) = (slow_node(), tempfile::tempdir().unwrap());
+        let node = slow_node();
+        let place = tempfile::tempdir().unwrap();
         let mut backup = command(&node.address);
         let mut backup = backup.arg("backup").arg(place.path().join("all")).spawn().unwrap();
         node.requests.iter().take(2).for_each(drop);
@@ -56,7 +57,8 @@ fn backup_that_is_interrupted_leaves_nothing() {
 
 #[test]
 fn backup_over_the_file_size_limit_fails_and_leaves_no_file() {
-    let (node, place) = (slow_node(), tempfile::tempdir().unwrap());
+    let node = slow_node();
+    let place = tempfile::tempdir().unwrap();
     let mut backup = Command::new("sh");
     backup.args(["-c", "ulimit -f 0; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_kv_client"), "--endpoints"]);
     let ended = backup.arg(&node.address).arg("backup").arg(place.path().join("all")).output().unwrap();
@@ -71,7 +73,8 @@ fn backup_over_the_file_size_limit_fails_and_leaves_no_file() {
 
 #[test]
 fn backup_under_nohup_outlives_its_terminal() {
-    let (node, place) = (slow_node(), tempfile::tempdir().unwrap());
+    let node = slow_node();
+    let place = tempfile::tempdir().unwrap();
     let mut backup = Command::new("nohup");
     backup.arg(env!("CARGO_BIN_EXE_kv_client")).args(["--endpoints", &node.address, "backup"]);
     let mut backup = backup.arg(place.path().join("all")).stderr(Stdio::null()).spawn().unwrap();

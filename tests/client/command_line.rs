@@ -77,7 +77,8 @@ fn commands_have_the_documented_output_and_exit_codes() {
 fn snapshot_reports_each_node_even_if_others_fail() {
     let id = SnapshotId { index: LogIndex(7), term: Term(1), bytes: 5_000, checksum: 7 };
     let node = FakeNode::alone(Box::new(move |_| Reaction::Respond(7, ResponseBody::SnapshotSaved(id))));
-    let (dead, full) = (unused_address(), Store::node());
+    let dead = unused_address();
+    let full = Store::node();
     let endpoints = format!("{dead},{},{}", full.address, node.address);
     let (status, stdout, stderr) = line(&endpoints, "snapshot --timeout-ms 500");
     assert_eq!((status, stdout.as_str()), (4, "OK node=1 index=7 bytes=5000\n"));
@@ -180,7 +181,8 @@ fn scan_prints_any_key_and_value_as_one_line_with_two_fields() {
         ("grün".as_bytes(), "grün"),
     ];
     for (bytes, printed) in cases {
-        let (node, bytes) = (Store::node(), OsStr::from_bytes(bytes));
+        let node = Store::node();
+        let bytes = OsStr::from_bytes(bytes);
         assert!(run(&node.address, &[OsStr::new("put"), bytes, bytes]).status.success());
         assert_eq!(line(&node.address, "scan").1, format!("{printed}\t{printed}\n"));
     }
@@ -428,7 +430,8 @@ fn bench_ignores_unsolicited_responses() {
 
 #[test]
 fn bench_does_not_blame_refused_idle_connections_on_its_resources() {
-    let (node, closed) = (FakeNode::alone(Box::new(|_| written(11))), unused_address());
+    let node = FakeNode::alone(Box::new(|_| written(11)));
+    let closed = unused_address();
     let endpoints = format!("{},{closed}", node.address);
     let (status, stdout, stderr) = line(&endpoints, "bench --count 1 --clients 1 --idle 2 --json");
     assert!(stderr.contains("kv_client: only 1 of 2 idle connections were accepted"), "{stderr}");

@@ -51,7 +51,8 @@ fn lease_of_another_client_is_rejected() {
 
 #[test]
 fn holder_reads_its_key_after_each_compaction_even_from_a_slow_node() {
-    let (mut watched_from, mut reads) = (Revision(0), 0);
+    let mut watched_from = Revision(0);
+    let mut reads = 0;
     let node = FakeNode::alone(Box::new(move |request| match &request.body {
         RequestBody::Write(write) => grant(&write.operation),
         RequestBody::Watch { from, .. } => {

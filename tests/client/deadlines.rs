@@ -20,9 +20,11 @@ const TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Runs `call`, and checks that it overruns `timeout` by at most 10 %, plus any time that the machine
 /// stalled.
 fn in_time<T>(timeout: Duration, call: impl FnOnce() -> T) -> T {
-    let (stalls, began) = (StallWatch::start(), Instant::now());
+    let stalls = StallWatch::start();
+    let began = Instant::now();
     let result = call();
-    let (took, stalled) = (began.elapsed(), stalls.stop());
+    let took = began.elapsed();
+    let stalled = stalls.stop();
     assert!(
         took <= timeout.mul_f64(1.1) + stalled,
         "it took {took:?}; the machine stood still for {stalled:?}"
@@ -43,7 +45,8 @@ fn error_in_time(endpoints: &[String]) -> Error {
 /// Returns an address at which connection attempts hang because the accept queue is full. This lasts until
 /// the returned sockets are dropped.
 fn black_hole() -> (Socket, Vec<Socket>, String) {
-    let (socket, address) = (Socket::new(Domain::IPV4, Type::STREAM, None).unwrap(), unused_address());
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+    let address = unused_address();
     socket.set_reuse_address(true).unwrap();
     socket.bind(&address.parse::<SocketAddr>().unwrap().into()).unwrap();
     // macOS ignores dials to a socket that is only bound, and treats a backlog of 0 as the maximum.
@@ -80,7 +83,8 @@ fn write_to_dead_nodes_fails_definitely_at_its_deadline() {
 
 #[test]
 fn write_to_stopped_or_unreachable_nodes_fails_definitely_at_its_deadline() {
-    let (stopped, hole) = (stopped(), black_hole());
+    let stopped = stopped();
+    let hole = black_hole();
     let error = error_in_time(&[stopped.1, hole.2]);
     let Error::Unreachable { failures, .. } = &error else { panic!("{error}") };
     assert!(failures.iter().any(|failure| failure.cause == "no response"), "{error}");
@@ -125,7 +129,8 @@ fn unsolicited_responses_neither_fill_memory_nor_delay_calls() {
     assert_eq!(client.get("k").unwrap().value.map(|value| value.len()), Some(10_000));
     // Between calls, the client must buffer only a few responses, so the node's writes soon block.
     let taken = || node.babbled.load(Ordering::Relaxed);
-    let (began, mut before) = (Instant::now(), usize::MAX);
+    let began = Instant::now();
+    let mut before = usize::MAX;
     while taken() != before {
         assert!(began.elapsed() < Duration::from_secs(20) && taken() < 256 << 20, "{} bytes", taken());
         before = taken();

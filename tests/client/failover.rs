@@ -66,7 +66,8 @@ fn client_follows_a_redirect_to_an_unknown_address() {
     let options = Options::new([follower.address.clone()]).with_timeout(PATIENT);
     let reply = Client::connect(options).unwrap().put("k", "v").unwrap();
     assert!(2 <= reply.attempts);
-    let (first, second) = (follower.requests.recv().unwrap(), leader.requests.recv().unwrap());
+    let first = follower.requests.recv().unwrap();
+    let second = leader.requests.recv().unwrap();
     assert_eq!(write_of(first).operation, write_of(second).operation);
 }
 
@@ -77,7 +78,8 @@ fn dropped_client_closes_its_session_and_its_connection() {
     client.put("k", "v").unwrap();
     client.put("k", "w").unwrap();
     drop(client);
-    let (first, second) = (write_of(node.requests.recv().unwrap()), write_of(node.requests.recv().unwrap()));
+    let first = write_of(node.requests.recv().unwrap());
+    let second = write_of(node.requests.recv().unwrap());
     assert!(matches!(first.client, ClientId::Ephemeral { .. }));
     assert_eq!((first.sequence, first.acknowledged), (Sequence(1), Sequence(1)));
     assert_eq!((second.sequence, second.acknowledged), (Sequence(2), Sequence(2)));

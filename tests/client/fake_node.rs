@@ -138,7 +138,9 @@ impl FakeNode {
         };
         thread::spawn(move || {
             for stream in listener.incoming() {
-                let (server_hello, log, ended) = (server_hello.clone(), log.clone(), ended.clone());
+                let server_hello = server_hello.clone();
+                let log = log.clone();
+                let ended = ended.clone();
                 let behavior = Arc::clone(&behavior);
                 thread::spawn(move || {
                     serve(stream.unwrap(), &server_hello, &behavior, &log);

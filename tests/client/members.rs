@@ -22,7 +22,8 @@ fn list(seen: u64, members: &[(u64, u64)]) -> Reaction {
     };
     let member = |record| MemberInfo { record, state: String::new(), lag: None, version: String::new() };
     let members = members.iter().map(record).map(member).collect();
-    let (summary, upgrade) = (String::new(), String::new());
+    let summary = String::new();
+    let upgrade = String::new();
     let seen = SeenMembers { term: Term(1), index: LogIndex(seen) };
     Reaction::Respond(
         10,

@@ -66,9 +66,11 @@ fn status_asks_a_member_whose_address_only_another_node_knows() {
 fn status_does_not_wait_for_a_node_that_refuses_the_connection() {
     let gone = unused_address();
     let first = node(move |status| status.members = members(&[(1, ""), (2, &gone)]));
-    let (stalls, began) = (StallWatch::start(), Instant::now());
+    let stalls = StallWatch::start();
+    let began = Instant::now();
     let (status, stdout, _) = line(&first.address, "status");
-    let (took, stalled) = (began.elapsed(), stalls.stop());
+    let took = began.elapsed();
+    let stalled = stalls.stop();
     assert!(status == 0 && stdout.contains("node 2 is unreachable (connection refused)"), "{stdout}");
     assert!(took < Duration::from_millis(500) + stalled, "it took {took:?}");
 }

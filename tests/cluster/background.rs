@@ -70,7 +70,8 @@ impl Background {
         let mut stderr = self.process.0.stderr.take().context("no stderr")?;
         let (sender, receiver) = mpsc::channel();
         thread::spawn(move || {
-            let (mut printed, mut byte) = (Vec::new(), [0]);
+            let mut printed = Vec::new();
+            let mut byte = [0];
             while !printed.ends_with(text.as_bytes()) && stderr.read_exact(&mut byte).is_ok() {
                 printed.extend(byte);
             }

@@ -146,7 +146,8 @@ fn node_does_not_start_with_a_low_file_size_limit() -> Result<()> {
 #[test]
 fn node_waits_for_an_unresolvable_peer_and_logs_a_hint() -> Result<()> {
     let mut cluster = prepared(1)?;
-    let (port, data) = (&free_ports(1)?[0], cluster.directory().join("new"));
+    let port = &free_ports(1)?[0];
+    let data = cluster.directory().join("new");
     // The name is too long to be valid, so the lookup fails without a DNS query, which could take minutes.
     let nowhere = format!("{}.invalid:9002", "nowhere".repeat(10));
     let since = Instant::now();

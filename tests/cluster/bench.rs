@@ -177,7 +177,8 @@ fn bench_that_is_given_nodes_of_two_clusters_writes_to_neither() -> Result<()> {
     command.args("--timeout-ms 20000 bench --clients 4 --count 40".split(' '));
     let ended = run(command, b"")?;
     ensure!(ended.status == 4 && ended.stderr.contains("different clusters"), "{ended:?}");
-    let (first, second) = (kv(&clusters[0], 0, "scan")?, kv(&clusters[1], 0, "scan")?);
+    let first = kv(&clusters[0], 0, "scan")?;
+    let second = kv(&clusters[1], 0, "scan")?;
     ensure!(first.stdout.is_empty() && second.stdout.is_empty(), "{first:?}, {second:?}");
     Ok(())
 }

@@ -14,7 +14,8 @@ const VALUE_BYTES: usize = 256 << 10;
 fn received_bytes(cluster: &Cluster, node: usize) -> Result<u64> {
     let mut command = Command::new("ss");
     command.args(["--tcp", "--info", "--numeric", "--processes", "--oneline"]);
-    let (sockets, owner) = (run(command, b"")?, format!("pid={},", cluster.pid(node)?.as_raw_nonzero()));
+    let sockets = run(command, b"")?;
+    let owner = format!("pid={},", cluster.pid(node)?.as_raw_nonzero());
     let fields = sockets.text().lines().filter(|line| line.contains(&owner)).flat_map(str::split_whitespace);
     fields
         .filter_map(|field| field.strip_prefix("bytes_received:"))
@@ -46,7 +47,8 @@ fn node_that_missed_some_writes_and_a_snapshot_is_sent_only_those_writes() -> Re
     }
     cluster.start(away)?;
     wait_for_log(&cluster, away)?;
-    let (missed, received) = (24 * VALUE_BYTES as u64, received_bytes(&cluster, away)?);
+    let missed = 24 * VALUE_BYTES as u64;
+    let received = received_bytes(&cluster, away)?;
     ensure!((missed..2 * missed).contains(&received), "{received} bytes arrived for {missed} missed ones");
     Ok(())
 }

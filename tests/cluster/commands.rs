@@ -302,7 +302,8 @@ fn status_shows_each_documented_limit() -> Result<()> {
     seen.sort_unstable();
     ensure!(seen == names, "the status has {seen:?}, the table {names:?}");
     for (name, limit) in documented {
-        let (used, shown) = (shown[name]["used"].as_u64(), shown[name]["cap"].as_u64());
+        let used = shown[name]["used"].as_u64();
+        let shown = shown[name]["cap"].as_u64();
         ensure!(used.is_some() && used <= shown, "{name}: {used:?} of {shown:?}");
         ensure!(limit.is_none() || limit == shown, "{name}: {shown:?}, the table says {limit:?}");
     }

@@ -50,7 +50,8 @@ fn queue_of(client: &Client, count: usize) -> Result<Vec<KeyValue>> {
 /// Calls each of `steps` in a loop on its own thread, while the leader is killed or frozen four times. Every
 /// step must complete several times during each failure. The argument of a step counts its earlier calls.
 fn run_through_failures(cluster: &mut Cluster, steps: &[&(dyn Fn(u64) -> Result<()> + Sync)]) -> Result<()> {
-    let (is_done, has_failed) = (&AtomicBool::new(false), &AtomicBool::new(false));
+    let is_done = &AtomicBool::new(false);
+    let has_failed = &AtomicBool::new(false);
     let counts: Vec<AtomicU64> = steps.iter().map(|_| AtomicU64::new(0)).collect();
     let wait_for_steps = || {
         counts.iter().try_for_each(|count| {
@@ -279,7 +280,8 @@ fn slow_watcher_delays_no_other_and_fails_only_once_it_is_behind_the_history() -
     let cluster = bootstrapped(1)?;
     let client = cluster.client()?;
     let watch = |key, from| client.watch(KeyRange::key(key), WatchOptions::default().with_from(from));
-    let (mut slow, mut fast) = (watch("big", Revision(0))?, watch("big", Revision(0))?);
+    let mut slow = watch("big", Revision(0))?;
+    let mut fast = watch("big", Revision(0))?;
     let mut idle = watch("idle", Revision(0))?;
     let mut revisions = Vec::new();
     for _ in 0..10 {
@@ -310,7 +312,8 @@ fn bank_transfers_never_change_the_total_through_kills_and_freezes() -> Result<(
         let accounts = client.range(all("bank/"))?.value.pairs;
         ensure!(accounts.iter().map(number).sum::<u64>() == 500, "the total changed: {accounts:?}");
         let first = rand::random_range(0..5);
-        let (from, to) = (&accounts[first], &accounts[(first + rand::random_range(1..5)) % 5]);
+        let from = &accounts[first];
+        let to = &accounts[(first + rand::random_range(1..5)) % 5];
         let amount = rand::random_range(0..=number(from));
         let txn = Txn::default()
             .when(Compare::modified(from.key.clone(), Relation::Equal, from.mod_revision))
@@ -333,7 +336,8 @@ fn counter_under_a_lock_loses_no_increment_through_kills_and_freezes() -> Result
     let (mut cluster, _) = running(3)?;
     let clients = [cluster.client()?, cluster.client()?, cluster.client()?];
     clients[0].put("counter", "0")?;
-    let (increments, last_token) = (AtomicU64::new(0), AtomicU64::new(0));
+    let increments = AtomicU64::new(0);
+    let last_token = AtomicU64::new(0);
     // The put has no condition, so only the lock keeps increments from being lost.
     let increment = |client: &Client| {
         let lock = client.lock("job", LONG_TTL, &Deadline::never())?;

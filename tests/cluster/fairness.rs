@@ -58,7 +58,8 @@ impl Attacker {
                 Write { client: client(id), sequence: Sequence(1), acknowledged: Sequence(0), operation };
             raw::request(id, RequestBody::Write(write))
         };
-        let (mut sent, mut applied) = (0, 0);
+        let mut sent = 0;
+        let mut applied = 0;
         while applied == sent {
             self.stream.write_all(&(sent..sent + BATCH).flat_map(request).collect::<Vec<u8>>())?;
             sent += BATCH;

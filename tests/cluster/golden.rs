@@ -72,7 +72,8 @@ fn assert_transcript(cluster: &Cluster, transcript: &Path) -> Result<()> {
         let mut shell = Command::new("sh");
         shell.args(["-c", &script]).arg(program().with_file_name("kv_client"));
         let output = run(shell, b"")?;
-        let (recorded, mut printed) = (objects(recorded)?, objects(output.text())?);
+        let recorded = objects(recorded)?;
+        let mut printed = objects(output.text())?;
         remove_new_fields(&mut printed, &recorded);
         assert_eq!(printed, recorded, "{}: {arguments}: {}", transcript.display(), output.stderr);
     }
@@ -126,7 +127,8 @@ fn decode_and_encode(frame: &Frame) -> Result<(String, Writer)> {
             format!("{message:?}")
         }};
     }
-    let (payload, reader) = (frame.payload.clone(), &mut Reader::new(frame.payload.clone()));
+    let payload = frame.payload.clone();
+    let reader = &mut Reader::new(frame.payload.clone());
     let message = match frame.kind {
         FrameKind::ClientHello => format!("{:?}", ClientHello::decode(reader)?),
         FrameKind::ServerHello => describe!(ServerHello::decode(reader)?),
@@ -209,7 +211,8 @@ fn frames_of_each_release_decode_to_their_messages_and_encode_back() -> Result<(
                 if message != recorded.message {
                     differences.push(format!("{file}\nrecorded: {}\n decoded: {message}", recorded.message));
                 }
-                let (encoded, payload) = (encoded.as_slice(), &recorded.frame.payload[..]);
+                let encoded = encoded.as_slice();
+                let payload = &recorded.frame.payload[..];
                 // A later release may append fields to a server hello.
                 let is_extended =
                     recorded.frame.kind == FrameKind::ServerHello && encoded.starts_with(payload);

@@ -26,7 +26,8 @@ pub(crate) fn exchange(port: u16, request: &str) -> Result<String> {
 
 /// Reads one HTTP response and returns its body.
 pub(crate) fn read_response(stream: &mut impl BufRead) -> Result<Vec<u8>> {
-    let (mut line, mut length) = (String::new(), None);
+    let mut line = String::new();
+    let mut length = None;
     while stream.read_line(&mut line)? > 2 {
         length = line.strip_prefix("Content-Length:").map(|length| length.trim().parse()).or(length);
         line.clear();
@@ -257,7 +258,8 @@ fn status_page_matches_the_nodes_entry_in_json_status() -> Result<()> {
 #[test]
 fn http_port_serves_only_probes_and_metrics() -> Result<()> {
     let ports = free_ports(1)?;
-    let (port, address) = (ports[0].number(), format!("0.0.0.0:{}", ports[0].number()));
+    let port = ports[0].number();
+    let address = format!("0.0.0.0:{}", ports[0].number());
     let mut cluster = prepared_with(1, &["--http", &address])?;
     let since = Instant::now();
     cluster.start(0)?;

@@ -90,7 +90,8 @@ const DAMAGES: [(&str, Damage); 8] = [
 #[test]
 fn inspect_predicts_startup_from_a_damaged_directory_and_changes_nothing() -> Result<()> {
     let mut cluster = killed()?;
-    let (data, kept) = (cluster.data(0), cluster.directory().join("kept"));
+    let data = cluster.data(0);
+    let kept = cluster.directory().join("kept");
     fs::rename(&data, &kept)?;
     let used = used_bytes(&kept)?;
     for (damage, inflict) in DAMAGES {
@@ -195,8 +196,8 @@ fn inspect_and_startup_give_the_same_error_for_unwritable_files() -> Result<()> 
             fs::set_permissions(file.path(), fs::Permissions::from_mode(mode))?;
         }
         fs::set_permissions(&data, fs::Permissions::from_mode(of_directory))?;
-        let (said, started) =
-            (as_another(cluster.directory(), &inspect)?, as_another(cluster.directory(), &start)?);
+        let said = as_another(cluster.directory(), &inspect)?;
+        let started = as_another(cluster.directory(), &start)?;
         fs::set_permissions(&data, fs::Permissions::from_mode(0o755))?;
         let rejection = said.text().lines().last().and_then(|line| line.strip_prefix("would refuse: "));
         let rejection = rejection.with_context(|| format!("inspect reported no error: {said:?}"))?;
@@ -219,8 +220,11 @@ fn written(directory: &Path, entry: Payload, state: Option<&[u8]>) -> Result<()>
     let entries: Vec<Entry> = (1..).zip(payloads).map(entry).collect();
     storage.persist(&Batch { entries: &entries, ..Batch::default() })?;
     if let Some(state) = state {
-        let (index, term, timestamp) = (LogIndex(2), Term(0), ClusterTime(0));
-        let (bytes, state) = (state.len() as u64, std::iter::once(Bytes::copy_from_slice(state)));
+        let index = LogIndex(2);
+        let term = Term(0);
+        let timestamp = ClusterTime(0);
+        let bytes = state.len() as u64;
+        let state = std::iter::once(Bytes::copy_from_slice(state));
         storage.write_snapshot(Snapshot { index, term, timestamp, configuration }, bytes, state);
         ensure!(storage.next_event()? == Some(StorageEvent::SnapshotWritten), "it is not written");
         storage.save_snapshot()?;

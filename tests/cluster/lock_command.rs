@@ -121,7 +121,8 @@ fn signals_reach_the_locked_command() -> Result<()> {
     let script = "for name in HUP INT QUIT USR1 USR2; do trap \"echo $name\" $name; done; trap 'exit 7' TERM; \
                   echo ready; while :; do read line; done";
     // `env` undoes any signals that the test runner ignores.
-    let (lock, mut command) = (locked(&cluster, 0, "1h", script), Command::new("env"));
+    let lock = locked(&cluster, 0, "1h", script);
+    let mut command = Command::new("env");
     command.arg("--default-signal").arg(lock.get_program()).args(lock.get_args());
     let mut holder = Background::start(command)?;
     holder.expect("ready")?;

@@ -14,11 +14,13 @@ use crate::backups::backup;
 #[test]
 fn closed_stdout_pipe_is_ignored_and_a_full_disk_is_an_error() -> Result<()> {
     let mut cluster = bootstrapped(1)?;
-    let (data, file) = (cluster.data(0), cluster.directory().join("all.backup"));
+    let data = cluster.data(0);
+    let file = cluster.directory().join("all.backup");
     ensure!(backup(&cluster, 0, &file, &[])?.status == 0);
     cluster.signal(0, Signal::TERM)?;
     cluster.wait_for_exit(0)?;
-    let (data, file) = (data.display().to_string(), file.display().to_string());
+    let data = data.display().to_string();
+    let file = file.display().to_string();
     let new = cluster.directory().join("new").display().to_string();
     let cases: [(&[&str], i32); 9] = [
         (&["inspect", &data], 0),

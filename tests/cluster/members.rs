@@ -132,7 +132,8 @@ fn replacement_with_a_new_id_votes_and_the_old_member_cannot_restart() -> Result
     let again = run(cluster.command(1), b"")?;
     ensure!(again.status == 1 && again.stderr.contains("member add 2"), "{again:?}");
     let said = inspect(&cluster.data(1), &["--json"])?;
-    let (json, rejection) = (said.json(), again.stderr.trim_start_matches("kvstore: ").trim_end());
+    let json = said.json();
+    let rejection = again.stderr.trim_start_matches("kvstore: ").trim_end();
     ensure!(said.status == 1 && json["would_start"] == false, "{json}");
     ensure!(json["verdict"] == format!("would refuse: {rejection}"), "{json}: {rejection}");
     ensure!(json["members"][3]["id"] == 4, "the last members that it knew, not the first: {json}");
@@ -147,7 +148,8 @@ fn replacement_with_a_new_id_votes_and_the_old_member_cannot_restart() -> Result
 #[test]
 fn idle_and_watching_clients_follow_a_cluster_whose_members_were_all_replaced() -> Result<()> {
     let mut cluster = bootstrapped_of(1, 2)?;
-    let (idle, watching) = (cluster.client_of(0)?, cluster.client_of(0)?);
+    let idle = cluster.client_of(0)?;
+    let watching = cluster.client_of(0)?;
     idle.put("key", "old")?;
     let mut watcher = watching.watch(KeyRange::key("key"), WatchOptions::default())?;
     cluster.start(1)?;
@@ -395,9 +397,11 @@ fn unreachable_replacement_does_not_displace_a_returning_member() -> Result<()> 
     kill(&mut cluster, 2)?;
     wait_until_listed(&cluster, "node 3 is unresponsive")?;
     change(&cluster, 0, "replace 3")?;
-    let (data, kept) = (cluster.data(2), cluster.directory().join("kept"));
+    let data = cluster.data(2);
+    let kept = cluster.directory().join("kept");
     fs::rename(&data, &kept)?;
-    let (mut lost, since) = (cluster.command(2), Instant::now());
+    let mut lost = cluster.command(2);
+    let since = Instant::now();
     lost.args(["--advertise", &format!("127.0.0.1:{}", unused[0].number())]);
     cluster.start_as(2, lost)?;
     cluster.wait_for_line(2, since, |line| line.contains("cannot reach it at"))?;

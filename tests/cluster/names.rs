@@ -152,7 +152,8 @@ fn node_at_any_address_of_its_name_is_found() -> Result<()> {
     let mut cluster = Cluster::new(program(), 2, |node, ports| match node {
         0 => ["--insecure", "--host", "db1", "--peers", &endpoint(1, ports[1])].map(str::to_owned).to_vec(),
         _ => {
-            let (own, list) = (endpoint(1, ports[1]), endpoint(0, ports[0]));
+            let own = endpoint(1, ports[1]);
+            let list = endpoint(0, ports[0]);
             ["--host", "127.0.3.3", "--advertise", &own, "--peers", &list].map(str::to_owned).to_vec()
         }
     })?;

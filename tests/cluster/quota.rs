@@ -33,7 +33,9 @@ const WRITERS: [Writer; 4] = [Writer::LargeValues, Writer::TinyKeys, Writer::Ove
 /// Writes until the quota has rejected many writes and, for large values, `bytes` have been sent.
 fn write_without_pause(client: &Client, writer: Writer, bytes: usize) -> Result<()> {
     let has_large_values = matches!(writer, Writer::LargeValues | Writer::Overwrites);
-    let (mut rejections, mut sent_bytes, mut stored_keys) = (0, 0, u64::MAX);
+    let mut rejections = 0;
+    let mut sent_bytes = 0;
+    let mut stored_keys = u64::MAX;
     let mut accepted_at = Instant::now();
     for n in 0_u64.. {
         let key = n % stored_keys;
@@ -80,7 +82,8 @@ fn fill_and_recover(cluster: &mut Cluster, writers: &[Writer], memory_bytes: u64
     let bytes = 4 * usize::try_from(memory_bytes)? / writers.len();
     thread::scope(|scope| {
         let start = |writer: &Writer| {
-            let (client, writer) = (&client, *writer);
+            let client = &client;
+            let writer = *writer;
             scope.spawn(move || write_without_pause(client, writer, bytes))
         };
         let threads: Vec<_> = writers.iter().map(start).collect();

@@ -191,7 +191,8 @@ fn standard_input_is_inspected_and_other_content_is_not_called_damaged() -> Resu
         command.args(["inspect", "-"]);
         run(command, input)
     };
-    let (old, new) = (bootstrapped(1)?, prepared(1)?);
+    let old = bootstrapped(1)?;
+    let new = prepared(1)?;
     let backup = kv(&old, 0, "backup -")?.stdout;
     let whole = inspect_input(&backup)?;
     ensure!(whole.status == 0 && whole.text().contains("the snapshot is complete"), "{whole:?}");
@@ -243,7 +244,8 @@ fn restored_cluster_keeps_its_leases_and_repeats_no_revision() -> Result<()> {
     let file = directory.path().join("leases.backup");
     ensure!(backup(&old, 0, &file, &[])?.status == 0);
     let mut revision = inspect(&file, &["--json"])?.json()["revision"].as_u64().context("a revision")?;
-    let (second, mut granted) = (directory.path().join("restored.backup"), vec![lease.clone()]);
+    let second = directory.path().join("restored.backup");
+    let mut granted = vec![lease.clone()];
     // The first backup twice, and then a backup of a restored cluster twice.
     for file in [&file, &file, &second, &second] {
         let mut cluster = prepared(1)?;

@@ -138,7 +138,8 @@ fn clone_of_a_running_node_is_rejected_and_both_sides_log_it() -> Result<()> {
     testkit::setup::stop(&cluster, 1)?;
     copy(&cluster.data(1), &place)?;
     cluster.signal(1, Signal::CONT)?;
-    let (since, port) = (Instant::now(), free_ports(1)?);
+    let since = Instant::now();
+    let port = free_ports(1)?;
     let mut command = Command::new(program());
     command.args(["--id", "2", "--port", &port[0].number().to_string(), "--peers", &cluster.endpoint(0)]);
     let mut beside = ChildGuard(command.arg("--data-dir").arg(place).stderr(Stdio::piped()).spawn()?);

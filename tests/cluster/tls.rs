@@ -119,7 +119,8 @@ fn client_without_a_valid_certificate_is_rejected_with_a_reason() -> Result<()> 
     let this = Secured::bootstrapped()?;
     let other = this.file("other");
     issue(&other, "root")?;
-    let (ours, foreign) = (dial_options(this.files(), "root"), dial_options(&other, "root"));
+    let ours = dial_options(this.files(), "root");
+    let foreign = dial_options(&other, "root");
     for (options, why) in [
         (Vec::new(), "this node requires TLS"),
         (ours[..1].to_vec(), "a client certificate is required"),

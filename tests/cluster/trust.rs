@@ -65,7 +65,8 @@ fn reject_dial(
 ) -> Option<NodeId> {
     stream.set_read_timeout(Some(TIMEOUT)).ok()?;
     let mut tls = credential.map(Credential::accept);
-    let (mut input, mut buffer) = (BytesMut::new(), [0; 4096]);
+    let mut input = BytesMut::new();
+    let mut buffer = [0; 4096];
     let first = loop {
         if let Some(first) = frame::cut(&mut input, MAX_HELLO_BYTES).ok()? {
             break first;

@@ -112,8 +112,8 @@ fn log_segment_may_be_a_symlink() -> Result<()> {
     let mut cluster = bootstrapped(1)?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
     stop(&mut cluster)?;
-    let (segment, elsewhere) =
-        (cluster.data(0).join("0000000001.wal"), cluster.directory().join("elsewhere"));
+    let segment = cluster.data(0).join("0000000001.wal");
+    let elsewhere = cluster.directory().join("elsewhere");
     fs::rename(&segment, &elsewhere)?;
     symlink(&elsewhere, &segment)?;
     ensure!(inspect(&cluster.data(0), &[])?.status == 0);
@@ -196,7 +196,8 @@ fn read_only_file_system_is_reported_with_a_hint() -> Result<()> {
 #[test]
 fn node_exits_when_its_disk_turns_read_only_and_loses_no_write() -> Result<()> {
     let mut cluster = prepared(1)?;
-    let (image, place) = (cluster.directory().join("image"), cluster.data(0));
+    let image = cluster.directory().join("image");
+    let place = cluster.data(0);
     let disk = SmallDisk::mount_file(&image, 160 << 20, &place)?;
     cluster.start(0)?;
     cluster.wait_until_whole()?;

@@ -39,7 +39,8 @@ fn with_root_password(cluster: &Cluster, node: usize, password: &str) -> Result<
 /// Restarts a node so that it resets the root password, and waits until it has.
 fn reset_root_password(cluster: &mut Cluster, node: usize, password: &str) -> Result<()> {
     kill(cluster, node)?;
-    let (since, mut command) = (Instant::now(), with_root_password(cluster, node, password)?);
+    let since = Instant::now();
+    let mut command = with_root_password(cluster, node, password)?;
     command.arg("--reset-root-password");
     cluster.start_as(node, command)?;
     cluster.wait_for_line(node, since, |line| line.contains("the root password has been reset")).map(drop)
@@ -73,7 +74,8 @@ fn call(cluster: &Cluster, node: usize, body: RequestBody) -> Result<ResponseBod
 
 /// Logs in as root, and makes a change. Only the gateway has an API for that, so this uses the protocol directly.
 fn change_users(cluster: &Cluster, leader: usize, change: UserChange) -> Result<()> {
-    let (password, token) = (Secret::new(ROOT_PASSWORD), Secret::new(ROOT_TOKEN));
+    let password = Secret::new(ROOT_PASSWORD);
+    let token = Secret::new(ROOT_TOKEN);
     let login =
         RequestBody::LogIn { name: ROOT.into(), password, token: token.clone(), caller: Caller::NONE };
     let (_, hello) = Raw::client(cluster.port(leader))?;
@@ -115,7 +117,8 @@ fn assert_verdict(output: &ProcessOutput, error: Option<AuthError>) {
 fn each_command_runs_as_its_user_and_no_secret_is_logged_or_stored() -> Result<()> {
     let since = Instant::now();
     let mut cluster = closed(1)?;
-    let (app, root) = (format!("{APP}:{APP_PASSWORD}"), format!("{ROOT}:{ROOT_PASSWORD}"));
+    let app = format!("{APP}:{APP_PASSWORD}");
+    let root = format!("{ROOT}:{ROOT_PASSWORD}");
     for words in ["status", "member list"] {
         assert_verdict(&kv(&cluster, 0, words)?, None);
     }
@@ -144,7 +147,8 @@ fn each_command_runs_as_its_user_and_no_secret_is_logged_or_stored() -> Result<(
 #[test]
 fn watch_and_lease_outlast_a_failover_and_a_new_login_but_not_a_revocation() -> Result<()> {
     let mut cluster = closed(3)?;
-    let (app, root) = (client_as(&cluster, APP, APP_PASSWORD)?, client_as(&cluster, ROOT, ROOT_PASSWORD)?);
+    let app = client_as(&cluster, APP, APP_PASSWORD)?;
+    let root = client_as(&cluster, ROOT, ROOT_PASSWORD)?;
     let lease = app.lease(Duration::from_secs(4))?;
     app.put_with_lease("app/leased", "", lease.id())?;
     let mut watcher = app.watch(KeyRange::prefix("app/"), WatchOptions::default())?;
@@ -194,7 +198,8 @@ fn idle_client_logs_in_again_after_its_token_has_expired() -> Result<()> {
 /// Restarts the only node of [`closed`] with TLS. Returns the certificates, among them those of `root`, [`APP`] and
 /// `unknown`, which is no user.
 fn closed_with_tls(names_users: bool) -> Result<(Cluster, TempDir)> {
-    let (mut cluster, files) = (closed(1)?, TempDir::new()?);
+    let mut cluster = closed(1)?;
+    let files = TempDir::new()?;
     certify(files.path())?;
     issue(files.path(), APP)?;
     issue(files.path(), "unknown")?;

@@ -148,7 +148,8 @@ fn read_starts_again_if_its_revision_is_compacted_but_not_forever() {
 
 /// Applies `txn` to a clone of `state`. Returns the clone and the results, or `None` if `txn` writes a key twice.
 fn apply(state: &StateMachine, txn: Txn) -> Option<(StateMachine, TxnResult)> {
-    let (mut state, client) = (state.clone(), ClientId::Named(ClientName::new(b"test").unwrap()));
+    let mut state = state.clone();
+    let client = ClientId::Named(ClientName::new(b"test").unwrap());
     let write =
         Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation: Operation::Txn(txn) };
     match state.apply_fully(state.index().next(), ClusterTime(1), Command::Write(write)) {

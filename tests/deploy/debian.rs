@@ -107,7 +107,8 @@ impl Machines {
     /// Like `attempt`, but the script must succeed. Returns its stdout.
     fn run(&self, machine: usize, script: &str) -> Result<String> {
         let output = self.attempt(machine, script)?;
-        let (stdout, stderr) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
+        let stdout = String::from_utf8(output.stdout)?;
+        let stderr = String::from_utf8(output.stderr)?;
         println!("[{machine}] {}\n{stdout}{stderr}", script.trim());
         ensure!(output.status.success(), "{script}\n{stderr}{}", self.journal(machine));
         Ok(stdout)

@@ -92,7 +92,9 @@ fn the_docs_say_what_to_do_about_each_alert() {
 
 #[test]
 fn panels_fill_the_grid_without_overlapping() {
-    let (dashboard, mut cells, mut ids) = (dashboard(), BTreeSet::new(), BTreeSet::new());
+    let dashboard = dashboard();
+    let mut cells = BTreeSet::new();
+    let mut ids = BTreeSet::new();
     for panel in list(&dashboard["panels"]) {
         let [x, y, width, height] =
             ["x", "y", "w", "h"].map(|key| panel["gridPos"][key].as_u64().expect(key));
@@ -298,7 +300,8 @@ fn run_workload(site: &Site) -> Result<()> {
 }
 
 fn check_queries(site: &Site) -> Result<()> {
-    let (dashboard, rules) = (dashboard(), site.rules("kvstore")?);
+    let dashboard = dashboard();
+    let rules = site.rules("kvstore")?;
     let mut all_selectors = BTreeSet::new();
     for target in list(&dashboard["panels"]).iter().flat_map(|panel| list(&panel["targets"])) {
         let series = site.await_data(text(&target["expr"]))?;

@@ -98,7 +98,8 @@ fn wrong_variable_gets_one_line_that_names_it_and_nothing_is_created() -> Result
 
 #[test]
 fn volume_of_another_user_gets_one_line_that_says_what_to_do() -> Result<()> {
-    let (directory, port) = (tempfile::tempdir()?, free_ports(1)?);
+    let directory = tempfile::tempdir()?;
+    let port = free_ports(1)?;
     let volume = directory.path().join("volume");
     fs::create_dir(&volume)?;
     fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755))?;
@@ -113,7 +114,8 @@ fn volume_of_another_user_gets_one_line_that_says_what_to_do() -> Result<()> {
 
 #[test]
 fn pods_form_a_tls_cluster_from_one_directory_and_notify_before_they_have_a_leader() -> Result<()> {
-    let (mut cluster, http) = (prepared(3)?, free_ports(3)?);
+    let mut cluster = prepared(3)?;
+    let http = free_ports(3)?;
     let secret = cluster.directory().join("secret");
     certify(&secret)?;
     let socket = cluster.directory().join("notify");
@@ -149,7 +151,8 @@ fn pods_form_a_tls_cluster_from_one_directory_and_notify_before_they_have_a_lead
 
 #[test]
 fn gateway_notifies_once_it_listens() -> Result<()> {
-    let (mut supervisor, nodes) = (prepared(1)?, free_ports(1)?);
+    let mut supervisor = prepared(1)?;
+    let nodes = free_ports(1)?;
     let socket = supervisor.directory().join("notify");
     let systemd = UnixDatagram::bind(&socket)?;
     let address = supervisor.endpoint(0);

@@ -211,7 +211,9 @@ impl Network {
     /// Like `add_host`, but reuses the address of a host that was dropped.
     pub(crate) fn add_host_at(&self, address: Ipv4Addr, name: &str) -> Result<Host> {
         let namespaces = Namespaces::new(&[], name, address)?;
-        let (link, mac, pid) = (link_name(address), mac_address(address), namespaces.holder.id());
+        let link = link_name(address);
+        let mac = mac_address(address);
+        let pid = namespaces.holder.id();
         // All traffic passes through the router, whose permanent neighbour entry outlives the host. Without
         // it, a failed ARP request would report the host as unreachable.
         self.router.shell(&format!(

@@ -223,7 +223,8 @@ fn cluster_survives_alternating_leader_kills_and_partitions() -> Result<()> {
         for (how, mut waits) in ["killed", "silent"].into_iter().zip(waits) {
             waits.sort();
             let at = |place: usize| waits.get(place).copied().unwrap_or(Duration::ZERO);
-            let (median, longest) = (at(waits.len() / 2), at(waits.len() - 1));
+            let median = at(waits.len() / 2);
+            let longest = at(waits.len() - 1);
             println!(
                 "leader {how} {} times: first write after {median:.1?}, at most {longest:.1?}",
                 waits.len()

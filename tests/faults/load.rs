@@ -77,7 +77,8 @@ impl Load {
 
     /// Returns an empty group that shares the cluster and history of `other`, but is stopped separately.
     pub(crate) fn beside(other: &Load) -> Self {
-        let (shared, endpoints) = (Arc::clone(&other.shared), other.endpoints.clone());
+        let shared = Arc::clone(&other.shared);
+        let endpoints = other.endpoints.clone();
         Self { shared, endpoints, tls: None, seed: other.seed, stop: Arc::default(), clients: Vec::new() }
     }
 
@@ -91,7 +92,9 @@ impl Load {
             let options =
                 Options::new(endpoints).with_timeout(deadline_of(number)).with_tls(self.tls.clone());
             let client = Client::connect(options).expect("endpoints");
-            let (shared, stop, seed) = (Arc::clone(&self.shared), Arc::clone(&self.stop), self.seed);
+            let shared = Arc::clone(&self.shared);
+            let stop = Arc::clone(&self.stop);
+            let seed = self.seed;
             self.clients.push(thread::spawn(move || {
                 let mut caller = Caller::new(shared, client, number, seed);
                 while !stop.load(Ordering::SeqCst) {

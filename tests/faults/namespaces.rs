@@ -29,7 +29,8 @@ impl NetworkLab {
             && ip(&format!("-n {switch} link add bridge type bridge"))
             && ip(&format!("-n {switch} link set bridge up"));
         for node in 0..nodes {
-            let (machine, address) = (lab.machine(node), address(node));
+            let machine = lab.machine(node);
+            let address = address(node);
             works = works
                 && ip(&format!("netns add {machine}"))
                 && ip(&format!(
@@ -126,7 +127,8 @@ fn packet_loss_closes_links_and_they_reconnect_promptly() -> Result<()> {
         skip("no network namespaces can be made here");
     };
     let mut cluster = bootstrapped(&lab)?;
-    let (leader, follower) = (0, 2);
+    let leader = 0;
+    let follower = 2;
     let began = Instant::now();
     ensure!(lab.cut(follower), "the cable cannot be cut");
     let lost = cluster.wait_for_line(leader, began, |line| line.contains("lost the link to node 3"))?;

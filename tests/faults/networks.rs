@@ -22,7 +22,8 @@ fn shapes(scenario: &mut Scenario) -> Result<Vec<(&'static str, Pairs)>> {
     let leader = scenario.leader()?;
     let others: Vec<usize> = (0..scenario.nodes()).filter(|node| *node != leader).collect();
     let order = scenario.shuffled();
-    let (left, right) = (&order[..2], &order[3..]);
+    let left = &order[..2];
+    let right = &order[3..];
     let across = || left.iter().flat_map(|a| right.iter().map(move |b| (*a, *b)));
     let far_apart = (0..5).map(|at| (order[at], order[(at + 2) % 5]));
     let minority = || left.iter().flat_map(|a| order[2..].iter().map(move |b| (*a, *b)));

@@ -29,7 +29,8 @@ fn typical_call(client: &Client) -> Result<Duration> {
 fn latency_recovers_after_ten_times_the_load() -> Result<()> {
     ScenarioConfig::new("overload").play(|scenario| {
         let calm = bootstrapped(3)?;
-        let (client, bystander) = (scenario.cluster.client()?, calm.client()?);
+        let client = scenario.cluster.client()?;
+        let bystander = calm.client()?;
         let before = typical_call(&client)?;
         scenario.note("ten times the clients, without a rest");
         let mut crowd = Load::beside(&scenario.load);

@@ -88,7 +88,8 @@ fn number_from(variable: &str, otherwise: u64) -> Result<u64> {
 
 impl Scenario {
     fn new(config: ScenarioConfig) -> Result<Self> {
-        let (seed, seconds) = (number_from("FAULT_SEED", 1)?, number_from("FAULT_SECONDS", 3)?);
+        let seed = number_from("FAULT_SEED", 1)?;
+        let seconds = number_from("FAULT_SECONDS", 3)?;
         let began = Instant::now();
         let (mut cluster, mesh) = cluster_of(config)?;
         let disks = config.slow_disks.then(|| SlowDisks::new(cluster.directory())).transpose();
@@ -106,7 +107,8 @@ impl Scenario {
         load.add_clients(config.clients, REST);
         load.wait_for(20)?;
         let until = Instant::now() + Duration::from_secs(seconds);
-        let (rng, stalls) = (StdRng::seed_from_u64(seed), Some(StallWatch::start()));
+        let rng = StdRng::seed_from_u64(seed);
+        let stalls = Some(StallWatch::start());
         Ok(Self { cluster, load, rng, config, mesh, disks, began, until, stalls, proven: 0 })
     }
 

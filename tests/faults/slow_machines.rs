@@ -54,7 +54,8 @@ fn wait_for_stable_leader(
     scenario: &mut Scenario,
     mut fault: impl FnMut(&mut Scenario, usize) -> Result<()>,
 ) -> Result<()> {
-    let (client, began) = (scenario.cluster.client()?, Instant::now());
+    let client = scenario.cluster.client()?;
+    let began = Instant::now();
     let mut terms = Vec::new();
     loop {
         let leader = scenario.leader()?;
@@ -86,7 +87,8 @@ fn wait_until_reported(
 #[test]
 fn cluster_with_two_slow_followers_serves_and_names_them() -> Result<()> {
     play(ScenarioConfig::new("followers-slow"), |scenario| {
-        let (since, followers) = (Instant::now(), followers_of(scenario.leader()?));
+        let since = Instant::now();
+        let followers = followers_of(scenario.leader()?);
         delay_syncs(scenario, &followers, STALL)?;
         wait_for_stable_leader(scenario, |_, _| Ok(()))?;
         for slow in followers {
@@ -108,16 +110,19 @@ fn abandoned_lease_ends_within_its_ttl_and_a_few_slow_syncs() -> Result<()> {
     const EXTRA_SYNCS: u32 = 6;
     play(ScenarioConfig::new("lease-slow"), |scenario| {
         delay_syncs(scenario, &[0, 1, 2], SYNC)?;
-        let (client, began) = (scenario.cluster.client()?, Instant::now());
+        let client = scenario.cluster.client()?;
+        let began = Instant::now();
         loop {
-            let (leader, requested) = (scenario.leader()?, Instant::now());
+            let leader = scenario.leader()?;
+            let requested = Instant::now();
             let term = scenario.term(leader)?;
             let lease = client.grant_lease(SYNC * TTL_SYNCS)?.value;
             let before = scenario.disks().delayed_syncs(leader);
             eventually("the end of the lease", || {
                 client.lease_info(lease, false).ok()?.value.is_none().then_some(())
             })?;
-            let (life, syncs) = (requested.elapsed(), scenario.disks().delayed_syncs(leader) - before);
+            let life = requested.elapsed();
+            let syncs = scenario.disks().delayed_syncs(leader) - before;
             ensure!(life >= SYNC * TTL_SYNCS, "the lease ended early, after {life:?}");
             if syncs <= u64::from(TTL_SYNCS + EXTRA_SYNCS) {
                 return Ok(());
@@ -185,7 +190,8 @@ fn recurring_pauses_of_both_followers_raise_the_timeouts() -> Result<()> {
 fn slow_leader_steps_aside_and_says_why() -> Result<()> {
     // With these timeouts, only a transfer can change the leader.
     play(ScenarioConfig { options: &CALM, ..ScenarioConfig::new("leader-slow") }, |scenario| {
-        let (since, slow) = (Instant::now(), scenario.leader()?);
+        let since = Instant::now();
+        let slow = scenario.leader()?;
         // The delay exceeds the followers' syncs many times over, even if other tests share their disk.
         delay_syncs(scenario, &[slow], STALL)?;
         scenario.leader_other_than(slow)?;

@@ -87,7 +87,8 @@ fn cluster_of_the_previous_release_upgrades_and_goes_back_under_load_and_fails_n
 
 #[test]
 fn upgrade_in_every_order_under_load_and_failovers_fails_no_request() -> Result<()> {
-    let (old, new) = (previous_release(), program());
+    let old = previous_release();
+    let new = program();
     let config = ScenarioConfig { options: &OPTIONS, ..on_previous_release("upgrade") };
     for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
         config.play(|scenario| {
@@ -142,7 +143,8 @@ const TOO_OLD: &str =
 
 #[test]
 fn program_that_is_too_old_for_its_cluster_changes_nothing_and_names_the_one_to_install() -> Result<()> {
-    let (old, new) = (previous_release(), program());
+    let old = previous_release();
+    let new = program();
     let mut cluster = bootstrapped_by([&new; 3])?;
     wait_for_cluster_version(&cluster, "Cluster version 0.2\n")?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
@@ -188,7 +190,8 @@ fn compare_with_a_long_value(cluster: &Cluster, sequence: u64) -> Result<()> {
 
 #[test]
 fn log_replay_across_a_version_upgrade_gives_the_same_state() -> Result<()> {
-    let (old, new) = (previous_release(), program());
+    let old = previous_release();
+    let new = program();
     let mut cluster = bootstrapped_by([&old, &new, &new])?;
     wait_for_cluster_version(
         &cluster,
@@ -204,7 +207,8 @@ fn log_replay_across_a_version_upgrade_gives_the_same_state() -> Result<()> {
     wait_for_cluster_version(&cluster, "Cluster version 0.2\n")?;
     compare_with_a_long_value(&cluster, 2)?;
     let leader = cluster.wait_until_whole()?;
-    let (again, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let again = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     cluster.signal(again, Signal::KILL)?;
     cluster.wait_for_exit(again)?;
     cluster.start_as(again, command_of(&cluster, again, &new))?;

@@ -72,7 +72,8 @@ fn tokens(mut source: &str) -> Vec<&str> {
 /// Returns the tokens that are outside all brackets, each with the token before it. Stops at a closing bracket
 /// that has no opening one.
 fn outermost<'a>(tokens: &[&'a str], opening: &str, closing: &str) -> Vec<(&'a str, &'a str)> {
-    let (mut depth, mut outermost) = (0, Vec::new());
+    let mut depth = 0;
+    let mut outermost = Vec::new();
     for pair in tokens.windows(2) {
         match pair[1] {
             token if opening.contains(token) => depth += 1,

@@ -154,7 +154,8 @@ fn paths_in(text: &str) -> Vec<String> {
         }
     }
     let spaced = spaced.replace(":  :", "::");
-    let (mut tokens, mut paths) = (spaced.split_whitespace().peekable(), Vec::new());
+    let mut tokens = spaced.split_whitespace().peekable();
+    let mut paths = Vec::new();
     while tokens.peek().is_some() {
         parse_tree(&mut tokens, "", &mut paths);
     }
@@ -217,7 +218,8 @@ fn cycles(imports: &[Import]) -> BTreeSet<String> {
         imports.iter().filter_map(|import| Some(module_of(import.file.rsplit_once('/')?.0))).collect();
     let mut reexports = BTreeMap::new();
     for Import { file, target } in imports {
-        let (module, name) = (module_of(file), target.rsplit("::").next().unwrap_or_default());
+        let module = module_of(file);
+        let name = target.rsplit("::").next().unwrap_or_default();
         if is_within(target, &module) {
             reexports.entry(format!("{module}::{name}")).or_insert(target);
         }
@@ -225,7 +227,8 @@ fn cycles(imports: &[Import]) -> BTreeSet<String> {
     let mut edges = BTreeMap::new();
     for Import { file, target } in imports {
         let reexported = reexports.iter().find(|(name, _)| is_within(target, name));
-        let (from, to) = (module_of(file), reexported.map_or(target, |(_, origin)| origin));
+        let from = module_of(file);
+        let to = reexported.map_or(target, |(_, origin)| origin);
         // The outermost folder that contains one end of the import but not the other.
         let side = |this: &str, other: &str| {
             folders.iter().find(|folder| is_within(this, folder) && !is_within(other, folder))
@@ -235,7 +238,8 @@ fn cycles(imports: &[Import]) -> BTreeSet<String> {
         }
     }
     let reaches = |start, goal| {
-        let (mut seen, mut stack) = (BTreeSet::new(), vec![start]);
+        let mut seen = BTreeSet::new();
+        let mut stack = vec![start];
         while let Some(folder) = stack.pop() {
             stack.extend(
                 edges.keys().filter(|(from, to)| *from == folder && seen.insert(*to)).map(|edge| edge.1),

@@ -76,7 +76,8 @@ fn snapshot() -> SnapshotId {
 }
 
 fn write(client: ClientId, sequence: u64, acknowledged: u64, operation: Operation) -> RequestBody {
-    let (sequence, acknowledged) = (Sequence(sequence), Sequence(acknowledged));
+    let sequence = Sequence(sequence);
+    let acknowledged = Sequence(acknowledged);
     RequestBody::Write(Write { client, sequence, acknowledged, operation })
 }
 

@@ -25,7 +25,8 @@ struct Item<'a> {
 
 /// Returns the items that start in the first column of `lines`.
 fn items<'a>(lines: impl IntoIterator<Item = &'a str>) -> Vec<Item<'a>> {
-    let (mut items, mut attributes) = (Vec::<Item<'a>>::new(), String::new());
+    let mut items = Vec::<Item<'a>>::new();
+    let mut attributes = String::new();
     for line in lines.into_iter().filter(|line| !line.is_empty() && !line.trim().starts_with("//")) {
         if line.starts_with('#') {
             attributes += line;
@@ -59,7 +60,8 @@ impl Item<'_> {
 
 /// Returns what is wrong with the types that `exports` re-exports from `code` and `protocol`.
 fn violations(exports: &str, code: &str, protocol: &str) -> Vec<String> {
-    let (exports, all) = (items(exports.lines()), items(code.lines().chain(protocol.lines())));
+    let exports = items(exports.lines());
+    let all = items(code.lines().chain(protocol.lines()));
     let protocol = items(protocol.lines());
     let exports: String =
         exports.iter().filter(|item| item.head.starts_with("pub use")).map(Item::text).collect();
@@ -70,7 +72,8 @@ fn violations(exports: &str, code: &str, protocol: &str) -> Vec<String> {
     let is_protocol = |name: &str| protocol.iter().any(|item| item.is_type() && item.name() == name);
     let mut found = Vec::new();
     for item in all.iter().filter(|item| public.contains(item.name())) {
-        let (name, members) = (item.name(), items(item.body.iter().copied()));
+        let name = item.name();
+        let members = items(item.body.iter().copied());
         let is_enum = item.head.starts_with("pub enum ");
         let is_newtype_private = item.head.ends_with(");") && !item.head.contains("(pub ");
         let has_private_field =

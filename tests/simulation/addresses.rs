@@ -102,7 +102,8 @@ impl AddressBook {
 
     /// Swaps the names and addresses of two sites.
     pub(crate) fn exchange(&mut self, one: usize, other: usize) {
-        let (first, second) = (self.places[one].clone(), self.places[other].clone());
+        let first = self.places[one].clone();
+        let second = self.places[other].clone();
         self.settle(one, second);
         self.settle(other, first);
     }

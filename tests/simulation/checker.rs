@@ -268,7 +268,8 @@ impl Checker {
         let Self { nodes, positions, committed, uncommitted, .. } = self;
         let mirror = &mut nodes.get_mut(&node).expect("the node was started").mirror;
         let updated = mirror.update(raft.log(), committed, |entry, hash| {
-            let (index, term) = (entry.index.0, entry.term);
+            let index = entry.index.0;
+            let term = entry.term;
             if index > committed.len() as u64 {
                 uncommitted.insert(hash, entry.clone());
             }

@@ -70,7 +70,8 @@ fn one_seed_twice_is_the_same_run() {
         let run = |is_printed| {
             runner::run_case(&case, &faults, is_printed).unwrap_or_else(|failure| panic!("{failure}"))
         };
-        let (first, second) = (run(is_printed), run(false));
+        let first = run(is_printed);
+        let second = run(false);
         assert_eq!(first.trace_hash, second.trace_hash, "seed {seed} in {mode:?} is not reproducible");
     }
 }
@@ -129,7 +130,8 @@ fn many_seeds_violate_no_rule() {
             assert!(shortcomings.is_empty(), "the runs exercised too little: {shortcomings:?}");
         }
         if number("SIM_JUDGE_SPEED") == Some(1) {
-            let (speed, least) = (stats.speed(took), mode.least_speed());
+            let speed = stats.speed(took);
+            let least = mode.least_speed();
             assert!(speed >= least, "{speed:.0} simulated seconds per second, expected at least {least:.0}");
         }
     }
@@ -152,7 +154,8 @@ fn seeds_that_failed_once_pass() {
 /// Runs seeds in which each client can reach only one node. `SIM_EMBEDDED=n` runs n of them in each mode.
 #[test]
 fn a_few_seeds_with_embedded_nodes_violate_no_rule() {
-    let (from, count) = (number("SIM_FROM").unwrap_or(1), number("SIM_EMBEDDED").unwrap_or(1));
+    let from = number("SIM_FROM").unwrap_or(1);
+    let count = number("SIM_EMBEDDED").unwrap_or(1);
     for mode in modes().into_iter().filter(|mode| *mode != Mode::Gateway) {
         let seeds = (from..).filter(|seed| Case::whole(mode, *seed).plan(&[]).clients.embeds_node);
         let (_, failures) = runner::run_many(mode, seeds.take(count as usize), Duration::MAX);
@@ -181,7 +184,8 @@ fn majority_serves_although_one_of_it_has_never_met_the_other() {
 /// Runs seeds in which the users change during faults. `SIM_USERS=n` runs n of them in each mode.
 #[test]
 fn a_few_seeds_with_users_violate_no_rule() {
-    let (from, count) = (number("SIM_FROM").unwrap_or(1), number("SIM_USERS").unwrap_or(1));
+    let from = number("SIM_FROM").unwrap_or(1);
+    let count = number("SIM_USERS").unwrap_or(1);
     for mode in modes().into_iter().filter(|mode| *mode != Mode::Gateway) {
         let seeds = (from..).filter(|seed| Case::whole(mode, *seed).plan(&[]).clients.has_users);
         let (stats, failures) = runner::run_many(mode, seeds.take(count as usize), Duration::MAX);
@@ -232,7 +236,9 @@ fn wide_links_cost_little_more_than_their_round_trips() {
     for round_trip in [1, 10, 50, 150].map(Duration::from_millis) {
         for nodes in [3, 5, 7] {
             let wide = Wide { nodes, round_trip };
-            let (timing, least, found) = (wide.timing(), wide.least(), wide.measure(seeds));
+            let timing = wide.timing();
+            let least = wide.least();
+            let found = wide.measure(seeds);
             let Measurements { put, killed, unresponsive } = found;
             // Allow for disks and turns. Also, a dying listener accepts redials for up to 5 ms, and they are
             // retried every 5 ms.

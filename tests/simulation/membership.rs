@@ -72,7 +72,8 @@ fn voters(configuration: &Configuration) -> BTreeSet<Member> {
 
 /// "Any majority of the old cluster overlaps with any majority of the new cluster" (thesis 4.1).
 fn check_step(before: &Configuration, next: &Configuration) {
-    let (old, new) = (voters(before), voters(next));
+    let old = voters(before);
+    let new = voters(next);
     if old.symmetric_difference(&new).count() > 1 {
         violated!("one voter changes at a time", "{old:?} to {new:?}");
     }
@@ -112,7 +113,8 @@ impl Membership {
             check_step(before, next);
             self.counts.configurations += 1;
             self.counts.versions_raised += u64::from(next.cluster_version > before.cluster_version);
-            let (old, new) = (voters(before), voters(next));
+            let old = voters(before);
+            let new = voters(next);
             self.counts.votes_given += new.difference(&old).count() as u64;
             self.counts.votes_taken += old.difference(&new).count() as u64;
         }

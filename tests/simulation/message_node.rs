@@ -83,7 +83,8 @@ impl MessageNode {
     pub(crate) fn new(replica: Replica<SimDisk>, listed: Vec<usize>) -> Self {
         let configured = replica.configuration_version();
         let is_member = membership(&replica).join_record.is_some();
-        let (links, suspects) = (BTreeMap::new(), BTreeMap::new());
+        let links = BTreeMap::new();
+        let suspects = BTreeMap::new();
         Self {
             replica,
             listed,

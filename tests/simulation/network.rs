@@ -43,7 +43,8 @@ pub(crate) type Arrivals = [Option<Instant>; 2];
 
 impl Network {
     pub(crate) fn new(sites: usize, conditions: NetworkConditions, pipes: Pipes, rng: Rng) -> Self {
-        let (blocked, last_arrival) = (vec![0; sites * sites], vec![Instant::ZERO; sites * sites]);
+        let blocked = vec![0; sites * sites];
+        let last_arrival = vec![Instant::ZERO; sites * sites];
         let lag = vec![(Instant::ZERO, Duration::ZERO); sites * sites];
         let (to_meet, throttles) = Default::default();
         Self { conditions, pipes, to_meet, rng, sites, blocked, last_arrival, lag, throttles }

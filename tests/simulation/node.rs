@@ -364,7 +364,8 @@ impl SimNode {
     /// takes `sync_time`.
     pub(crate) fn turn(&mut self, began: Instant, now: Instant, sync_time: Duration) -> TurnEffects {
         let process = self.process.as_mut().expect("the process runs");
-        let (began, before) = (process.clock.at(began), self.disk.operations().1);
+        let began = process.clock.at(began);
+        let before = self.disk.operations().1;
         let clock = || process.clock.at(now + sync_time * (self.disk.operations().1 - before) as u32);
         self.disk.set_log_slow(sync_time > LOG_WAIT);
         let effects = match &mut process.engine {

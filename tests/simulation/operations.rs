@@ -100,8 +100,11 @@ impl Asked {
 impl Operations {
     /// Records the start of an operation and returns its number.
     pub(crate) fn begin(&mut self, now: Instant, client: usize, asked: Asked) -> usize {
-        let (floor, names) = (self.highest_heard, BTreeSet::new());
-        let (ended, ending, in_doubt) = (None, Ending::Unknown, false);
+        let floor = self.highest_heard;
+        let names = BTreeSet::new();
+        let ended = None;
+        let ending = Ending::Unknown;
+        let in_doubt = false;
         self.records.push(Record { client, asked, began: now, ended, ending, floor, names, in_doubt });
         self.records.len() - 1
     }

@@ -332,7 +332,8 @@ impl Turn {
 impl Pipe {
     /// Returns the current readiness of one end.
     fn readiness(&self, side: usize, capacity: usize) -> Readiness {
-        let (incoming, is_reset) = (&self.flows[1 - side], self.ends[side].is_reset);
+        let incoming = &self.flows[1 - side];
+        let is_reset = self.ends[side].is_reset;
         let has_failed = is_reset || self.dial == Dial::Refused;
         let is_connected = self.dial != Dial::InProgress;
         Readiness {

@@ -60,7 +60,9 @@ pub(crate) fn run_case(case: &Case, faults: &[DueFault], is_printed: bool) -> Re
     IS_RUNNING.set(false);
     match result {
         Ok(()) => {
-            let (stats, trace_hash, faults) = (world.stats, world.trace.hash(), world.trace.faults);
+            let stats = world.stats;
+            let trace_hash = world.trace.hash();
+            let faults = world.trace.faults;
             Ok(Outcome { stats, trace_hash, faults })
         }
         Err(payload) => Err(Box::new(failure(case, world, payload.as_ref()))),
@@ -108,8 +110,11 @@ fn failure(case: &Case, world: World, payload: &(dyn std::any::Any + Send)) -> F
         Some((rule, _)) => rule.to_owned(),
         None => format!("assertion in {place}"),
     };
-    let (event, trace_hash) = (world.trace.events, world.trace.hash());
-    let (case, at, faults) = (case.clone(), world.now, world.trace.faults);
+    let event = world.trace.events;
+    let trace_hash = world.trace.hash();
+    let case = case.clone();
+    let at = world.now;
+    let faults = world.trace.faults;
     Failure { case, event, at, rule, message, trace_hash, faults }
 }
 
@@ -132,7 +137,8 @@ fn catch_panics_quietly() {
 impl std::fmt::Display for Failure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Failure { case, event, rule, message, trace_hash, .. } = self;
-        let (seed, mode) = (case.seed, case.mode.name());
+        let seed = case.seed;
+        let mode = case.mode.name();
         write!(
             f,
             "seed {seed}, mode {mode}, event {event}, trace {trace_hash:016x}: violated: {rule}\n{message}"
@@ -152,7 +158,8 @@ pub(crate) fn run_many(
     at_most: Duration,
 ) -> (Stats, Vec<Failure>) {
     let began = RealTime::now();
-    let (mut stats, mut failures) = (Stats::default(), Vec::new());
+    let mut stats = Stats::default();
+    let mut failures = Vec::new();
     for seed in seeds {
         match run(mode, seed, false) {
             Ok(outcome) => stats.add(&outcome.stats),

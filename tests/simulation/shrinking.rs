@@ -142,7 +142,8 @@ impl Shrinking<'_> {
             self.is_enough_turmoil(failed_at);
             return;
         }
-        let (mut too_short, mut enough) = (0, self.plan().turmoil.as_millis() as u64);
+        let mut too_short = 0;
+        let mut enough = self.plan().turmoil.as_millis() as u64;
         while Duration::from_millis(enough - too_short) > CLOSE && self.runs_left > 0 {
             let middle = too_short.midpoint(enough);
             if self.is_enough_turmoil(middle) {

@@ -110,7 +110,9 @@ impl UserModel {
         if let Some((change, _)) = SETUP.get(self.setup_steps) {
             return Some(change.clone());
         }
-        let (user, role, keys) = (APP.to_owned(), APP.to_owned(), granted_keys());
+        let user = APP.to_owned();
+        let role = APP.to_owned();
+        let keys = granted_keys();
         Some(match rng.weighted(&[1, 1, 1, 6, 4, 2, 15]) {
             _ if !self.current.is_enabled => UserChange::Enable,
             0 => UserChange::Disable,
@@ -145,7 +147,8 @@ impl UserModel {
 
     /// Records the permissions and the tokens after the next committed entry.
     pub(crate) fn follow(&mut self, entry: &Entry) {
-        let (now_ms, is_enabled) = (entry.timestamp.0, self.current.is_enabled);
+        let now_ms = entry.timestamp.0;
+        let is_enabled = self.current.is_enabled;
         self.history.push(self.current);
         let ended = self.deadlines.extract_if(.., |_, deadline| !is_enabled || *deadline <= now_ms);
         self.ended.extend(ended.map(|(id, _)| id));

@@ -46,7 +46,8 @@ fn transfer_example_moves_each_amount_once() -> Result<()> {
 #[test]
 fn watch_example_prints_the_settings_and_then_their_changes() -> Result<()> {
     let cluster = bootstrapped(1)?;
-    let (client, watching) = (cluster.client()?, cluster.client()?);
+    let client = cluster.client()?;
+    let watching = cluster.client()?;
     client.put("config/colour", "blue")?;
     let (reader, mut writer) = io::pipe()?;
     let example = thread::spawn(move || watch::run(&watching, &mut writer).unwrap());

@@ -50,7 +50,8 @@ impl Task {
 }
 
 fn run<T>(future: impl Future<Output = T> + Send) -> T {
-    let (task, mut future) = (Task::new(), Box::pin(future));
+    let task = Task::new();
+    let mut future = Box::pin(future);
     loop {
         match task.poll(future.as_mut()) {
             Poll::Ready(output) => return output,
@@ -74,12 +75,15 @@ fn contenders(client: &Client, count: usize) -> Result<()> {
 #[test]
 fn lock_dropped_at_each_await_point_leaves_no_lease_key_or_waker() -> Result<()> {
     let cluster = bootstrapped(1)?;
-    let (client, other, never) = (connect(&cluster, 0)?, cluster.client()?, Deadline::never());
+    let client = connect(&cluster, 0)?;
+    let other = cluster.client()?;
+    let never = Deadline::never();
     run(client.put("connected", ""))?;
     // The future waits for its lease, for its place in the queue, and for its turn.
     for (polls, is_answered) in [(1, false), (1, true), (2, false), (2, true), (3, false), (3, true)] {
         let holder = other.lock("job", LONG, &never)?;
-        let (task, mut future) = (Task::new(), Box::pin(client.lock("job", LONG, &never)));
+        let task = Task::new();
+        let mut future = Box::pin(client.lock("job", LONG, &never));
         for poll in 1..=polls {
             // A frozen node cannot respond during the poll, so each poll advances by one step.
             stop(&cluster, 0)?;
@@ -107,7 +111,8 @@ fn lock_dropped_at_each_await_point_leaves_no_lease_key_or_waker() -> Result<()>
 #[test]
 fn dropped_writes_are_applied_at_most_once_and_block_no_later_write() -> Result<()> {
     let cluster = bootstrapped(1)?;
-    let (client, task) = (connect(&cluster, 0)?, Task::new());
+    let client = connect(&cluster, 0)?;
+    let task = Task::new();
     run(client.put("connected", ""))?;
     stop(&cluster, 0)?;
     for key in 0..200 {
@@ -142,7 +147,8 @@ fn waker_may_drop_its_future_and_the_last_client_inline() -> Result<()> {
 #[test]
 fn blocking_lock_leaves_the_queue_at_its_deadline_or_when_cancelled() -> Result<()> {
     let cluster = bootstrapped(1)?;
-    let (client, deadline) = (cluster.client()?.with_timeout(LONG), Deadline::never());
+    let client = cluster.client()?.with_timeout(LONG);
+    let deadline = Deadline::never();
     let holder = client.lock("job", LONG, &deadline)?;
     let late = client.lock("job", LONG, &Deadline::after(Duration::from_millis(50)));
     assert_eq!(late.err(), Some(Error::LockTimedOut));
@@ -235,7 +241,8 @@ fn stream_continues_after_a_failover_and_stale_reads_need_no_majority() -> Resul
         let next = run(std::future::poll_fn(|context| Pin::new(&mut watcher).poll_next(context)));
         assert_eq!(next.transpose()?.map(|changes| changes.revision), Some(written));
     }
-    let (survivor, range) = (cluster.client_of((leader + 1) % 3)?, Range::new(KeyRange::key("k")));
+    let survivor = cluster.client_of((leader + 1) % 3)?;
+    let range = Range::new(KeyRange::key("k"));
     survivor.get("k")?;
     stop(&cluster, (leader + 2) % 3)?;
     let stale = survivor.with_consistency(Consistency::Stale);

@@ -18,7 +18,8 @@ fn run_until(
     (driver, poll, clock): (&mut Driver, &mut Poll, &Clock),
     mut is_done: impl FnMut(&mut Driver) -> Result<bool>,
 ) -> Result<()> {
-    let (mut events, deadline) = (Events::with_capacity(8), clock.now() + TIMEOUT);
+    let mut events = Events::with_capacity(8);
+    let deadline = clock.now() + TIMEOUT;
     loop {
         let due = driver.turn(clock.now());
         if is_done(driver)? {
@@ -33,11 +34,13 @@ fn run_until(
 #[test]
 fn invalid_cancelled_and_expired_calls_do_not_disturb_thousands_of_calls_and_watches() -> Result<()> {
     let cluster = bootstrapped(1)?;
-    let (mut poll, clock) = (Poll::new()?, Clock::start());
+    let mut poll = Poll::new()?;
+    let clock = Clock::start();
     let registration =
         Registration { registry: Arc::new(poll.registry().try_clone()?), first_token: Token(0) };
     let mut driver = Driver::connect(&[cluster.endpoint(0)], None, registration)?;
-    let (now, deadline) = (clock.now(), clock.now() + TIMEOUT);
+    let now = clock.now();
+    let deadline = clock.now() + TIMEOUT;
     let put = |key: &str, bytes| Operation::Put { key: key.to_owned().into(), value: vec![0; bytes].into() };
     let options = WatchOptions::default().with_from(cluster.client()?.put("first", "")?.revision);
     let mut watch_of_call = BTreeMap::new();
@@ -55,7 +58,9 @@ fn invalid_cancelled_and_expired_calls_do_not_disturb_thousands_of_calls_and_wat
     let cancelled = driver.write(now, deadline, put("cancelled", 1), None)?;
     driver.dispatcher.cancel(cancelled);
 
-    let (mut written, mut seen, mut failed) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+    let mut written = BTreeMap::new();
+    let mut seen = BTreeMap::new();
+    let mut failed = Vec::new();
     run_until((&mut driver, &mut poll, &clock), |driver| {
         while let Some((call, result)) = driver.next_finished() {
             match result {

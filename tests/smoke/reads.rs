@@ -39,11 +39,13 @@ fn read_after_an_acknowledged_write_sees_it_on_every_node() -> Result<()> {
     let cluster = bootstrapped(3)?;
     let writer = cluster.client()?;
     writer.put("counter", "0")?;
-    let (acknowledged, is_over) = (&AtomicU64::new(0), &AtomicBool::new(false));
+    let acknowledged = &AtomicU64::new(0);
+    let is_over = &AtomicBool::new(false);
     let reads = [(); 3].map(|()| AtomicU64::new(0));
     thread::scope(|scope| {
         let readers = [0, 1, 2].map(|node| {
-            let (client, reads) = (client_of(&cluster, &[node], TIMEOUT), &reads[node]);
+            let client = client_of(&cluster, &[node], TIMEOUT);
+            let reads = &reads[node];
             scope.spawn(move || read_on(client?, acknowledged, is_over, reads))
         });
         let are_read = || reads.iter().all(|reads| reads.load(Ordering::SeqCst) >= READS);
@@ -65,7 +67,8 @@ fn read_after_an_acknowledged_write_sees_it_on_every_node() -> Result<()> {
 
 /// Reads the counter until `is_over` is set, checking each value and counting the reads.
 fn read_on(client: Client, acknowledged: &AtomicU64, is_over: &AtomicBool, reads: &AtomicU64) -> Result<()> {
-    let (mut last, mut revision) = (0, None);
+    let mut last = 0;
+    let mut revision = None;
     while !is_over.load(Ordering::SeqCst) {
         let at_least = acknowledged.load(Ordering::SeqCst).max(last);
         let reply = client.get("counter")?;

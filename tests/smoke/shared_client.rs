@@ -15,7 +15,8 @@ fn thousand_calls_in_flight_are_applied_once_each_when_the_leader_is_killed() ->
     const THREADS: usize = 1_000;
     let mut cluster = bootstrapped(3)?;
     let client = Client::connect(Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT))?;
-    let (done, is_over) = (&AtomicUsize::new(0), &AtomicBool::new(false));
+    let done = &AtomicUsize::new(0);
+    let is_over = &AtomicBool::new(false);
     // Each write creates a key only if it is absent, so a write that was applied twice reports a mismatch.
     let write = |client: Client, thread: usize| {
         let mut revisions = Vec::new();

@@ -79,7 +79,8 @@ impl Requests {
 
 /// Runs one load client until the test is over. Returns the results of its puts and of its gets.
 pub(crate) fn keep_busy(number: usize, client: Client, shared: &Shared) -> (Requests, Requests) {
-    let (mut writes, mut reads) = (Requests::default(), Requests::default());
+    let mut writes = Requests::default();
+    let mut reads = Requests::default();
     for turn in 0.. {
         if !shared.goes_on() {
             break;

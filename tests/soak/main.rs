@@ -80,7 +80,8 @@ fn play_all(cluster: &Cluster, mesh: &Mesh, length: Duration) -> Result<(Vec<Pha
         let play = |(phase, tenths)| soak.play(phase, length * tenths / 10);
         let seen = SoakPhase::ALL.into_iter().map(play).collect::<Result<Vec<_>>>();
         shared.is_over.store(true, Ordering::Relaxed);
-        let (mut writes, mut reads) = (Requests::named("put"), Requests::named("linearizable get"));
+        let mut writes = Requests::named("put");
+        let mut reads = Requests::named("linearizable get");
         for loader in loaders {
             let (more_writes, more_reads) = loader.join().expect("loading does not panic");
             writes.absorb(more_writes);

@@ -92,7 +92,8 @@ impl Soak<'_> {
     /// Runs one phase for `length`.
     pub(crate) fn play(&mut self, phase: SoakPhase, length: Duration) -> Result<PhaseReport> {
         println!("{}: {:.0} s", phase.as_str(), length.as_secs_f64());
-        let (began, before) = (Instant::now(), self.shared.done.load(Ordering::Relaxed));
+        let began = Instant::now();
+        let before = self.shared.done.load(Ordering::Relaxed);
         let end = began + length;
         let endpoints: Vec<String> = (0..NODES).map(|node| self.cluster.endpoint(node)).collect();
         let host = self.cluster.client()?;
@@ -115,7 +116,8 @@ impl Soak<'_> {
                 .map_or(happened, |attackers| attackers.join().expect("hostile clients do not panic"));
             (light.join().expect("the light client does not panic"), happened, nodes)
         });
-        let (happened, nodes) = (happened?, nodes?);
+        let happened = happened?;
+        let nodes = nodes?;
         let done = self.shared.done.load(Ordering::Relaxed) - before;
         Ok(PhaseReport { phase, began, ended: Instant::now(), done, light, light_began, nodes, happened })
     }

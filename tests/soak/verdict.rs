@@ -77,7 +77,8 @@ impl Row {
     }
 
     fn of(what: String, seen: u64, at_most: u64) -> Self {
-        let (holds, note) = (seen <= at_most, String::new());
+        let holds = seen <= at_most;
+        let note = String::new();
         Self { what, seen: seen.to_string(), at_most: at_most.to_string(), holds, note }
     }
 
@@ -122,12 +123,14 @@ fn judge_elections(
 
 /// Compares the light client's p99 during the attack with its p99 before the attack.
 fn judge_light(stall_detector: &mut StallDetector, phases: &[PhaseReport]) -> Result<Row> {
-    let (before, with) = (find(phases, SoakPhase::Before)?, find(phases, SoakPhase::HostileClients)?);
+    let before = find(phases, SoakPhase::Before)?;
+    let with = find(phases, SoakPhase::HostileClients)?;
     let most = |requests: &Requests| {
         let [_, most, _] = requests.millis().context("the light client got no answer at all")?;
         Ok::<_, anyhow::Error>(most)
     };
-    let (calm, seen) = (most(&before.light)?, most(&with.light)?);
+    let calm = most(&before.light)?;
+    let seen = most(&with.light)?;
     let at_most = LIGHT_TIMES * calm + LIGHT_MORE_MS;
     // The load itself causes scheduling gaps, so only a gap far longer than those of the baseline counts as a
     // stall.
@@ -167,8 +170,10 @@ fn judge_footprints(phases: &[PhaseReport]) -> Result<Vec<Row>> {
     let of = |phase, node: usize| Ok::<_, anyhow::Error>(find(phases, phase)?.nodes[node]);
     let mut rows = Vec::new();
     for node in 0..NODES {
-        let (start, before) = (of(SoakPhase::Stop, node)?, of(SoakPhase::Before, node)?);
-        let (with, after) = (of(SoakPhase::HostileClients, node)?, of(SoakPhase::After, node)?);
+        let start = of(SoakPhase::Stop, node)?;
+        let before = of(SoakPhase::Before, node)?;
+        let with = of(SoakPhase::HostileClients, node)?;
+        let after = of(SoakPhase::After, node)?;
         ensure!(with.sockets > before.sockets, "node {} accepted no hostile connection", node + 1);
         // Extrapolate the baseline's growth: the last two phases together are 1.5 times as long.
         let growth = before.resident_mib().saturating_sub(start.resident_mib()) * 3 / 2;

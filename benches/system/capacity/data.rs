@@ -120,7 +120,8 @@ impl Data {
 impl Display for Data {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { keys, changes, value, .. } = self;
-        let (bytes, mib) = (value.len(), self.mib(*keys));
+        let bytes = value.len();
+        let mib = self.mib(*keys);
         write!(
             formatter,
             "{keys} keys with values of {bytes} bytes ({mib:.0} MiB). A large change has {changes} keys."

@@ -127,7 +127,9 @@ impl Deployment {
             let status = kvstore.cluster.status(node)?;
             // The commit index of a new cluster or a restarted leader is 0 until its first commit.
             let is_leader = status.leader == Some(status.id) && status.commit == status.last_index;
-            let (term, applied, first_index) = (status.term.0, status.applied.0, status.first_index.0);
+            let term = status.term.0;
+            let applied = status.applied.0;
+            let first_index = status.first_index.0;
             return Ok(NodeState {
                 is_leader: is_leader && applied == status.commit.0,
                 term,
@@ -171,7 +173,8 @@ impl Deployment {
     /// Waits up to `limit` until the servers use under a quarter of a core, so that background work such as a snapshot
     /// is not measured.
     pub(super) fn wait_until_idle(&self, limit: Duration) -> Result<()> {
-        let (began, interval) = (Instant::now(), Duration::from_millis(250));
+        let began = Instant::now();
+        let interval = Duration::from_millis(250);
         while began.elapsed() < limit {
             let before = self.cpu_seconds()?;
             thread::sleep(interval);
@@ -257,7 +260,9 @@ impl Deployment {
         margin: Duration,
         action: impl FnOnce() -> Result<()>,
     ) -> Result<Duration> {
-        let (mut client, deadline, is_over) = (self.connect_to(node)?, self.deadline, AtomicBool::new(false));
+        let mut client = self.connect_to(node)?;
+        let deadline = self.deadline;
+        let is_over = AtomicBool::new(false);
         let put = PutRequest { key: "probe".into(), ..PutRequest::default() };
         // etcd loses a put that it has forwarded to a dead leader. Without a short timeout, the pause would be its
         // timeout of 7 s instead of its election.
@@ -275,7 +280,8 @@ impl Deployment {
             let writer = scope.spawn(|| {
                 let mut longest = Duration::ZERO;
                 loop {
-                    let (is_last, written) = (is_over.load(Relaxed), write()?);
+                    let is_last = is_over.load(Relaxed);
+                    let written = write()?;
                     longest = longest.max(written - std::mem::replace(&mut last, written));
                     if is_last {
                         return Ok(longest);

@@ -90,7 +90,8 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
     if options.size(false, true) {
         println!("This is a quick run. Its sizes are too small to say whether a target is met.");
     }
-    let (mut report, mut failed) = (Report::default(), Vec::new());
+    let mut report = Report::default();
+    let mut failed = Vec::new();
     if options.system != Some(System::Etcd) {
         failed = measure(System::Kvstore, &options, &data, &mut report);
     }
@@ -108,7 +109,8 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
 
 /// Runs the chosen steps on one deployment of `system`, and returns those that failed.
 fn measure(system: System, options: &Options, data: &Data, report: &mut Report) -> Vec<Step> {
-    let (mut deployment, mut failed) = (None, Vec::new());
+    let mut deployment = None;
+    let mut failed = Vec::new();
     for &step in Step::value_variants().iter().filter(|step| options.includes(**step)) {
         println!("\n{}: {step:?}", system.name());
         let began = Instant::now();

@@ -82,9 +82,11 @@ impl Run<'_> {
     }
 
     fn list(&mut self) -> Result<()> {
-        let (mut client, endpoint) = (self.deployment.connect()?.client, self.deployment.endpoint());
+        let mut client = self.deployment.connect()?.client;
+        let endpoint = self.deployment.endpoint();
         self.deployment.reset_peak(endpoint)?;
-        let (mut stream, mut keys) = (client.open()?, 0);
+        let mut stream = client.open()?;
+        let mut keys = 0;
         client.send(&mut stream, &RangeStreamRequest(data::range(REGISTRY)))?;
         loop {
             ensure!(Instant::now() < self.deployment.deadline, "the list exceeded --step-seconds");
@@ -104,7 +106,8 @@ impl Run<'_> {
     }
 
     fn updates(&mut self) -> Result<()> {
-        let (data, term) = (self.data, self.deployment.leader.1.term);
+        let data = self.data;
+        let term = self.deployment.leader.1.term;
         // The second round shows whether the memory of the first round's history is used again.
         data.update(self.deployment)?;
         let revision = self.compact()?;
@@ -118,7 +121,8 @@ impl Run<'_> {
         self.record_memory(&report::STEADY_MEMORY, self.deployment.node_mib()?);
 
         self.wait_until_idle()?;
-        let (mut current, mut old) = (Pages::default(), Pages::default());
+        let mut current = Pages::default();
+        let mut old = Pages::default();
         for _ in 0..2 {
             self.read_pages(0, &mut current)?;
             self.read_pages(revision, &mut old)?;
@@ -172,7 +176,8 @@ impl Run<'_> {
 
     fn log_catch_up(&mut self) -> Result<()> {
         // These are 40 MiB of values at full size. They are single puts, because etcd keeps its log by entries.
-        let (data, count) = (self.data, self.data.changes * 1_024 / 10_000);
+        let data = self.data;
+        let count = self.data.changes * 1_024 / 10_000;
         self.deployment.kill(self.deployment.follower())?;
         data.change_randomly(self.deployment, count, 1, |key| data.put(key))?;
         self.deployment.take_snapshot(self.deployment.leader.0)?;
@@ -205,10 +210,12 @@ impl Run<'_> {
 
     fn snapshot_catch_up(&mut self) -> Result<()> {
         // Without the snapshot, the follower would begin by rebuilding a history that is no longer stored.
-        let (follower, applied) = (self.deployment.follower(), self.deployment.settle()?.applied);
+        let follower = self.deployment.follower();
+        let applied = self.deployment.settle()?.applied;
         self.deployment.take_snapshot(follower)?;
         self.deployment.kill(follower)?;
-        let (data, mut missed) = (self.data, 0);
+        let data = self.data;
+        let mut missed = 0;
         let txn_ops = match self.system {
             System::Kvstore => data.txn_puts,
             // etcd keeps its log by entries, so smaller transactions replace it sooner.
@@ -261,8 +268,9 @@ impl Run<'_> {
         self.data.load(self.deployment, self.data.pods())?;
         self.wait_until_idle()?;
         let watchers = (0..WATCHERS).map(|_| Watcher::start(self.deployment)).collect::<Result<Vec<_>>>()?;
-        let (endpoint, events, deadline) =
-            (self.deployment.endpoint(), self.data.changes, self.deployment.deadline);
+        let endpoint = self.deployment.endpoint();
+        let events = self.data.changes;
+        let deadline = self.deployment.deadline;
         self.deployment.reset_peak(endpoint)?;
         let complete = thread::scope(|scope| {
             let threads: Vec<_> = watchers

@@ -51,7 +51,8 @@ impl Trial {
     ) -> Result<Self> {
         let leader = servers.leader()?;
         let victim = if fault == Fault::GatewayKill { FIRST_GATEWAY } else { leader };
-        let (process, mut fault_time) = (servers.processes()?[victim], SystemTime::now());
+        let process = servers.processes()?[victim];
+        let mut fault_time = SystemTime::now();
         let calls = thread::scope(|scope| {
             // Dropping the senders, once the load has ended, ends the freeze.
             let mut freezes = Vec::new();

@@ -111,7 +111,8 @@ impl GoClient {
         logs_in: bool,
         time: Duration,
     ) -> Result<Measured> {
-        let (name, shared) = (operation.name(), self.shares_connections);
+        let name = operation.name();
+        let shared = self.shares_connections;
         let words = format!("-op={name} -count={callers} -shared={shared} -log-in={logs_in}");
         let calls = self.run(ports, &words, &mut || {
             // The load runs until this closure returns, so this is the length of the measurement.

@@ -72,7 +72,8 @@ pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
         };
         for (side, ours) in sides.iter().zip(others) {
             let ratio = |what: &str| format!("  {what}, {} / etcd", side.name());
-            let (rate, cpu) = (ours.rate() / etcd.rate(), ours.cpu_us_per_call() / etcd.cpu_us_per_call());
+            let rate = ours.rate() / etcd.rate();
+            let cpu = ours.cpu_us_per_call() / etcd.cpu_us_per_call();
             rows.push(Row::judged(ratio("rate"), rate, 2, "times", Target::AtLeast(target)));
             rows.push(Row::judged(ratio("CPU per call"), cpu, 2, "times", Target::AtMost(0.5)));
         }
@@ -84,7 +85,8 @@ pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
 pub(super) fn fill(port: u16) -> Result<()> {
     let mut client = GrpcClient::connect(&format!("http://127.0.0.1:{port}"), None)?;
     let put = |number: usize| {
-        let (key, value) = (format!("bench/{number:010}").into(), vec![b'v'; VALUE_BYTES].into());
+        let key = format!("bench/{number:010}").into();
+        let value = vec![b'v'; VALUE_BYTES].into();
         let request = PutRequest { key, value, ..PutRequest::default() };
         RequestOp { request_put: Some(Box::new(request)), ..RequestOp::default() }
     };
@@ -104,7 +106,8 @@ fn run_rounds(
     let (rounds, time) = plan.size((plan.options.rounds.into(), 1_250), (1, 100));
     let mut totals = sides.iter().map(|_| Total::new()).collect::<Result<Vec<_>>>()?;
     let mut run_round = |side: usize| {
-        let (servers, total) = (&sides[side], &mut totals[side]);
+        let servers = &sides[side];
+        let total = &mut totals[side];
         let cpu_before = servers.cpu_seconds()?;
         let round = plan.client.saturate(
             &servers.endpoints(),

@@ -40,8 +40,8 @@ pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     })];
     let mut rows = Vec::new();
     for mut servers in plan.start_sides()? {
-        let (name, trial) =
-            (servers.name(), Trial::run(&plan.client, servers.as_mut(), Fault::LeaderKill, margins)?);
+        let name = servers.name();
+        let trial = Trial::run(&plan.client, servers.as_mut(), Fault::LeaderKill, margins)?;
         lines.push(json!({ "series": name, "points": slowest_in_flight(&trial) }));
         let failures: Vec<Value> = trial
             .calls

@@ -8,9 +8,11 @@ use crate::table::{Row, Target};
 
 /// Measures the resident memory of new servers, before and while they hold the watches.
 pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
-    let (count, mut rows) = (plan.size(10_000, 200), Vec::new());
+    let count = plan.size(10_000, 200);
+    let mut rows = Vec::new();
     for servers in plan.start_sides()? {
-        let (without, mut with) = (servers.resident_mib()?, Vec::new());
+        let without = servers.resident_mib()?;
+        let mut with = Vec::new();
         plan.client.watch(&servers.endpoints(), count, &mut || {
             with = servers.resident_mib()?;
             Ok(())

@@ -88,7 +88,8 @@ impl Caller {
         let read = RangeRequest { key: "leased".into(), serializable: true, ..RangeRequest::default() };
         let confirm = RangeRequest { serializable: false, ..read.clone() };
         loop {
-            let (is_gone, life) = (self.send(&read)?.kvs.is_empty(), granted.elapsed());
+            let is_gone = self.send(&read)?.kvs.is_empty();
+            let life = granted.elapsed();
             // The key is also missing on a node that has not applied the put yet.
             if is_gone && self.send(&confirm)?.kvs.is_empty() {
                 return Ok(life);
@@ -107,10 +108,12 @@ pub(super) fn under_load<T>(
     action: impl FnOnce() -> Result<T>,
 ) -> Result<(Calls, T)> {
     let callers = CALLERS.iter().map(|_| Caller::connect(port)).collect::<Result<Vec<_>>>()?;
-    let (calls, has_returned) = (Mutex::new(Calls::default()), AtomicBool::new(false));
+    let calls = Mutex::new(Calls::default());
+    let has_returned = AtomicBool::new(false);
     let repeat = |mut caller: Caller, call| {
         while Instant::now() < end || !has_returned.load(Relaxed) {
-            let (began, result) = (Instant::now(), caller.make(call));
+            let began = Instant::now();
+            let result = caller.make(call);
             if began < end {
                 calls.lock().expect("a caller does not panic").record(call, began, result);
             }

@@ -69,7 +69,8 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
         "| Fault | System | Puts | Gets | Failed calls | Median put, ms | Longest call, ms | Elections |"
     );
     println!("|---|---|---:|---:|---:|---:|---:|---:|");
-    let (mut notes, mut broken) = (Vec::new(), Vec::new());
+    let mut notes = Vec::new();
+    let mut broken = Vec::new();
     for row in ROWS.iter().filter(|row| options.includes(row)) {
         // The load is light, so the systems can run side by side. They then also suffer the same noise.
         let results: Vec<Result<Measurement>> = thread::scope(|scope| {

@@ -108,7 +108,9 @@ impl Variables {
             command.get_arguments().any(|option| is_alternative(option) && is_typed(option));
 
         let mut environment = without_service_links(environment);
-        let (mut flags, mut variables, mut unset) = (Vec::new(), BTreeMap::new(), Vec::new());
+        let mut flags = Vec::new();
+        let mut variables = BTreeMap::new();
+        let mut unset = Vec::new();
         for option in command.get_arguments() {
             let (Some(name), Some(long)) = (self.name_of(option), option.get_long()) else { continue };
             let value = environment.remove(&name);
@@ -163,8 +165,10 @@ impl Variables {
     /// and one typo in the option's name.
     fn resembles(&self, name: &str, known: &str, program: &str) -> bool {
         let squeeze = |text: &str| text.replace(|c: char| !c.is_ascii_alphanumeric(), "").to_uppercase();
-        let (name, option) = (squeeze(name), squeeze(&known[self.prefix.len()..]));
-        let (full_prefix, program) = (squeeze(self.prefix), squeeze(program));
+        let name = squeeze(name);
+        let option = squeeze(&known[self.prefix.len()..]);
+        let full_prefix = squeeze(self.prefix);
+        let program = squeeze(program);
         let is_prefix = |text: &str| {
             text == PROJECT_PREFIX || text == program || is_within_edits(text, &full_prefix, MAX_TYPOS)
         };

@@ -27,7 +27,8 @@ impl ProgressReporter {
     pub fn begin(program: &'static str, words: impl Fn() -> String + Send + 'static) -> Self {
         let (end, ended) = mpsc::channel();
         let thread = thread::spawn(move || {
-            let (began, is_terminal) = (Instant::now(), io::stderr().is_terminal());
+            let began = Instant::now();
+            let is_terminal = io::stderr().is_terminal();
             let mut pause = Self::TIMEOUT;
             while ended.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
                 pause = INTERVAL;

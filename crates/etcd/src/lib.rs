@@ -165,7 +165,8 @@ fn spawn(
 
 /// Runs the gateway until it has shut down, and then stops the node. Returns early if either fails.
 fn supervise(mut gateway: Server, node: &NodeHandle, events: &Receiver<NodeEvent>) -> Result<()> {
-    let (mut is_node_running, mut is_announced) = (false, false);
+    let mut is_node_running = false;
+    let mut is_announced = false;
     while gateway.step().context("the gateway's event loop failed")? {
         for event in events.try_iter() {
             is_node_running = matches!(event, NodeEvent::Started);

@@ -143,7 +143,8 @@ mod tests {
     #[test]
     #[cfg_attr(not(target_os = "linux"), ignore = "kqueue reports every read")]
     fn reading_wakes_the_sender_only_if_the_pipe_was_full() {
-        let (mut poll, mut events) = (Poll::new().unwrap(), Events::with_capacity(4));
+        let mut poll = Poll::new().unwrap();
+        let mut events = Events::with_capacity(4);
         let (sender, mut receiver) = PipeSocket::pair().unwrap();
         let mut sender = sender.register(poll.registry(), Token(0)).unwrap();
         let mut is_woken = || {

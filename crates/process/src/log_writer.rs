@@ -92,7 +92,8 @@ pub fn init_with(
 }
 
 fn write_json(out: &mut Formatter, record: &Record<'_>) -> io::Result<()> {
-    let (level, time) = (record.level().as_str().to_lowercase(), out.timestamp_micros());
+    let level = record.level().as_str().to_lowercase();
+    let time = out.timestamp_micros();
     let caller = Value::from(format!("{}:{}", record.target(), record.line().unwrap_or(0)));
     let message = Value::from(record.args().to_string());
     writeln!(out, r#"{{"level":"{level}","ts":"{time}","caller":{caller},"msg":{message}}}"#)

@@ -63,7 +63,8 @@ pub struct KeyPrefix {
 impl KeyPrefix {
     /// Copies the first 40 bytes of `key`.
     pub fn of(key: &[u8]) -> Self {
-        let (mut bytes, length) = ([0; PREFIX_BYTES], key.len().min(PREFIX_BYTES));
+        let mut bytes = [0; PREFIX_BYTES];
+        let length = key.len().min(PREFIX_BYTES);
         bytes[..length].copy_from_slice(&key[..length]);
         Self { bytes, key_length: key.len() }
     }

@@ -48,7 +48,8 @@ fn copy_files(disk: &mut impl Disk, options: StorageOptions) -> io::Result<u64> 
         return Err(io::ErrorKind::StorageFull.into());
     }
     for (name, size) in names.iter().zip(sizes) {
-        let (original, copy) = (disk.open(name)?, disk.create(&format!("{name}{SUFFIX}"))?);
+        let original = disk.open(name)?;
+        let copy = disk.create(&format!("{name}{SUFFIX}"))?;
         for offset in (0..size).step_by(options.part_bytes() as usize) {
             let part =
                 disk::read_exact(disk, &original, offset, options.part_bytes().min(size - offset) as usize)?;

@@ -110,7 +110,8 @@ pub fn inspect(disk: &mut impl Disk) -> Inspection {
     let snapshot = survey.as_ref().and_then(Survey::snapshot_id);
     let files = files(disk, options, snapshot, verdict.is_ok());
     let recovered = survey.map(|mut survey| {
-        let (snapshot, entries) = (survey.snapshot.take(), survey.take_entries());
+        let snapshot = survey.snapshot.take();
+        let entries = survey.take_entries();
         recovered(&survey.summary.state, snapshot, entries)
     });
     Inspection { segments, files, recovered, snapshot, verdict }
@@ -147,7 +148,8 @@ fn begin_start<D: Disk>(
     let torn = survey.as_ref().and_then(|survey| {
         let Segment { name, header, bytes, scan, .. } = &survey.last;
         let torn = torn_tail(bytes, header, scan)?;
-        let (offset, bytes) = (torn.start as u64, torn.len() as u64);
+        let offset = torn.start as u64;
+        let bytes = torn.len() as u64;
         Some(TornTail { path: disk.path_of(name), offset, bytes })
     });
     Ok(torn)
@@ -160,7 +162,8 @@ fn report<F>(segment: &Segment<F>) -> SegmentReport {
     let batches = batches.filter_map(|record| {
         StoredBatch::decode(Bytes::copy_from_slice(&bytes[record.payload.clone()])).ok()
     });
-    let (mut indexes, mut terms) = (None, None);
+    let mut indexes = None;
+    let mut terms = None;
     for entry in batches.flat_map(|batch| batch.entries) {
         widen(&mut indexes, entry.index);
         widen(&mut terms, entry.term);

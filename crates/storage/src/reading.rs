@@ -129,7 +129,8 @@ impl<D: Disk> Storage<D> {
             // not started because the read queue was full.
             None | Some((Err(TryRecvError::Disconnected), _)) => {
                 let (to, coming) = mpsc::channel();
-                let (file, index) = (Arc::clone(&snapshot.file), snapshot.id.index);
+                let file = Arc::clone(&snapshot.file);
+                let index = snapshot.id.index;
                 if self.reads < MAX_READS {
                     self.reads += 1;
                     self.begin(JobWork::Read(SnapshotRead { file, index, offset, bytes, to }));

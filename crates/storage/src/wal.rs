@@ -446,7 +446,8 @@ impl Opening {
         if spare.is_none() {
             bytes.resize(size_bytes as usize, 0);
         }
-        let (target, name) = (spare.map_or(Target::New, Target::Spare), segment_name(self.segment));
+        let target = spare.map_or(Target::New, Target::Spare);
+        let name = segment_name(self.segment);
         let tail = Tail::of(&bytes[..end]);
         let write = LogWrite { target, name: name.clone(), offset: 0, bytes, marker: None };
         (Active { file: None, name, header, offset: end, tail }, chain, write)

@@ -345,7 +345,8 @@ impl StateMachine {
             Ok(report) => report,
             Err(applied) => return applied,
         };
-        let (mut done, work_bytes) = (0, digest.map_or(u64::MAX, |_| MAX_IMMEDIATE_WORK_BYTES));
+        let mut done = 0;
+        let work_bytes = digest.map_or(u64::MAX, |_| MAX_IMMEDIATE_WORK_BYTES);
         if let (false, Some(digest)) = (self.perform_steps(&plan, &mut done, work_bytes), digest) {
             self.unfinished = Some(Box::new(Unfinished { plan, done, report, digest }));
             return Applied::InProgress;

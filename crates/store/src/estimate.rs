@@ -225,7 +225,8 @@ impl<'a> Estimate<'a> {
 
     /// Returns about how many bytes the pairs with these ranks have, counting up to `value_bytes` of each value.
     fn sample(&self, ranks: std::ops::Range<usize>, value_bytes: usize) -> u64 {
-        let (store, count) = (&self.state.keyspace.store, ranks.len());
+        let store = &self.state.keyspace.store;
+        let count = ranks.len();
         let samples = ranks
             .step_by(count.div_ceil(SAMPLED_PAIRS).max(1))
             .flat_map(|rank| store.ascending(rank..rank + 1));

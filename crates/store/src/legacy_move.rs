@@ -125,7 +125,9 @@ impl StateMachine {
         let mut following = self.following.take().unwrap_or_else(|| {
             // The store is empty, but may have a history, which would contradict the copied pairs.
             self.discard_data(self.revision());
-            let (addresses, stage, reported_at) = (Vec::new(), FollowStage::Copying, self.cluster_time);
+            let addresses = Vec::new();
+            let stage = FollowStage::Copying;
+            let reported_at = self.cluster_time;
             Box::new(Following { source: 0, addresses, owner, stage, lag: 0, reported_at })
         });
         match step {

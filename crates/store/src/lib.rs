@@ -211,7 +211,8 @@ impl StateMachine {
     /// following state.
     pub fn take_data(&mut self, limits: SessionLimits) -> Self {
         let Self { cluster, cluster_time, storage_limits, .. } = *self;
-        let (index, following) = (self.index(), self.following.clone());
+        let index = self.index();
+        let following = self.following.clone();
         let users = self.users.clone();
         let mut keyspace = Keyspace::default();
         keyspace.restart_history(self.revision());

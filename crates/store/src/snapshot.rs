@@ -137,7 +137,8 @@ impl SnapshotWriter {
     /// If an entry is in progress.
     pub fn new(state: StateMachine) -> Self {
         let history = &state.readable().history;
-        let (watchable, limits) = (history.watchable(), history.limits);
+        let watchable = history.watchable();
+        let limits = history.limits;
         let first_change = first_change(history);
         let written = SnapshotTrailer { pairs: 0, sessions: 0, digest: state.digest() };
         let sums = [
@@ -460,7 +461,8 @@ impl SnapshotReader {
             LIMITS => self.state.storage_limits = take(item, "limits")?,
             SOURCE => self.state.following = Some(take(item, "following state")?),
             REVISION => {
-                let (revision, timestamp) = (Revision(item.u64()?), ClusterTime(item.u64()?));
+                let revision = Revision(item.u64()?);
+                let timestamp = ClusterTime(item.u64()?);
                 let history = self.state.changes();
                 let is_later = |((last, count), time)| count > 0 && last < revision && time <= timestamp;
                 if !(history.watchable()..=history.newest()).contains(&revision)

@@ -26,7 +26,8 @@ pub fn flip<T: ?Sized>(value: &T) {
 /// of `alignment`. The process should be stopped. Returns the number of flipped bits.
 pub fn flip_in_process(pid: u32, pattern: &[u8], alignment: usize) -> io::Result<usize> {
     const PAGE_BYTES: usize = 4096;
-    let (memory, mut count) = (memory_of(pid)?, 0);
+    let memory = memory_of(pid)?;
+    let mut count = 0;
     let page_map = File::open(format!("/proc/{pid}/pagemap"))?;
     for line in fs::read_to_string(format!("/proc/{pid}/maps"))?.lines() {
         let Some((start, end)) = line.split_once(" rw").and_then(|(range, _)| range.split_once('-')) else {

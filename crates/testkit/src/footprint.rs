@@ -40,7 +40,8 @@ impl Footprint {
         let (sockets, files): (Vec<PathBuf>, Vec<PathBuf>) = open
             .filter_map(|descriptor| fs::read_link(descriptor.path()).ok())
             .partition(|target| target.to_string_lossy().starts_with("socket:"));
-        let (sockets, files) = (sockets.len(), files.len());
+        let sockets = sockets.len();
+        let files = files.len();
         Ok(Self { resident_kib: kib("VmRSS:")?, peak_kib: kib("VmHWM:")?, sockets, files })
     }
 

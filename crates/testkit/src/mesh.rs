@@ -214,7 +214,8 @@ impl Mesh {
 fn relay(listener: TcpListener, target: String, links: Vec<Arc<ProxyLink>>) {
     thread::spawn(move || {
         for inbound in listener.incoming().flatten() {
-            let (target, links) = (target.clone(), links.clone());
+            let target = target.clone();
+            let links = links.clone();
             thread::spawn(move || {
                 let (place, first) = identify_dialler(&inbound);
                 let (of_clients, of_nodes) = links.split_last().expect("clients have a link");
@@ -247,7 +248,10 @@ fn join(inbound: TcpStream, first: Vec<u8>, target: &str, link: &Arc<ProxyLink>)
         [(inbound, outbound, Direction::Forward, first), (outbound, inbound, Direction::Backward, Vec::new())]
     {
         let (sender, receiver) = sync_channel(MAX_CHUNKS_IN_FLIGHT);
-        let (from, to, forth, back) = (Arc::clone(from), Arc::clone(to), Arc::clone(link), Arc::clone(link));
+        let from = Arc::clone(from);
+        let to = Arc::clone(to);
+        let forth = Arc::clone(link);
+        let back = Arc::clone(link);
         thread::spawn(move || read_chunks(&from, read, &sender, way, &forth));
         thread::spawn(move || write_chunks(&to, &receiver, way, &back));
     }

@@ -50,7 +50,8 @@ fn watch(stopped: &Receiver<()>, report: &Sender<Stall>) {
     loop {
         let before = Instant::now();
         let is_over = stopped.recv_timeout(NAP) == Err(RecvTimeoutError::Disconnected);
-        let (ended, length) = (Instant::now(), before.elapsed());
+        let ended = Instant::now();
+        let length = before.elapsed();
         // The receiver may have been dropped.
         if length > NOTICED && report.send(Stall { ended, length }).is_err() || is_over {
             return;

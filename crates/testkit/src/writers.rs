@@ -40,7 +40,8 @@ impl Writers {
         let shared = Arc::new(Shared::default());
         let endpoints: Vec<String> = (0..nodes).map(|node| cluster.endpoint(node)).collect();
         let writer = |number| {
-            let (shared, endpoints) = (Arc::clone(&shared), endpoints.clone());
+            let shared = Arc::clone(&shared);
+            let endpoints = endpoints.clone();
             let prefix = format!("{prefix}-{number}");
             thread::spawn(move || write(&shared, endpoints, &prefix, timeout))
         };
@@ -81,12 +82,14 @@ fn write(
     timeout: Duration,
 ) -> (Acknowledged, Vec<String>) {
     let client = Client::connect(Options::new(endpoints).with_timeout(timeout)).expect("endpoints");
-    let (mut acknowledged, mut errors) = (Acknowledged::new(), Vec::new());
+    let mut acknowledged = Acknowledged::new();
+    let mut errors = Vec::new();
     for number in 0.. {
         if shared.stop.load(Ordering::SeqCst) {
             break;
         }
-        let (key, value) = (format!("{prefix}-{number:06}"), format!("value {number}"));
+        let key = format!("{prefix}-{number:06}");
+        let value = format!("value {number}");
         match client.put(&key, &value) {
             Ok(_) => {
                 acknowledged.insert(key, value);

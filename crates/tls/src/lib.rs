@@ -248,7 +248,8 @@ impl Tls {
                     }
                 }
                 HandshakeState::Open(connection) => {
-                    let (before, is_handshaking) = (plain.len(), connection.is_handshaking());
+                    let before = plain.len();
+                    let is_handshaking = connection.is_handshaking();
                     let result = open(connection, self.records.next(&mut cipher), plain);
                     let said = (!is_handshaking).then_some(plain.len() - before);
                     match result.and_then(|state| self.records.on_opened(said).map(|()| state)) {

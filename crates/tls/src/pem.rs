@@ -43,7 +43,8 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Blocks, String> {
     let text = lines.collect::<Vec<_>>().join("\n");
     let error =
         |offset: usize, reason: &str| format!("line {}: {reason}", text[..offset].matches('\n').count() + 1);
-    let (mut blocks, mut offset) = (Blocks::default(), 0);
+    let mut blocks = Blocks::default();
+    let mut offset = 0;
     loop {
         let begin = text[offset..].find(BEGIN).map_or(text.len(), |found| offset + found);
         for line in text[offset..begin].split_inclusive('\n') {

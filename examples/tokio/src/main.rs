@@ -43,7 +43,8 @@ async fn watch_writes(client: &AsyncClient) -> Result<(), Error> {
 
 /// Gives up on a held lock in two ways, and acquires it once it is free.
 async fn take_turns(client: &AsyncClient) -> Result<(), Error> {
-    let (never, short) = (Deadline::never(), Duration::from_millis(100));
+    let never = Deadline::never();
+    let short = Duration::from_millis(100);
     let first = client.lock("tokio-lock", TTL, &never).await?;
 
     let late = client.lock("tokio-lock", TTL, &Deadline::after(short)).await;
@@ -55,7 +56,8 @@ async fn take_turns(client: &AsyncClient) -> Result<(), Error> {
     }
 
     // An abandoned waiter that had stayed in the queue would block this one for the whole TTL.
-    let (token, deadline) = (first.token(), Deadline::after(TTL / 20));
+    let token = first.token();
+    let deadline = Deadline::after(TTL / 20);
     let (second, ()) = tokio::try_join!(client.lock("tokio-lock", TTL, &deadline), first.release())?;
     assert!(token < second.token());
     second.release().await

@@ -28,7 +28,8 @@ pub(crate) fn wait_for(
     deadline: Option<Instant>,
 ) -> Result<(), Failure> {
     let mut watched = TrackedChange { change, seen: committed, lost: None, wanted: None };
-    let (began, mut reported) = (Instant::now(), String::new());
+    let began = Instant::now();
+    let mut reported = String::new();
     loop {
         let left = deadline.map_or(LONGEST_LOOK, |at| at.saturating_duration_since(Instant::now()));
         client.set_timeout(left.min(LONGEST_LOOK));
@@ -149,9 +150,13 @@ mod tests {
         members: &[MemberInfo],
     ) -> GoalStatus {
         let seen = SeenMembers { term: Term(1), index: LogIndex(index) };
-        let (summary, upgrade) = (String::new(), String::new());
+        let summary = String::new();
+        let upgrade = String::new();
         let value = MemberList { seen, members: members.to_vec(), summary, cluster_version: 1, upgrade };
-        let (revision, index, term, node) = (Revision::FIRST, LogIndex(applied), Term(1), NodeId(1));
+        let revision = Revision::FIRST;
+        let index = LogIndex(applied);
+        let term = Term(1);
+        let node = NodeId(1);
         watched.look(&Reply::new(value, revision, index, term, node))
     }
 
@@ -161,7 +166,8 @@ mod tests {
 
     /// Returns a member that is fully caught up.
     fn member(id: u64, directory: Option<u64>, role: MemberRole) -> MemberInfo {
-        let (directory, address) = (directory.map(Incarnation), String::new());
+        let directory = directory.map(Incarnation);
+        let address = String::new();
         let record = MemberRecord {
             directory,
             cluster_version: 1,

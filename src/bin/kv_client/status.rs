@@ -127,7 +127,8 @@ impl<'a> ClusterStatus<'a> {
 
     pub(crate) fn json(&self) -> Value {
         let nodes: Vec<Value> = self.nodes.iter().map(|node| self.node_json(node)).collect();
-        let (leader, message) = (self.leader.map(status_json::id), self.sentence());
+        let leader = self.leader.map(status_json::id);
+        let message = self.sentence();
         let object =
             json!({ "ok": true, "leader": leader, "term": self.term.0, "message": message, "nodes": nodes });
         if self.has_leader() { object } else { no_fields(object, "no_leader", &message) }

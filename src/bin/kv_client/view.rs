@@ -114,7 +114,8 @@ impl ViewProxy {
         }
         let (listener, address) = listen()?;
         news.insert(node.clone(), address);
-        let (proxy, nodes) = (Arc::clone(self), [node]);
+        let proxy = Arc::clone(self);
+        let nodes = [node];
         let serve = move |browser: &mut TcpStream| match read_request(browser)? {
             Ok((request, _)) => proxy.pass_on(&nodes, &request, browser),
             Err(rejection) => respond(browser, &rejection, &[]),
@@ -159,7 +160,8 @@ fn respond(browser: &mut TcpStream, response: &Response, headers: &[(&str, &str)
 /// Reads a browser's request. Returns the request to forward and the node it is for, if the page named one,
 /// or else the response that rejects the request.
 fn read_request(browser: &mut impl Read) -> io::Result<Result<(String, Option<String>), Response>> {
-    let (mut input, mut buffer) = (BytesMut::new(), [0; kvstore_http::MAX_HEAD_BYTES]);
+    let mut input = BytesMut::new();
+    let mut buffer = [0; kvstore_http::MAX_HEAD_BYTES];
     loop {
         match browser.read(&mut buffer)? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),

@@ -208,7 +208,9 @@ fn serve(config: &ServerConfig) -> anyhow::Result<()> {
     server.stop_on_signals()?;
     // The event loop handles signals from here on, and transfers leadership before it exits.
     pid_one::stop_exiting_on_signal();
-    let (node, listen, data) = (config.node, &config.listen, config.data_dir.display());
+    let node = config.node;
+    let listen = &config.listen;
+    let data = config.data_dir.display();
     // Do not wait for a leader: on a first start, the operator may start the next node only after this one.
     announce_ready(&format!("kvstore: node {node} listening on {listen}, data in {data}"));
     Ok(server.run()?)

@@ -91,8 +91,8 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
     let typed = Cli::command().get_matches();
     let typed = typed.subcommand_matches("restore").expect("the subcommand is `restore`");
     let made = found.and_then(|(origin, term, state, mut notes)| {
-        let (old, new) =
-            (state.revision(), revision.map_or_else(|| revision_at(SystemTime::now()), Revision));
+        let old = state.revision();
+        let new = revision.map_or_else(|| revision_at(SystemTime::now()), Revision);
         ensure!(old < new, SourceError::Revision { old, new });
         if state.has_unfinished_move() {
             notes += "\nWARNING: the data is from an unfinished live move, so it may lack keys and writes \
@@ -216,9 +216,11 @@ fn reject_directories_in(place: &Path) -> Result<(), BackupError> {
 }
 
 fn summary(state: &StateMachine, notes: &str, config: &ServerConfig, start: &str) -> String {
-    let (node, directory) = (config.node, config.data_dir.display());
+    let node = config.node;
+    let directory = config.data_dir.display();
     let revision = state.revision();
-    let (keys, sessions) = (state.key_count(), state.session_count());
+    let keys = state.key_count();
+    let sessions = state.session_count();
     let port = config.advertise.strip_prefix("127.0.0.1:").unwrap_or(&config.advertise);
     format!(
         "OK: {directory} is node {node}, the only member of a new cluster, with revision {revision} \

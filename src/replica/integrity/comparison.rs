@@ -65,7 +65,8 @@ impl Comparison {
 
     /// Remembers the current digest of `state`.
     pub(super) fn sample(&mut self, state: &StateMachine, raft: &Raft) {
-        let (index, local) = (raft.log().applied(), state.digest());
+        let index = raft.log().applied();
+        let local = state.digest();
         if self.samples.entry(index).or_insert(Sample { local, others: Vec::new() }).local != local {
             self.fault = Some(format!("its digest at log index {index} has changed"));
         }
@@ -99,7 +100,8 @@ impl Comparison {
 
     /// Records a verdict if a majority of the voters has `digest` at `index`, which must have a sample.
     fn judge(&mut self, index: LogIndex, digest: u64, raft: &Raft) {
-        let (sample, voters) = (&self.samples[&index], raft.log().voters());
+        let sample = &self.samples[&index];
+        let voters = raft.log().voters();
         let all = sample.others.iter().copied().chain([(raft.member(), sample.local)]);
         let count = all.filter(|(member, theirs)| voters.contains(*member) && *theirs == digest).count();
         if count < voters.majority() {

@@ -74,7 +74,8 @@ impl LeaseKeeper {
         state: &StateMachine,
         space: &mut Space,
     ) {
-        let (timestamp, before) = (clock.read(now, state.cluster_time()), raft.log().uncommitted_bytes());
+        let timestamp = clock.read(now, state.cluster_time());
+        let before = raft.log().uncommitted_bytes();
         self.renewals.propose(timestamp, raft);
         if self.next_expiry_entry(clock, raft, state, space).is_some_and(|due| due <= timestamp) {
             let cutoff = ClusterTime(timestamp.0.saturating_sub(clock.grace(timestamp).as_millis() as u64));

@@ -64,7 +64,8 @@ pub(super) fn plan(
             return add(now, *id, *read_only);
         }
         MemberChange::Invite { id, read_only, address, metadata } => with_records(now, |records| {
-            let (address, metadata) = (address.clone(), Bytes::copy_from_slice(metadata));
+            let address = address.clone();
+            let metadata = Bytes::copy_from_slice(metadata);
             records.push(MemberRecord { address, metadata, ..invited(*id, *read_only) });
         }),
         MemberChange::Describe { id, address, metadata } => {
@@ -238,7 +239,8 @@ fn replace(
         |record: &&MemberRecord| new != old && record.id != old && successor(now, record.id) == Some(new);
     let taken = now.records().iter().find(is_taken);
     if let Some(taken) = taken {
-        let (other, free) = (taken.id, free_id(now));
+        let other = taken.id;
+        let free = free_id(now);
         return Err(format!(
             "node {new} is already replacing node {other}. Use a free id: member replace {old} {free}"
         ));
@@ -340,8 +342,10 @@ fn check_removal(
     let Some(left) = left else {
         return Err(advice_to_the_last(now, facts, ids));
     };
-    let (before, after) = (facts.may_fail(now), facts.may_fail(&left));
-    let (all, count) = (now.voters().count(), left.voters().count());
+    let before = facts.may_fail(now);
+    let after = facts.may_fail(&left);
+    let all = now.voters().count();
+    let count = left.voters().count();
     let shrinks = count < all && ids.iter().any(|id| is_voter(now, *id));
     if shrinks && after < 0 {
         let unresponsive: Vec<Member> =

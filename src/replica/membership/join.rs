@@ -115,7 +115,8 @@ impl JoinState {
     ) {
         let is_in = |member: Member| configuration.member(member.id) == Some(member);
         let cluster = configuration.cluster;
-        let (stored, known) = (self.join_record, &self.joined);
+        let stored = self.join_record;
+        let known = &self.joined;
         let is_of_another = match (stored, known) {
             (Some(stored), _) => stored.cluster != cluster,
             // This node has stored nothing yet, so it may still switch clusters. It does so if the member

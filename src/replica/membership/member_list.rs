@@ -116,13 +116,15 @@ fn describe_lag(
     record: &MemberRecord,
     space: &Space,
 ) -> Option<String> {
-    let (id, member) = (record.id, record.member()?);
+    let id = record.id;
+    let member = record.member()?;
     if !facts.is_responsive(Some(member)) {
         return None;
     }
     let DiskSpace { free_bytes, reserve_bytes, level } = space.peers.disk_space(member);
     if level != SpaceLevel::Enough {
-        let (free, needed) = (mebibytes(free_bytes), mebibytes(reserve_bytes));
+        let free = mebibytes(free_bytes);
+        let needed = mebibytes(reserve_bytes);
         return Some(format!(
             "node {id} does not have enough disk space for the data: {free} free, {needed} needed"
         ));
@@ -261,7 +263,8 @@ fn unresponsive_learner(now: &Configuration, facts: &ClusterFacts) -> Option<Str
             && !facts.is_responsive(record.member())
     };
     let record = now.records().iter().find(is_unresponsive)?;
-    let (id, place) = (record.id, place_of(record));
+    let id = record.id;
+    let place = place_of(record);
     Some(format!(
         "node {id} is unresponsive: start it so that all other nodes can reach it at {place}, or \
          check its log if it is running. If its data directory is lost: member replace {id}. If its \

@@ -234,7 +234,8 @@ impl Membership {
         raft: &Raft,
         space: &Space,
     ) -> Result<Box<Roster>, RequestError> {
-        let (log, facts) = (raft.log(), self.reconfiguration.facts(now, raft, &self.members, space));
+        let log = raft.log();
+        let facts = self.reconfiguration.facts(now, raft, &self.members, space);
         let index = if stale { log.last_index() } else { log.committed() };
         let configuration = log.configuration_at(index).ok_or(RequestError::NoCluster(String::new()))?;
         let in_sync = configuration.members().filter(|member| facts.is_in_sync(*member));

@@ -275,7 +275,8 @@ impl Reconfiguration {
         // peer is responsive, because a wrong address then misleads no running peer. Metadata can name the
         // recorded address, so a member that has any does not replace that address on its own word. It would
         // otherwise undo a `member update` of the only member, whose flags keep the old address.
-        let (local, address) = (raft.member(), members.found_address(raft.member()));
+        let local = raft.member();
+        let address = members.found_address(raft.member());
         let is_found =
             join_requests.get(&local.id).is_some_and(|join_request| Some(&join_request.address) == address);
         let record = raft.configuration().and_then(|configuration| configuration.record(local.id));

@@ -140,7 +140,8 @@ mod tests {
             (member(id), fact)
         };
         let members = (2..).zip(&programs[1..]).map(fact).collect();
-        let (local_address, join_requests) = (None, BTreeMap::new());
+        let local_address = None;
+        let join_requests = BTreeMap::new();
         let upgrade = Upgrade { local, next, after: AFTER };
         ClusterFacts { local: member(1), local_address, members, join_requests, upgrade }
     }
@@ -192,7 +193,8 @@ mod tests {
     #[test]
     fn upgrade_status_names_the_nodes_it_is_waiting_for() {
         let reported = |programs: &[_]| describe_cluster_version(&cluster(3), &facts(programs));
-        let (old, new) = (Some((OLD, 600)), Some((NEW, 240)));
+        let old = Some((OLD, 600));
+        let new = Some((NEW, 240));
         assert_eq!(reported(&[old; 3]), "Cluster version 0.1");
         assert_eq!(
             reported(&[old, new, old]),

@@ -80,7 +80,8 @@ impl Relay {
         leader: Member,
         pending: PendingRequest,
     ) -> Result<(), RequestError> {
-        let (waiter, id) = (pending.waiter(), self.take_id());
+        let waiter = pending.waiter();
+        let id = self.take_id();
         let (account, request) = pending.into_original();
         // A report of an unresponsive leader would ask the receiver to relay the request again.
         let mut request = Request { id, unresponsive_leader: None, ..request };

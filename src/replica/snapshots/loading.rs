@@ -58,7 +58,8 @@ impl<D: Disk> Snapshots<D> {
         self.downloads.end_all();
         storage.drop_in_background(state.take_data(self.limits));
         self.verification = Verification::default();
-        let (applied, stage) = ((!raft.is_quarantined()).then(|| state.index()), Stage::EndingDownloads);
+        let applied = (!raft.is_quarantined()).then(|| state.index());
+        let stage = Stage::EndingDownloads;
         self.work = SnapshotWork::Loading(Loading { received, applied, stage });
     }
 
@@ -124,7 +125,8 @@ impl<D: Disk> Snapshots<D> {
                     Stage::Freeing(freed)
                 }
                 Stage::Freeing(freed) if freed.try_recv() == Err(TryRecvError::Disconnected) => {
-                    let (limits, index) = (self.limits, received.id.index);
+                    let limits = self.limits;
+                    let index = received.id.index;
                     Stage::Decoding(storage.decode_received(move |slices| {
                         let mut reader = SnapshotReader::new(limits);
                         for slice in slices {

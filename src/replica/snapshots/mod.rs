@@ -331,7 +331,8 @@ impl<D: Disk> Snapshots<D> {
     pub(super) fn begin(&mut self, raft: &Raft, storage: &mut Storage<D>, state: &StateMachine) {
         let Some(snapshot) = raft.next_snapshot() else { return };
         assert_eq!(state.index(), snapshot.index, "the state machine must be at the snapshot's index");
-        let (state, log_bytes) = (state.clone(), std::mem::take(&mut self.log_bytes));
+        let state = state.clone();
+        let log_bytes = std::mem::take(&mut self.log_bytes);
         let work_bytes = std::mem::take(&mut self.work_bytes);
         self.work = SnapshotWork::Writing { index: snapshot.index, log_bytes, work_bytes, is_written: false };
         let expected_bytes = state.snapshot_bytes();

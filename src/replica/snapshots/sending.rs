@@ -154,7 +154,8 @@ impl<F> Sender<F> {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
                 let Some(snapshot) = storage.open_snapshot()? else { return Ok(()) };
-                let (index, bytes) = (snapshot.id().index, snapshot.id().bytes);
+                let index = snapshot.id().index;
+                let bytes = snapshot.id().bytes;
                 log::info!("sending a snapshot to id={to} index={index} bytes={bytes}");
                 entry.insert(OutgoingSnapshot {
                     snapshot,
@@ -179,7 +180,8 @@ impl<F> Sender<F> {
         transfer.sent += chunk.len() as u64;
         transfer.ask_at = now + raft.election_max();
         raft.on_chunks(to, transfer.in_flight());
-        let (term, snapshot) = (raft.term(), transfer.snapshot.id());
+        let term = raft.term();
+        let snapshot = transfer.snapshot.id();
         let message = Message::InstallSnapshot(InstallSnapshot { term, snapshot, offset, chunk });
         transport.send(to, &PeerMessage::Raft(message));
         Ok(())

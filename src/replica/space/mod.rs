@@ -231,7 +231,8 @@ impl Space {
         }
         let needed = if adds_data { SpaceLevel::Enough } else { SpaceLevel::Low };
         if let Some((id, space)) = self.blocking_disk(raft, |space| space.level >= needed) {
-            let (free, reserve) = (mebibytes(space.free_bytes), mebibytes(space.reserve_bytes));
+            let free = mebibytes(space.free_bytes);
+            let reserve = mebibytes(space.reserve_bytes);
             let advice = advice(space, state);
             return Err(RequestError::NoSpace(format!(
                 "node {id} has {free} of disk left, less than its reserve of {reserve}: {advice}"
@@ -355,7 +356,8 @@ impl Space {
 }
 
 fn announce_space(space: DiskSpace, state: &StateMachine) {
-    let (free, reserve) = (mebibytes(space.free_bytes), mebibytes(space.reserve_bytes));
+    let free = mebibytes(space.free_bytes);
+    let reserve = mebibytes(space.reserve_bytes);
     match space.level {
         SpaceLevel::Enough => {
             log::info!("the disk has enough free space again: {free} free, reserve {reserve}")

@@ -74,7 +74,8 @@ impl Space {
         if std::mem::replace(&mut capacity.is_low_on_memory, is_low) == is_low {
             return;
         }
-        let (used, limit) = (mebibytes(used_bytes), mebibytes(*memory_bytes));
+        let used = mebibytes(used_bytes);
+        let limit = mebibytes(*memory_bytes);
         match is_low {
             true => log::warn!(
                 "the memory is nearly full: {used} of {limit} used. The cluster shortens its history and rejects \
@@ -86,7 +87,8 @@ impl Space {
 
     /// Updates this node's capacity after a measurement of its disk, and logs when the store becomes full or recovers.
     pub(super) fn measure_capacity(&mut self, now: Instant, state: &StateMachine) {
-        let (quota, disk) = (&mut self.quota, self.disk_space);
+        let quota = &mut self.quota;
+        let disk = self.disk_space;
         // The reserve includes a snapshot of the history.
         let on_disk =
             disk.free_bytes.saturating_add(state.changes().bytes()).saturating_sub(disk.reserve_bytes);
@@ -146,7 +148,8 @@ impl Space {
         // A disk that would be too full even without the history counts only if it blocks writes.
         let is_blocked = !self.has_space_for_all(raft);
         let capacity = capacities.filter(|bytes| *bytes > 0 || is_blocked).min().unwrap_or(u64::MAX);
-        let (limit, lowered) = (state.storage_limits().history_bytes, MIN_HISTORY_BYTES.max(capacity / 2));
+        let limit = state.storage_limits().history_bytes;
+        let lowered = MIN_HISTORY_BYTES.max(capacity / 2);
         if state.changes().bytes().min(limit) > lowered.max(capacity / 4 * 3) {
             lowered
         } else if limit <= capacity / 4 {

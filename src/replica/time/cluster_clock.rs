@@ -70,7 +70,8 @@ impl ClusterClock {
     /// timeout after it if the quorum is unresponsive. While leases may exist, it also stalls that timeout after
     /// `now`: a leader runs a turn for every heartbeat, so a longer gap means that its process was paused.
     pub(crate) fn extend(&mut self, now: Instant, raft: &Raft, leases: LeaseState) {
-        let (oldest, slack) = (oldest_unapplied(raft), raft.config().election_min);
+        let oldest = oldest_unapplied(raft);
+        let slack = raft.config().election_min;
         let commit_time =
             if allows_grace(raft) && raft.is_sticky(now) { Config::SLOWEST_COMMIT } else { slack };
         let longest = match leases {
@@ -174,7 +175,8 @@ mod tests {
 
     #[test]
     fn cluster_clock_does_not_catch_up_after_a_stall() {
-        let (mut clock, at) = (ClusterClock::default(), Instant::from_millis);
+        let mut clock = ClusterClock::default();
+        let at = Instant::from_millis;
         clock.start(ClusterTime(0), at(0));
         clock.run_for(at(0), Duration::MAX, Some(ClusterTime(150)));
         assert_eq!(clock.read(at(9_000), ClusterTime(0)), ClusterTime(150));

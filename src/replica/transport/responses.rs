@@ -105,7 +105,8 @@ pub(crate) struct Responder<'a> {
 impl Responder<'_> {
     pub(crate) fn respond(&mut self, waiter: Waiter, body: ResponseBody) {
         if let Some(kind) = waiter.trace.kind {
-            let (result_bytes, has_failed) = (body.payload_bytes(), matches!(body, ResponseBody::Error(_)));
+            let result_bytes = body.payload_bytes();
+            let has_failed = matches!(body, ResponseBody::Error(_));
             self.responses.finished.push(FinishedCall { waiter, kind, result_bytes, has_failed });
         }
         self.responses.push(waiter.client, self.header.response(waiter.request, body));

@@ -93,8 +93,10 @@ impl Cursor {
     pub(super) fn read(&mut self, history: &History, end: Position, size: FrameSize) -> Read {
         let start = self.next;
         self.next = end.min(Position::end_of(history));
-        let (mut events, mut bytes) = (Vec::<Event>::new(), 0);
-        let (mut examined, mut needs_credit) = (0, false);
+        let mut events = Vec::<Event>::new();
+        let mut bytes = 0;
+        let mut examined = 0;
+        let mut needs_credit = false;
         for (position, change) in start.changes(history).take_while(|(position, _)| *position < end) {
             examined += 1;
             let is_watched = self.keys.contains(change.key());

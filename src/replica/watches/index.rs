@@ -51,7 +51,8 @@ impl RangeIndex {
             let left = node.children[LEFT].as_ref().filter(|left| left.furthest.is_after(key));
             node = left.or(node.children[RIGHT].as_ref())?;
         }
-        let (interval, mut taken) = (node.interval.clone(), BTreeSet::new());
+        let interval = node.interval.clone();
+        let mut taken = BTreeSet::new();
         edit(&mut self.root, &interval, |ids| taken = std::mem::take(ids));
         Some(taken)
     }
@@ -165,7 +166,8 @@ mod tests {
     #[test]
     fn index_finds_the_same_ranges_as_a_linear_search() {
         let mut random = StdRng::seed_from_u64(1);
-        let (mut index, mut all) = (RangeIndex::default(), Vec::<(WatchId, KeyRange)>::new());
+        let mut index = RangeIndex::default();
+        let mut all = Vec::<(WatchId, KeyRange)>::new();
         for request in 0..5_000 {
             let id = (ClientConnection(1), request);
             let end = match random.random_range(0..20) {

@@ -50,7 +50,8 @@ mod tests {
     /// Returns the caller that remains of the one `claimed` in a login. The login is wrapped, with a claim to be root
     /// that must not count.
     fn caller_of_login(claimed: Caller, sender: Option<&str>, address: &str) -> Caller {
-        let (password, token) = (Secret::default(), Secret::default());
+        let password = Secret::default();
+        let token = Secret::default();
         let login = RequestBody::LogIn { name: ROOT.into(), password, token, caller: claimed };
         let mut body = Requester::user(Proof::Certificate(ROOT.into())).wrap(login);
         restrict(&mut body, &certified(sender), Some(address.parse().unwrap()));

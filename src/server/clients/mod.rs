@@ -160,8 +160,8 @@ impl ClientState {
             return frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
         }
         // The buffer doubles as usual, but not beyond what it can hold before responses are withheld.
-        let (needed, usable) =
-            (bytes + SMALL_RESPONSE_BYTES, SOFT_OUTPUT_BYTES.saturating_sub(stream.unsent()));
+        let needed = bytes + SMALL_RESPONSE_BYTES;
+        let usable = SOFT_OUTPUT_BYTES.saturating_sub(stream.unsent());
         let out = stream.output();
         if out.capacity() - out.len() < needed {
             out.reserve_exact(needed + out.len().min(usable));
@@ -334,7 +334,8 @@ impl Clients {
     /// Resumes the clients that no longer have to wait for memory. Sets a timer if others remain, because no event
     /// announces that the client they wait for has stalled.
     fn resume_waiting<S: Socket>(&mut self, connections: &mut Connections<S>, inbox: &mut Inbox) {
-        let (now, is_scarce) = (connections.now(), self.is_input_scarce());
+        let now = connections.now();
+        let is_scarce = self.is_input_scarce();
         self.input_turn.take_if(|turn| !is_scarce || !turn.continues(connections));
         while self.input_turn.is_none()
             && let Some(id) = self.waiting_frames.pop()
@@ -514,8 +515,8 @@ impl Clients {
             return self.on_output(connections, id);
         }
         let bytes = held_bytes(response);
-        let (held, free) =
-            (self.withheld.held_by(client.account), self.budget.withheld_bytes - self.withheld.sum());
+        let held = self.withheld.held_by(client.account);
+        let free = self.budget.withheld_bytes - self.withheld.sum();
         let is_too_much = client.withheld_bytes + bytes > self.budget.client_withheld_bytes()
             || !client.is_in_process && bytes as u64 > client.account.allowance(held as u64, free as u64);
         if bytes == 0 || !is_too_much {
@@ -689,7 +690,8 @@ impl Clients {
         connections: &Connections<S>,
         id: ConnectionId,
     ) -> Option<Response> {
-        let (unsent, client) = (connections.get(id)?.stream.unsent(), self.clients.get_mut(id)?);
+        let unsent = connections.get(id)?.stream.unsent();
+        let client = self.clients.get_mut(id)?;
         let response = client.withheld.pop_front_if(|_| unsent <= SOFT_OUTPUT_BYTES)?;
         client.count_withheld(id, &mut self.withheld, client.withheld_bytes - held_bytes(&response));
         if client.withheld.is_empty() {

@@ -149,7 +149,8 @@ mod tests {
 
     #[test]
     fn finding_the_largest_share_scales_logarithmically() {
-        let (few, many) = (count_comparisons(1_000), count_comparisons(64_000));
+        let few = count_comparisons(1_000);
+        let many = count_comparisons(64_000);
         assert!(
             many < 2 * few + 500 && many < 100 * 64,
             "{few} comparisons with 1,000 clients, {many} with 64,000"

@@ -22,7 +22,8 @@ const VISIBLE_HEARTBEAT: Duration = Duration::from_millis(100);
 /// Returns everything that the live view shows about a node as JSON, except the election steps.
 pub(super) fn state<D: Disk>(node: &NodeRef<'_, D>) -> Value {
     let status = node.status();
-    let (raft, log) = (node.replica.raft(), node.replica.raft().log());
+    let raft = node.replica.raft();
+    let log = node.replica.raft().log();
     let first = status.last_index.0.saturating_sub(LAST_ENTRIES) + 1;
     let terms = (first..=status.last_index.0).filter_map(|index| log.term_at(LogIndex(index)));
     let is_timed = status.role != RoleName::Leader && raft.config().heartbeat >= VISIBLE_HEARTBEAT;

@@ -115,7 +115,8 @@ impl Pages {
 
     /// Returns why this node is not ready to serve clients, or `None` if it is ready.
     fn not_ready_reason<D: Disk>(replica: &Replica<D>) -> Option<&'static str> {
-        let (log, local) = (replica.raft().log(), replica.raft().member());
+        let log = replica.raft().log();
+        let local = replica.raft().member();
         match () {
             () if replica.exit_at().is_some() => Some("leaving"),
             () if replica.join_record().is_none() => Some("not bootstrapped"),
@@ -225,7 +226,8 @@ mod tests {
     }
 
     fn append(prev_log_index: LogIndex, prev_log_term: Term, entries: Vec<Entry>) -> PeerMessage {
-        let (term, leader_commit) = (Term(1), LogIndex(2));
+        let term = Term(1);
+        let leader_commit = LogIndex(2);
         PeerMessage::Raft(Message::AppendEntries(AppendEntries {
             term,
             prev_log_index,
@@ -290,7 +292,8 @@ mod tests {
         let mut replica = follower(&directory);
         let leader = Member { id: NodeId(1), incarnation: Incarnation(1) };
         let member = |id, role, goal| {
-            let (directory, address) = (Some(Incarnation(id)), format!("db{id}:1"));
+            let directory = Some(Incarnation(id));
+            let address = format!("db{id}:1");
             MemberRecord {
                 directory,
                 goal,

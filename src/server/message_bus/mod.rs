@@ -439,7 +439,8 @@ impl<S: Socket> MessageBus<S> {
     /// frames processed.
     fn read_now(&mut self, id: ConnectionId, mut budget: ReadBudget) -> usize {
         let Some(connection) = self.connections.get(id) else { return 0 };
-        let (stream, kind) = (&connection.stream, connection.kind());
+        let stream = &connection.stream;
+        let kind = connection.kind();
         if kind == ConnectionKind::Client {
             budget.frames = budget.frames.min(self.clients.available(id, stream.unsent()));
             budget.bytes = budget.bytes.min(self.clients.input_allowance(&self.connections, id));

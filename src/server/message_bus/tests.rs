@@ -72,7 +72,8 @@ struct TestNode {
 
 impl World {
     fn new() -> Self {
-        let (network, nodes) = (Network::default(), Vec::new());
+        let network = Network::default();
+        let nodes = Vec::new();
         Self {
             network,
             now: Instant::ZERO,
@@ -182,7 +183,8 @@ impl World {
 
     /// Runs one turn of the node at index `place`. Returns whether it had work.
     fn turn_of(&mut self, place: usize) -> bool {
-        let (network, now) = (self.network.clone(), self.now);
+        let network = self.network.clone();
+        let now = self.now;
         self.nodes[place].turn(&network, now)
     }
 

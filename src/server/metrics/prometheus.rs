@@ -101,7 +101,8 @@ fn durations<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
 }
 
 fn quorum<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
-    let (local, configuration) = (node.replica.raft().member(), node.replica.configuration());
+    let local = node.replica.raft().member();
+    let configuration = node.replica.configuration();
     let voters: Vec<Member> = configuration.into_iter().flat_map(Configuration::voters).collect();
     out.gauge("voters", "Number of voting members.", voters.len());
     let help = "Additional voter failures the cluster can tolerate, as seen by this node. Negative without a \
@@ -154,7 +155,8 @@ fn members<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) -> BTreeMap<Nod
 }
 
 fn storage<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &NodeStatus) {
-    let (replica, state) = (node.replica, node.replica.state());
+    let replica = node.replica;
+    let state = node.replica.state();
     out.gauge("log_bytes", "Size of the log since the latest snapshot.", replica.log_bytes());
     out.gauge("snapshot_bytes", "Size of the latest snapshot.", replica.snapshot_bytes());
     out.gauge("keys", "Number of stored keys.", state.key_count());

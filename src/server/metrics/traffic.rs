@@ -181,7 +181,8 @@ mod tests {
     #[test]
     fn round_trip_times_one_heartbeat_round_at_a_time() {
         let mut trips = PeerTraffic::default();
-        let (member, at) = (NodeId(2), Instant::from_millis);
+        let member = NodeId(2);
+        let at = Instant::from_millis;
         let beat = |round| Heartbeat { term: Term(1), commit: LogIndex(1), round };
         let response = |round| HeartbeatResponse { term: Term(1), round };
         trips.on_heartbeat(at(0), member, &beat(5));

@@ -144,7 +144,8 @@ impl Peers {
     pub fn rejection_of_overdue(&self, claim: ConnectionId) -> Option<Reject> {
         let Self { view, book, .. } = self;
         let hello = &self.claims.get(&claim)?.hello;
-        let (id, local) = (hello.node, view.local_id());
+        let id = hello.node;
+        let local = view.local_id();
         if hello.cluster.is_some() && !view.has_joined() {
             // A joining node needs only one member in `--peers`, so failing to verify the other members is
             // not a configuration error.
@@ -185,7 +186,9 @@ impl Peers {
 /// Returns the rejection for an incoming connection whose claimed sender, asked at `dialler`'s address,
 /// denies having opened it.
 pub(super) fn denial(view: &ClusterView, dialler: &Dialler, hello: &PeerHello) -> Reject {
-    let (id, local, at) = (hello.node, view.local_id(), dialler.address());
+    let id = hello.node;
+    let local = view.local_id();
+    let at = dialler.address();
     let advertise = &hello.advertise;
     let why = if dialler.has_logged_member() && advertise != at {
         format!(

@@ -41,7 +41,8 @@ impl CloneCheck {
     /// Starts the clone check if this node is the only voter. If the node has moved, adds its previous
     /// address to `book`, so that the original is found if it is still running there.
     pub(super) fn start(&mut self, now: Instant, view: &ClusterView, book: &mut AddressBook) {
-        let (node, advertise) = (view.local_id(), view.local_address());
+        let node = view.local_id();
+        let advertise = view.local_address();
         let Some(record) = view.membership().record(node).filter(|_| view.is_only_voter()) else { return };
         let address = &record.address;
         if !address.is_empty() && address != advertise {
@@ -96,7 +97,8 @@ impl CloneCheck {
     /// clone check is still running, returns the error message with which this node must exit.
     pub(super) fn twin_error(&self, view: &ClusterView, dialler: &Dialler) -> Option<String> {
         let is_other = dialler.dial().is_some_and(|dial| !dial.leads_here);
-        let (node, address) = (view.local_id(), dialler.address());
+        let node = view.local_id();
+        let address = dialler.address();
         (is_other && self.is_in_doubt()).then(|| {
             format!(
                 "node {node} is already running at {address} with the same data directory, so one of \

@@ -677,7 +677,8 @@ mod tests {
     fn all_addresses_are_dialled_before_a_pause_starting_with_the_last_good_one() {
         let addresses = [1, 2, 3].map(|last| SocketAddr::from(([10, 0, 0, last], 9002)));
         let entry = PeerEntry { node: None, address: "db2:9002".to_owned() };
-        let (mut dialler, mut jitter) = (Dialler::new(entry), StdRng::seed_from_u64(1));
+        let mut dialler = Dialler::new(entry);
+        let mut jitter = StdRng::seed_from_u64(1);
         assert!(dialler.on_looked_up(Ok(addresses.to_vec())));
         let mut dial = |dialler: &mut Dialler, failure| {
             let address = dialler.next_address();

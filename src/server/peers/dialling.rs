@@ -49,7 +49,8 @@ impl Peers {
                 continue;
             }
             let has_new = dialler.on_looked_up(found.clone());
-            let (is_waiting, is_known) = (dialler.is_waiting(), dialler.addresses().is_known());
+            let is_waiting = dialler.is_waiting();
+            let is_known = dialler.addresses().is_known();
             if !is_known && !dialler.addresses().is_looked_up() {
                 // The name does not resolve, so stop looking for an invited node there. If that node is still
                 // running, its next hello restarts the search.
@@ -179,7 +180,8 @@ impl Peers {
     /// connected member. It is also needed to search for a disconnected member at the other addresses of its
     /// host name.
     pub(super) fn request_dial_back(&mut self, now: Instant, entry: usize) {
-        let (dialler, membership) = (&self.book[entry], self.view.membership());
+        let dialler = &self.book[entry];
+        let membership = self.view.membership();
         let is_invited = dialler.dial_back_queue.invited.is_some_and(|member| membership.awaits(member));
         let pause = if is_invited || self.claimed_at(entry).next().is_some() {
             min_pause(self.heartbeat())

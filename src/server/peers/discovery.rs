@@ -79,7 +79,8 @@ impl Discovery {
     /// Otherwise a node with a shorter `--peers` could bootstrap without the remaining nodes, which may
     /// already be in another cluster.
     pub(super) fn met(&self, view: &ClusterView, book: &AddressBook) -> BTreeSet<Member> {
-        let (local, entries) = (view.local_member(), entries(book));
+        let local = view.local_member();
+        let entries = entries(book);
         let mut met = bootstrap::met(local, &entries);
         if self.veto.is_some() || entries.iter().any(|entry| entry.report.is_none()) {
             met.remove(&local);

@@ -84,7 +84,8 @@ pub(super) fn belongs(view: &ClusterView, book: &AddressBook, hello: &PeerHello)
 
 fn is_member_of_cluster(view: &ClusterView, book: &AddressBook, hello: &PeerHello) -> Result<(), Reject> {
     let Some(join_record) = view.membership().join_record else { return Ok(()) };
-    let (cluster, member) = (join_record.cluster, hello.member());
+    let cluster = join_record.cluster;
+    let member = hello.member();
     if let Some(theirs) = hello.cluster.filter(|theirs| *theirs != cluster) {
         let message = format!(
             "node {member} is in cluster {theirs}, not in cluster {cluster}; correct the peer list or --data-dir. If \
@@ -152,7 +153,8 @@ fn check_dialled(
         return Err(Reject::new(RejectReason::DuplicateId, message));
     }
     if !book.may_lead_to(view, entry, member.id, advertise) {
-        let (id, local) = (member.id, view.local_id());
+        let id = member.id;
+        let local = view.local_id();
         let message = match book[entry].found().filter(|found| found.id != id) {
             Some(found) => format!(
                 "node {id} responds at {address}, where node {found} responded before; if addresses \
@@ -180,7 +182,8 @@ fn rejection_of_forgotten(view: &ClusterView, member: Member) -> Reject {
 
 /// Returns the rejection for a node that names this cluster but is in none of the local configurations.
 fn removal_of(view: &ClusterView, member: Member) -> Reject {
-    let (index, local) = (view.membership().removal_index(member), view.local_id());
+    let index = view.membership().removal_index(member);
+    let local = view.local_id();
     let message = match index {
         LogIndex::ZERO => format!(
             "node {local} has no record of node {member} as a member. If node {member} was removed, stop it; \
@@ -226,7 +229,8 @@ fn rejection_of_newcomer(view: &ClusterView, book: &AddressBook, member: Member,
 /// Returns the rejection that this node sends to all others once it knows that its data directory is
 /// outdated.
 pub(super) fn rejection_as_stale(view: &ClusterView) -> Reject {
-    let (node, advertise) = (view.local_id(), view.local_address());
+    let node = view.local_id();
+    let advertise = view.local_address();
     let message = format!(
         "node {node} at {advertise} accepts no links because its data directory was rejected as an \
          old copy; see that node's log for what to do"

@@ -236,7 +236,8 @@ impl LinkTable {
     /// Returns which of two connections to the same node to keep. The rules are in the documentation of the
     /// `peers` module.
     fn preferred(&self, view: &ClusterView, old: ConnectionId, new: ConnectionId) -> ConnectionId {
-        let (a, b) = (&self.handshaken[&old], &self.handshaken[&new]);
+        let a = &self.handshaken[&old];
+        let b = &self.handshaken[&new];
         let by_lower =
             |link: &EstablishedConnection| link.entry.is_some() == (view.local_id() < link.hello.node);
         let keep_old = match a.hello.boot.cmp(&b.hello.boot) {

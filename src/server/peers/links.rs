@@ -192,7 +192,8 @@ impl Links {
         entry: usize,
         cause: &CloseCause,
     ) {
-        let (now, address) = (connections.now(), self.peers.address(entry));
+        let now = connections.now();
+        let address = self.peers.address(entry);
         if let CloseCause::Rejecting(rejection) = cause {
             let line = format!("rejected {address}: {}", rejection.message);
             self.peers.on_rejected(entry, &line);

@@ -154,7 +154,8 @@ fn confirmation(id: u64, boot: u64, dials: &[u32]) -> Confirmation {
 
 /// Delivers `hello` on an incoming connection, and confirms it at the first entry that is dialled back.
 fn connect_and_confirm(peers: &mut Peers, now: Instant, number: u32, hello: PeerHello) -> Result<(), Reject> {
-    let (id, boot) = (hello.node.0, hello.boot.0);
+    let id = hello.node.0;
+    let boot = hello.boot.0;
     peers.on_hello(now, connection(number), None, dialling(number, hello))?;
     let start_dial_back = |effect: &Effect| matches!(effect, Effect::DialBack(_) | Effect::DialBackAfter(..));
     let asked = peers.effects.iter().find_map(|effect| match effect {

@@ -33,7 +33,9 @@ pub(in crate::server) fn create_node<D: Disk>(
     let mut random = StdRng::from_seed(seed);
     let key = NodeKey::new(storage.private_key(random.random())?);
     let high_water_mark = recovered.peers.clone();
-    let (node, incarnation, boot) = (recovered.node, recovered.incarnation, recovered.boot);
+    let node = recovered.node;
+    let incarnation = recovered.incarnation;
+    let boot = recovered.boot;
     // Raise the limit on open files before listening, because the listener needs a higher file descriptor than
     // any connection.
     let descriptors = net::raise_descriptor_limit();

@@ -143,7 +143,8 @@ impl ResponderThread {
             if self.connections.len() >= self.max_connections {
                 self.connections.pop_front();
             }
-            let (stream, deadline) = (Stream::connected(socket), now + HANDSHAKE_TIMEOUT);
+            let stream = Stream::connected(socket);
+            let deadline = now + HANDSHAKE_TIMEOUT;
             self.connections.push_back(EarlyConnection {
                 stream,
                 listener: *listener,
@@ -190,7 +191,8 @@ impl EarlyConnection {
     /// little of the request has arrived.
     fn respond(&mut self, service: &Service) -> Option<AfterResponse> {
         let stream = &mut self.stream;
-        let (is_main, is_plain) = (self.listener == ListenerKind::Main, stream.tls().is_none());
+        let is_main = self.listener == ListenerKind::Main;
+        let is_plain = stream.tls().is_none();
         let is_http = http::is_first_byte(*stream.input.first()?) && service.role != ListenerRole::Peers;
         let lacks_tls = is_plain && service.encryption.rejects_plain();
         if is_main && !is_http {

@@ -24,7 +24,8 @@ const FORCED_EXIT_STATUS: i32 = 1;
 /// Fails if the limit on open files is too low for a node with this number of `peers`.
 pub fn prepare_process(peers: usize) -> Result<(), StartError> {
     ignore_signals()?;
-    let (allowed, needed) = (net::raise_descriptor_limit(), Limits::least_descriptors(peers));
+    let allowed = net::raise_descriptor_limit();
+    let needed = Limits::least_descriptors(peers);
     drop(net::above_connections(io::stderr()));
     if allowed < needed { Err(StartError::Descriptors { allowed, needed }) } else { Ok(()) }
 }

@@ -26,7 +26,8 @@ fn scrape_flood_and_idle_http_connections_are_harmless() -> Result<()> {
         let stream = TcpStream::connect(("127.0.0.1", target.port()))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_nodelay(true)?;
-        let (mut writer, mut reader) = (stream.try_clone()?, BufReader::new(stream));
+        let mut writer = stream.try_clone()?;
+        let mut reader = BufReader::new(stream);
         let began = Instant::now();
         for scrape in 1..=3_000_u32 {
             writer.write_all(SCRAPE)?;

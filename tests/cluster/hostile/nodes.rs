@@ -72,7 +72,8 @@ fn message(message: &Message) -> Vec<u8> {
 /// Returns Raft messages that would disrupt the cluster if accepted: a bid for the next term, and maximal
 /// terms and indexes.
 fn absurd() -> Vec<Message> {
-    let (term, far) = (Term(u64::MAX), LogIndex(u64::MAX));
+    let term = Term(u64::MAX);
+    let far = LogIndex(u64::MAX);
     let next = Term(2);
     vec![
         Message::RequestVote(RequestVote {
@@ -265,7 +266,8 @@ fn next_dial(listener: &TcpListener, node: u64) -> Result<(DialNumber, Vec<Raw>)
 #[test]
 fn dial_relayed_from_a_dead_members_port_is_not_trusted() -> Result<()> {
     let mut target = Target::new()?;
-    let (who, cluster) = (identity(&target.cluster, 2)?, Raw::client(target.port())?.1.cluster);
+    let who = identity(&target.cluster, 2)?;
+    let cluster = Raw::client(target.port())?.1.cluster;
     target.cluster.signal(1, Signal::KILL)?;
     target.cluster.wait_for_exit(1)?;
     let listener = TcpListener::bind(("127.0.0.1", target.cluster.port(1)))?;

@@ -45,7 +45,8 @@ fn sessions_over_the_limit_are_rejected_as_busy() -> Result<()> {
     let (_, limit) = target.resource("named_sessions")?;
     target.withstands(|| {
         let (mut raw, _) = Raw::client(target.port())?;
-        let (mut written, mut busy) = (0, 0);
+        let mut written = 0;
+        let mut busy = 0;
         for first in (0..limit + BEYOND).step_by(512) {
             let numbers = first..(first + 512).min(limit + BEYOND);
             let name = |number: u64| ClientName::new(format!("flood-{number}").as_bytes()).expect("a name");
@@ -100,7 +101,8 @@ fn uncommitted_writes_over_the_limit_are_rejected_as_busy() -> Result<()> {
     }
     raw.send(&puts[sent..])?;
     raw.send(&request(1000, RequestBody::Status))?;
-    let (mut written, mut busy) = (0, 0);
+    let mut written = 0;
+    let mut busy = 0;
     for _ in 0..49 {
         match raw.response()?.body {
             ResponseBody::Written { .. } => written += 1,

@@ -19,7 +19,8 @@ const HISTORIES: u64 = 6_000;
 /// get no response, and some revisions are skipped.
 fn random_history(seed: u64) -> Vec<Attempt> {
     let mut rng = StdRng::seed_from_u64(seed);
-    let (mut state, mut revision) = (State::default(), 0);
+    let mut state = State::default();
+    let mut revision = 0;
     let mut attempts = Vec::new();
     for op_id in 0..rng.random_range(1..=7) {
         revision += u64::from(rng.random_bool(0.1));
@@ -36,7 +37,8 @@ fn random_history(seed: u64) -> Vec<Attempt> {
         let ret_ns = op_id + 3 + rng.random_range(0..=3);
         let ok = Ending::Ok { ret_ns, output, revision: Some(revision) };
         let ending = if answered { ok } else { Ending::Unknown { ret_ns: None } };
-        let (client, key) = (op_id, "k".to_owned());
+        let client = op_id;
+        let key = "k".to_owned();
         attempts.push(Attempt { op_id, client, sequence: None, node: None, key, input, call_ns, ending });
     }
     attempts

@@ -18,7 +18,8 @@ pub(crate) fn random_run(seed: u64, operations: u64, clients: usize) -> Vec<Atte
     let mut rng = StdRng::seed_from_u64(seed);
     let mut moments = random_moments(&mut rng, operations, clients);
     moments.sort_unstable();
-    let (mut state, mut revision) = (None, 0);
+    let mut state = None;
+    let mut revision = 0;
     let mut run = Vec::new();
     for (_, op_id, client, call_ns, ret_ns) in moments {
         let input = random_input(&mut rng, &state, format!("v{op_id}").into());
@@ -34,7 +35,8 @@ pub(crate) fn random_run(seed: u64, operations: u64, clients: usize) -> Vec<Atte
         }
         let ok = Ending::Ok { ret_ns, output, revision: Some(revision) };
         let ending = if answered { ok } else { Ending::Unknown { ret_ns: None } };
-        let (sequence, key) = (Some(op_id), "k".to_owned());
+        let sequence = Some(op_id);
+        let key = "k".to_owned();
         run.push(Attempt { op_id, client, sequence, node: None, key, input, call_ns, ending });
     }
     run

@@ -155,7 +155,8 @@ fn duplicated_revision_is_a_violation() {
         let is_write = |attempt: &Attempt| attempt.may_change_key() && attempt.response().is_some();
         let [first, second] = [(); 2].map(|()| some_place(&run, &mut rng, is_write).expect("writes"));
         let revision_of = |attempt: &Attempt| attempt.response().and_then(|(.., revision)| revision);
-        let (mut twice, stolen) = (run.clone(), revision_of(&run[second]));
+        let mut twice = run.clone();
+        let stolen = revision_of(&run[second]);
         let Ending::Ok { revision, .. } = &mut twice[first].ending else {
             panic!("the attempt has a response")
         };

@@ -33,7 +33,8 @@ fn answered<M: Model>(operations: &[Operation<M>]) -> usize {
 fn jepsen_logs_of_etcd_get_their_known_verdicts() {
     let folder = folder("jepsen");
     let verdicts = read(&folder.join("verdicts.txt"));
-    let (mut checked, mut wrong) = ([0, 0], Vec::new());
+    let mut checked = [0, 0];
+    let mut wrong = Vec::new();
     for line in verdicts.lines() {
         let (name, verdict) = line.split_once(' ').expect("a name and a verdict");
         let holds = match verdict {
@@ -59,7 +60,8 @@ fn kv_histories_get_their_known_verdicts() {
     let mut files: Vec<PathBuf> =
         fs::read_dir(&folder).expect("a readable folder").map(|entry| entry.unwrap().path()).collect();
     files.sort();
-    let (mut checked, mut wrong) = ([0, 0], Vec::new());
+    let mut checked = [0, 0];
+    let mut wrong = Vec::new();
     for file in files.iter().filter(|file| file.extension().is_some_and(|extension| extension == "txt")) {
         let name = file.file_stem().and_then(|stem| stem.to_str()).expect("names are text");
         let holds = name.ends_with("-ok");

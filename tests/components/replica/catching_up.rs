@@ -118,7 +118,8 @@ fn local_export_has_the_snapshot_and_the_whole_log_and_leaves_the_state_unchange
     world.put_values(4..31, 10_000);
     (0..3).for_each(|node| world.kill(node));
     world.restart(1);
-    let (mut step, mut file) = (Some(ExportStep::BeginLocal), Vec::new());
+    let mut step = Some(ExportStep::BeginLocal);
+    let mut file = Vec::new();
     while let Some(next) = step {
         world.ask(1, 99, RequestBody::Export(next));
         world.settle();

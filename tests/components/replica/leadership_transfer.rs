@@ -85,7 +85,8 @@ fn shutdown_transfer_to_a_stopped_node_switches_target_in_time() {
     let mut world = World::bootstrapped(3);
     world.pass(5);
     world.cut_off.insert(1);
-    let (now, exit_at) = (world.now, world.now + Duration::from_millis(250));
+    let now = world.now;
+    let exit_at = world.now + Duration::from_millis(250);
     world.node(0).begin_leadership_transfer(now);
     assert_eq!(world.node(0).raft().transferring_to(), Some(member(2)));
     world.pass(70);
@@ -166,7 +167,8 @@ fn transfer_has_an_unknown_outcome_if_the_leader_is_reelected() {
         _ => None,
     });
     let pre_vote = asked.expect("node 1 starts a pre-vote");
-    let (term, round) = (pre_vote.term, pre_vote.round);
+    let term = pre_vote.term;
+    let round = pre_vote.round;
     let now = world.now;
     let response = PreVoteResponse { term, round, vote_granted: true };
     world.node(0).on_message(now, member(2), PeerMessage::Raft(Message::PreVoteResponse(response)));

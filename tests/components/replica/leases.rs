@@ -82,7 +82,8 @@ impl World {
     /// Runs a turn of `node` that began `pause_ms` ago, and was paused before it read `body`.
     fn ask_after_pause(&mut self, node: usize, pause_ms: u64, body: RequestBody) {
         self.ask(node, CALL, body);
-        let (began, now) = (self.now, self.now + Duration::from_millis(pause_ms));
+        let began = self.now;
+        let now = self.now + Duration::from_millis(pause_ms);
         (self.now, self.network.sender) = (now, node);
         self.nodes[node].as_mut().unwrap().process_ready(began, || now, &mut self.network).unwrap();
         self.settle();
@@ -364,7 +365,8 @@ fn lease_with_100_000_keys_expires_in_one_revision_over_many_turns() {
     }
     world.pass(500);
     world.now += Duration::from_millis(1);
-    let (before, mut turns) = (world.node(0).state().revision(), 0);
+    let before = world.node(0).state().revision();
+    let mut turns = 0;
     while world.node(0).state().key_count() > 0 {
         assert_eq!(world.node(0).state().revision(), before);
         world.turn(0);
@@ -378,7 +380,8 @@ fn lease_with_100_000_keys_expires_in_one_revision_over_many_turns() {
 #[test]
 fn idle_leader_sleeps_until_a_lease_is_due() {
     let mut world = World::leased(1, 555);
-    let (granted, mut wakes) = (world.now, 0);
+    let granted = world.now;
+    let mut wakes = 0;
     while world.has_leased_key() {
         let soonest = world.now + Duration::from_millis(1);
         world.now = world.node(0).next_wake().expect("a timer is armed").max(soonest);

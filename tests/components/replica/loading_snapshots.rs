@@ -61,7 +61,8 @@ fn stall_loading(world: &mut World, offer: PeerMessage) {
 fn loading_follower_has_no_data_answers_heartbeats_and_delays_reads() {
     let mut world = one_behind();
     let first = offer(&mut world, 0);
-    let (old, new) = (world.node(2).state().revision(), world.node(0).state().clone());
+    let old = world.node(2).state().revision();
+    let new = world.node(0).state().clone();
     stall_loading(&mut world, first);
     assert_eq!((world.node(2).state().key_count(), world.node(2).state().revision()), (0, old));
 
@@ -87,7 +88,8 @@ fn loading_follower_has_no_data_answers_heartbeats_and_delays_reads() {
 #[test]
 fn snapshot_that_arrives_during_loading_is_received_afterwards() {
     let mut world = one_behind();
-    let (first, first_index) = (offer(&mut world, 0), world.node(0).state().index());
+    let first = offer(&mut world, 0);
+    let first_index = world.node(0).state().index();
     world.put_numbers(33..35);
     let second = offer(&mut world, 0);
     stall_loading(&mut world, first);

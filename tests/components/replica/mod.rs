@@ -132,7 +132,8 @@ fn open_with(
     (snapshots, free): (SnapshotOptions, Free),
 ) -> Replica<LimitedDisk> {
     let path: PathBuf = directory.join(node.to_string());
-    let (max_data_bytes, memory_bytes) = (free.max_data_bytes.get(), free.memory_bytes.get());
+    let max_data_bytes = free.max_data_bytes.get();
+    let memory_bytes = free.memory_bytes.get();
     let resumes_leadership = free.resumes_leadership.get();
     let users = free.users.borrow().clone();
     let disk = LimitedDisk::open(&path, free);
@@ -188,7 +189,8 @@ impl World {
     fn bootstrapped_on(disks: Vec<Free>, snapshots: SnapshotOptions) -> Self {
         let count = disks.len();
         let mut world = Self::linked(TempDir::new().unwrap(), disks, snapshots);
-        let (now, configuration) = (world.now, cluster_of(count as u64));
+        let now = world.now;
+        let configuration = cluster_of(count as u64);
         world.node(0).bootstrap(now, configuration.clone());
         for node in 1..count {
             world.node(node).on_message(now, member(1), join_accept(configuration.clone()));
@@ -202,7 +204,8 @@ impl World {
         let now = Instant::from_millis(1_000);
         let start = |node| Some(open(directory.path(), node, now, snapshots, Free::clone(&free[node])));
         let nodes = (0..free.len()).map(start).collect();
-        let (cut_off, network) = (BTreeSet::new(), Network::default());
+        let cut_off = BTreeSet::new();
+        let network = Network::default();
         let mut world = Self { nodes, free, cut_off, network, now, snapshots, directory };
         world.link_all();
         world
@@ -228,14 +231,16 @@ impl World {
     }
 
     fn link(&mut self, node: usize, peer: usize) {
-        let (now, boot) = (self.now, self.node(peer).high_water_mark().boot);
+        let now = self.now;
+        let boot = self.node(peer).high_water_mark().boot;
         let address = format!("127.0.0.1:{}", 9001 + peer);
         self.node(node).on_link_up(now, member(peer as u64 + 1), boot, &address, VersionRange::SUPPORTED);
     }
 
     /// Returns the evidence that `node` has of a rollback of `peer`, if any.
     fn forgotten(&mut self, node: usize, peer: usize) -> Option<RollbackEvidence> {
-        let (boot, last_index) = (self.node(peer).high_water_mark().boot, self.node(peer).durable_index());
+        let boot = self.node(peer).high_water_mark().boot;
+        let last_index = self.node(peer).durable_index();
         self.node(node).seen(member(peer as u64 + 1)).forgotten_by(boot, last_index)
     }
 
@@ -257,7 +262,8 @@ impl World {
     /// Delivers all queued messages.
     fn deliver_all(&mut self) {
         for (from, to, message) in std::mem::take(&mut self.network.queue) {
-            let (now, to) = (self.now, to.0 as usize - 1);
+            let now = self.now;
+            let to = to.0 as usize - 1;
             if self.cut_off.contains(&from) || self.cut_off.contains(&to) {
                 continue;
             }
@@ -421,7 +427,8 @@ fn concurrent_duplicate_put_appends_one_entry() {
     world.ask(0, 1, ephemeral_put(1, "key", "value"));
     world.ask(0, 2, ephemeral_put(1, "key", "value"));
     world.settle();
-    let (first, second) = (world.response(1).unwrap().1, world.response(2).unwrap().1);
+    let first = world.response(1).unwrap().1;
+    let second = world.response(2).unwrap().1;
     assert_eq!((first.body, first.revision), (second.body, second.revision));
     assert_eq!(world.node(0).raft().log().last_index(), before.next());
 }
@@ -544,7 +551,8 @@ fn lagging_initial_member_learns_the_current_configuration() {
 
 /// Runs a turn of `node` that is blocked in its sync until `end`.
 fn turn_with_slow_sync(world: &mut World, node: usize, end: Instant) {
-    let (now, mut times) = (world.now, [world.now].into_iter());
+    let now = world.now;
+    let mut times = [world.now].into_iter();
     world.network.sender = node;
     let replica = world.nodes[node].as_mut().unwrap();
     replica.tick(now);
@@ -556,7 +564,8 @@ fn turn_with_slow_sync(world: &mut World, node: usize, end: Instant) {
 fn disks_that_stall_together_cause_no_election() {
     let mut world = World::bootstrapped(3);
     world.pass(50);
-    let (term, end) = (world.node(0).raft().term(), world.now + Duration::from_millis(400));
+    let term = world.node(0).raft().term();
+    let end = world.now + Duration::from_millis(400);
     world.ask(0, 1, put(1, "key", "value"));
     for node in 0..3 {
         turn_with_slow_sync(&mut world, node, end);
@@ -614,7 +623,9 @@ fn follower_bootstrapped_late(segment_bytes: u64) -> (World, Instant) {
     }
     replica.on_message(now, member(1), join_accept(cluster_of(3)));
     let nodes = vec![None, Some(replica)];
-    let (free, cut_off, network) = (Vec::new(), BTreeSet::new(), Network::default());
+    let free = Vec::new();
+    let cut_off = BTreeSet::new();
+    let network = Network::default();
     (World { nodes, free, cut_off, network, now, snapshots, directory }, now)
 }
 

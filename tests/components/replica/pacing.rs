@@ -121,7 +121,8 @@ fn cheaper_requests_on_the_same_connection_overtake_a_flood_of_expensive_writes(
 fn connections_with_expensive_writes_take_turns() {
     let mut world = World::with_long_keys(1, SnapshotOptions::default());
     world.flood(10, &expensive());
-    let (now, body) = (world.now, write_by(8, expensive()));
+    let now = world.now;
+    let body = write_by(8, expensive());
     let request = Request { id: OTHER, time_left_ms: 5_000, unresponsive_leader: None, body };
     world.node(0).on_request(now, ClientConnection(2), request);
     assert_eq!(world.responses_before_other(), 2);
@@ -207,7 +208,8 @@ fn long_turn_is_followed_by_as_much_time_for_cheap_writes() {
     let mut world = World::with_long_keys(1, SnapshotOptions::default());
     world.flood(2, &expensive());
     world.ask(0, OTHER, ephemeral_put(1, "key", "value"));
-    let (began, ended) = (world.now, world.now + Duration::from_millis(40));
+    let began = world.now;
+    let ended = world.now + Duration::from_millis(40);
     world.nodes[0].as_mut().unwrap().process_ready(began, || ended, &mut world.network).unwrap();
     assert!(world.response(0).is_some());
     world.now = ended;
@@ -221,7 +223,8 @@ fn long_turn_is_followed_by_as_much_time_for_cheap_writes() {
 #[test]
 fn slow_follower_does_not_fall_behind_without_limit() {
     let mut world = World::with_long_keys(3, SnapshotOptions::default());
-    let (mut sent, mut most_behind) = (0, 0);
+    let mut sent = 0;
+    let mut most_behind = 0;
     // The others could apply a write every 20 ms. Node 2 gets a turn, for one or two writes, every 100 ms.
     for step in 0..600 {
         if world.used(0, "paced_writes") == 0 {

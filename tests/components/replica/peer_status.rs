@@ -76,7 +76,8 @@ fn leader_tracks_follower_progress_from_acknowledgements() {
 #[test]
 fn member_unknown_to_the_local_log_vouches_for_others_once_linked() {
     let mut world = World::bootstrapped(2);
-    let (now, later) = (world.now, [member(5), member(6)]);
+    let now = world.now;
+    let later = [member(5), member(6)];
     let links = later.to_vec();
     let status = PeerStatus {
         disk_space: DiskSpace::default(),
@@ -230,7 +231,8 @@ fn reported_progress_of_the_local_node_or_a_non_member_is_ignored() {
 #[test]
 fn lagging_node_links_by_a_peers_configuration_until_it_catches_up() {
     let mut world = World::bootstrapped(3);
-    let (now, last) = (world.now, world.node(0).raft().log().last_index());
+    let now = world.now;
+    let last = world.node(0).raft().log().last_index();
     let place = |id| if id == 2 { "10.0.0.2:9001".to_owned() } else { format!("127.0.0.1:{}", 9000 + id) };
     let voters = (1..=3).map(|id| (member(id), place(id)));
     let moved = Configuration::bootstrap(ClusterId(77), VersionRange::SUPPORTED.highest, voters).unwrap();
@@ -266,8 +268,10 @@ fn uncommitted_entries_do_not_hide_a_peers_configuration() {
         world.cut_off.insert(0);
         world.ask(0, 1, uncommitted);
         world.settle();
-        let (now, log) = (world.now, world.node(0).raft().log());
-        let (index, committed) = (log.last_index(), log.committed());
+        let now = world.now;
+        let log = world.node(0).raft().log();
+        let index = log.last_index();
+        let committed = log.committed();
         assert!(committed < index, "the leader has appended an entry that it cannot commit");
         let join_accept = JoinAccept { index, configuration: moved.clone() };
         world.node(0).on_message(now, member(3), PeerMessage::JoinAccept(join_accept));

@@ -124,7 +124,8 @@ fn leader_follower_or_learner_that_differs_stops_serving_and_is_repaired() {
 fn member_that_always_lags_is_compared_and_keeps_its_entries_in_the_repair() {
     let mut world = World::with_value(cluster_of(3));
     world.diverge(&[2]);
-    let (mut delayed, mut last_index) = (VecDeque::new(), LogIndex(0));
+    let mut delayed = VecDeque::new();
+    let mut last_index = LogIndex(0);
     for sequence in 2..300 {
         world.ask(0, 10, put(sequence, "other", "value"));
         world.now += Duration::from_millis(5);
@@ -204,7 +205,8 @@ fn wrong_snapshot_is_replaced_despite_a_crash_at_any_step_of_the_repair() {
         world.until_quarantined(2);
         (0..steps).for_each(|_| world.step_once());
         let durable = |world: &mut World| (world.node(2).raft().hard_state(), world.node(2).durable_index());
-        let (before, is_repaired) = (durable(&mut world), world.node(2).has_state());
+        let before = durable(&mut world);
+        let is_repaired = world.node(2).has_state();
         world.kill(2);
         world.restart(2);
         assert_eq!(durable(&mut world), before);
@@ -296,7 +298,8 @@ fn cluster_with_a_member_down_saves_snapshots_and_backups_at_either_version() {
         );
         // The version is not raised while a member is down.
         world.kill(2);
-        let (now, mut configuration) = (world.now, cluster_of(3));
+        let now = world.now;
+        let mut configuration = cluster_of(3);
         configuration.cluster_version = cluster_version;
         world.node(0).bootstrap(now, configuration.clone());
         world.node(1).on_message(now, member(1), join_accept(configuration));

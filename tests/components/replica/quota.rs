@@ -62,8 +62,8 @@ fn learner_that_is_too_small_for_the_data_gets_no_vote_and_does_not_lower_the_qu
     world.node(0).bootstrap(now, cluster_of(1));
     world.pass(200);
     assert_eq!(world.put_kib(1, "key", 1_500), written(false));
-    let (seen, change) =
-        (world.node(0).seen_members(), MemberChange::Add { id: NodeId(2), read_only: false });
+    let seen = world.node(0).seen_members();
+    let change = MemberChange::Add { id: NodeId(2), read_only: false };
     world.ask(0, 2, RequestBody::ChangeMembers { seen, change });
     world.pass(150);
     let now = world.now;
@@ -71,7 +71,8 @@ fn learner_that_is_too_small_for_the_data_gets_no_vote_and_does_not_lower_the_qu
         .node(0)
         .on_join_request(now, JoinRequest { member: member(2), address: "127.0.0.1:9002".to_owned() });
     world.pass(50);
-    let (now, index) = (world.now, world.node(0).seen_members().index);
+    let now = world.now;
+    let index = world.node(0).seen_members().index;
     let configuration = world.node(0).configuration().unwrap().clone();
     world.node(1).on_message(now, member(1), PeerMessage::JoinAccept(JoinAccept { index, configuration }));
     world.link_all();

@@ -229,7 +229,8 @@ fn scan_finishes_at_its_revision_after_the_history_has_dropped_it() {
     let mut world = World::bootstrapped(1);
     world.put_pages(1, "o");
     let first = world.call(0, linearizable(everything()));
-    let (revision, mut page) = (first.revision, page_of(first));
+    let revision = first.revision;
+    let mut page = page_of(first);
     world.overwrite_and_compact();
     world.now += Duration::from_secs(20);
     let restarted = world.call(0, linearizable(everything().with_revision(revision)));

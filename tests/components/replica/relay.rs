@@ -117,7 +117,8 @@ fn leader_ignores_a_request_that_a_non_member_relays() {
     world.turn(1);
     let (.., request) = world.network.queue.pop_back().unwrap();
     assert!(matches!(request, PeerMessage::RelayRequest(_)), "{request:?}");
-    let (now, before) = (world.now, world.node(0).raft().log().last_index());
+    let now = world.now;
+    let before = world.node(0).raft().log().last_index();
     world.node(0).on_message(now, member(4), request);
     assert_eq!(world.node(0).raft().log().last_index(), before);
 }
@@ -149,7 +150,8 @@ fn relayed_write_does_not_overtake_clients_that_wait_for_the_log() {
     let large = "x".repeat(1 << 20);
     (1..=16).for_each(|id| world.ask(0, id, put(id, "key", &large)));
     world.turn(0);
-    let (now, last) = (world.now, world.node(0).raft().log().last_index());
+    let now = world.now;
+    let last = world.node(0).raft().log().last_index();
     assert!(!world.node(0).takes_requests(now));
     // The acknowledgement frees capacity in the same turn in which the relayed write arrives.
     let ack = AppendEntriesResponse { term: Term(1), result: AppendResult::Match { match_index: last } };
@@ -190,7 +192,8 @@ fn large_responses_wait_for_the_link_and_the_excess_is_in_doubt() {
 #[test]
 fn request_that_an_old_leader_cannot_decode_is_not_relayed() {
     let mut world = World::bootstrapped(3);
-    let (now, term) = (world.now, world.node(0).raft().term());
+    let now = world.now;
+    let term = world.node(0).raft().term();
     for node in [0, 1] {
         let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term, relay: true });
         let request = Request {

@@ -69,7 +69,8 @@ impl World {
 
     /// Pauses all nodes. Each one then checks its timers before it hears from another.
     fn pause_host(&mut self, ms: u64) {
-        let (began, now) = (self.now, self.now + Duration::from_millis(ms));
+        let began = self.now;
+        let now = self.now + Duration::from_millis(ms);
         self.running().into_iter().for_each(|node| self.node(node).on_stalled(began, now));
         self.step(ms);
     }
@@ -277,9 +278,11 @@ fn only_voter_leads_as_soon_as_it_starts() {
 #[test]
 fn only_voter_gives_its_other_members_time_to_reject_a_rolled_back_directory() {
     let mut world = World::with_syncs(&[0]);
-    let (seen, change) = (world.node(0).seen_members(), MemberChange::Add { id: NodeId(2), read_only: true });
+    let seen = world.node(0).seen_members();
+    let change = MemberChange::Add { id: NodeId(2), read_only: true };
     world.call_within(1_000, RequestBody::ChangeMembers { seen, change });
-    let (now, request) = (world.now, JoinRequest { member: member(2), address: "127.0.0.1:9002".to_owned() });
+    let now = world.now;
+    let request = JoinRequest { member: member(2), address: "127.0.0.1:9002".to_owned() };
     world.node(0).on_join_request(now, request);
     world.cut_off.insert(1);
     world.time_until(1_000, |world| world.node(0).raft().log().members().len() == 2);
@@ -292,8 +295,8 @@ fn only_voter_gives_its_other_members_time_to_reject_a_rolled_back_directory() {
 fn voter_can_be_removed_under_load_on_slow_disks() {
     let mut world = World::with_syncs(&[1_500; 4]);
     world.write_for(6_000);
-    let (seen, change) =
-        (world.node(0).seen_members(), MemberChange::Remove { ids: vec![NodeId(4)], force: false });
+    let seen = world.node(0).seen_members();
+    let change = MemberChange::Remove { ids: vec![NodeId(4)], force: false };
     world.ask(0, 1, RequestBody::ChangeMembers { seen, change });
     world.write_for(12_000);
     assert_eq!(world.node(0).raft().log().voters().len(), 3, "{:?}", world.response(1));

@@ -171,7 +171,8 @@ fn learner_that_is_low_on_space_gets_no_vote_until_it_has_space() {
         .on_join_request(now, JoinRequest { member: member(2), address: "127.0.0.1:9002".to_owned() });
     world.pass(50);
     // The server sends this message, and these tests run without it.
-    let (now, index) = (world.now, world.node(0).seen_members().index);
+    let now = world.now;
+    let index = world.node(0).seen_members().index;
     let configuration = world.node(0).configuration().unwrap().clone();
     world.node(1).on_message(now, member(1), PeerMessage::JoinAccept(JoinAccept { index, configuration }));
     world.link_all();
@@ -323,7 +324,8 @@ fn full_cluster_still_elects_a_leader_and_serves_reads() {
     let mut world = World::bootstrapped(3);
     assert_eq!(world.write_at_leader(1, put(1, "key", "value")), written(false));
     world.set_free(&[(0, NONE), (1, NONE), (2, NONE)]);
-    let (leader, before) = (world.leader().unwrap(), world.node(0).durable_index());
+    let leader = world.leader().unwrap();
+    let before = world.node(0).durable_index();
     world.kill(leader);
     world.pass(700);
     let next = world.leader().expect("another is elected");
@@ -394,7 +396,8 @@ fn snapshot_that_is_being_written_takes_what_was_reserved_for_it() {
     world.set_free(&[(0, free)]);
     world.put_numbers(50..51);
     world.ask(0, 1, RequestBody::Snapshot);
-    let (draft, mut most) = (world.directory.path().join("0/snapshot.tmp"), 0);
+    let draft = world.directory.path().join("0/snapshot.tmp");
+    let mut most = 0;
     for number in 0..40 {
         let written = std::fs::metadata(&draft).map_or(0, |file| file.len());
         most = written.max(most);

@@ -423,7 +423,8 @@ fn large_state_is_not_written_again_for_a_log_of_less_than_half_its_size() {
     }
     world.ask(0, 99, RequestBody::Snapshot);
     world.settle();
-    let (before, written) = (world.snapshot_index(0), 10_000);
+    let before = world.snapshot_index(0);
+    let written = 10_000;
     assert!(written > 2 * TINY.floor_bytes);
     world.put_numbers(51..51 + written / 400);
     assert_eq!(world.snapshot_index(0), before);
@@ -489,7 +490,8 @@ fn partly_received_snapshot_is_abandoned_when_the_log_catches_up() {
     let mut entries = vec![Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, bootstrap)];
     entries
         .extend((2..=6).map(|index| Entry::new(LogIndex(index), Term(1), ClusterTime::ZERO, no_op.clone())));
-    let (prev_log_index, prev_log_term) = (LogIndex::ZERO, Term::ZERO);
+    let prev_log_index = LogIndex::ZERO;
+    let prev_log_term = Term::ZERO;
     let append =
         AppendEntries { term: Term(1), prev_log_index, prev_log_term, entries, leader_commit: LogIndex(6) };
     world.node(1).on_message(now, member(1), PeerMessage::Raft(Message::AppendEntries(append)));
@@ -523,7 +525,8 @@ fn snapshot_that_the_log_overtakes_while_it_is_synced_is_not_installed() {
         let file =
             std::fs::read(world.directory.path().join(format!("0/{:010}.snap", snapshot.index))).unwrap();
         world.put_numbers(4..7);
-        let (now, term) = (world.now, world.node(0).raft().term());
+        let now = world.now;
+        let term = world.node(0).raft().term();
 
         world.free[2].set_stalled(true);
         let chunk = InstallSnapshot { term, snapshot, offset: 0, chunk: file.into() };
@@ -566,7 +569,8 @@ fn snapshot_of_the_future() -> (SnapshotId, Bytes) {
     let disk = FileDisk::open(directory.path()).unwrap();
     let (mut storage, _) =
         Storage::open(disk, NodeId(1), storage::StorageOptions::default(), Incarnation(11)).unwrap();
-    let (term, timestamp) = (Term(1), ClusterTime::ZERO);
+    let term = Term(1);
+    let timestamp = ClusterTime::ZERO;
     let bootstrap = Entry::new(LogIndex(1), Term::ZERO, timestamp, Payload::Configuration(cluster_of(3)));
     let no_op = |index| Entry::new(LogIndex(index), term, timestamp, Payload::NoOp { leader: NodeId(1) });
     let entries: Vec<Entry> = [bootstrap].into_iter().chain((2..=5).map(no_op)).collect();
@@ -585,7 +589,8 @@ fn snapshot_that_is_not_understood_is_not_received_again_and_again() {
     let (snapshot, file) = snapshot_of_the_future();
     let mut is_answered = |now, bytes: std::ops::Range<usize>| {
         world.network.queue.clear();
-        let (offset, chunk) = (bytes.start as u64, file.slice(bytes));
+        let offset = bytes.start as u64;
+        let chunk = file.slice(bytes);
         let chunk = InstallSnapshot { term: Term(1), snapshot, offset, chunk };
         world.now = now;
         world.node(1).on_message(now, member(1), PeerMessage::Raft(Message::InstallSnapshot(chunk)));
@@ -636,7 +641,8 @@ fn chunks_resume_at_the_followers_offset_and_late_responses_are_ignored() {
             _ => None,
         })
     };
-    let (other, end) = (SnapshotId { checksum: !snapshot.checksum, ..snapshot }, TINY.slice_bytes as u64);
+    let other = SnapshotId { checksum: !snapshot.checksum, ..snapshot };
+    let end = TINY.slice_bytes as u64;
     assert_eq!(sent_after(snapshot, offset, 0), Some(0), "the follower lost its data");
     assert_eq!(sent_after(other, end, 0), None, "a late response for another snapshot");
     assert_eq!(sent_after(snapshot, 9 * end, 0), None, "the response is for a chunk sent before the restart");

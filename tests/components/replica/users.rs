@@ -43,7 +43,8 @@ fn as_root(body: RequestBody) -> RequestBody {
 }
 
 fn login(name: &str, password: &str, token: &str) -> RequestBody {
-    let (password, token) = (Secret::new(password), Secret::new(token));
+    let password = Secret::new(password);
+    let token = Secret::new(token);
     RequestBody::LogIn { name: name.into(), password, token, caller: Caller::NONE }
 }
 
@@ -191,8 +192,8 @@ fn node_without_a_leader_serves_the_tokens_that_it_knows_and_calls_no_other_inva
 #[test]
 fn write_behind_a_revocation_in_the_log_is_denied_and_later_ones_take_no_entry() {
     let mut world = closed();
-    let (revocation, put) =
-        (new_write(&mut world, revoke_role(APP)), with_token(APP, ephemeral_put(1, "app/k", "v")));
+    let revocation = new_write(&mut world, revoke_role(APP));
+    let put = with_token(APP, ephemeral_put(1, "app/k", "v"));
     world.ask(0, 1, as_root(revocation));
     assert_eq!(call(&mut world, 0, put.clone()), failed(Denied));
     let last = world.node(0).raft().log().last_index();
@@ -203,7 +204,8 @@ fn write_behind_a_revocation_in_the_log_is_denied_and_later_ones_take_no_entry()
 
 #[test]
 fn new_leader_judges_by_the_change_that_it_has_inherited() {
-    let (id, ttl_ms) = (LeaseId(7), 5_000);
+    let id = LeaseId(7);
+    let ttl_ms = 5_000;
     for (first, last, expected) in [
         (grant_role(APP), revoke_role(APP), failed(Denied)),
         (revoke_role(APP), grant_role(APP), ResponseBody::LeaseRenewed { ttl_ms }),
@@ -363,7 +365,8 @@ fn waiting_logins_are_limited_and_do_not_delay_callers_with_tokens() {
         (512..4_288, (50, 0), "node"),
     ] {
         for number in callers {
-            let (now, body) = (world.now, login_from(1 + number / 256, number, "guess"));
+            let now = world.now;
+            let body = login_from(1 + number / 256, number, "guess");
             let request = Request { id: 1, time_left_ms: 5_000, unresponsive_leader: None, body };
             world.node(0).on_request(now, ClientConnection(1 + number / 64), request);
         }
@@ -430,7 +433,8 @@ fn cluster_with_a_root_password_is_never_open_and_only_a_reset_replaces_that_pas
 fn leader_ignores_a_root_password_from_a_non_member() {
     let mut world = World::bootstrapped(3);
     for (sender, is_member) in [(4, false), (2, true)] {
-        let (now, command) = (world.now, UserCommand::SetRoot { hash: hash(ROOT), revision: 1 });
+        let now = world.now;
+        let command = UserCommand::SetRoot { hash: hash(ROOT), revision: 1 };
         world.node(0).on_message(now, member(sender), PeerMessage::Users(command));
         world.settle();
         assert_eq!(world.node(0).state().users().is_enabled(), is_member);
@@ -443,7 +447,8 @@ fn cluster_of_version_0_1_has_no_users_and_logs_only_the_old_formats() {
     let mut world = World::linked(TempDir::new().unwrap(), disks, SnapshotOptions::default());
     // The third member never connects, so the version cannot rise.
     let voters = (1..=3).map(|id| (member(id), format!("127.0.0.1:{}", 9000 + id)));
-    let (now, configuration) = (world.now, Configuration::bootstrap(ClusterId(77), 1, voters).unwrap());
+    let now = world.now;
+    let configuration = Configuration::bootstrap(ClusterId(77), 1, voters).unwrap();
     world.node(0).bootstrap(now, configuration.clone());
     world.node(1).on_message(now, member(1), join_accept(configuration));
     world.nodes.push(None);

@@ -123,7 +123,8 @@ fn overwritten_writes_fail_before_their_replacements_commit() {
     }
     world.turn(0);
     let log = world.node(0).raft().log();
-    let (last, timestamp) = (log.last_index(), log.last_timestamp());
+    let last = log.last_index();
+    let timestamp = log.last_timestamp();
     let prev_log_index = LogIndex(last.0 - 3);
     let others = (1..=3).map(|ahead| {
         let payload = Payload::NoOp { leader: NodeId(2) };
@@ -289,7 +290,8 @@ fn clock_of_a_leader_that_lost_its_majority_stands_still() {
     world.cut_off.insert(0);
     world.pass(600);
     assert_eq!(world.node(0).leader(), None);
-    let (now, applied) = (world.now, world.node(0).state().cluster_time());
+    let now = world.now;
+    let applied = world.node(0).state().cluster_time();
     assert_eq!(
         world.node(0).server_hello(now).cluster_time,
         applied,
@@ -306,7 +308,8 @@ fn server_hello_after_a_full_restart_has_the_time_of_the_log() {
     let leader = world.leader().unwrap();
     world.ask(leader, 1, put(1, "key", "value"));
     world.pass(50);
-    let (now, applied) = (world.now, world.node(leader).state().cluster_time());
+    let now = world.now;
+    let applied = world.node(leader).state().cluster_time();
     assert!(applied > ClusterTime(4_000), "{applied:?}");
     (0..3).for_each(|node| world.kill(node));
     for node in 0..3 {
@@ -383,7 +386,8 @@ fn sessions_that_end_together_are_expired_as_fast_as_the_log_takes_it() {
     let born = world.node(0).server_hello(now).cluster_time;
     for nonce in 1..=2_500 {
         let operation = Operation::Delete { key: Bytes::from_static(b"none") };
-        let (client, sequence) = (ClientId::Ephemeral { born, nonce }, Sequence(1));
+        let client = ClientId::Ephemeral { born, nonce };
+        let sequence = Sequence(1);
         let write = Write { client, sequence, acknowledged: Sequence(1), operation };
         world.ask(0, nonce, RequestBody::Write(write));
     }
@@ -454,7 +458,8 @@ fn follower_with_a_full_log_still_accepts_requests() {
     (1..=17).for_each(|id| world.ask(0, id, put(id, "key", &large)));
     world.turn(0);
     let log = world.node(0).raft().log();
-    let (committed, last) = (log.committed(), log.last_index());
+    let committed = log.committed();
+    let last = log.last_index();
     let entries = (committed.0 + 1..=last.0).map(|index| log.entry(LogIndex(index)).unwrap().clone());
     let append = AppendEntries {
         term: Term(1),
@@ -661,10 +666,12 @@ fn read_that_reports_an_unresponsive_leader_is_not_parked() {
 fn follower_that_stores_much_in_each_turn_applies_as_much() {
     const EACH_TURN: u64 = 3_000;
     let mut world = World::bootstrapped(3);
-    let (now, term) = (world.now, world.node(1).raft().term());
+    let now = world.now;
+    let term = world.node(1).raft().term();
     for _ in 0..10 {
         let log = world.node(1).raft().log();
-        let (last, timestamp) = (log.last(), log.last_timestamp());
+        let last = log.last();
+        let timestamp = log.last_timestamp();
         let entry =
             |ahead| Entry::new(last.index.plus(ahead), term, timestamp, Payload::NoOp { leader: NodeId(1) });
         let append = AppendEntries {

@@ -18,12 +18,14 @@ fn bytes(text: &str) -> Bytes {
 }
 
 fn watch_with(prefix: &str, from: u64, credit: u32) -> RequestBody {
-    let (keys, from) = (KeyRange::prefix(bytes(prefix)), Revision(from));
+    let keys = KeyRange::prefix(bytes(prefix));
+    let from = Revision(from);
     RequestBody::Watch { keys, from, previous: true, credit, resumed: false }
 }
 
 fn resume(prefix: &str, from: u64) -> RequestBody {
-    let (keys, from) = (KeyRange::prefix(bytes(prefix)), Revision(from));
+    let keys = KeyRange::prefix(bytes(prefix));
+    let from = Revision(from);
     RequestBody::Watch { keys, from, previous: true, credit: u32::MAX, resumed: true }
 }
 
@@ -103,7 +105,8 @@ impl World {
 
     /// Takes the frames of a watch, and checks that no event follows a notice or frame that covers it.
     fn received(&mut self, id: u64) -> Received {
-        let (mut received, mut covered) = (Received::default(), Revision(0));
+        let mut received = Received::default();
+        let mut covered = Revision(0);
         for (_, response) in &self.network.responses {
             match &response.body {
                 ResponseBody::WatchProgress { complete, .. } => covered = covered.max(*complete),
@@ -518,7 +521,8 @@ fn large_revision_is_finished_without_credit_and_is_complete_only_in_its_last_fr
 /// kubernetes#110210.
 #[test]
 fn expiry_of_a_lease_with_1000_keys_is_one_revision_in_key_order() {
-    let (mut world, lease) = (World::bootstrapped(1), LeaseId(7));
+    let mut world = World::bootstrapped(1);
+    let lease = LeaseId(7);
     world.change(Operation::grant_lease(lease, 500));
     for batch in (0..10).rev() {
         let put = |key| Op::Put(Put::new(format!("k{batch}{key:02}"), "").with_lease(lease));

@@ -238,8 +238,10 @@ fn record_of_another_history_in_its_place_is_dropped() {
         disk
     };
     // The same number of bytes, padding included.
-    let (ours, theirs) = (write([next(1, 49), next(2, 10)]), write([next(1, 48), next(2, 10)]));
-    let (mut content, other) = (ours.content(LAST), theirs.content(LAST));
+    let ours = write([next(1, 49), next(2, 10)]);
+    let theirs = write([next(1, 48), next(2, 10)]);
+    let mut content = ours.content(LAST);
+    let other = theirs.content(LAST);
     let second = records(&content).last().unwrap().clone();
     assert_eq!(records(&other).last().unwrap(), &second);
     assert_ne!(content[second.clone()], other[second.clone()]);

@@ -72,7 +72,8 @@ impl Log {
             names == SEGMENTS && records(&last()).len() > 5
         };
         let node = nodes.into_iter().find(fits).expect("a size with which the turns fill three segments");
-        let (mut number, mut turns) = (1, 0);
+        let mut number = 1;
+        let mut turns = 0;
         let segments = SEGMENTS.map(|name| {
             let segment = Segment::new(node.disk.content(name), number, turns);
             number += segment.records.len() as u64;
@@ -182,7 +183,8 @@ impl Tally {
 
 /// Applies `damage` to each segment of a synced log, and to the last segment of a log with an unsynced tail.
 fn check_all(what: &str, damage: impl Fn(&Log, usize, &mut Tally)) -> Tally {
-    let (synced, unsynced) = (Log::new(true), Log::new(false));
+    let synced = Log::new(true);
+    let unsynced = Log::new(false);
     let mut tally = Tally::default();
     for (log, segments) in [(&synced, 0..3), (&unsynced, 2..3)] {
         segments.into_iter().for_each(|at| damage(log, at, &mut tally));

@@ -37,7 +37,8 @@ pub(crate) fn agree(inspection: &Inspection, opened: Result<&Recovered, &OpenErr
 
 #[test]
 fn inspect_of_any_damage_says_what_a_start_does() {
-    let (mut starts, mut rejections) = (0, 0);
+    let mut starts = 0;
+    let mut rejections = 0;
     for seed in 0..400 {
         let mut rng = Rng::seed_from_u64(seed);
         let mut node = Node::new(seed, rng.random_range(1..60), 900);

@@ -156,7 +156,9 @@ fn backup_is_private_and_removes_what_killed_ones_left_and_nothing_else() {
 fn make(disk: SimDisk) -> Result<(), RestoreError> {
     let member = Member { id: NODE, incarnation: Incarnation(7) };
     let configuration = Configuration::bootstrap(ClusterId(9), 1, [(member, "db2:9001".to_owned())]).unwrap();
-    let (index, term, timestamp) = (LogIndex(INDEX), Term(3), ClusterTime(5));
+    let index = LogIndex(INDEX);
+    let term = Term(3);
+    let timestamp = ClusterTime(5);
     let snapshot = Snapshot { index, term, timestamp, configuration };
     let slices: Vec<Bytes> = state_at(INDEX).chunks(100).map(Bytes::copy_from_slice).collect();
     restore(disk, NODE, SMALL, member.incarnation, snapshot, slices.into_iter())
@@ -183,7 +185,8 @@ fn is_restored(disk: &SimDisk) -> bool {
 
 #[test]
 fn crash_at_each_operation_of_a_restore_leaves_nothing_to_start_from_by_mistake() {
-    let (mut finished, mut unfinished) = (0, 0);
+    let mut finished = 0;
+    let mut unfinished = 0;
     at_each_operation(|fault, end, number| {
         let disk = SimDisk::new(number);
         disk.set_fault(fault);

@@ -115,10 +115,14 @@ fn truncated_last_segment_is_reported_as_a_loss() {
 /// Writes a random log in which new leaders overwrite entries. Returns the entries as they were after each
 /// record.
 fn directory_with_elections(seed: u64) -> (SimDisk, Vec<Vec<Entry>>) {
-    let (disk, mut rng) = (SimDisk::new(seed), Rng::seed_from_u64(seed));
+    let disk = SimDisk::new(seed);
+    let mut rng = Rng::seed_from_u64(seed);
     let (mut storage, _) = Storage::open(disk.clone(), NODE, SMALL, Incarnation(9)).unwrap();
-    let (mut model, mut history) = (Model::default(), vec![Vec::new()]);
-    let (mut turn, mut term, mut next) = (bootstrap(), 1, 2);
+    let mut model = Model::default();
+    let mut history = vec![Vec::new()];
+    let mut turn = bootstrap();
+    let mut term = 1;
+    let mut next = 2;
     for _ in 0..40 {
         storage.persist(&turn.batch()).unwrap();
         model.apply(&turn);

@@ -116,7 +116,8 @@ pub(crate) fn random_turn(model: &Model, rng: &mut Rng, max_bytes: usize) -> Tur
 /// Returns `turns` random turns, and the expected state after each prefix of them.
 pub(crate) fn script(seed: u64, turns: usize, max_bytes: usize) -> (Vec<Turn>, Vec<Model>) {
     let mut rng = Rng::seed_from_u64(seed);
-    let (mut script, mut models) = (vec![bootstrap()], vec![Model::default()]);
+    let mut script = vec![bootstrap()];
+    let mut models = vec![Model::default()];
     while script.len() <= turns {
         let mut model = models.last().unwrap().clone();
         model.apply(script.last().unwrap());

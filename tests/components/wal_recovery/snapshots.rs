@@ -157,7 +157,8 @@ pub(crate) fn file_at(index: u64, term: Term) -> (SnapshotId, Vec<u8>) {
 /// snapshots, and occasional installs.
 fn script(seed: u64, steps: usize) -> (Vec<Step>, Vec<Model>) {
     let mut rng = Rng::seed_from_u64(seed);
-    let (mut script, mut models) = (Vec::new(), vec![Model::default()]);
+    let mut script = Vec::new();
+    let mut models = vec![Model::default()];
     while script.len() < steps {
         let model = models.last().unwrap();
         let step = match script.len() {
@@ -383,7 +384,8 @@ fn unfinished_snapshot_of_any_length_is_removed_at_the_next_start() {
 /// The process exits after each part of a snapshot that is written in the background.
 #[test]
 fn exit_during_a_snapshot_keeps_the_log_and_the_previous_snapshot() {
-    let (mut seed, mut is_written) = (0, false);
+    let mut seed = 0;
+    let mut is_written = false;
     while !is_written {
         seed += 1;
         let disk = small_node().disk.fork(seed);
@@ -426,7 +428,8 @@ fn snapshot_with_a_flipped_bit_is_rejected_with_its_file_and_offset() {
     let node = small_node();
     let file = node.disk.content("0000000020.snap");
     for at in (0..100).chain(4090..4110).chain((0..file.len()).step_by(64)) {
-        let (disk, mut damaged) = (node.disk.fork(1), file.clone());
+        let disk = node.disk.fork(1);
+        let mut damaged = file.clone();
         damaged[at] ^= 1 << (at % 8);
         disk.put("0000000020.snap", damaged);
         let before = disk.names();
@@ -563,7 +566,8 @@ fn snapshot_damaged_after_start_is_detected_before_its_last_byte_is_read() {
     let (mut storage, _) = open(&node.disk.fork(1)).unwrap();
     assert!(read(&mut storage).unwrap().is_empty(), "its end");
     for at in (0..file.len()).step_by(61).chain([file.len() - 1]) {
-        let (disk, mut damaged) = (node.disk.fork(1), file.clone());
+        let disk = node.disk.fork(1);
+        let mut damaged = file.clone();
         let (mut storage, _) = open(&disk).unwrap();
         damaged[at] ^= 1 << (at % 8);
         disk.put("0000000020.snap", damaged);

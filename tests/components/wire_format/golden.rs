@@ -129,7 +129,8 @@ fn frame_of_a_heartbeat() {
 
 #[test]
 fn snapshot_chunk_and_its_response() {
-    let (index, term) = (LogIndex(258), Term(2));
+    let index = LogIndex(258);
+    let term = Term(2);
     let snapshot = SnapshotId { index, term, bytes: 16, checksum: 0x0102_0304 };
     let chunk = Bytes::from_static(b"ab");
     assert_bytes(
@@ -189,7 +190,9 @@ fn relayed_request_and_its_response() {
     );
     assert!(PeerMessage::decode(relayed(RequestBody::Snapshot).encoded()).is_err(), "any node serves it");
 
-    let (revision, index, term) = (Revision(5), LogIndex(6), Term(3));
+    let revision = Revision(5);
+    let index = LogIndex(6);
+    let term = Term(3);
     let response = Response { id: 7, revision, index, term, body: ResponseBody::Transferred };
     assert_bytes(
         &PeerMessage::RelayResponse(Box::new(RelayResponse { boot: BootNumber(2), response })),
@@ -205,7 +208,8 @@ fn relayed_request_and_its_response() {
 
 #[test]
 fn digest_report() {
-    let (latest, echoed) = (vec![(LogIndex(9), 0xAB)], vec![(LogIndex(7), 0xCD)]);
+    let latest = vec![(LogIndex(9), 0xAB)];
+    let echoed = vec![(LogIndex(7), 0xCD)];
     assert_bytes(
         &PeerMessage::DigestReport(DigestReport { latest, echoed, is_urgent: true, quarantined_at: None }),
         "13  type: digest report
@@ -410,7 +414,8 @@ fn append_entries_with_a_no_op() {
 
 #[test]
 fn append_entries_response_of_a_conflict() {
-    let (prev_log_index, hint_index) = (LogIndex(5), LogIndex(4));
+    let prev_log_index = LogIndex(5);
+    let hint_index = LogIndex(4);
     let result = AppendResult::Conflict { prev_log_index, hint_index, hint_term: Term(1) };
     assert_bytes(
         &PeerMessage::Raft(Message::AppendEntriesResponse(AppendEntriesResponse { term: Term(3), result })),

@@ -199,7 +199,8 @@ fn largest_values_fit_into_their_frames() {
 
 #[test]
 fn largest_greetings_fit_into_their_frames() {
-    let (server_hello, hello) = (server_hello(wire::MAX_MEMBERS), hello(wire::MAX_MEMBERS));
+    let server_hello = server_hello(wire::MAX_MEMBERS);
+    let hello = hello(wire::MAX_MEMBERS);
     let message = "m".repeat(Reject::MAX_MESSAGE_BYTES);
     let rejection = Reject::of_removal(LogIndex(1), message);
     assert_decodes_to_itself(&server_hello);
@@ -242,7 +243,8 @@ fn inconsistent_values_are_rejected() {
         Entry::new(LogIndex(index), Term(term), ClusterTime::ZERO, Payload::NoOp { leader: NodeId(1) })
     };
     let append = |entries| {
-        let (prev_log_index, prev_log_term) = (LogIndex(4), Term(2));
+        let prev_log_index = LogIndex(4);
+        let prev_log_term = Term(2);
         PeerMessage::Raft(Message::AppendEntries(AppendEntries {
             term: Term(3),
             prev_log_index,
@@ -280,8 +282,8 @@ fn inconsistent_values_are_rejected() {
 fn each_message_type_belongs_either_to_raft_or_to_the_node() {
     assert_eq!(PeerMessage::decode(Bytes::new()), Err(DecodeError::Truncated { needed: 1, left: 0 }));
     for tag in 0..=u8::MAX {
-        let (bytes, unknown) =
-            (Bytes::from(vec![tag]), DecodeError::UnknownTag { what: "message type", tag });
+        let bytes = Bytes::from(vec![tag]);
+        let unknown = DecodeError::UnknownTag { what: "message type", tag };
         let is_known = PeerMessage::decode(bytes.clone()).unwrap_err() != unknown;
         let is_for_raft = Message::decode(bytes).unwrap_err() != unknown;
         assert_eq!(

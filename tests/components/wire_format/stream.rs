@@ -33,7 +33,9 @@ fn cut_out(stream: &[u8], cuts: &[Index]) -> (Vec<Frame>, BytesMut) {
     let mut ends: Vec<usize> = cuts.iter().map(|cut| cut.index(stream.len() + 1)).collect();
     ends.push(stream.len());
     ends.sort_unstable();
-    let (mut received, mut frames, mut start) = (BytesMut::new(), Vec::new(), 0);
+    let mut received = BytesMut::new();
+    let mut frames = Vec::new();
+    let mut start = 0;
     for end in ends {
         received.extend_from_slice(&stream[start..end]);
         while let Ok(Some(frame)) = frame::cut(&mut received, 100) {

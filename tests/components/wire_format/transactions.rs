@@ -68,7 +68,8 @@ fn largest_transaction_fits_a_frame_and_one_more_byte_is_rejected() {
     let largest = request(with(MAX_REQUEST_BYTES));
     assert_decodes_to_itself(&largest);
     assert!(largest.encoded().len() <= MAX_CLIENT_FRAME_BYTES as usize);
-    let (length, limit) = (MAX_REQUEST_BYTES + 1, MAX_REQUEST_BYTES);
+    let length = MAX_REQUEST_BYTES + 1;
+    let limit = MAX_REQUEST_BYTES;
     let too_long = DecodeError::TooLong { what: "transaction", length, limit };
     assert_eq!(Request::read(request(with(length)).encoded()), Err(too_long));
 }

@@ -106,7 +106,8 @@ pub(super) fn commands() -> Samples<UserCommand> {
 }
 
 pub(super) fn requests() -> Samples<RequestBody> {
-    let (password, token) = (Secret::new("p"), Secret::new("t"));
+    let password = Secret::new("p");
+    let token = Secret::new("t");
     let caller = Caller { client: Account(9), connection: Account(1) };
     let login = RequestBody::LogIn { name: "u".into(), password: password.clone(), token, caller };
     vec![

@@ -136,7 +136,8 @@ fn append_entries() -> impl Strategy<Value = AppendEntries> {
     let entries = vec((0..3_u64, any::<u64>(), payload()), 0..4);
     let numbers = any::<(u32, u32, u32, u64)>();
     (numbers, entries).prop_map(|((prev_log_index, prev_log_term, newer, leader_commit), rest)| {
-        let (mut index, mut term) = (LogIndex(prev_log_index.into()), Term(prev_log_term.into()));
+        let mut index = LogIndex(prev_log_index.into());
+        let mut term = Term(prev_log_term.into());
         let entry = |(later, timestamp, payload)| {
             (index, term) = (index.next(), Term(term.0 + later));
             Entry::new(index, term, ClusterTime(timestamp), payload)
@@ -166,7 +167,9 @@ fn append_result() -> impl Strategy<Value = AppendResult> {
 /// Generates the messages that consist only of up to four numbers and a flag.
 fn plain_message() -> impl Strategy<Value = Message> {
     (0..8_u8, any::<(u64, u64, u64, u64, bool)>()).prop_map(|(which, (a, b, c, d, mark))| {
-        let (term, last_log_index, last_log_term) = (Term(a), LogIndex(b), Term(c));
+        let term = Term(a);
+        let last_log_index = LogIndex(b);
+        let last_log_term = Term(c);
         match which {
             0 => Message::PreVote(PreVote { term, last_log_index, last_log_term, round: d }),
             1 => Message::PreVoteResponse(PreVoteResponse { term, round: d, vote_granted: mark }),

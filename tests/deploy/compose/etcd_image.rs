@@ -32,7 +32,8 @@ fn etcd_image_runs_the_guides_service_and_its_default_command() -> Result<()> {
         mounts: vec![Mount::writable(directory.path(), text(&service["volumes"][0]["target"]))],
     };
 
-    let (image, network) = (Image::build()?, Network::new()?);
+    let image = Image::build()?;
+    let network = Network::new()?;
     let run = |spec: &ContainerSpec, arguments: &[&str]| {
         // As in Docker, each new container has another address.
         let host = network.add_host("etcd")?;

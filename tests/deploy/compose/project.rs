@@ -198,7 +198,8 @@ impl Project {
     fn mount(&self, volume: &Value) -> Result<Mount> {
         ensure!(volume["type"] == "volume", "{volume} is not a named volume");
         let name = text(&self.config["volumes"][text(&volume["source"])]["name"]);
-        let (source, target) = (self.directory.path().join(name), text(&volume["target"]));
+        let source = self.directory.path().join(name);
+        let target = text(&volume["target"]);
         if !source.exists() {
             fs::create_dir(&source)?;
             // As in Docker, the volume belongs to root unless the image has a directory at its target.

@@ -179,7 +179,8 @@ impl Model {
     }
 
     fn txn(&mut self, txn: &Txn) -> Result<TxnResult, StoreError> {
-        let (before, event_count) = (self.pairs.clone(), self.events.len());
+        let before = self.pairs.clone();
+        let event_count = self.events.len();
         self.run(txn, &before, self.revision().next()).inspect_err(|_| {
             self.pairs = before;
             self.events.truncate(event_count);
@@ -210,7 +211,8 @@ impl Model {
         if lease != LeaseId::NONE && !self.leases.contains(&lease) {
             return Err(StoreError::LeaseNotFound(lease));
         }
-        let (key, previous) = (put.key.clone(), self.pairs.get(&put.key).cloned());
+        let key = put.key.clone();
+        let previous = self.pairs.get(&put.key).cloned();
         let (create_revision, version) =
             previous.as_ref().map_or((revision, 1), |old| (old.create_revision, old.version + 1));
         let pair = KeyValue::new(key, value)

@@ -34,8 +34,10 @@ impl Watcher {
         options: WatchOptions,
         known: Revision,
     ) -> Self {
-        let (id, next) = (dispatcher.watch(keys.clone(), options, None), Some(options.from));
-        let (previous, next) = (options.previous, next.filter(|from| from.0 > 0));
+        let id = dispatcher.watch(keys.clone(), options, None);
+        let next = Some(options.from);
+        let previous = options.previous;
+        let next = next.filter(|from| from.0 > 0);
         Self { id, keys, previous, next, known, delivered: Revision(0), is_created: false, is_denied: false }
     }
 

@@ -92,7 +92,8 @@ impl State {
         if std::mem::replace(&mut end.is_gone, true) {
             return;
         }
-        let (site, other) = (end.site, 1 - side);
+        let site = end.site;
+        let other = 1 - side;
         let incoming = &pipe.flows[other];
         let reset = pipe.dial != Dial::Done || incoming.arrived > incoming.read;
         let is_over = end.is_reset || pipe.ends[other].is_gone;
@@ -154,7 +155,8 @@ impl State {
             return Err(ErrorKind::Interrupted);
         }
         let pipe = self.pipes.get_mut(&name).expect("an open socket has its pipe");
-        let (end, flow) = (&mut pipe.ends[side], &mut pipe.flows[side]);
+        let end = &mut pipe.ends[side];
+        let flow = &mut pipe.flows[side];
         let turn = &self.sites[end.site].turn;
         if end.is_reset {
             return Err(ErrorKind::BrokenPipe);
@@ -192,7 +194,8 @@ impl State {
             return None;
         }
         self.count(SocketFault::SpuriousEvent);
-        let (readable, writable) = (self.rng.chance(700_000), self.rng.chance(700_000));
+        let readable = self.rng.chance(700_000);
+        let writable = self.rng.chance(700_000);
         Some((self.rng.pick(&local), Readiness { readable, writable, ..Readiness::default() }))
     }
 }

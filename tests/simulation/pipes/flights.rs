@@ -129,7 +129,8 @@ impl Pipes {
     ) -> Delivery {
         let state = &mut *self.state();
         let Some(pipe) = state.pipes.get_mut(&name) else { return Delivery::Taken };
-        let (end, flow) = (&mut pipe.ends[to], &mut pipe.flows[1 - to]);
+        let end = &mut pipe.ends[to];
+        let flow = &mut pipe.flows[1 - to];
         if !is_open || flow.is_stalled || !state.sites[end.site].is_on {
             let (held, is_last) = flow.held.unwrap_or((upto, fin));
             flow.held = Some((held.max(upto), is_last || fin));
@@ -185,7 +186,8 @@ impl Pipes {
         let mut freed = Vec::new();
         for (name, pipe) in &mut state.pipes {
             for to in 0..2 {
-                let (from_site, to_site) = (pipe.ends[1 - to].site, pipe.ends[to].site);
+                let from_site = pipe.ends[1 - to].site;
+                let to_site = pipe.ends[to].site;
                 let flow = &mut pipe.flows[1 - to];
                 if !flow.is_stalled
                     && state.sites[to_site].is_on

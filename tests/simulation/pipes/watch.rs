@@ -74,12 +74,15 @@ impl State {
     /// Records the frames that an end's latest write completed.
     pub(super) fn note_frames(&mut self, name: Connection, side: usize) {
         let pipe = self.pipes.get_mut(&name).expect("it has just been written to");
-        let (site, to) = (pipe.ends[side].site, pipe.ends[1 - side].site);
+        let site = pipe.ends[side].site;
+        let to = pipe.ends[1 - side].site;
         if !self.sites[site].is_node {
             return;
         }
-        let (turn, written) = (&self.sites[site].turn, pipe.flows[side].written);
-        let (number, syncs) = (turn.number, turn.syncs());
+        let turn = &self.sites[site].turn;
+        let written = pipe.flows[side].written;
+        let number = turn.number;
+        let syncs = turn.syncs();
         let mut frames = Vec::new();
         let watch = &mut pipe.ends[side].watch;
         while let Some((frame, end)) = watch.next_frame(written, self.plan.is_secured) {
@@ -140,7 +143,10 @@ fn leader_term(payload: &Bytes) -> Option<Term> {
 
 impl FrameTap {
     pub(super) fn new() -> Self {
-        let (blocked_in, late_in, hello, as_leader) = (None, 0, None, VecDeque::new());
+        let blocked_in = None;
+        let late_in = 0;
+        let hello = None;
+        let as_leader = VecDeque::new();
         Self {
             written: BytesMut::new(),
             opened: Default::default(),

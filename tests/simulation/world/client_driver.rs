@@ -93,7 +93,8 @@ impl World {
         if self.is_bytes() {
             return self.dial_line(client, link, address);
         }
-        let (node, site) = (node_at(address), self.site_of(client));
+        let node = node_at(address);
+        let site = self.site_of(client);
         let this = &mut self.clients.all[client];
         this.links.insert(link, ClientLink { node, connection: None });
         let life = this.life;
@@ -180,7 +181,8 @@ impl World {
         if self.plan.clients.has_users {
             request.body = Requester::user(Proof::Certificate(ROOT.into())).wrap(request.body);
         }
-        let (connection, bytes) = (Connection(0), encoded(|out| request.encode(out)));
+        let connection = Connection(0);
+        let bytes = encoded(|out| request.encode(out));
         let input = Input::ClientRequest { connection, bytes };
         self.queue.add(self.now, SimEvent::Arrive { node, process, input, other: 0 });
     }

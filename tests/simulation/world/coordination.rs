@@ -50,7 +50,8 @@ impl World {
                 self.draw_call(client);
             }
         }
-        let (this, requests) = (&mut self.clients.all[client], &mut self.clients.requests);
+        let this = &mut self.clients.all[client];
+        let requests = &mut self.clients.requests;
         if requests.rng.chance(100_000) {
             if this.coordinator.watchers.len() == MAX_WATCHES {
                 this.coordinator.watchers.remove(0).cancel(&mut this.dispatcher);
@@ -67,7 +68,8 @@ impl World {
 
     /// Lets the client take its next step with the lock. Once the cluster is calm, a holder releases it.
     fn use_lock(&mut self, client: usize) {
-        let (this, requests) = (&mut self.clients.all[client], &mut self.clients.requests);
+        let this = &mut self.clients.all[client];
+        let requests = &mut self.clients.requests;
         let is_calm = self.phase == Phase::Calm;
         if let Some(operation) =
             this.coordinator.locker.draw(&mut this.dispatcher, requests, is_calm, &mut self.guarantees)
@@ -79,7 +81,8 @@ impl World {
     /// Passes the news of the client's dispatcher to its locker. Returns whether the dispatcher may have new
     /// actions.
     pub(super) fn advance_locker(&mut self, client: usize) -> bool {
-        let (this, counts) = (&mut self.clients.all[client], &mut self.stats.coordination);
+        let this = &mut self.clients.all[client];
+        let counts = &mut self.stats.coordination;
         this.coordinator.locker.advance(&mut this.dispatcher, self.now, &mut self.guarantees, counts)
     }
 
@@ -112,7 +115,8 @@ impl World {
     pub(super) fn begin_call(&mut self, client: usize, asked: Asked) {
         let number = self.operations.begin(self.now, client, asked.clone());
         self.trace.line(self.now, || format!("client {client} asks {number}: {asked:?}"));
-        let (this, deadline) = (&mut self.clients.all[client], self.now + self.clients.workload.timeout());
+        let this = &mut self.clients.all[client];
+        let deadline = self.now + self.clients.workload.timeout();
         let call = match asked {
             Asked::Write(operation) => this.dispatcher.begin_write(self.now, deadline, operation, None),
             other => this.dispatcher.begin(self.now, deadline, other.body()),
@@ -146,7 +150,8 @@ impl World {
         self.trace.line(self.now, || format!("client {client} ends {number}: {result:?}"));
         self.trace.note(self.now, &[4, client as u64, number as u64, u64::from(result.is_ok())]);
         self.operations.end(self.now, number, result, &self.checker.reference);
-        let (asked, counts) = (&self.operations.record(number).asked, &mut self.stats.coordination);
+        let asked = &self.operations.record(number).asked;
+        let counts = &mut self.stats.coordination;
         coordinator.on_result(began, asked, result, &mut self.guarantees, counts);
         if matches!(asked, Asked::Write(operation) if coordinator.locker.awaits(operation))
             && let Some(next) = coordinator.locker.on_written(&mut this.dispatcher, began, result, counts)
@@ -158,7 +163,8 @@ impl World {
 
     /// Checks what the client's watches have received, and closes those that have ended.
     pub(super) fn consume_watches(&mut self, client: usize) {
-        let (this, reference) = (&mut self.clients.all[client], &self.checker.reference);
+        let this = &mut self.clients.all[client];
+        let reference = &self.checker.reference;
         for mut watcher in std::mem::take(&mut this.coordinator.watchers) {
             let is_open =
                 watcher.consume(&mut this.dispatcher, reference.model(), &mut self.stats.coordination);
@@ -183,8 +189,8 @@ impl World {
     ///
     /// A run writes too little to use up the credit that the library grants, so no watch would fall behind.
     pub(super) fn withhold_credit(&mut self, client: usize, link: LinkId, request: &mut Request) {
-        let (streams, rng) =
-            (&mut self.clients.all[client].coordinator.slow_streams, &mut self.clients.requests.rng);
+        let streams = &mut self.clients.all[client].coordinator.slow_streams;
+        let rng = &mut self.clients.requests.rng;
         let body = match &mut request.body {
             RequestBody::AsUser { body, .. } => body.as_mut(),
             body => body,
@@ -202,7 +208,8 @@ impl World {
 
     /// Grants a little credit to one of the client's slow streams, or plenty once the cluster is calm.
     fn grant_credit(&mut self, client: usize) {
-        let (this, rng) = (&mut self.clients.all[client], &mut self.clients.requests.rng);
+        let this = &mut self.clients.all[client];
+        let rng = &mut self.clients.requests.rng;
         let streams = &mut this.coordinator.slow_streams;
         streams.retain(|(link, _)| this.links.contains_key(link));
         let Some(&(link, watch)) = streams.first() else { return };
@@ -250,7 +257,8 @@ impl World {
 
     /// Checks that a healthy cluster without new requests has ended all leases, calls and watch backlogs.
     pub(super) fn check_coordination_at_rest(&self) {
-        let (model, members) = (self.checker.reference.model(), self.members());
+        let model = self.checker.reference.model();
+        let members = self.members();
         if !model.leases().is_empty() {
             violated!("abandoned leases end", "{:?} still exist", model.leases());
         }

@@ -81,7 +81,8 @@ impl World {
         self.run_until(self.now + self.plan.timing.election_max * 20);
         self.await_repair(node);
 
-        let (kind, before) = (rng.pick(&KINDS), self.quarantines_of(node));
+        let kind = rng.pick(&KINDS);
+        let before = self.quarantines_of(node);
         if self.damage(node, kind, rng) {
             let limit = if kind == Damage::FlippedBit { SCAN_LIMIT } else { COMPARISON_LIMIT };
             if !self.holds_within(limit, |world| world.quarantines_of(node) != before) {

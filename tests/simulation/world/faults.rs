@@ -228,7 +228,8 @@ impl World {
     }
 
     fn lag(&mut self, way: (usize, usize)) {
-        let (until, by) = (self.now + self.how_long(), self.how_long());
+        let until = self.now + self.how_long();
+        let by = self.how_long();
         self.trace.line(self.now, || format!("late by {by:?}: {}>{}", way.0 + 1, way.1 + 1));
         self.network.delay(way, until, by);
     }

@@ -160,7 +160,8 @@ impl World {
         if rng.chance(500_000) {
             machine.raise_boot(self.checker.last_boot(machine.member()), self.plan.disk.segment_bytes);
         }
-        let (has_current_peers, stops_all) = (rng.chance(700_000), rng.chance(500_000));
+        let has_current_peers = rng.chance(700_000);
+        let stops_all = rng.chance(500_000);
         if has_current_peers {
             machine.peers = self.with_addresses(self.members());
         }
@@ -195,7 +196,8 @@ impl World {
             return;
         }
         // The lowest id bootstraps. A member that has a link to it also knows its address.
-        let (first, members) = (self.nodes[0].member(), self.members());
+        let first = self.nodes[0].member();
+        let members = self.members();
         let is_linked = |process: &Process| match &process.engine {
             Engine::Bytes(bytes) => !process.leaving && bytes.node.bus().link(first).is_some(),
             Engine::Messages(_) => false,
@@ -232,7 +234,9 @@ impl World {
     }
 
     fn start_impostor(&mut self, kind: Kind, mut machine: SimNode, start: Start) {
-        let (site, process, member) = (start.site, start.number, machine.member());
+        let site = start.site;
+        let process = start.number;
+        let member = machine.member();
         self.trace
             .line(self.now, || format!("impostor of node {member} ({kind:?}) starts as {}", start.advertise));
         self.trace.speaker(Some((self.now, site)));
@@ -298,7 +302,8 @@ impl World {
         let Some(process) = self.impostors.process(site).filter(|process| process.number == number) else {
             return;
         };
-        let (replica, rng) = (process.replica(), &mut self.streams.faults);
+        let replica = process.replica();
+        let rng = &mut self.streams.faults;
         let pause = rng.duration(Duration::from_millis(20), Duration::from_millis(300));
         self.queue.add(self.now + pause, SimEvent::UseImpostor { site, process: number });
         let leads = replica.leader() == Some(replica.raft().config().member);
@@ -383,9 +388,11 @@ impl World {
     /// Returns whether the cluster must withstand all Raft messages that an impostor sent in a turn.
     fn may_deliver(&self, site: usize, effects: &TurnEffects) -> bool {
         let Impostor { kind, machine } = &self.impostors.running[&site];
-        let (member, process) = (machine.member(), machine.process.as_ref().expect("the process is running"));
+        let member = machine.member();
+        let process = machine.process.as_ref().expect("the process is running");
         // The index in its handshake was at most this one.
-        let (boot, last_index) = (process.boot, process.replica().durable_index());
+        let boot = process.boot;
+        let last_index = process.replica().durable_index();
         let mut sends = effects.sends.iter().map(|sent| &sent.what).chain(&effects.late_sends);
         match kind {
             Kind::Clone => sends.next().is_none_or(|(to, message)| {

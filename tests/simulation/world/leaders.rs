@@ -38,7 +38,9 @@ impl World {
     /// Checks how a turn changed a node's view of its leader.
     pub(super) fn check_leader_of(&mut self, node: usize, before: &LeaderView, effects: &TurnEffects) {
         let raft = self.raft(node);
-        let (term, leader, cause) = (raft.term(), raft.leader(), raft.election_cause());
+        let term = raft.term();
+        let leader = raft.leader();
+        let cause = raft.election_cause();
         if leader == Some(self.nodes[node].member()) {
             let number = self.process_number(node).expect("the process is running");
             self.checker.led_by.insert(term, number);

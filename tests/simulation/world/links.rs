@@ -60,8 +60,8 @@ impl World {
         for (node, peer) in [(one, other), (other, one)] {
             let at = self.now + self.network.latency();
             let there = self.nodes[peer].process.as_ref().expect("the process is running");
-            let (hello, other) =
-                (Hello::of(self.nodes[peer].member(), there.boot, there.replica()), there.number);
+            let hello = Hello::of(self.nodes[peer].member(), there.boot, there.replica());
+            let other = there.number;
             let process = self.process_number(node).expect("the process is running");
             let input = Input::LinkUp { hello, connection };
             self.queue.add(at, SimEvent::Arrive { node, process, input, other });

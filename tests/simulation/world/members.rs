@@ -82,7 +82,8 @@ impl World {
             let request = Request { id: 1, time_left_ms: 500, unresponsive_leader: None, body };
             self.queue.add(self.now, SimEvent::Operator { node: leader, request: request.clone() });
             if self.streams.faults.chance(300_000) {
-                let (node, pause) = (self.streams.faults.index(self.plan.nodes), self.how_long());
+                let node = self.streams.faults.index(self.plan.nodes);
+                let pause = self.how_long();
                 let at = self.now + pause;
                 if at < Instant::ZERO + self.plan.turmoil {
                     self.queue.add(at, SimEvent::Operator { node, request });
@@ -98,7 +99,8 @@ impl World {
         let of = |is_meant: &dyn Fn(&&MemberRecord) -> bool| -> Vec<NodeId> {
             now.records().iter().filter(is_meant).map(|record| record.id).collect()
         };
-        let (all, readers) = (of(&|_| true), of(&|record| record.role == MemberRole::Reader));
+        let all = of(&|_| true);
+        let readers = of(&|record| record.role == MemberRole::Reader);
         let id = rng.pick(&all);
         match rng.weighted(&[30, 10, 10, 20, 5, 25]) {
             0 if !outside.is_empty() => {
@@ -334,7 +336,8 @@ impl World {
             let Some(process) = &self.nodes[node].process else { continue };
             let known = membership(process.replica());
             let can_report_removal = |other: &usize| {
-                let (machine, member) = (&self.nodes[*other], self.nodes[*other].member());
+                let machine = &self.nodes[*other];
+                let member = self.nodes[*other].member();
                 let record = known.configurations.last().and_then(|latest| latest.record(member.id));
                 let removed = machine.process.as_ref().map(|process| process.replica().removed_members());
                 let index = removed.and_then(|removed| removed.get(&self.nodes[node].member()));

@@ -69,7 +69,8 @@ impl World {
 
     fn rename(&mut self, node: usize) {
         self.stop_to_move(node);
-        let (old, address) = (self.advertise(node), self.free_address());
+        let old = self.advertise(node);
+        let address = self.free_address();
         let new = match self.streams.faults.chance(500_000) {
             true => format!("host{}:{}", self.take_number(), node + 1),
             false => address.to_string(),

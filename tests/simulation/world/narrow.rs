@@ -34,7 +34,8 @@ pub(crate) fn run(seed: u64, is_secured: bool) -> Outcome {
     plan.pipes.is_secured = is_secured;
     let mut world = World::new(seed, plan, false);
     world.run_until(Instant::ZERO + SETTLING);
-    let (before, first) = (world.latest_term(), world.operations.records().len());
+    let before = world.latest_term();
+    let first = world.operations.records().len();
     world.run_until(world.now + MEASURED);
     let records = world.operations.records()[first..].iter();
     let puts = records.filter(|record| matches!(record.ending, Ending::Answered { .. })).count();

@@ -181,7 +181,8 @@ impl World {
         if pipes.is_empty() {
             return;
         }
-        let (pipe, to) = (self.streams.faults.pick(&pipes), self.streams.faults.index(2));
+        let pipe = self.streams.faults.pick(&pipes);
+        let to = self.streams.faults.index(2);
         self.network.pipes.set_stalled(pipe, to, true);
         let until = self.now + self.how_long();
         self.queue.add(until, SimEvent::Relief(FaultEnd::Flow(pipe, to)));

@@ -34,7 +34,8 @@ impl World {
         let result = self.nodes[node].start(self.now, start);
         match result {
             Ok(recovered) => {
-                let (boot, entries) = (recovered.boot, recovered.entries.len());
+                let boot = recovered.boot;
+                let entries = recovered.entries.len();
                 self.trace.line(self.now, || {
                     format!(
                         "node {} starts, boot {boot}, {entries} entries, {:?}",
@@ -158,7 +159,8 @@ impl World {
 
     fn take_turn(&mut self, node: usize) {
         self.interrupt_poll(node);
-        let (before, began) = (self.before_turn(node), self.draw_turn_start(node));
+        let before = self.before_turn(node);
+        let began = self.draw_turn_start(node);
         self.trace.speaker(Some((self.now, node)));
         let sync_time = self.sync_time(node) + self.nodes[node].sync_delay.of(1, self.now);
         let was_writing = self.nodes[node].disk.is_writing_log();

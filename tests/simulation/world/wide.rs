@@ -68,7 +68,9 @@ impl Wide {
 
     /// Returns the median latencies over `seeds` runs.
     pub(crate) fn measure(&self, seeds: u64) -> Measurements {
-        let (mut puts, mut killed, mut unresponsive) = (Vec::new(), Vec::new(), Vec::new());
+        let mut puts = Vec::new();
+        let mut killed = Vec::new();
+        let mut unresponsive = Vec::new();
         for seed in 1..=seeds {
             for (how, times) in [(End::Kill, &mut killed), (End::PowerCut, &mut unresponsive)] {
                 let mut world = World::new(seed, self.plan(seed), false);

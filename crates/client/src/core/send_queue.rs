@@ -113,7 +113,8 @@ impl SendQueue {
 
     /// Returns `request` if it may be written now, and otherwise keeps it for [`pop`](Self::pop).
     pub(super) fn push(&mut self, now: Instant, request: Request, payload_bytes: u64) -> Option<Request> {
-        let (class, bytes) = (SizeClass::of(payload_bytes) as usize, payload_bytes + OVERHEAD_BYTES);
+        let class = SizeClass::of(payload_bytes) as usize;
+        let bytes = payload_bytes + OVERHEAD_BYTES;
         if self.classes[class].waiting.is_empty() && self.has_capacity(class) {
             return Some(self.write(now, class, request, bytes));
         }

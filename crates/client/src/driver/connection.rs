@@ -137,7 +137,8 @@ mod tests {
         reads: impl IntoIterator<Item = io::Result<Vec<u8>>>,
         writes: impl IntoIterator<Item = io::Result<usize>>,
     ) -> NodeConnection<ScriptedSocket> {
-        let (reads, writes) = (reads.into_iter().collect(), writes.into_iter().collect());
+        let reads = reads.into_iter().collect();
+        let writes = writes.into_iter().collect();
         NodeConnection::new(Stream::connected(ScriptedSocket { reads, writes, ..ScriptedSocket::default() }))
     }
 
@@ -168,7 +169,8 @@ mod tests {
 
     #[test]
     fn id_of_a_response_is_known_before_the_rest_arrives() {
-        let (body, mut out) = (ResponseBody::Value(None), Writer::with_capacity(64));
+        let body = ResponseBody::Value(None);
+        let mut out = Writer::with_capacity(64);
         let response = Response { id: 300, revision: Revision(1), index: LogIndex(2), term: Term(3), body };
         frame::encode(FrameKind::Response, &mut out, |out| response.encode(out));
         let mut connection = connection([], []);

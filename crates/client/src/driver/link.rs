@@ -310,7 +310,9 @@ mod tests {
 
     /// Dials `addresses`, and returns the first bytes that one of them sends.
     fn first_response(addresses: &[SocketAddr]) -> Vec<u8> {
-        let (mut poll, mut events, clock) = (Poll::new().unwrap(), Events::with_capacity(8), Clock::start());
+        let mut poll = Poll::new().unwrap();
+        let mut events = Events::with_capacity(8);
+        let clock = Clock::start();
         let registry = Arc::new(poll.registry().try_clone().unwrap());
         let mut dialler = Dialler::new(Registration { registry, first_token: Token(0) }, None);
         let mut link = dialler.connect(String::new(), addresses, clock.now()).unwrap();
@@ -356,8 +358,11 @@ mod tests {
 
     #[test]
     fn unresponsive_address_does_not_block_the_next_one() {
-        let (hole, stopped, listener) = (black_hole(), bind(TcpListener::bind), bind(TcpListener::bind));
-        let (stopped, live) = (stopped.local_addr().unwrap(), listener.local_addr().unwrap());
+        let hole = black_hole();
+        let stopped = bind(TcpListener::bind);
+        let listener = bind(TcpListener::bind);
+        let stopped = stopped.local_addr().unwrap();
+        let live = listener.local_addr().unwrap();
         thread::spawn(move || {
             let connected = |stream: io::Result<TcpStream>| {
                 let mut stream = stream.unwrap();

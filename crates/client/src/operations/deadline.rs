@@ -75,7 +75,8 @@ impl Deadline {
         let subscription = Subscription { deadline: self, key };
         let until =
             self.at.map_or(kvstore_core::time::Instant::MAX, |at| client.shared().lock().to_client_clock(at));
-        let (mut work, mut timer) = (pin!(work), pin!(client.sleep_until(until)));
+        let mut work = pin!(work);
+        let mut timer = pin!(client.sleep_until(until));
         poll_fn(|context| {
             if subscription.replace(context.waker().clone()).is_none() {
                 Poll::Ready(Err(Error::Cancelled))

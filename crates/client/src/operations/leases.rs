@@ -87,7 +87,8 @@ impl AsyncClient {
     /// # Errors
     /// The same as [`AsyncClient::grant_lease`].
     pub async fn lease(&self, ttl: Duration) -> Result<AsyncLease, Error> {
-        let (client, sent) = (self.for_coordination(), self.now());
+        let client = self.for_coordination();
+        let sent = self.now();
         let id = client.grant_lease(ttl).await?.value;
         let renewal = self.shared().update(|state| state.driver.dispatcher.keep_lease(id, ttl, sent));
         Ok(AsyncLease { client, id, ttl, renewal, is_ended: false })

@@ -71,7 +71,8 @@ impl AsyncClient {
     /// Any error of a write. [`Error::TimedOut`] if joining the queue took about half of `ttl` or more, and the
     /// lease could not be renewed in time.
     pub async fn try_lock(&self, name: impl AsRef<[u8]>, ttl: Duration) -> Result<Option<AsyncLock>, Error> {
-        let (prefix, until) = (prefix_of(name.as_ref())?, self.now() + self.timeout);
+        let prefix = prefix_of(name.as_ref())?;
+        let until = self.now() + self.timeout;
         let lease = self.lease(ttl).await?;
         let id = lease.id();
         let result = match AsyncLock::join(&self.until(until), lease, prefix, b"").await {
@@ -99,7 +100,8 @@ impl AsyncClient {
         ttl: Duration,
         deadline: &Deadline,
     ) -> Result<AsyncLock, Error> {
-        let (prefix, value) = (prefix_of(name.as_ref())?, value.as_ref());
+        let prefix = prefix_of(name.as_ref())?;
+        let value = value.as_ref();
         let acquire =
             async { AsyncLock::join(self, self.lease(ttl).await?, prefix, value).await?.wait(NEVER).await };
         deadline.limit(self, acquire).await
@@ -118,7 +120,8 @@ impl AsyncClient {
         value: impl AsRef<[u8]>,
         deadline: &Deadline,
     ) -> Result<AsyncLock, Error> {
-        let (prefix, value) = (prefix_of(name.as_ref())?, value.as_ref());
+        let prefix = prefix_of(name.as_ref())?;
+        let value = value.as_ref();
         deadline
             .limit(self, async { AsyncLock::join(self, lease, prefix, value).await?.wait(NEVER).await })
             .await
@@ -166,7 +169,8 @@ impl Queued {
     /// Advances the contender, and returns its standing.
     fn advance(&self, state: &mut State) -> Standing {
         let mut contender = self.contender();
-        let (now, read) = (state.now(), state.take_result(contender.read_id()));
+        let now = state.now();
+        let read = state.take_result(contender.read_id());
         if contender.advance(&mut state.driver.dispatcher, now, read) {
             state.turn();
         }

@@ -43,7 +43,8 @@ impl AsyncClient {
     /// Queries the endpoints, and then the members that their responses list.
     pub(crate) async fn cluster_status(&self) -> Result<Vec<NodeView>, Error> {
         let deadline = self.now() + self.timeout;
-        let (mut responses, mut warnings) = (StatusResults::new(), BTreeMap::new());
+        let mut responses = StatusResults::new();
+        let mut warnings = BTreeMap::new();
         let mut unasked = self.shared().lock().driver.dispatcher.endpoints();
         while !unasked.is_empty() && self.now() < deadline {
             responses.extend(self.ask_for_statuses(unasked, deadline, &mut warnings).await);

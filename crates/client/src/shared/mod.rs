@@ -197,7 +197,8 @@ impl State {
 
     /// Starts revoking a lease. If that fails, the lease is left to expire.
     pub(super) fn revoke_detached(&mut self, id: LeaseId, timeout: Duration) {
-        let (now, revoke) = (self.now(), Operation::RevokeLease { id });
+        let now = self.now();
+        let revoke = Operation::RevokeLease { id };
         let call = self.driver.dispatcher.begin_write(now, now + timeout, revoke, None);
         self.detached.insert(call, timeout);
     }

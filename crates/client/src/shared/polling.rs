@@ -128,7 +128,8 @@ impl Shared {
             is_woken: AtomicBool::new(false),
             is_polling: AtomicBool::new(false),
         });
-        let (waker, mut future) = (task::Waker::from(Arc::clone(&caller)), pin!(future));
+        let waker = task::Waker::from(Arc::clone(&caller));
+        let mut future = pin!(future);
         loop {
             if let task::Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
                 self.leave(&mut self.lock());
@@ -162,7 +163,8 @@ impl Shared {
     /// polling, parks instead, at the index in `parked` that `place` returns.
     fn poll_or_park<'a>(&'a self, mut state: Locked<'a>, place: fn(&Vec<Thread>) -> usize) -> Locked<'a> {
         if !state.poller.is_idle() {
-            let (current, index) = (thread::current(), place(&state.poller.parked));
+            let current = thread::current();
+            let index = place(&state.poller.parked);
             state.poller.parked.insert(index, current.clone());
             drop(state);
             thread::park();
@@ -201,8 +203,8 @@ impl Shared {
         let due = state.next_background_work();
         match &state.poller.background {
             None if due < Instant::MAX => {
-                let (shared, builder) =
-                    (Arc::clone(self), thread::Builder::new().name("kv-client".to_owned()));
+                let shared = Arc::clone(self);
+                let builder = thread::Builder::new().name("kv-client".to_owned());
                 state.poller.background =
                     Some(builder.spawn(move || shared.run_background())?.thread().clone());
             }

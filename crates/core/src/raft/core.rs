@@ -276,7 +276,8 @@ impl Core {
 
     /// Rejects a ReadIndex request because this node is not the leader of the request's term.
     pub(super) fn reject_read(&mut self, from: Member, message: ReadIndex) {
-        let (term, request) = (self.term(), message.request);
+        let term = self.term();
+        let request = message.request;
         let rejection = ReadIndexResponse { term, request, read_index: None };
         self.send_in_term(from, Message::ReadIndexResponse(rejection));
     }

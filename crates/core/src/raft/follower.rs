@@ -303,7 +303,8 @@ impl Follower {
             return;
         }
         core.log.commit_to(message.snapshot.index);
-        let (term, snapshot) = (core.term(), message.snapshot);
+        let term = core.term();
+        let snapshot = message.snapshot;
         let result = InstallResult::Installed;
         let response = InstallSnapshotResponse { term, snapshot, result };
         core.outbox.promise(from, Message::InstallSnapshotResponse(response));

@@ -10,7 +10,9 @@ use super::node::{Raft, Role};
 /// If an invariant is violated, so that the node stops before it can corrupt data.
 pub fn check(raft: &Raft) {
     let log = raft.log();
-    let (applied, committed, last) = (log.applied(), log.committed(), log.last());
+    let applied = log.applied();
+    let committed = log.committed();
+    let last = log.last();
     assert!(applied <= committed, "applied index {applied} exceeds commit index {committed}");
     assert!(committed <= last.index, "commit index {committed} exceeds last index {}", last.index);
     assert!(log.stable() <= last.index, "durable index {} exceeds last index {}", log.stable(), last.index);

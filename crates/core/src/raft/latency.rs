@@ -63,7 +63,8 @@ mod tests {
 
     #[test]
     fn one_slow_write_counts_only_while_it_lasts_and_two_are_typical() {
-        let (mut latency, second) = (WriteLatency::default(), Duration::from_secs(1));
+        let mut latency = WriteLatency::default();
+        let second = Duration::from_secs(1);
         let at = |seconds: u32| Instant::ZERO + second * seconds;
         latency.begin(at(0), LogIndex(2));
         latency.begin(at(1), LogIndex(3));

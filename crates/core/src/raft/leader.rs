@@ -484,7 +484,8 @@ impl Leader {
 
     /// Steps down and fails all pending reads, so that they are retried with the next leader.
     pub(super) fn step_down(self, core: &mut Core, now: Instant) {
-        let (term, cause) = (core.term(), self.step_down_cause(core, now));
+        let term = core.term();
+        let cause = self.step_down_cause(core, now);
         core.timeouts.contact_at = (term == self.term).then(|| self.heard_quorum_at());
         core.events.push(RaftEvent::SteppingDown { from: self.term, to: term, cause });
         for reader in self.rounds.abandon() {

@@ -697,7 +697,8 @@ mod tests {
 
     fn snapshot_at(index: u64, term: u64) -> Snapshot {
         let bootstrap = Configuration::bootstrap(ClusterId(1), 1, [(Member::default(), String::new())]);
-        let (index, term) = (LogIndex(index), Term(term));
+        let index = LogIndex(index);
+        let term = Term(term);
         Snapshot { index, term, timestamp: ClusterTime(7), configuration: bootstrap.unwrap() }
     }
 

@@ -143,7 +143,8 @@ impl Raft {
     /// replicate to it.
     pub fn progress_of(&self, member: Member) -> Option<MemberProgress> {
         let progress = self.leading()?.progress.get(&member)?;
-        let (match_index, heard_at) = (progress.match_index(), progress.seen_at);
+        let match_index = progress.match_index();
+        let heard_at = progress.seen_at;
         Some(MemberProgress {
             match_index,
             heard_at,

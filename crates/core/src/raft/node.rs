@@ -161,7 +161,8 @@ impl Raft {
         match &mut self.role {
             Role::Follower(follower) => follower.forget_leader(&mut self.core),
             Role::Candidate(candidate) => {
-                let (deadline, cause) = (candidate.next_deadline(), candidate.campaign().cause);
+                let deadline = candidate.next_deadline();
+                let cause = candidate.campaign().cause;
                 self.transition(now, Transition::Follower);
                 if let Role::Follower(follower) = &mut self.role {
                     follower.campaign_at(deadline, cause);
@@ -185,7 +186,8 @@ impl Raft {
             }
             Message::Heartbeat(_) => Message::HeartbeatResponse(HeartbeatResponse { term, round: 0 }),
             Message::InstallSnapshot(stale) => {
-                let (snapshot, chunk) = (stale.snapshot, stale.offset);
+                let snapshot = stale.snapshot;
+                let chunk = stale.offset;
                 let result = InstallResult::Received { chunk, offset: 0 };
                 Message::InstallSnapshotResponse(InstallSnapshotResponse { term, snapshot, result })
             }

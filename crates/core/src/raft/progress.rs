@@ -269,7 +269,8 @@ impl Progress {
     }
 
     fn check(&self) {
-        let (matched, next) = (self.match_index, self.next_index);
+        let matched = self.match_index;
+        let next = self.next_index;
         assert!(matched < next, "match index {matched} is not below next index {next}");
         let bytes = self.window.in_flight_bytes();
         assert!(!self.window.is_empty() || bytes == 0, "an empty window has {bytes} bytes in flight");
@@ -299,7 +300,8 @@ mod tests {
 
     #[test]
     fn chunks_widen_the_window_of_a_follower_that_also_receives_entries() {
-        let (config, now) = (Config::new(Default::default(), 1), Instant::ZERO);
+        let config = Config::new(Default::default(), 1);
+        let now = Instant::ZERO;
         let mut progress = Progress::new(&config, LogIndex(1), false, now);
         progress.on_match(LogIndex(1));
         progress.chunk_bytes = progress.window.width();

@@ -57,7 +57,8 @@ impl Tally {
     /// Returns the result so far. Responses from nodes outside `voters` are ignored.
     pub(super) fn result(&self, voters: &Voters) -> VoteResult {
         let count = |response| voters.iter().filter(|voter| self.votes.get(voter) == Some(&response)).count();
-        let (granted, rejected) = (count(true), count(false));
+        let granted = count(true);
+        let rejected = count(false);
         if granted >= voters.majority() {
             VoteResult::Won
         } else if voters.len() - rejected < voters.majority() {

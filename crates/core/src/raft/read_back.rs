@@ -65,7 +65,8 @@ impl Raft {
     /// Returns the indexes from which the caller should read entries from disk: at most one for the state machine
     /// and one for each follower. An index is returned again until [`Raft::on_entries_read`] supplies its entry.
     pub fn wanted_entries(&self) -> impl Iterator<Item = LogIndex> {
-        let (log, enough_bytes) = (&self.core.log, self.core.config.max_append_bytes);
+        let log = &self.core.log;
+        let enough_bytes = self.core.config.max_append_bytes;
         let to_send =
             self.followers().filter_map(move |(_, progress)| progress.wanted_entries(log, enough_bytes));
         log.wanted_to_apply(enough_bytes).into_iter().chain(to_send)
@@ -74,7 +75,8 @@ impl Raft {
     /// Supplies contiguous entries that were read from this node's disk. Ignores entries that are no longer wanted
     /// or no longer in the log, so a read may complete at any time.
     pub fn on_entries_read(&mut self, entries: &[Entry]) {
-        let (log, enough_bytes) = (&mut self.core.log, self.core.config.max_append_bytes);
+        let log = &mut self.core.log;
+        let enough_bytes = self.core.config.max_append_bytes;
         let current = entries.iter().take_while(|entry| log.term_at(entry.index) == Some(entry.term));
         let entries = &entries[..current.count()];
         let Some(first) = entries.first() else { return };

@@ -283,7 +283,8 @@ impl Raft {
     /// Frees entries that are on disk, to keep the log within [`Config::cached_bytes`](super::Config).
     fn evict(&mut self) {
         let is_leader = self.is_leader();
-        let (log, config) = (&mut self.core.log, &self.core.config);
+        let log = &mut self.core.log;
+        let config = &self.core.config;
         log.evict(log.applied(), config.cached_bytes.saturating_add(log.uncommitted_bytes()));
         // A leader keeps its uncommitted entries, because their size decides whether it accepts proposals.
         let upto = if is_leader { log.committed() } else { log.last_index() };

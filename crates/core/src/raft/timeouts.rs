@@ -95,7 +95,8 @@ mod tests {
 
     /// Returns the extension in milliseconds at time `now`, after waits with the given starts and ends.
     fn extension_after(waits: &[(u64, u64)], now: u64) -> u128 {
-        let (config, mut timeouts) = (Config::new(Member::default(), 0), Timeouts::default());
+        let config = Config::new(Member::default(), 0);
+        let mut timeouts = Timeouts::default();
         let at = |ms| Instant::ZERO + Duration::from_millis(ms);
         for (began, ended) in waits {
             timeouts.observe(&config, Member::default(), at(*began), at(*ended));

@@ -114,7 +114,8 @@ impl Leader {
     /// not confirmed after another interval, its process may be paused. The leader then abandons the
     /// transfer, and can try another voter.
     fn resign(&mut self, core: &mut Core, now: Instant) -> Option<Member> {
-        let (timeout, deadline) = (now + core.config.heartbeat, now + core.config.heartbeat * 2);
+        let timeout = now + core.config.heartbeat;
+        let deadline = now + core.config.heartbeat * 2;
         match &mut self.transfer {
             Some(Transfer { stage: TransferStage::Confirmed, .. }) => {}
             Some(transfer) => {

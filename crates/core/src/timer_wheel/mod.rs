@@ -268,7 +268,9 @@ impl<T> TimerWheel<T> {
 
     fn unlink(&mut self, slot: u32) {
         let timer = &self.timers[slot as usize];
-        let (list, previous, next) = (timer.list, timer.previous, timer.next);
+        let list = timer.list;
+        let previous = timer.previous;
+        let next = timer.next;
         match previous {
             Some(previous) => self.timer_mut(previous).next = next,
             None => self.heads[list] = next,
@@ -314,7 +316,8 @@ fn shift(level: usize) -> u32 {
 /// Returns a bitmap of the slots of `level` that the wheel reached while advancing from tick `before` to tick
 /// `now`, or all slots if the level wrapped around.
 fn slots_passed(level: usize, before: u64, now: u64) -> u64 {
-    let (before, now) = (before >> shift(level), now >> shift(level));
+    let before = before >> shift(level);
+    let now = now >> shift(level);
     if before >> LEVEL_BITS != now >> LEVEL_BITS {
         return u64::MAX;
     }

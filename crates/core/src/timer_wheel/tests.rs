@@ -285,7 +285,8 @@ impl Pair {
     fn apply(&mut self, step: Step) {
         match step {
             Step::Insert { deadline } => {
-                let (deadline, name) = (deadline.from(self.model.now), self.keys.len());
+                let deadline = deadline.from(self.model.now);
+                let name = self.keys.len();
                 self.keys.push(self.wheel.insert(deadline, name));
                 self.model.insert(deadline, name);
             }
@@ -331,7 +332,8 @@ impl Pair {
     fn compare(&self) {
         self.wheel.check();
         assert_eq!(self.wheel.len(), self.model.set.len());
-        let (wake, first) = (self.wheel.next_wake(), self.model.first());
+        let wake = self.wheel.next_wake();
+        let first = self.model.first();
         assert_eq!(wake.is_some(), first.is_some(), "there is a wake time if and only if a timer is pending");
         assert!(wake <= first, "wake at {wake:?}, but the first timer is due at {first:?}");
         if first.is_some_and(|first| first.as_millis() >> 6 == self.model.now.as_millis() >> 6) {

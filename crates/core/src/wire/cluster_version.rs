@@ -103,7 +103,9 @@ pub struct ClusterVersionError {
 }
 
 fn hint(cluster_version: u32, VersionRange { lowest, highest }: VersionRange) -> String {
-    let (cluster_version, lowest, highest) = (Release(cluster_version), Release(lowest), Release(highest));
+    let cluster_version = Release(cluster_version);
+    let lowest = Release(lowest);
+    let highest = Release(highest);
     match cluster_version.0 > highest.0 {
         true => {
             format!("but this build supports at most {highest}: install kvstore {cluster_version} or later")

@@ -319,7 +319,8 @@ impl Field for Configuration {
     /// Decodes a configuration. Fails if its cluster version is too new for this build, because the remaining
     /// fields may have an unknown format.
     fn take(bytes: &mut Reader, _: &'static str) -> Result<Self, DecodeError> {
-        let (cluster, cluster_version) = (take(bytes, "cluster")?, bytes.u32()?);
+        let cluster = take(bytes, "cluster")?;
+        let cluster_version = bytes.u32()?;
         if cluster_version > VersionRange::SUPPORTED.highest {
             return Err(ClusterVersionError { cluster_version, versions: VersionRange::SUPPORTED }.into());
         }
@@ -496,7 +497,8 @@ impl Entry {
     /// Decodes an entry that must fill all of `encoded`.
     pub fn decode(encoded: Bytes) -> Result<Self, DecodeError> {
         let mut bytes = Reader::new(encoded.clone());
-        let (index, term) = (LogIndex(bytes.u64()?), Term(bytes.u64()?));
+        let index = LogIndex(bytes.u64()?);
+        let term = Term(bytes.u64()?);
         let timestamp = ClusterTime(bytes.u64()?);
         let payload = match bytes.u8()? {
             0 => Payload::NoOp { leader: NodeId(bytes.u64()?) },

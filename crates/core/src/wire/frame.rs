@@ -203,7 +203,8 @@ mod tests {
     }
 
     fn decode_all(pieces: &[&[u8]]) -> Result<Vec<Frame>, FrameError> {
-        let (mut received, mut frames) = (BytesMut::new(), Vec::new());
+        let mut received = BytesMut::new();
+        let mut frames = Vec::new();
         for piece in pieces {
             received.extend_from_slice(piece);
             while let Some(frame) = cut(&mut received, 16)? {

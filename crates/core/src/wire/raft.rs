@@ -323,7 +323,8 @@ impl AppendEntries {
     /// exceed the leader's term.
     #[must_use]
     pub fn is_contiguous(&self) -> bool {
-        let (mut index, mut term) = (self.prev_log_index.0, self.prev_log_term);
+        let mut index = self.prev_log_index.0;
+        let mut term = self.prev_log_term;
         self.entries.iter().all(|entry| {
             let follows = index.checked_add(1) == Some(entry.index.0) && entry.term >= term;
             (index, term) = (entry.index.0, entry.term);

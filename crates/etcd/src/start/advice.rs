@@ -163,7 +163,8 @@ impl Advice {
         if !cluster.may_serve() {
             return force_advice(cluster);
         }
-        let (name, urls) = (&self.name, Vec::from_iter(self.peer_urls.iter().map(Url::to_string)));
+        let name = &self.name;
+        let urls = Vec::from_iter(self.peer_urls.iter().map(Url::to_string));
         let mut commands = vec![self.move_aside.clone()];
         let record = self.peer_urls.iter().find_map(|url| cluster.newest.record_at(&url.address()));
         commands.extend(record.map(|record| format!("etcdctl member remove {:x}", record.id.0)));

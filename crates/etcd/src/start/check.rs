@@ -34,7 +34,9 @@ pub fn check_conversion(settings: &Settings, snapshot: &Path) -> Result<()> {
         Err(error) => checks.push(("snapshot", Err(error))),
         Ok(database) => {
             let state = &database.state;
-            let (keys, leases, revision) = (state.key_count(), state.leases().len(), state.revision());
+            let keys = state.key_count();
+            let leases = state.leases().len();
+            let revision = state.revision();
             checks.push(("snapshot", Ok(format!("{keys} keys and {leases} leases at revision {revision}"))));
             checks.extend(etcd_files::check_data(
                 settings,

@@ -485,7 +485,8 @@ fn check_layout(data_dir: &Path, member: &Path) -> Result<()> {
         let mut files = fs::read_dir(folder).into_iter().flatten().flatten();
         if files.any(|file| is_node_file_name(&file.file_name().to_string_lossy())) {
             let make_way = if store.exists() { format!("`{}`, ", move_aside(&store)) } else { String::new() };
-            let (folder, store) = (quoted(folder), quoted(store));
+            let folder = quoted(folder);
+            let store = quoted(store);
             bail!(
                 "{folder} has the files of a kvstore node, but kv_etcd keeps those in {store}. To serve them, run \
                  {make_way}`mkdir -p {store}` and `find {folder} -maxdepth 1 -type f -exec mv {{}} {store} ';'`"

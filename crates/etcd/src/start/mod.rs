@@ -100,7 +100,8 @@ impl Start<'_> {
         if !self.settings.force_new_cluster {
             self.directory.remove(Marker::Forced)?;
         }
-        let (mut peers, mut plan) = (self.listed_peers(), None);
+        let mut peers = self.listed_peers();
+        let mut plan = None;
         if report.configuration.is_none() && defect.is_none() {
             match self.directory.joined_peers()? {
                 Some(joined) => peers.extend(joined),

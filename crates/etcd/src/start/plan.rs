@@ -112,7 +112,8 @@ impl Start<'_> {
 
     /// Plans a cluster with etcd's data, ids and members. `--initial-cluster` often lacks members that were added later.
     fn plan_import(&self, EtcdFiles { log, database, needed_bytes }: EtcdFiles) -> Plan {
-        let (is_restored, state) = (log.is_restored(), database.state);
+        let is_restored = log.is_restored();
+        let state = database.state;
         let EtcdLog { cluster, mut local, mut members, mut term, positions, .. } = log;
         let mut revision = state.revision();
         let source = match is_restored {
@@ -217,8 +218,8 @@ impl Plan {
 
     pub(super) fn proposal(&self, sender: Member) -> Proposal {
         let (ids, addresses) = self.members.iter().map(|record| (record.id, record.address.clone())).unzip();
-        let (created_ms, summary) =
-            (self.lineage.created_ms, self.data.as_ref().map(|data| data.summary.clone()));
+        let created_ms = self.lineage.created_ms;
+        let summary = self.data.as_ref().map(|data| data.summary.clone());
         Proposal { sender, ids, addresses, source: self.source.clone(), term: self.term, created_ms, summary }
     }
 
@@ -233,7 +234,8 @@ impl Plan {
 
     /// Returns the configuration and the term with which this member would import its data, if they are valid.
     fn first_log(&self, proposals: &[Proposal]) -> Option<(Configuration, Term)> {
-        let (data, mut members) = (self.data.as_ref()?, self.members.clone());
+        let data = self.data.as_ref()?;
+        let mut members = self.members.clone();
         let version = VersionRange::SUPPORTED.highest;
         for (record, proposal) in members.iter_mut().zip(proposals) {
             (record.directory, record.cluster_version) = (Some(proposal.sender.incarnation), version);
@@ -281,7 +283,8 @@ impl Plan {
             );
         }
         let ours = self.proposal(local.report.note.sender);
-        let (mut proposals, mut missing) = (vec![ours.clone()], Vec::new());
+        let mut proposals = vec![ours.clone()];
+        let mut missing = Vec::new();
         for address in self.peers() {
             let report = survey.reports.iter().find(|other| other.address == address);
             let Some(theirs) = report.and_then(|other| other.note.proposal.clone()) else {

@@ -11,7 +11,8 @@ const LOG_PERIOD: Duration = Duration::from_secs(1);
 /// Runs `work` and returns its result. Logs `step` at the start, and then once per second with the I/O done so far.
 pub(super) fn with_progress<T>(step: &str, work: impl FnOnce() -> T) -> T {
     log::info!("{step}");
-    let (began, before) = (Instant::now(), transferred_bytes());
+    let began = Instant::now();
+    let before = transferred_bytes();
     thread::scope(|scope| {
         // Dropping the sender ends the thread.
         let (_sender, done) = mpsc::channel::<()>();

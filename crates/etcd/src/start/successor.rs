@@ -32,7 +32,8 @@ impl Start<'_> {
             ..MemberRecord::invited(report.note.sender.id, MemberRole::Voter, report.address.clone())
         };
         // Neither a copy at another address nor a flag that was only left set may replace a cluster that still serves.
-        let (is_in_place, is_repeated) = (report.has_member(report), self.directory.has(Marker::Forced));
+        let is_in_place = report.has_member(report);
+        let is_repeated = self.directory.has(Marker::Forced);
         let source = if is_in_place && !is_repeated { Source::Succession } else { Source::Imported };
         let others = report.member_addresses().filter(|address| *address != report.address);
         let mut lineage = Lineage::new(source, others.map(str::to_owned).collect());

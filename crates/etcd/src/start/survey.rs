@@ -153,7 +153,9 @@ fn exchange(
     request: &SurveyRequest,
     tls: Option<&Credential>,
 ) -> Result<SurveyResponse> {
-    let (mut poll, mut events, began) = (Poll::new()?, Events::with_capacity(1), Instant::now());
+    let mut poll = Poll::new()?;
+    let mut events = Events::with_capacity(1);
+    let began = Instant::now();
     let mut stream = Stream::dialled(TcpSocket::connect(poll.registry(), Token(0), target)?);
     if let Some(tls) = tls {
         stream.secure(tls.dial(address)?)?;

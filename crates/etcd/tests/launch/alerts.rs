@@ -80,7 +80,8 @@ struct Prometheus {
 
 impl Prometheus {
     fn start(members: &[Member]) -> Result<Self> {
-        let (directory, port) = (TempDir::new()?, free_ports(1)?.remove(0));
+        let directory = TempDir::new()?;
+        let port = free_ports(1)?.remove(0);
         let targets = Vec::from_iter(members.iter().map(instance));
         let rules = ALERTS.map(|(name, condition)| json!({ "alert": name, "expr": condition, "for": "1s" }));
         // JSON is also YAML.

@@ -41,7 +41,8 @@ fn flush(member: &Member) -> Result<()> {
 /// Changes one byte of [`VALUE`] in the database of a stopped member.
 fn damage(member: &Member) -> Result<()> {
     let path = file(member, "snap/db");
-    let (bytes, database) = (fs::read(&path)?, fs::File::options().write(true).open(&path)?);
+    let bytes = fs::read(&path)?;
+    let database = fs::File::options().write(true).open(&path)?;
     let windows = (0..1 << 20).zip(bytes.windows(VALUE.len()));
     let offsets = Vec::from_iter(windows.filter(|(_, found)| *found == VALUE.as_bytes()));
     assert!(!offsets.is_empty());
@@ -239,7 +240,8 @@ fn killed_lone_member_converts_if_its_last_entries_have_changed_nothing() -> Res
 #[test]
 fn running_etcd_a_missing_log_and_an_outdated_database_are_rejected() -> Result<()> {
     let mut members = etcd_with(1, &["--wal-dir=elsewhere"])?;
-    let (data, database) = (members[0].data_dir().display().to_string(), file(&members[0], "snap/db"));
+    let data = members[0].data_dir().display().to_string();
+    let database = file(&members[0], "snap/db");
     let mut other = Member::new("other")?;
     fails_with(other.add_options(&["--data-dir", &data]), "etcd is still using")?;
     stop_etcd(&mut members)?;
@@ -301,7 +303,8 @@ fn directories_that_etcd_3_4_has_restored_convert_with_or_without_a_run_of_etcd(
 fn members_come_from_the_snap_file_and_the_changes_that_etcd_has_accepted() -> Result<()> {
     for snapshots in ["--snapshot-count=1", "--snapshot-count=10000"] {
         let mut members = etcd_with(2, &[snapshots, "--strict-reconfig-check=false"])?;
-        let (id, taken) = (format!("{:x}", members[1].id()?), members[0].peer_url());
+        let id = format!("{:x}", members[1].id()?);
+        let taken = members[0].peer_url();
         let moved = members[1].peer_url().replace("127.0.0.1", "localhost");
         members[0].etcdctl(&["member", "update", &id, "--peer-urls", &moved])?;
         // etcd logs these two changes before it rejects them.
@@ -320,7 +323,8 @@ fn members_come_from_the_snap_file_and_the_changes_that_etcd_has_accepted() -> R
 #[test]
 fn check_finds_the_obstacles_while_etcd_serves_and_changes_nothing() -> Result<()> {
     let members = etcd_with(2, &[])?;
-    let (member, snapshot) = (&members[0], save(&members[0], "snapshot")?);
+    let member = &members[0];
+    let snapshot = save(&members[0], "snapshot")?;
     let (is_passed, table) = check(member, &snapshot, &[])?;
     let other = members[1].peer_port.number().to_string();
     assert!(is_passed && table.contains(&other) && table.contains("s after etcd has stopped"), "{table}");
@@ -383,7 +387,8 @@ fn v2_keys_are_dropped_only_once_the_v2_api_is_off() -> Result<()> {
 #[test]
 fn clean_stop_of_etcd_3_4_does_not_excuse_an_outdated_database() -> Result<()> {
     testkit::require_program("/usr/bin/etcd");
-    let (mut member, mut databases) = (Member::new("m0")?, Vec::new());
+    let mut member = Member::new("m0")?;
+    let mut databases = Vec::new();
     member.program = "/usr/bin/etcd".into();
     for value in ["outdated", VALUE] {
         member.start()?;

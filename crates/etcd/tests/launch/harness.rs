@@ -105,7 +105,8 @@ impl Member {
 
     /// Returns the command that [`spawn`](Self::spawn) runs.
     pub(crate) fn command(&self) -> Command {
-        let (client, peer) = (self.client_url(), self.peer_url());
+        let client = self.client_url();
+        let peer = self.peer_url();
         let mut command = Command::new(&self.program);
         command.args(["--name", &self.name, "--data-dir"]).arg(self.data_dir());
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);

@@ -146,7 +146,8 @@ fn forward_slowly(port: &Port, target: u16) -> io::Result<()> {
 /// Each way takes more than twice the longest election timeout.
 #[test]
 fn large_value_on_a_slow_link_causes_no_election() -> Result<()> {
-    let (mut members, ports) = ([Member::new("m0")?, Member::new("m1")?], free_ports(2)?);
+    let mut members = [Member::new("m0")?, Member::new("m1")?];
+    let ports = free_ports(2)?;
     let url = |index: usize| format!("http://127.0.0.1:{}", ports[index].number());
     for (index, member) in members.iter_mut().enumerate() {
         forward_slowly(&ports[index], member.peer_port.number())?;

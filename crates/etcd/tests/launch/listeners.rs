@@ -24,7 +24,9 @@ fn is_served(url: &str, tls: Option<&TlsFiles>) -> bool {
 
 #[test]
 fn each_port_serves_exactly_the_schemes_of_its_urls() -> Result<()> {
-    let (ca, mut member, ports) = (Ca::new()?, Member::new("m")?, free_ports(4)?);
+    let ca = Ca::new()?;
+    let mut member = Member::new("m")?;
+    let ports = free_ports(4)?;
     let [secure, plain, both, json] =
         [0, 1, 2, 3].map(|index| format!("127.0.0.1:{}", ports[index].number()));
     ca.secure_clients(&mut member)?;
@@ -50,8 +52,11 @@ fn each_port_serves_exactly_the_schemes_of_its_urls() -> Result<()> {
 
 #[test]
 fn https_metrics_url_requires_a_certificate_and_serves_no_calls() -> Result<()> {
-    let (ca, mut member, port) = (Ca::new()?, Member::new("m")?, free_ports(1)?.remove(0));
-    let (url, certificate) = (format!("https://127.0.0.1:{}", port.number()), ca.issue("prometheus", &[])?);
+    let ca = Ca::new()?;
+    let mut member = Member::new("m")?;
+    let port = free_ports(1)?.remove(0);
+    let url = format!("https://127.0.0.1:{}", port.number());
+    let certificate = ca.issue("prometheus", &[])?;
     ca.secure_clients(&mut member)?;
     member.add_options(&["--listen-metrics-urls", &url]).start()?;
     assert!(curl(&format!("{url}/metrics"), &["--cert", &certificate])?.contains("etcd_server_has_leader 1"));
@@ -135,7 +140,8 @@ fn unix_socket_replaces_neither_a_file_nor_a_socket_in_use() -> Result<()> {
 
 #[test]
 fn stopping_member_leaves_the_unix_socket_of_its_successor() -> Result<()> {
-    let (mut first, mut successor) = (Member::new("first")?, Member::new("successor")?);
+    let mut first = Member::new("first")?;
+    let mut successor = Member::new("successor")?;
     let socket = first.directory.path().join("socket").display().to_string();
     let options = ["--listen-client-urls", &format!("unix://{socket}")];
     first.add_options(&options).start()?;
@@ -150,7 +156,8 @@ fn stopping_member_leaves_the_unix_socket_of_its_successor() -> Result<()> {
 
 #[test]
 fn allowed_hostname_rejects_other_certificates_of_the_same_ca() -> Result<()> {
-    let (ca, mut member) = (Ca::new()?, Member::new("m")?);
+    let ca = Ca::new()?;
+    let mut member = Member::new("m")?;
     ca.secure_clients(&mut member)?;
     member.add_options(&["--client-cert-allowed-hostname", "api.example"]).start()?;
     let url = member.client_url();

@@ -83,15 +83,18 @@ fn change_peer_port(member: &mut Member, port: Port) {
 fn each_member_reports_itself_and_lists_all_even_without_a_leader() -> Result<()> {
     let mut members = running(3)?;
     for member in &members {
-        let (id, name) = (member.id()?, member.name.clone());
-        let (peer_urls, client_urls) = (vec![member.peer_url()], vec![member.client_url()]);
+        let id = member.id()?;
+        let name = member.name.clone();
+        let peer_urls = vec![member.peer_url()];
+        let client_urls = vec![member.client_url()];
         assert_eq!(
             listed(&members[0], id)?,
             api::Member { id, name, peer_urls, client_urls, is_learner: false }
         );
         assert_eq!(call(member, &HashKvRequest::default())?.header.context("no header")?.member_id, id);
     }
-    let (all, first) = (list(&members[0])?, leader(&members)?);
+    let all = list(&members[0])?;
+    let first = leader(&members)?;
     members.iter_mut().try_for_each(Member::kill)?;
     let alone = &mut members[first];
     alone.spawn()?;
@@ -104,7 +107,8 @@ fn each_member_reports_itself_and_lists_all_even_without_a_leader() -> Result<()
 
 #[test]
 fn learner_is_added_started_and_promoted() -> Result<()> {
-    let (members, mut new) = (running(1)?, Member::new("new")?);
+    let members = running(1)?;
+    let mut new = Member::new("new")?;
     let first = &members[0];
     let id = add(first, &new.peer_url(), true)?;
     let unstarted =
@@ -179,7 +183,8 @@ fn leader_and_follower_remove_themselves_and_exit() -> Result<()> {
 /// Some launchers set an election timeout that is as long as etcdctl's deadline. Here it exceeds the call's.
 #[test]
 fn removal_of_the_leader_does_not_wait_for_an_election_timeout() -> Result<()> {
-    let (members, mut new) = (running(1)?, Member::new("new")?);
+    let members = running(1)?;
+    let mut new = Member::new("new")?;
     let id = add(&members[0], &new.peer_url(), true)?;
     joining(&mut new, &members)
         .add_options(&["--election-timeout=40000", "--heartbeat-interval=20"])
@@ -219,7 +224,8 @@ fn removal_that_timed_out_does_not_complete_when_a_dead_member_is_removed() -> R
     start_all(&mut members)?;
     let first = leader(&members)?;
     members.swap(0, first);
-    let (healthy, dead) = (members[1].id()?, members[2].id()?);
+    let healthy = members[1].id()?;
+    let dead = members[2].id()?;
     // The leader counts a frozen member as responsive for one election timeout, and so accepts the removal.
     members[2].signal(Signal::STOP)?;
     members[0]
@@ -236,7 +242,8 @@ fn removal_that_timed_out_does_not_complete_when_a_dead_member_is_removed() -> R
 #[test]
 fn new_member_serves_and_votes_before_a_dead_one_is_removed() -> Result<()> {
     for is_learner in [false, true] {
-        let (mut members, mut new) = (running(3)?, Member::new("new")?);
+        let mut members = running(3)?;
+        let mut new = Member::new("new")?;
         members[2].kill()?;
         let id = add(&members[0], &new.peer_url(), is_learner)?;
         joining(&mut new, &members).start()?;
@@ -252,7 +259,8 @@ fn new_member_serves_and_votes_before_a_dead_one_is_removed() -> Result<()> {
 /// A member that was started without `--initial-advertise-peer-urls` is listed at localhost.
 #[test]
 fn only_member_corrects_its_url_and_grows_without_a_restart() -> Result<()> {
-    let (mut members, mut new) = ([Member::new("first")?], Member::new("new")?);
+    let mut members = [Member::new("first")?];
+    let mut new = Member::new("new")?;
     members[0].add_options(&["--initial-advertise-peer-urls", UNUSED_URL, "--initial-cluster="]).start()?;
     update(&members[0], members[0].id()?, &members[0].peer_url())?;
     add(&members[0], &new.peer_url(), false)?;
@@ -276,7 +284,8 @@ fn update_survives_a_typo_and_restarts_where_every_vote_is_needed() -> Result<()
         (vec![UNUSED_URL.into()], vec![members[1].client_url()])
     );
 
-    let (old_url, port) = (members[1].peer_url(), free_ports(1)?.remove(0));
+    let old_url = members[1].peer_url();
+    let port = free_ports(1)?.remove(0);
     update(&members[0], id, &format!("http://127.0.0.1:{}", port.number()))?;
     members[1].kill()?;
     change_peer_port(&mut members[1], port);

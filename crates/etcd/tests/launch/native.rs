@@ -235,7 +235,8 @@ fn native_client_has_only_the_permissions_of_its_login() -> Result<()> {
 
 #[test]
 fn client_url_serves_no_peer_and_metrics_url_serves_no_client() -> Result<()> {
-    let (mut member, metrics) = (Member::new("m")?, free_ports(1)?.remove(0));
+    let mut member = Member::new("m")?;
+    let metrics = free_ports(1)?.remove(0);
     member
         .add_options(&["--listen-metrics-urls", &format!("http://127.0.0.1:{}", metrics.number())])
         .start()?;

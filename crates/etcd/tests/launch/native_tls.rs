@@ -67,7 +67,9 @@ fn serves_peer(stream: &mut (impl Read + Write)) -> bool {
 
 #[test]
 fn each_listener_serves_only_its_role_and_its_ca() -> Result<()> {
-    let (clients, peers, mut member) = (Ca::new()?, Ca::new()?, Member::new("m")?);
+    let clients = Ca::new()?;
+    let peers = Ca::new()?;
+    let mut member = Member::new("m")?;
     let metrics = free_ports(1)?.remove(0);
     clients.secure_clients(&mut member)?;
     peers.secure_peers(&mut member)?;
@@ -106,8 +108,10 @@ fn certificates_and_logins_give_the_same_permissions_as_in_etcds_api() -> Result
     start_all(&mut members)?;
     add_user(&members[0], "app")?;
     let follower = &members[(leader(&members)? + 1) % 3];
-    let (url, ca_file) = (follower.client_url(), ca.path());
-    let (app, nobody) = (ca.issue("app", &[])?, ca.issue("nobody", &[])?);
+    let url = follower.client_url();
+    let ca_file = ca.path();
+    let app = ca.issue("app", &[])?;
+    let nobody = ca.issue("nobody", &[])?;
 
     let put = |file: &str, arguments: &[&str]| {
         let mut command = Command::new(testkit::binary("kv_client"));
@@ -129,7 +133,8 @@ fn certificates_and_logins_give_the_same_permissions_as_in_etcds_api() -> Result
 
     let gateway =
         Gateway::start(&["--endpoints", &url, "--cacert", &ca_file, "--cert", &app, "--key", &app])?;
-    let (mut client, put) = (gateway.client()?, PutRequest { key: "app/key".into(), ..Default::default() });
+    let mut client = gateway.client()?;
+    let put = PutRequest { key: "app/key".into(), ..Default::default() };
     assert!(client.call(&put).is_err(), "a caller must not get the permissions of its gateway");
     let token = client.call(&AuthenticateRequest { name: "app".into(), password: PASSWORD.into() })?.token;
     client.call_with(&put, &[("token", &token)])?;
@@ -138,7 +143,8 @@ fn certificates_and_logins_give_the_same_permissions_as_in_etcds_api() -> Result
 
 #[test]
 fn certificate_names_no_user_without_client_cert_auth() -> Result<()> {
-    let (ca, mut member) = (Ca::new()?, Member::new("m")?);
+    let ca = Ca::new()?;
+    let mut member = Member::new("m")?;
     ca.secure_clients(&mut member)?;
     member.options.retain(|option| option != "--client-cert-auth");
     set_root_password(&mut member)?;
@@ -151,8 +157,11 @@ fn certificate_names_no_user_without_client_cert_auth() -> Result<()> {
 
 #[test]
 fn revocation_and_the_removal_of_a_ca_close_open_connections() -> Result<()> {
-    let (ca, retired, mut member) = (Ca::new()?, Ca::new()?, Member::new("m")?);
-    let (list, cas) = (ca.path() + ".crl", ca.path() + ".all");
+    let ca = Ca::new()?;
+    let retired = Ca::new()?;
+    let mut member = Member::new("m")?;
+    let list = ca.path() + ".crl";
+    let cas = ca.path() + ".all";
     fs::write(&list, revocation_list(None)?)?;
     fs::write(&cas, fs::read_to_string(ca.path())? + &fs::read_to_string(retired.path())?)?;
     ca.secure_clients(&mut member)?;
@@ -165,7 +174,8 @@ fn revocation_and_the_removal_of_a_ca_close_open_connections() -> Result<()> {
         (retired.issue("retired", &[])?, &cas, fs::read_to_string(ca.path())?),
     ] {
         let credential = credential(&ca, Some(&file))?;
-        let (mut client, mut browser) = (dial(port, &credential)?, dial(port, &credential)?);
+        let mut client = dial(port, &credential)?;
+        let mut browser = dial(port, &credential)?;
         assert!(serves_client(&mut client));
         let status = exchange(&mut browser, b"GET /events HTTP/1.1\r\nHost: localhost\r\n\r\n")?;
         assert_eq!(&status, b"HTTP/1.1 200");

@@ -20,7 +20,8 @@ pub(crate) fn send(stream: &mut TcpStream, kind: FrameKind, payload: impl FnOnce
 
 pub(crate) fn receive(stream: &mut TcpStream) -> Result<Frame> {
     stream.set_read_timeout(Some(TIMEOUT))?;
-    let (mut input, mut chunk) = (BytesMut::new(), [0; 4096]);
+    let mut input = BytesMut::new();
+    let mut chunk = [0; 4096];
     loop {
         if let Some(frame) = frame::cut(&mut input, 1 << 20)? {
             return Ok(frame);

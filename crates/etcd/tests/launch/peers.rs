@@ -277,7 +277,8 @@ fn auto_tls_replicates_and_rejects_plain_text() -> Result<()> {
 
 #[test]
 fn members_without_a_ca_file_verify_each_other_with_the_cas_of_the_system() -> Result<()> {
-    let (ca, other_ca) = (Ca::new()?, Ca::new()?);
+    let ca = Ca::new()?;
+    let other_ca = Ca::new()?;
     let mut members = new_cluster(2, |member| {
         present(member, &ca.issue("peer", &["127.0.0.1"])?);
         member.peer_scheme = "https";
@@ -321,7 +322,8 @@ fn member_dials_with_its_client_certificate_and_within_its_tls_versions() -> Res
 /// The attacker has the member's address, and even its data directory.
 #[test]
 fn member_with_a_wrong_certificate_gets_no_link_in_either_direction() -> Result<()> {
-    let (ca, other_ca) = (Ca::new()?, Ca::new()?);
+    let ca = Ca::new()?;
+    let other_ca = Ca::new()?;
     let mut members = new_cluster(3, |member| ca.secure_peers(member))?;
     for member in &mut members[..2] {
         member.add_options(&["--peer-cert-allowed-cn=other,peer"]);
@@ -355,7 +357,8 @@ fn member_with_a_wrong_certificate_gets_no_link_in_either_direction() -> Result<
 
 /// Returns a revocation list for the certificate in `file`, or an empty one. Members do not check its signature.
 pub(crate) fn revocation_list(file: Option<&str>) -> Result<String> {
-    let (this_update, next_update) = (rcgen::date_time_ymd(2020, 1, 1), rcgen::date_time_ymd(2090, 1, 1));
+    let this_update = rcgen::date_time_ymd(2020, 1, 1);
+    let next_update = rcgen::date_time_ymd(2090, 1, 1);
     let mut revoked_certs = Vec::new();
     if let Some(file) = file {
         let (_, pem) = x509_parser::pem::parse_x509_pem(&fs::read(file)?)?;
@@ -381,7 +384,8 @@ pub(crate) fn revocation_list(file: Option<&str>) -> Result<String> {
 #[test]
 fn revocation_closes_links_and_a_renewed_certificate_restores_them() -> Result<()> {
     let ca = Ca::new()?;
-    let (stolen, list) = (ca.issue("peer", &["127.0.0.1"])?, ca.path() + ".crl");
+    let stolen = ca.issue("peer", &["127.0.0.1"])?;
+    let list = ca.path() + ".crl";
     fs::write(&list, revocation_list(None)?)?;
     let mut members = new_cluster(3, |member| ca.secure_peers(member))?;
     for member in &mut members[..2] {

@@ -86,7 +86,8 @@ fn serves_on_the_default_port_as_pid_1_under_the_name_etcd_without_arguments() -
 
 #[test]
 fn waiting_member_serves_probes_but_holds_grpc_and_systemd_until_it_is_ready() -> Result<()> {
-    let (mut members, metrics) = (new_cluster(2, |_| Ok(()))?, free_ports(1)?.remove(0));
+    let mut members = new_cluster(2, |_| Ok(()))?;
+    let metrics = free_ports(1)?.remove(0);
     let first = &mut members[0];
     let socket = first.directory.path().join("notify");
     let systemd = UnixDatagram::bind(&socket)?;
@@ -226,7 +227,8 @@ fn wildcard_address_includes_ipv6_if_the_system_has_it() -> Result<()> {
 #[cfg(target_os = "linux")]
 #[test]
 fn lone_member_with_a_flipped_bit_fails_its_liveness_probe_until_it_is_restarted() -> Result<()> {
-    let (mut member, value) = (Member::new("m0")?, format!("{:-<100}", "a value with a separate allocation"));
+    let mut member = Member::new("m0")?;
+    let value = format!("{:-<100}", "a value with a separate allocation");
     member.start()?;
     member.put("key", &value)?;
     member.signal(Signal::STOP)?;

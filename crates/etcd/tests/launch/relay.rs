@@ -87,8 +87,10 @@ fn tokens_leases_and_permissions_apply_on_every_member() -> Result<()> {
     start_all(&mut members)?;
     [KEY, "other"].iter().try_for_each(|name| add_user(&members[0], name))?;
     let mut first = members[0].client()?;
-    let (owner, other) = (log_in(&members[0], KEY)?, log_in(&members[0], "other")?);
-    let (owner, other) = (&[("token", owner.as_str())], &[("token", other.as_str())]);
+    let owner = log_in(&members[0], KEY)?;
+    let other = log_in(&members[0], "other")?;
+    let owner = &[("token", owner.as_str())];
+    let other = &[("token", other.as_str())];
     let id = first.call_with(&LeaseGrantRequest { ttl: 600, id: 0 }, owner)?.id;
     for member in &members {
         let mut client = member.client()?;
@@ -106,14 +108,16 @@ fn tokens_leases_and_permissions_apply_on_every_member() -> Result<()> {
 
 #[test]
 fn every_peer_listener_rejects_clients_and_http() -> Result<()> {
-    let (mut member, second) = (Member::new("m0")?, free_ports(1)?.remove(0));
+    let mut member = Member::new("m0")?;
+    let second = free_ports(1)?.remove(0);
     let urls = format!("{},http://127.0.0.1:{}", member.peer_url(), second.number());
     member.add_options(&["--listen-peer-urls", &urls]).start()?;
     let mut hello = Writer::new();
     frame::encode(FrameKind::ClientHello, &mut hello, |_| {});
     for port in [member.peer_port.number(), second.number()] {
         for request in [hello.as_slice(), b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n"] {
-            let (mut stream, mut response) = (TcpStream::connect(("127.0.0.1", port))?, Vec::new());
+            let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+            let mut response = Vec::new();
             stream.set_read_timeout(Some(TIMEOUT))?;
             stream.write_all(request)?;
             stream.shutdown(Shutdown::Write)?;

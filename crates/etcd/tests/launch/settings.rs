@@ -63,7 +63,8 @@ fn an_unknown_flag_gets_one_line_and_writes_nothing() -> Result<()> {
 fn a_file_configures_the_member_and_its_log() -> Result<()> {
     let mut member = Member::new("m")?;
     // Many Compose files advertise a wildcard address.
-    let (client, peer) = (member.client_url(), format!("http://0.0.0.0:{}", member.peer_port.number()));
+    let client = member.client_url();
+    let peer = format!("http://0.0.0.0:{}", member.peer_port.number());
     let yaml = format!(
         "listen-client-urls: {client}\nlisten-peer-urls: {peer}\ninitial-advertise-peer-urls: {peer}\n\
          max-wals: 5\nlog-format: console\nlog-outputs: [stdout, member.log]"
@@ -90,8 +91,10 @@ fn limits_are_enforced() -> Result<()> {
 
 #[test]
 fn json_is_served_only_at_the_allowed_hosts_and_urls() -> Result<()> {
-    let (mut member, ports) = (Member::new("m")?, free_ports(1)?);
-    let (main, http) = (member.client_port.number(), ports[0].number());
+    let mut member = Member::new("m")?;
+    let ports = free_ports(1)?;
+    let main = member.client_port.number();
+    let http = ports[0].number();
     member.add_options(&["--listen-client-http-urls", &format!("http://127.0.0.1:{http}")]);
     member.add_options(&["--host-whitelist=db.example", "--enable-grpc-gateway=false"]).start()?;
     assert_eq!(json_status(main, "db.example:2379")?, 200);

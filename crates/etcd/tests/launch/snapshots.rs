@@ -37,7 +37,8 @@ fn bumped_revision_rises_through_a_chain_of_restores_in_both_directions() -> Res
     member.add_options(&["--heartbeat-interval=10", "--election-timeout=50"]).start()?;
     member.put("key", "saved")?;
     for next in [KV_ETCD, KV_ETCD, "etcd", "etcd", KV_ETCD, "etcd"] {
-        let (snapshot, saved) = (save(&member)?, revision(&member)?);
+        let snapshot = save(&member)?;
+        let saved = revision(&member)?;
         let seen = member.put("key", "lost")?;
         member.client()?.call(&CompactionRequest { revision: seen, physical: true })?;
         member.kill()?;

@@ -28,7 +28,8 @@ pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
 
 /// Copies the data directory of a stopped or idle member, and returns a function that replaces the directory by the copy.
 pub(crate) fn back_up(member: &Member) -> Result<impl FnOnce() -> Result<()> + use<>> {
-    let (data, backup) = (member.data_dir(), member.directory.path().join("backup"));
+    let data = member.data_dir();
+    let backup = member.directory.path().join("backup");
     copy(&data, &backup)?;
     Ok(move || {
         fs::remove_dir_all(&data)?;
@@ -332,7 +333,8 @@ fn conversion_takes_the_latest_data_and_the_members_from_etcd() -> Result<()> {
     members.sort_by_cached_key(|member| member.id().ok());
     let (cluster, id, _) = header(&members[0])?;
     stop_etcd(&mut members[..1])?;
-    let (mut client, acknowledged) = (members[1].client()?, Mutex::new(0));
+    let mut client = members[1].client()?;
+    let acknowledged = Mutex::new(0);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let put = kv_gateway::api::PutRequest { key: "load".into(), ..Default::default() };
@@ -396,7 +398,8 @@ fn imported_files_are_never_served_again() -> Result<()> {
     members[0].start()?;
     members[0].put("key", "kvstore")?;
     members[0].kill()?;
-    let (store, aside) = (file(&members[0], "kvstore"), members[0].directory.path().join("aside"));
+    let store = file(&members[0], "kvstore");
+    let aside = members[0].directory.path().join("aside");
     fs::rename(&store, &aside)?;
     fails_with(&mut members[0], "is missing, and with it")?;
     fs::rename(aside, store)?;
@@ -467,7 +470,8 @@ fn old_members_yield_to_a_forced_member_in_either_order() -> Result<()> {
 
 #[test]
 fn forced_copy_at_another_address_yields_to_the_real_cluster() -> Result<()> {
-    let (mut members, mut clone) = (running(3)?, Member::new("m0")?);
+    let mut members = running(3)?;
+    let mut clone = Member::new("m0")?;
     members.iter_mut().try_for_each(Member::kill)?;
     copy(&members[0].data_dir(), &clone.data_dir())?;
     clone.add_options(&["--force-new-cluster"]).start()?;
@@ -507,7 +511,8 @@ fn first_member_that_starts_early_without_its_data_yields() -> Result<()> {
 #[test]
 fn newest_of_the_restored_volumes_leads() -> Result<()> {
     for leaves_trace in [true, false] {
-        let (mut members, mut backups) = (running(3)?, Vec::new());
+        let mut members = running(3)?;
+        let mut backups = Vec::new();
         for member in &members {
             member.put("key", &member.name)?;
             backups.push(back_up(member)?);
@@ -566,7 +571,8 @@ fn files_in_the_wrong_place_are_not_taken_for_an_empty_directory() -> Result<()>
     let mut members = running(1)?;
     members[0].put("key", "kept")?;
     members[0].terminate()?;
-    let (data, aside) = (members[0].data_dir(), members[0].directory.path().join("aside"));
+    let data = members[0].data_dir();
+    let aside = members[0].directory.path().join("aside");
     fs::rename(&data, &aside)?;
     fs::rename(aside.join("member"), &data)?;
     fails_with(&mut members[0], "Pass its parent as --data-dir")?;
@@ -690,7 +696,8 @@ fn member_that_ran_etcd_again_gives_up_its_place_in_an_earlier_import() -> Resul
     members[0].spawn()?;
     members[0].wait_for_log(WAITING)?;
     members[0].kill()?;
-    let (store, empty) = (file(&members[0], "kvstore"), members[0].directory.path().join("empty"));
+    let store = file(&members[0], "kvstore");
+    let empty = members[0].directory.path().join("empty");
     copy(&store, &empty)?;
     start_all(&mut members)?;
     members.iter_mut().try_for_each(Member::kill)?;
@@ -700,7 +707,8 @@ fn member_that_ran_etcd_again_gives_up_its_place_in_an_earlier_import() -> Resul
     fs::remove_file(store.join("origin"))?;
     members.iter().try_for_each(put_back_files_of_etcd)?;
 
-    let (database, aside) = (file(&members[1], "snap"), file(&members[1], "aside"));
+    let database = file(&members[1], "snap");
+    let aside = file(&members[1], "aside");
     start_etcd(&mut members)?;
     stop_etcd(&mut members)?;
     fs::rename(database, aside)?;

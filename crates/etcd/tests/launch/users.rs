@@ -96,7 +96,8 @@ fn call_until_rejected(member: &Member) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     let mut client = eventually("a connection", || member.client().ok())?;
     while Instant::now() < deadline {
-        let (write, read) = (client.start(&put_request(APP), &[])?, client.start(&serializable_read(), &[])?);
+        let write = client.start(&put_request(APP), &[])?;
+        let read = client.start(&serializable_read(), &[])?;
         let results = [client.finish(write).map(drop), client.finish(read).map(drop)];
         ensure!(results.iter().all(Result::is_err), "{} was open: {results:?}", member.name);
         if results.iter().all(|result| *result == Err(Status::USER_EMPTY)) {
@@ -134,7 +135,8 @@ fn new_cluster_with_a_root_password_is_closed_from_its_first_call() -> Result<()
 #[test]
 fn root_password_of_a_cluster_with_users_changes_only_with_a_reset() -> Result<()> {
     let mut members = closed_cluster(3)?;
-    let (root, app) = (log_in(&members[0], "root")?, log_in(&members[0], APP)?);
+    let root = log_in(&members[0], "root")?;
+    let app = log_in(&members[0], APP)?;
     members[2].terminate()?;
     members[2].add_options(&["--root-password=new"]).start()?;
     assert_eq!(put(&members[2], &root, "other"), Ok(()));
@@ -207,7 +209,8 @@ fn member_that_restarts_without_a_quorum_stays_closed() -> Result<()> {
     stop_etcd(&mut members)?;
     start_all(&mut members)?;
     close(&mut members)?;
-    let (root, app) = (log_in(&members[0], "root")?, log_in(&members[0], APP)?);
+    let root = log_in(&members[0], "root")?;
+    let app = log_in(&members[0], APP)?;
     kill_all(&mut members)?;
     members[0].spawn()?;
     let mut client = eventually("a connection", || members[0].client().ok())?;
@@ -283,7 +286,8 @@ fn users_of_etcd_3_5_and_3_4_are_converted_and_etcd_serves_them_from_our_snapsho
 
         // This hash is ours, and the others are etcd's.
         add_user(&members[0], "later")?;
-        let (expected, snapshot) = (describe_users(&members[0])?, save(&members[0], "snapshot")?);
+        let expected = describe_users(&members[0])?;
+        let snapshot = save(&members[0], "snapshot")?;
         for program in ["etcd", KV_ETCD] {
             let mut restored = [Member::new("restored")?];
             restore(&restored[0], &restored, &snapshot, &[])?;
@@ -302,7 +306,8 @@ fn users_of_etcd_3_5_and_3_4_are_converted_and_etcd_serves_them_from_our_snapsho
 
 #[test]
 fn change_of_users_that_is_only_in_the_log_of_a_killed_etcd_is_never_lost() -> Result<()> {
-    let (enable, revoke) = (&["auth", "enable"][..], &["user", "revoke-role", APP, APP][..]);
+    let enable = &["auth", "enable"][..];
+    let revoke = &["user", "revoke-role", APP, APP][..];
     for (stored, logged) in [(revoke, enable), (enable, revoke)] {
         let mut members = etcd_with(1, &[FAST_HASHES, RARE_FLUSHES])?;
         ["root", APP].iter().try_for_each(|name| add_user(&members[0], name))?;

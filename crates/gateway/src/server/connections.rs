@@ -406,7 +406,8 @@ impl Connections {
             *bytes = *total;
         }
         holders.sort_unstable();
-        let (before, evicted) = (self.held_bytes, self.evicted);
+        let before = self.held_bytes;
+        let evicted = self.evicted;
         let mut readers = Vec::new();
         let mut reading_bytes = 0;
         while self.held_bytes - reading_bytes > self.budget_bytes / 4 * 3
@@ -436,7 +437,8 @@ impl Connections {
         if self.evicted == evicted {
             return;
         }
-        let (count, mebibytes) = (self.evicted - evicted, (before - self.held_bytes) >> 20);
+        let count = self.evicted - evicted;
+        let mebibytes = (before - self.held_bytes) >> 20;
         log::warn!(
             "closed {count} connections that held {mebibytes} MiB of requests and unread responses, to stay within \
              the limit {}={}",

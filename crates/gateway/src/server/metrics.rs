@@ -106,7 +106,8 @@ impl CallMetrics {
 
     /// Counts the end of a call, which has succeeded unless there is an `error`.
     pub(super) fn end(&self, call: CallTimer, error: Option<Code>) {
-        let (now, metrics) = (self.now.get(), &mut self.methods.borrow_mut()[call.method as usize]);
+        let now = self.now.get();
+        let metrics = &mut self.methods.borrow_mut()[call.method as usize];
         let code = match error {
             None => 0,
             Some(CANCELLED) if now >= call.overdue_at => Code::DEADLINE_EXCEEDED.0,
@@ -171,7 +172,8 @@ mod tests {
 
     #[test]
     fn cancellation_is_a_failure_only_at_the_deadline_of_a_unary_call() {
-        let (metrics, at) = (CallMetrics::default(), Instant::from_millis);
+        let metrics = CallMetrics::default();
+        let at = Instant::from_millis;
         metrics.begin_turn(at(1_000));
         let [early, late, watch] =
             [Method::Put, Method::Put, Method::Watch].map(|method| metrics.begin(method, Some(at(6_000))));
@@ -181,7 +183,9 @@ mod tests {
         }
         let mut out = Exposition::new("");
         metrics.write(&mut out);
-        let (page, put, watch) = (out.finish(), labels(Method::Put), labels(Method::Watch));
+        let page = out.finish();
+        let put = labels(Method::Put);
+        let watch = labels(Method::Watch);
         for sample in [
             format!(r#"handled_total{{grpc_code="Canceled",{put}}} 1"#),
             format!(r#"handled_total{{grpc_code="DeadlineExceeded",{put}}} 1"#),

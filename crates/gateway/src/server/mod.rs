@@ -120,7 +120,8 @@ impl Server {
         let descriptors = net::raise_descriptor_limit();
         let reserved = RESERVED_DESCRIPTORS + config.node.as_ref().map_or(0, |_| NODE_DESCRIPTORS);
         let for_callers = descriptors - reserved.min(descriptors / 2);
-        let (poll, clock) = (Poll::new().context("cannot create the event loop")?, Clock::start());
+        let poll = Poll::new().context("cannot create the event loop")?;
+        let clock = Clock::start();
         let waker = Waker::new(poll.registry(), WAKER)?;
         // If the wake-up fails, the next turn collects the result.
         let wake: Wake = Arc::new(move || _ = waker.wake());

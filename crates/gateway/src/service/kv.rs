@@ -272,7 +272,8 @@ mod tests {
     fn transaction_returns_pairs_only_if_an_operation_asks_for_them() {
         for expected in [false, true] {
             let range = Range::new(KeyRange::key("k")).with_count_only(!expected);
-            let (put, nested) = (Put::new("k", "").with_previous(expected), Txn::default().otherwise(range));
+            let put = Put::new("k", "").with_previous(expected);
+            let nested = Txn::default().otherwise(range);
             assert_eq!(returns_pairs(&Txn::default().then(put)), expected);
             assert_eq!(returns_pairs(&Txn::default().then(nested)), expected);
         }

@@ -108,7 +108,8 @@ pub(super) fn hash_response(
     hash: u64,
     compacted: Revision,
 ) -> Response {
-    let (header, hash) = (ResponseHeader { member_id: node.0, ..header.unwrap_or_default() }, hash as u32);
+    let header = ResponseHeader { member_id: node.0, ..header.unwrap_or_default() };
+    let hash = hash as u32;
     let hash_revision = match requested {
         None => return HashResponse { header: Some(header), hash }.into(),
         Some(Revision(0)) => header.revision,

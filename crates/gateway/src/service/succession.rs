@@ -174,9 +174,13 @@ mod tests {
 
     #[test]
     fn only_one_restored_cluster_that_is_ahead_replaces_a_cluster_without_a_majority() {
-        let (old, seen, voters) = (ClusterId(7), Revision(50), ["a", "b", "c"].map(str::to_owned));
-        let (new, rival) = (old.restored(2 << 64), old.restored(1 << 64));
-        let (imported, unrelated) = (ClusterId(0).restored(u128::MAX), ClusterId(8));
+        let old = ClusterId(7);
+        let seen = Revision(50);
+        let voters = ["a", "b", "c"].map(str::to_owned);
+        let new = old.restored(2 << 64);
+        let rival = old.restored(1 << 64);
+        let imported = ClusterId(0).restored(u128::MAX);
+        let unrelated = ClusterId(8);
         let at = |cluster, revision| Absence::OtherCluster(cluster, Revision(revision));
         let verdict = |found: &[(&str, Absence)]| judge(old, seen, &voters, &found.iter().copied().collect());
         let a = || "a".to_owned();

@@ -264,14 +264,16 @@ impl UnaryCalls {
         request: Request,
         cluster: &Cluster,
     ) -> Result<(), Status> {
-        let (cost, key_prefix) = (Cost::of(&request), KeyPrefix::of(first_key(&request).unwrap_or_default()));
+        let cost = Cost::of(&request);
+        let key_prefix = KeyPrefix::of(first_key(&request).unwrap_or_default());
         let handler = Handler::new(request, head.caller, self.max_txn_ops)?;
         if let Handler::Write { operation, .. } = &handler
             && operation.payload_bytes() > self.max_write_bytes
         {
             return Err(Status::REQUEST_TOO_LARGE);
         }
-        let (request_bytes, is_leaderless) = (handler.request_bytes(), cluster.is_leaderless(now));
+        let request_bytes = handler.request_bytes();
+        let is_leaderless = cluster.is_leaderless(now);
         if head.requires_leader && is_leaderless {
             return Err(Status::NO_LEADER);
         }
@@ -541,7 +543,9 @@ impl UnaryCalls {
             let caller = describe_caller(head.common_name.as_deref(), head.address);
             let total = now.since(*arrived_at).as_millis();
             let at_nodes = (call.at_nodes + now.since(*started_at)).as_millis().min(total);
-            let (method, queue, took) = (head.method, total - at_nodes, if is_ok { "took" } else { "failed after" });
+            let method = head.method;
+            let queue = total - at_nodes;
+            let took = if is_ok { "took" } else { "failed after" };
             let cause = cluster.diagnosis();
             format!(
                 "{method:?} {key_prefix} from {caller} {took} {total} ms (queue {queue}, cluster {at_nodes}), \
@@ -552,7 +556,9 @@ impl UnaryCalls {
 
     /// Keeps the request `id` in its lane until [`release_abandoned`](Self::release_abandoned) finds it finished.
     fn abandon(&mut self, id: RequestId, call: &Call) {
-        let (caller, class, request_bytes) = (call.head.caller, call.class, call.request_bytes);
+        let caller = call.head.caller;
+        let class = call.class;
+        let request_bytes = call.request_bytes;
         self.lanes[class as usize].add_started(caller, request_bytes);
         self.abandoned.push(Abandoned { id, caller, class, request_bytes });
     }

@@ -38,7 +38,8 @@ fn calls_streams_and_errors_work_against_etcd() -> Result<()> {
 #[test]
 fn tls_verifies_etcd_and_shows_a_client_certificate() -> Result<()> {
     testkit::require_etcd();
-    let (ca, directory) = (TestCa::new(), TempDir::new()?);
+    let ca = TestCa::new();
+    let directory = TempDir::new()?;
     let save = |name: &str, pem: String| -> Result<String> {
         let path = directory.path().join(name);
         fs::write(&path, pem)?;

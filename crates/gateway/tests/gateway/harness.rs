@@ -115,7 +115,8 @@ impl Gateway {
 
     /// Consumes the log up to the first line that contains `text`, and returns those lines.
     pub(crate) fn wait_for_log(&mut self, text: &str) -> Result<String> {
-        let (log, mut lines) = (self.log.get_mut().expect("it is never locked"), String::new());
+        let log = self.log.get_mut().expect("it is never locked");
+        let mut lines = String::new();
         let start = Instant::now();
         while !lines.contains(text) {
             let line = log.recv_timeout(TIMEOUT.saturating_sub(start.elapsed()));
@@ -184,7 +185,8 @@ impl Etcd {
     }
 
     fn spawn(&self, member: usize) -> Result<ChildGuard> {
-        let (client, peer) = (self.url(member), self.peer_url(member));
+        let client = self.url(member);
+        let peer = self.peer_url(member);
         let mut command = Command::new(&self.command[0]);
         command.args(["--name", &format!("m{member}"), "--initial-cluster", &self.initial_cluster()]);
         command.arg("--data-dir").arg(self.data(member));

@@ -84,7 +84,8 @@ impl Secured {
     }
 
     fn start_with(options: &[&str]) -> Result<Self> {
-        let (certificates, own_files) = (Certificates::new()?, TempDir::new()?);
+        let certificates = Certificates::new()?;
+        let own_files = TempDir::new()?;
         for words in ["gateway 127.0.0.1", "alice", "reader"] {
             certificates.issue(words)?;
         }
@@ -165,7 +166,8 @@ fn etcdctl_has_the_permissions_of_the_user_in_its_certificate() -> Result<()> {
 #[test]
 fn locks_and_elections_need_the_callers_permissions() -> Result<()> {
     let secured = Secured::with_users()?;
-    let (mut alice, mut reader) = (secured.client("alice")?, secured.client("reader")?);
+    let mut alice = secured.client("alice")?;
+    let mut reader = secured.client("reader")?;
     let lock = |name: &'static str| LockRequest { name: name.into(), lease: 0 };
     let key = alice.call(&lock("app/alice/job"))?.key;
     assert_eq!(alice.call(&lock("app/bob/job")).map(drop), DENIED);
@@ -237,7 +239,8 @@ fn caller_without_a_certificate_from_the_ca_is_rejected() -> Result<()> {
 #[test]
 fn revocation_closes_open_connections_and_rejects_new_ones() -> Result<()> {
     let secured = Secured::start()?;
-    let (mut alice, mut reader) = (secured.client("alice")?, secured.client("reader")?);
+    let mut alice = secured.client("alice")?;
+    let mut reader = secured.client("reader")?;
     let mut stream = watch(&mut alice, "app/alice/a")?;
     alice.receive(&mut stream)?;
     get(&mut reader, "app/a")?;

@@ -188,11 +188,13 @@ impl Session {
         socket.set_read_timeout(Some(TIMEOUT))?;
         let token =
             self.token.as_ref().map(|token| format!("Authorization: {token}\r\n")).unwrap_or_default();
-        let (path, body) = (method.json_paths()[0], body.to_string());
+        let path = method.json_paths()[0];
+        let body = body.to_string();
         let request =
             format!("POST /v3/{path} HTTP/1.0\r\n{token}Content-Length: {}\r\n\r\n{body}", body.len());
         socket.write_all(request.as_bytes())?;
-        let (mut reader, mut head) = (BufReader::new(socket), String::new());
+        let mut reader = BufReader::new(socket);
+        let mut head = String::new();
         while !head.ends_with("\r\n\r\n") && reader.read_line(&mut head)? > 0 {}
         let value = serde_json::Deserializer::from_reader(reader).into_iter().next();
         value.and_then(Result::ok).with_context(|| format!("{path}: {head}"))

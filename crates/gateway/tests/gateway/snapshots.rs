@@ -128,8 +128,10 @@ fn fill(client: &mut GrpcClient, keys: usize) -> Result<()> {
 fn pairs_and_leases_are_equal_after_a_move_from_etcd_and_back() -> Result<()> {
     require_etcd();
     let keys = env::var("SNAPSHOT_KEYS").map_or(Ok(DEFAULT_KEYS), |keys| keys.parse())?;
-    let (etcd, directory) = (Etcd::start(1)?, TempDir::new()?);
-    let (from_etcd, from_kvstore) = (directory.path().join("in.db"), directory.path().join("out.db"));
+    let etcd = Etcd::start(1)?;
+    let directory = TempDir::new()?;
+    let from_etcd = directory.path().join("in.db");
+    let from_kvstore = directory.path().join("out.db");
     let mut client = etcd.client()?;
     fill(&mut client, keys)?;
     for (id, ttl) in [(i64::MIN, 9_000_000_000), (i64::MAX, 7200)] {
@@ -253,7 +255,8 @@ fn snapshot_outlives_a_leader_and_later_writes_but_fails_clearly_without_its_nod
     native.transfer(cluster.status((node + 1) % 3)?.id)?;
     native.put("late", "")?;
     kill_leader(&mut cluster)?;
-    let (database_bytes, mut file) = (first.blob.len() + first.remaining_bytes as usize, first.blob.to_vec());
+    let database_bytes = first.blob.len() + first.remaining_bytes as usize;
+    let mut file = first.blob.to_vec();
     while let Some(response) = client.receive(&mut stream)? {
         file.extend_from_slice(&response.blob);
         assert_eq!(response.remaining_bytes as usize, database_bytes.saturating_sub(file.len()));

@@ -243,7 +243,8 @@ fn cancel_gets_one_response_and_ends_the_events() -> Result<()> {
 #[test]
 fn watch_below_the_compaction_is_created_and_then_cancelled() -> Result<()> {
     let store = Store::start(1)?;
-    let (first, second) = (store.put("k", "")?, store.put("k", "")?);
+    let first = store.put("k", "")?;
+    let second = store.put("k", "")?;
     store.compact(second)?;
     let mut stream = store.stream()?;
     stream.create(key_from("k", first))?;
@@ -290,7 +291,8 @@ fn previous_pair_is_absent_on_creation_and_unless_requested() -> Result<()> {
 #[test]
 fn filters_omit_puts_or_deletes() -> Result<()> {
     let store = Store::start(1)?;
-    let (put, deleted) = (store.put("k", "")?, store.delete("k")?);
+    let put = store.put("k", "")?;
+    let deleted = store.delete("k")?;
     for (filter, expected) in [(FilterType::Noput, deleted), (FilterType::Nodelete, put)] {
         let mut stream = store.stream()?;
         stream.create(WatchCreateRequest { filters: vec![filter as i32], ..key_from("k", 1) })?;
@@ -390,7 +392,8 @@ fn watchers_share_one_copy_of_a_large_revision_and_each_gets_only_its_events() -
             readers.into_iter().try_for_each(|reader| reader.join().expect("a reader does not panic"))
         })?;
     }
-    let (growth, events_mib) = (store.gateway.peak_mib()? - before, (count as u64 * 2048) >> 20);
+    let growth = store.gateway.peak_mib()? - before;
+    let events_mib = (count as u64 * 2048) >> 20;
     eprintln!("the gateway grew from {before} MiB by {growth} MiB for {events_mib} MiB of values");
     ensure!(growth < events_mib * 5 / 4 + 64);
 
@@ -409,7 +412,8 @@ fn watchers_share_one_copy_of_a_large_revision_and_each_gets_only_its_events() -
 fn large_revisions_take_turns_at_their_limit_without_delaying_small_ones() -> Result<()> {
     let mut store = Store::start(1)?;
     store.gateway = Gateway::start_with(&store.cluster, &["--limit", "event-bytes=1"])?;
-    let (mut large, mut small) = (store.stream()?, store.stream()?);
+    let mut large = store.stream()?;
+    let mut small = store.stream()?;
     small.create(key("small"))?;
     for index in 0..32 {
         store.put(&format!("{}{index}", ["a", "b"][index % 2]), vec![0; 1 << 20])?;
@@ -436,7 +440,8 @@ fn caller_that_holds_its_share_of_large_revisions_does_not_delay_those_of_others
         let delete = DeleteRange::new(KeyRange::prefix(prefix));
         Ok(store.client.txn(Txn::default().then(delete))?.revision.0.cast_signed())
     };
-    let (first, second) = (delete_large("a")?, delete_large("b")?);
+    let first = delete_large("a")?;
+    let second = delete_large("b")?;
     let until = |end: &'static str, revision| WatchCreateRequest {
         range_end: end.into(),
         prev_kv: true,
@@ -590,7 +595,8 @@ fn while_writing(client: &Client, test: impl FnOnce() -> Result<()>) -> Result<(
 fn stalled_reader_takes_limited_memory_and_gets_all_events_before_the_progress() -> Result<()> {
     const WATCHES: usize = 80;
     let store = Store::start(1)?;
-    let (mut stalled, mut other) = (store.stream()?, store.stream()?);
+    let mut stalled = store.stream()?;
+    let mut other = store.stream()?;
     (0..WATCHES).try_for_each(|_| stalled.create(key("k")).map(drop))?;
     other.create(key("idle"))?;
     let puts = store.put_large("k", 16)?;
@@ -614,7 +620,8 @@ fn stalled_reader_takes_limited_memory_and_gets_all_events_before_the_progress()
 #[test]
 fn stalled_watch_waits_for_credit_on_its_node_until_another_stream_needs_progress() -> Result<()> {
     let store = Store::start(1)?;
-    let (mut stalled, mut reading) = (store.stream()?, store.stream()?);
+    let mut stalled = store.stream()?;
+    let mut reading = store.stream()?;
     stalled.create(key("k"))?;
     reading.create(key("k"))?;
     let mut puts = Vec::new();
@@ -678,7 +685,8 @@ fn stalled_watch_that_misses_a_compaction_is_cancelled_without_a_gap() -> Result
 #[test]
 fn compaction_at_the_current_revision_does_not_cancel_a_watch_that_keeps_up() -> Result<()> {
     let store = Store::start(3)?;
-    let (mut stream, mut puts) = (store.stream()?, Vec::new());
+    let mut stream = store.stream()?;
+    let mut puts = Vec::new();
     stream.create(key("k"))?;
     stream.create(key("idle"))?;
     for _ in 0..50 {
@@ -710,7 +718,8 @@ fn unread_ranges_do_not_block_a_watch_on_their_connection() -> Result<()> {
 #[test]
 fn no_event_is_lost_or_repeated_when_any_node_is_killed_frozen_or_replaced() -> Result<()> {
     let mut store = Store::start(3)?;
-    let (mut stream, mut future) = (store.stream()?, store.stream()?);
+    let mut stream = store.stream()?;
+    let mut future = store.stream()?;
     let mut last = revision(&stream.create(key("busy"))?);
     future.create(key_from("busy", 1 << 40))?;
     let mut read_on = || {
@@ -731,7 +740,8 @@ fn no_event_is_lost_or_repeated_when_any_node_is_killed_frozen_or_replaced() -> 
             cluster.wait_for_exit(node)?;
             read_on()?;
             fs::remove_dir_all(cluster.data(node))?;
-            let (survivor, replace) = ((node + 1) % 3, format!("member replace {}", node + 1));
+            let survivor = (node + 1) % 3;
+            let replace = format!("member replace {}", node + 1);
             eventually("a replacement", || {
                 (setup::kv(cluster, survivor, &replace).ok()?.status == 0).then_some(())
             })?;
@@ -754,7 +764,8 @@ fn no_event_is_lost_or_repeated_when_any_node_is_killed_frozen_or_replaced() -> 
 #[test]
 fn outage_ends_only_the_streams_that_require_a_leader() -> Result<()> {
     let mut store = Store::start(1)?;
-    let (mut requiring, mut waiting) = (store.stream_with(&[("hasleader", "true")])?, store.stream()?);
+    let mut requiring = store.stream_with(&[("hasleader", "true")])?;
+    let mut waiting = store.stream()?;
     requiring.create(key("k"))?;
     waiting.create(key("k"))?;
     store.cluster.signal(0, Signal::KILL)?;
@@ -785,7 +796,8 @@ fn json_stream_outlives_its_request_and_ends_after_a_compaction() -> Result<()> 
     };
     let mut live = watch_from(0)?;
     read_until(&mut live, r#""created":true"#)?;
-    let (first, second) = (store.put("k", "")?, store.put("k", "")?);
+    let first = store.put("k", "")?;
+    let second = store.put("k", "")?;
     read_until(&mut live, &format!(r#""mod_revision":"{second}""#))?;
 
     store.compact(second)?;
@@ -796,7 +808,8 @@ fn json_stream_outlives_its_request_and_ends_after_a_compaction() -> Result<()> 
 
 /// Returns what `socket` receives up to and including `end`.
 fn read_until(socket: &mut TcpStream, end: &str) -> Result<String> {
-    let (mut text, mut byte) = (String::new(), [0]);
+    let mut text = String::new();
+    let mut byte = [0];
     while !text.ends_with(end) {
         socket.read_exact(&mut byte).with_context(|| format!("expected {end:?} after {text:?}"))?;
         text.push(byte[0].into());
@@ -833,7 +846,8 @@ fn stream_with_many_watches_resumes_in_50_mib_per_10_000_watches() -> Result<()>
 fn watched_keys_are_shared_and_released_with_their_stream() -> Result<()> {
     let store = Store::start(1)?;
     let large = WatchCreateRequest { range_end: vec![b'z'; 4096].into(), ..key(&"a".repeat(4096)) };
-    let (mut first, mut second) = (store.stream()?, store.stream()?);
+    let mut first = store.stream()?;
+    let mut second = store.stream()?;
     (0..900).try_for_each(|_| first.create(large.clone()).map(drop))?;
     assert!(first.rejection_of(large.clone())?.contains("its share of the limit watch-key-bytes="));
     (0..56).try_for_each(|_| second.create(large.clone()).map(drop))?;

@@ -78,7 +78,8 @@ impl Script {
     }
 
     fn start_as(member: Option<LocalMember>) -> Self {
-        let (node, now) = (SharedNode::default(), Instant::ZERO);
+        let node = SharedNode::default();
+        let now = Instant::ZERO;
         node.lock().revision = Revision(10);
         let registration = Registration { registry: Arc::new(node.clone()), first_token: Token(0) };
         let config = ServiceConfig {

@@ -57,7 +57,8 @@ fn lagging_member_reports_a_missing_leader_much_later_than_one_that_is_cut_off()
     for (mut script, seconds) in
         [(member_that_becomes(cut_off), 3..4), (member_that_becomes(lagging), 20..25)]
     {
-        let (began, stream) = (script.now, script.open_with(Method::LeaseKeepAlive, None, true));
+        let began = script.now;
+        let stream = script.open_with(Method::LeaseKeepAlive, None, true);
         script.wait_until(|script| script.callers.ended.contains_key(&stream));
         assert_eq!(script.callers.ended[&stream], Err(Status::NO_LEADER));
         let waited = script.now.since(began);

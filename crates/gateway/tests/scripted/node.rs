@@ -183,7 +183,8 @@ impl SocketIo for Socket {
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let (mut node, index) = (self.node.lock(), self.connection);
+        let mut node = self.node.lock();
+        let index = self.connection;
         node.is_active = true;
         node.connections[index].input.extend_from_slice(bytes);
         while let Some(frame) =

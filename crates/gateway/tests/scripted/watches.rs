@@ -34,7 +34,8 @@ fn start_of(watch: &Received) -> u64 {
 impl Script {
     /// Opens a stream with the watches 1 to `N`, and returns it with their requests to the node.
     pub(super) fn watch<const N: usize>(&mut self) -> (CallKey, [Received; N]) {
-        let (stream, mut id) = (self.open(Method::Watch), 0);
+        let stream = self.open(Method::Watch);
+        let mut id = 0;
         let watches = [(); N].map(|()| {
             id += 1;
             self.request(stream, create(id, 0));
@@ -60,7 +61,8 @@ impl Script {
     /// Sends one event of `revision`, and says that the watch has all events up to `complete`.
     fn send_event(&mut self, watch: &Received, key: usize, revision: u64, complete: u64) {
         self.node.lock().revision = Revision(revision);
-        let (key, value) = (format!("k/{key}").into(), vec![0; VALUE_BYTES].into());
+        let key = format!("k/{key}").into();
+        let value = vec![0; VALUE_BYTES].into();
         let pair = KeyValue { key, value, mod_revision: Revision(revision), ..KeyValue::default() };
         let events = vec![Event { kind: EventKind::Put, pair, previous: None }];
         self.respond(watch, ResponseBody::Events { events, complete: Revision(complete) });

@@ -251,7 +251,8 @@ impl FileDisk {
     /// # Errors
     /// [`BackupError::File`] if the directory cannot be opened or `path` has no valid file name.
     pub fn of_file(path: &Path) -> Result<(Self, String), BackupError> {
-        let (parent, name) = (parent_of(path), path.file_name().and_then(OsStr::to_str));
+        let parent = parent_of(path);
+        let name = path.file_name().and_then(OsStr::to_str);
         let failed = |action, path: &Path, cause| {
             let path = path.display().to_string();
             BackupError::File { action, path, cause }

@@ -86,7 +86,8 @@ pub(super) fn sort_files(
     snapshot: Option<SnapshotId>,
 ) -> Result<ClassifiedFiles, OpenError> {
     let named = snapshot.map(|snapshot| snapshot_name(snapshot.index));
-    let (mut spares, mut useless) = (Spares::default(), Vec::new());
+    let mut spares = Spares::default();
+    let mut useless = Vec::new();
     for name in list(disk)? {
         let is_spare = name == SPARE || is_recycled_name(&name);
         if is_spare {

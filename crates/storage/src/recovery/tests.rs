@@ -10,7 +10,8 @@ use crate::{FileDisk, Storage};
 #[test]
 fn oldest_segment_with_a_snapshot_beyond_the_log_is_damage() {
     let directory = tempfile::TempDir::new().unwrap();
-    let (node, incarnation) = (NodeId(1), Incarnation(5));
+    let node = NodeId(1);
+    let incarnation = Incarnation(5);
     let size_bytes = 4 * PAGE_BYTES;
     let header = SegmentHeader {
         segment: 2,

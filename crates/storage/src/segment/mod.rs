@@ -402,7 +402,8 @@ pub(super) fn scan_past_damage(bytes: &[u8], salt: Salt, synced_upto: u64) -> Da
         let follows = last.map_or(offset == PAGE_BYTES, |last| header.link.previous == last.checksum);
         // Accept a record after a gap only if the missing records had been synced. Otherwise the record is a
         // leftover of an interrupted write, which recovery has already dropped.
-        let (number, last_number) = (header.link.number, last.map_or(0, |last| last.link.number));
+        let number = header.link.number;
+        let last_number = last.map_or(0, |last| last.link.number);
         let follows_damage = last_number < claimed && last_number < number && number - 1 <= claimed;
         if !follows && !follows_damage {
             continue;

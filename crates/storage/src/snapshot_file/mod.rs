@@ -152,7 +152,8 @@ impl SnapshotCheck {
     pub fn feed(&mut self, bytes: &[u8]) -> Result<Vec<Bytes>, SnapshotFileError> {
         self.partial.extend_from_slice(bytes);
         let bytes = Bytes::from(std::mem::take(&mut self.partial));
-        let (mut at, mut payloads) = (0, Vec::new());
+        let mut at = 0;
+        let mut payloads = Vec::new();
         while let Some(used) = self.take_part(&bytes.slice(at..), &mut payloads)? {
             at += used;
             self.offset += used as u64;

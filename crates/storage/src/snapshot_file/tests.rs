@@ -18,7 +18,8 @@ fn file(payloads: &[&[u8]]) -> Vec<u8> {
 }
 
 fn parse(slices: &[&[u8]]) -> Result<(Vec<Bytes>, Snapshot, SnapshotId), SnapshotFileError> {
-    let (mut parser, mut payloads) = (SnapshotCheck::default(), Vec::new());
+    let mut parser = SnapshotCheck::default();
+    let mut payloads = Vec::new();
     for slice in slices {
         payloads.extend(parser.feed(slice)?);
     }
@@ -64,7 +65,8 @@ fn truncated_extended_or_reordered_file_is_damaged() {
     assert!(parse(&[&whole, &whole]).is_err());
     // The file ends with the two 11-byte chunks and the end marker.
     let begin = whole.len() - CHUNK_HEADER_BYTES - 22;
-    let (one, two) = (begin..begin + 11, begin + 11..begin + 22);
+    let one = begin..begin + 11;
+    let two = begin + 11..begin + 22;
     let rest = &whole[two.end..];
     let header = &whole[..begin];
     assert!(parse(&[header, &whole[two.clone()], &whole[one.clone()], rest]).is_err(), "swapped");

@@ -141,7 +141,8 @@ impl LogSummary {
     /// Returns a description of the log invariant that `batch` would violate, or `None` if the batch is
     /// valid.
     pub(super) fn contradiction(&self, batch: &Batch<'_>) -> Option<String> {
-        let (old, new) = (self.state.hard_state, batch.hard_state.unwrap_or(self.state.hard_state));
+        let old = self.state.hard_state;
+        let new = batch.hard_state.unwrap_or(self.state.hard_state);
         if new.term < old.term {
             return Some(format!("the term falls from {} to {}", old.term, new.term));
         }

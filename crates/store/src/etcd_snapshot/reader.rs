@@ -149,7 +149,8 @@ impl EtcdSnapshot {
         let member_ids = database.keys(members)?.iter().filter_map(|key| parse_id(key)).collect();
         let mut state = builder.finish();
         state.users.table = users::read(&mut database, user_buckets)?.into();
-        let (count, limit) = (state.leases.len(), state.leases.limit);
+        let count = state.leases.len();
+        let limit = state.leases.limit;
         if limit > DEFAULT_MAX_LEASES {
             warnings.push(format!(
                 "etcd had {count} leases, so the lease limit is {limit} instead of {DEFAULT_MAX_LEASES}"
@@ -207,7 +208,8 @@ fn locate_pairs(
     max_bytes: u64,
 ) -> Result<KeyIndex, Error> {
     let mut index = KeyIndex { revision: compacted, digests: [(compacted, 0)].into(), ..KeyIndex::default() };
-    let (mut digest, mut key_bytes) = (0_u64, 0);
+    let mut digest = 0_u64;
+    let mut key_bytes = 0;
     database.for_each(bucket, |entry| {
         let decoded = parse_revision_key(&entry.key).zip(KeyValueRecord::decode(entry.value.clone()).ok());
         let ((revision, is_delete), record) = decoded.ok_or(entry.damaged(UNDECODABLE_CHANGE))?;
@@ -294,7 +296,8 @@ fn add_pairs(
     locations: impl Iterator<Item = Location>,
     builder: &mut StateBuilder,
 ) -> Result<Option<String>, Error> {
-    let (mut orphans, mut first_orphan) = (0_u64, None);
+    let mut orphans = 0_u64;
+    let mut first_orphan = None;
     for Location { offset, record_bytes, .. } in locations {
         let record = KeyValueRecord::decode(database.read_at(offset, record_bytes as usize)?);
         let record = record.map_err(|_| Error::Damaged { offset, what: UNDECODABLE_CHANGE })?;

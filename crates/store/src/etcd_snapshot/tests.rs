@@ -17,7 +17,8 @@ const PAGE: usize = 4096;
 const REVISION: Revision = Revision(1 << 50);
 
 fn put(revision: u64, key: &[u8], value: &[u8], lease: i64) -> Entry {
-    let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+    let key = Bytes::copy_from_slice(key);
+    let value = Bytes::copy_from_slice(value);
     let record = KeyValueRecord { key, create_revision: 2, mod_revision: revision, version: 1, value, lease };
     (revision_key(Revision(revision), 0), record.encode_to_vec())
 }
@@ -242,7 +243,9 @@ fn malformed_trees_are_rejected() {
     // Pages 3 and 4 are leaves with two entries each, and page 5 is their parent.
     let keys = (2..6).map(|revision| put(revision, b"key", &[0; 1500], 0)).collect();
     let file = database(keys, Vec::new(), Vec::new());
-    let (leaf, first_child, second_child) = (3 * PAGE, 5 * PAGE + 24, 5 * PAGE + 40);
+    let leaf = 3 * PAGE;
+    let first_child = 5 * PAGE + 24;
+    let second_child = 5 * PAGE + 40;
     let cases: [(usize, &[u8], &str); 12] = [
         (second_child, &[5], "a page is used twice"),
         (second_child, &[3], "a page is used twice"),

@@ -199,7 +199,8 @@ impl History {
     /// Describes the history at the cluster time `now`, when it may take `free_bytes`.
     pub(crate) fn info(&self, now: ClusterTime, free_bytes: u64) -> HistoryInfo {
         let age_ms = self.mark(self.watchable()).map_or(0, |mark| now.0.saturating_sub(mark.timestamp.0));
-        let (max_bytes, max_age_ms) = (self.limits.max_bytes.min(free_bytes), self.limits.max_age_ms);
+        let max_bytes = self.limits.max_bytes.min(free_bytes);
+        let max_age_ms = self.limits.max_age_ms;
         HistoryInfo { oldest: self.oldest(), bytes: self.bytes(), max_bytes, age_ms, max_age_ms }
     }
 
@@ -321,7 +322,8 @@ impl History {
     /// that are too old at the cluster time `now`.
     pub(crate) fn trim(&mut self, now: ClusterTime, free_bytes: u64, is_ageing: bool) {
         let HistoryLimits { max_bytes, max_age_ms } = self.limits;
-        let (max_bytes, step_ms) = (max_bytes.min(free_bytes), (max_age_ms / SLACK_DIVISOR).max(1));
+        let max_bytes = max_bytes.min(free_bytes);
+        let step_ms = (max_age_ms / SLACK_DIVISOR).max(1);
         self.trimmed = (now, max_bytes);
         let time = ClusterTime(now.0.saturating_sub(max_age_ms) / step_ms * step_ms);
         // Repeating this for the same time would change nothing, so a node that has loaded a snapshot agrees.
@@ -350,7 +352,8 @@ impl History {
 
     fn compact_keeping(&mut self, revision: Revision, max_revision_bytes: u64) {
         let watchable = revision.max(self.watchable());
-        let (before, after) = (self.sums_before(watchable), self.sums_before(revision.next()));
+        let before = self.sums_before(watchable);
+        let after = self.sums_before(revision.next());
         self.start = match after.bytes - before.bytes > max_revision_bytes {
             true => Start { compacted: revision, watchable: revision.next(), dropped: after },
             false => Start { compacted: revision, watchable, dropped: before },

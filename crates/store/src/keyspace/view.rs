@@ -141,14 +141,16 @@ impl<'a> View<'a> {
         budget: &mut Budget,
     ) -> Result<RangeResult, StoreError> {
         let Keyspace { store, history } = self.keyspace;
-        let (keys, ranks) = (&range.keys, store.ranks(&range.keys));
+        let keys = &range.keys;
+        let ranks = store.ranks(&range.keys);
         let is_unchanged = self.next > history.newest()
             || keys.end == RangeEnd::Single
                 && store.pair(&keys.start).is_some_and(|pair| pair.mod_revision < self.next);
         let done = u32::try_from(self.done).unwrap_or(u32::MAX);
         let later: Vec<_> =
             if is_unchanged { Vec::new() } else { history.tails((self.next, done)).collect() };
-        let (mut count, mut created) = (ranks.len() as u64, 0);
+        let mut count = ranks.len() as u64;
+        let mut created = 0;
         for tail in &later {
             budget.spend(u64::from(tail.search_steps()) * EXAMINED_KEY_BYTES)?;
             count += tail.count(Kind::Delete, keys);
@@ -191,7 +193,9 @@ impl<'a> View<'a> {
         page: &mut Page<'a, '_>,
         budget: &mut Budget,
     ) -> Result<(), StoreError> {
-        let (mut count, mut bytes, mut skipped) = (0, 0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
+        let mut skipped = 0;
         let may_end_early = page.range.sort == SortTarget::Key && self.puts.is_empty();
         while remaining > 0
             && let Some(pair) = pairs.next()
@@ -308,7 +312,9 @@ impl<'a, 'r> Page<'a, 'r> {
             self.count_ordering(self.candidates.len().ilog2(), budget)?;
             self.candidates.sort_unstable_by(|a, b| order(self.range, a, b));
         }
-        let (mut pairs, mut bytes, mut result_bytes) = (Vec::new(), 0, ITEM_BYTES);
+        let mut pairs = Vec::new();
+        let mut bytes = 0;
+        let mut result_bytes = ITEM_BYTES;
         for pair in self.candidates.iter().map(|pair| self.trimmed(*pair)) {
             bytes += pair.len();
             if self.is_exceeded_by(pairs.len() + 1, bytes) {

@@ -228,7 +228,8 @@ impl Sessions {
             limits.window > 0 && limits.grace <= limits.lifetime,
             "the window must be at least 1, and the grace period must not exceed the lifetime"
         );
-        let (ephemeral, named) = (Table::default(), Table::default());
+        let ephemeral = Table::default();
+        let named = Table::default();
         Self { limits, ephemeral, named, deadlines: Tree::default(), ended: ClosedIds::new(forgotten) }
     }
 
@@ -304,7 +305,8 @@ impl Sessions {
     /// Returns how many more sessions or result bytes this write may use without evicting anything.
     fn headroom(&self, claim: &PendingWrite<'_>, resource: Resource) -> Headroom {
         let (client, Holder { account, is_postdated }) = (&claim.write.client, claim.holder);
-        let (table, limit) = (self.table(client), claim.limits.limit(client, resource));
+        let table = self.table(client);
+        let limit = claim.limits.limit(client, resource);
         let free = limit.saturating_sub(match (resource, client) {
             (Resource::KeptBytes, _) => table.totals.kept_bytes,
             (Resource::Sessions, ClientId::Named(_)) => table.sessions.len() as u64,
@@ -312,7 +314,8 @@ impl Sessions {
                 (table.sessions.len() + self.ended.len()) as u64
             }
         });
-        let (holding, at) = (table.ledger.holding(account), resource as usize);
+        let holding = table.ledger.holding(account);
+        let at = resource as usize;
         // An identity may always reuse the capacity that this write just freed by evicting that identity's
         // sessions. Otherwise, as other identities fill the table and its share shrinks, it could not even
         // replace its idle sessions.
@@ -384,7 +387,8 @@ impl Sessions {
     /// Updates an ephemeral session's expiry deadline after the time of its last activity changed from
     /// `before` to `after`.
     fn move_deadline(&mut self, client: &ClientId, before: ClusterTime, after: ClusterTime) {
-        let (before, after) = (self.limits.counted_from(before), self.limits.counted_from(after));
+        let before = self.limits.counted_from(before);
+        let after = self.limits.counted_from(after);
         if before != after && matches!(client, ClientId::Ephemeral { .. }) {
             self.deadlines.remove(&Deadline { alive: before, client: client.clone() });
             self.deadlines.insert(Deadline { alive: after, client: client.clone() });

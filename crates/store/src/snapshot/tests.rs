@@ -8,7 +8,8 @@ fn key(number: u64) -> Bytes {
 }
 
 fn write(client: &ClientId, sequence: u64, operation: Operation) -> Command {
-    let (sequence, acknowledged) = (Sequence(sequence), Sequence(0));
+    let sequence = Sequence(sequence);
+    let acknowledged = Sequence(0);
     Command::Write(Write { client: client.clone(), sequence, acknowledged, operation })
 }
 
@@ -30,7 +31,8 @@ fn example(pairs: u64) -> StateMachine {
     }
     if pairs > 5 {
         let closed = ClientId::Ephemeral { born: ClusterTime(3), nonce: 3 };
-        let (index, timestamp) = (LogIndex(pairs + 1), ClusterTime(pairs));
+        let index = LogIndex(pairs + 1);
+        let timestamp = ClusterTime(pairs);
         let close = Operation::CloseSession { client: closed.clone() };
         state.apply(index, timestamp, write(&closed, pairs + 1, close));
     }
@@ -68,10 +70,12 @@ fn state_written_and_read_in_slices_of_any_size_has_the_same_digest() {
 
 #[test]
 fn restored_state_behaves_like_the_original() {
-    let (mut state, mut read) = (example(400), decoded(&encoded(&example(400), 100)).unwrap());
+    let mut state = example(400);
+    let mut read = decoded(&encoded(&example(400), 100)).unwrap();
     let named = ClientId::Named(ClientName::new(b"somebody").unwrap());
     for number in 390..450 {
-        let (index, timestamp) = (state.index().next(), ClusterTime(number + 400));
+        let index = state.index().next();
+        let timestamp = ClusterTime(number + 400);
         let put = Operation::Put { key: key(number), value: Bytes::from_static(b"later") };
         let command = write(&named, number, put);
         let responses = [&mut state, &mut read].map(|state| state.apply(index, timestamp, command.clone()));
@@ -83,9 +87,11 @@ fn restored_state_behaves_like_the_original() {
 #[test]
 fn snapshot_shows_no_change_made_while_it_is_written() {
     let mut state = example(500);
-    let (expected, digest) = (encoded(&state, 64).concat(), state.digest());
+    let expected = encoded(&state, 64).concat();
+    let digest = state.digest();
     let mut writer = SnapshotWriter::new(state.clone());
-    let (mut bytes, mut sequence) = (Vec::new(), 10_000);
+    let mut bytes = Vec::new();
+    let mut sequence = 10_000;
     while let Some(slice) = writer.next_slice(64) {
         bytes.extend_from_slice(&slice);
         sequence += 1;
@@ -136,7 +142,8 @@ fn oversized_item_length_is_rejected_immediately() {
 #[test]
 fn snapshot_with_unsorted_keys_is_rejected() {
     let whole = encoded(&example(700), usize::MAX).concat();
-    let (mut items, mut rest) = (Vec::new(), &whole[..]);
+    let mut items = Vec::new();
+    let mut rest = &whole[..];
     while let (before, Some(_)) = (rest, next_item(&mut rest).unwrap()) {
         items.push(&before[..before.len() - rest.len()]);
     }
@@ -151,7 +158,8 @@ fn snapshot_with_unsorted_keys_is_rejected() {
 
 #[test]
 fn id_whose_session_expired_is_not_reported_as_unused_after_a_snapshot() {
-    let (mut state, later) = (example(3), ClusterTime(3_600_000));
+    let mut state = example(3);
+    let later = ClusterTime(3_600_000);
     state.advance(LogIndex(4), later);
     state.sessions.expire(later);
     let read = decoded(&encoded(&state, usize::MAX)).unwrap();
@@ -181,8 +189,8 @@ fn writer_detects_a_flipped_bit_in_each_part_of_the_state() {
     use testkit::bit_flips::flip;
 
     let mut state = example(60);
-    let (client, lease) =
-        (ClientId::Named(ClientName::new(b"other").unwrap()), kvstore_core::types::LeaseId(7));
+    let client = ClientId::Named(ClientName::new(b"other").unwrap());
+    let lease = kvstore_core::types::LeaseId(7);
     let grant = Operation::GrantLease { id: lease, ttl_ms: 9_000, caller: Default::default() };
     let short = Operation::Put { key: "short".into(), value: "value".into() };
     for (sequence, operation) in (1..).zip([grant, short]) {

@@ -86,7 +86,8 @@ impl KeyValues {
     pub(crate) fn remove_if(&mut self, from: usize, most: usize, mut take: impl FnMut(Pair<'_>) -> bool) {
         // Each shared value is a cache miss. In this loop the misses overlap, which the atomic counts below prevent.
         std::hint::black_box(self.shared[from..].iter().take(most).flatten().map(SharedValue::hash).max());
-        let (mut kept, mut start) = (from, self.start(from));
+        let mut kept = from;
+        let mut start = self.start(from);
         for at in from..self.ends.len() {
             let place = start..self.ends[at] as usize;
             start = place.end;
@@ -196,7 +197,8 @@ impl Leaf for KeyValues {
         let middle = self.ends.partition_point(|end| (*end as usize) < self.bytes.len() / 2);
         let at = if changed == last { last } else { middle.clamp(1, last) };
         let start = self.start(at);
-        let (bytes, ends) = (self.bytes.split_off(start), self.ends.split_off(at));
+        let bytes = self.bytes.split_off(start);
+        let ends = self.ends.split_off(at);
         let mut right = Self { bytes, ends, shared: self.shared.split_off(at) };
         right.ends.iter_mut().for_each(|end| *end -= to_end(start));
         self.shrink();

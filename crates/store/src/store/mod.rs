@@ -304,7 +304,8 @@ mod tests {
         fn store_after_any_changes_equals_the_model(
             changes in prop::collection::vec((key(), prop::option::of(value())), 0..400)
         ) {
-            let (mut store, mut model) = (Store::default(), Model::new());
+            let mut store = Store::default();
+            let mut model = Model::new();
             for (key, value) in changes {
                 match value {
                     Some(value) => {
@@ -343,7 +344,9 @@ mod tests {
         for number in 0..5000_u32 {
             put(&mut store, &number.to_be_bytes(), b"before");
         }
-        let (clone, before, digest) = (store.clone(), pairs(&store), store.digest());
+        let clone = store.clone();
+        let before = pairs(&store);
+        let digest = store.digest();
         for number in (0..6000_u32).step_by(3) {
             put(&mut store, &number.to_be_bytes(), b"after");
             delete(&mut store, &(number + 1).to_be_bytes());
@@ -355,7 +358,8 @@ mod tests {
 
     #[test]
     fn digest_is_independent_of_write_order() {
-        let (mut upwards, mut downwards) = (Store::default(), Store::default());
+        let mut upwards = Store::default();
+        let mut downwards = Store::default();
         for number in 0..1000_u32 {
             put(&mut upwards, &number.to_be_bytes(), b"x");
             put(&mut upwards, &number.to_be_bytes(), b"x");

@@ -168,7 +168,8 @@ impl<'a> Pair<'a> {
     /// Returns the pair for a response.
     pub(crate) fn to_key_value(self) -> KeyValue {
         let Self { key, create_revision, mod_revision, version, lease, .. } = self;
-        let (key, value) = (Bytes::copy_from_slice(key), self.owned_value());
+        let key = Bytes::copy_from_slice(key);
+        let value = self.owned_value();
         KeyValue { key, value, create_revision, mod_revision, version, lease }
     }
 }

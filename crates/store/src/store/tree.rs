@@ -158,7 +158,8 @@ impl<L: Leaf> Tree<L> {
 
     /// Returns the number of items whose keys are less than `key`.
     pub(crate) fn rank(&self, key: &L::Key) -> usize {
-        let (mut node, mut rank) = (&*self.root, 0);
+        let mut node = &*self.root;
+        let mut rank = 0;
         loop {
             match node {
                 TreeNode::Branch(branch) => {
@@ -402,7 +403,8 @@ impl<L: Leaf> Branch<L> {
     /// Rebalances the path to `key` from the bottom up: removes an empty child, or merges a sparse child with
     /// a neighbour. Returns whether this branch lost a child.
     fn tidy(&mut self, key: Option<&L::Key>) -> bool {
-        let (at, before) = (self.way_to(key), self.children.len());
+        let at = self.way_to(key);
+        let before = self.children.len();
         if let TreeNode::Branch(branch) = Arc::make_mut(&mut self.children[at])
             && !branch.tidy(key)
         {
@@ -445,7 +447,8 @@ impl<'a, L: Leaf> Iterator for Iter<'a, L> {
 
 /// Binary searches `leaf` for `key`, and returns its position (`Ok`) or insertion point (`Err`).
 fn position<L: Leaf>(leaf: &L, key: &L::Key) -> Result<usize, usize> {
-    let (mut low, mut high) = (0, leaf.len());
+    let mut low = 0;
+    let mut high = leaf.len();
     while low < high {
         let middle = low.midpoint(high);
         match leaf.key(middle).cmp(key) {
@@ -610,7 +613,8 @@ mod tests {
 
         #[test]
         fn tree_matches_the_model_and_its_clones_are_unchanged(passes in passes()) {
-            let (mut tree, mut model) = (Pairs::default(), BTreeMap::new());
+            let mut tree = Pairs::default();
+            let mut model = BTreeMap::new();
             let mut clones = Vec::new();
             for (number, pass) in passes.iter().enumerate() {
                 clones.push((tree.clone(), model.clone()));

@@ -30,8 +30,10 @@ fn delete_all() -> Operation {
 
 #[test]
 fn large_delete_is_spread_over_calls_and_invisible_until_complete() {
-    let (mut driver, mut other) = (filled(), filled());
-    let (digest, before) = (driver.state.digest(), driver.state.revision());
+    let mut driver = filled();
+    let mut other = filled();
+    let digest = driver.state.digest();
+    let before = driver.state.revision();
     let index = driver.state.index();
     let write = driver.next_write(delete_all());
     assert_eq!(driver.begin(&write), Applied::InProgress);
@@ -69,7 +71,8 @@ fn retry_of_a_large_delete_deletes_nothing() {
 #[test]
 fn pages_of_deleted_keys_are_complete_in_any_order() {
     let mut driver = filled();
-    let (before, revision) = (driver.state.clone(), driver.state.revision());
+    let before = driver.state.clone();
+    let revision = driver.state.revision();
     let middle = KeyRange::between(5000_u32.to_be_bytes().to_vec(), 15_000_u32.to_be_bytes().to_vec());
     driver.txn(Txn::default().then(DeleteRange::new(middle)));
     let orders = [(SortTarget::Key, false), (SortTarget::Key, true), (SortTarget::Value, false)];
@@ -185,7 +188,8 @@ fn small_newest_revision_is_kept_whole_even_above_the_limit() {
     driver.run(Operation::SetHistoryLimit { max_bytes: 0 });
     driver.run(delete_all());
     driver.restart();
-    let (changes, revision) = (driver.state.changes().clone(), driver.state.revision());
+    let changes = driver.state.changes().clone();
+    let revision = driver.state.revision();
     driver.put("k", "");
     assert_eq!(driver.events(Revision(0)).len(), 1);
     for skip in [0, 1, 12_345, KEYS] {
@@ -196,7 +200,8 @@ fn small_newest_revision_is_kept_whole_even_above_the_limit() {
 
 #[test]
 fn largest_change_fits_a_snapshot() {
-    let (mut driver, key) = (Driver::new(), Bytes::from(vec![1; MAX_KEY_BYTES]));
+    let mut driver = Driver::new();
+    let key = Bytes::from(vec![1; MAX_KEY_BYTES]);
     let revision = [(); 2].map(|()| driver.put(key.clone(), vec![0; MAX_VALUE_BYTES]))[1];
     driver.compact(revision);
     driver.restart();
@@ -216,7 +221,8 @@ fn value_has_one_copy_in_the_store_the_history_responses_and_snapshots() {
             .map(|revision| driver.state.range(&Range { revision, ..everything() }).unwrap().pairs);
         let events = driver.events(revision);
         for key in 0..3 {
-            let (created, updated) = (&events[key], &events[key + 3]);
+            let created = &events[key];
+            let updated = &events[key + 3];
             let copies = [&created.pair, updated.previous.as_ref().unwrap(), &updated.pair];
             assert_eq!(
                 copies.map(|pair| pair.value.as_ptr()),
@@ -292,7 +298,8 @@ fn reallocation_moves_every_value_that_only_the_store_has() {
         (0..2000_u32).map(|key| driver.state.get(&key.to_be_bytes()).unwrap().as_ptr()).collect()
     };
     for moves in [false, true] {
-        let (before, digest) = (addresses(&driver), driver.state.digest());
+        let before = addresses(&driver);
+        let digest = driver.state.digest();
         let mut next = Some(Vec::new());
         while let Some(key) = next {
             next = driver.state.reallocate(&key);
@@ -309,7 +316,8 @@ fn revision_can_be_read_for_ten_minutes_after_the_next_one() {
     let [_, second, third] = [(); 3].map(|()| driver.put("k", ""));
     let replaced_at = driver.state.cluster_time().0;
     for (age_ms, oldest) in [(0, Revision::FIRST), (DEFAULT_HISTORY_AGE_MS / 64 + 1, third)] {
-        let (index, timestamp) = (driver.state.index().next(), replaced_at + DEFAULT_HISTORY_AGE_MS + age_ms);
+        let index = driver.state.index().next();
+        let timestamp = replaced_at + DEFAULT_HISTORY_AGE_MS + age_ms;
         driver.state.apply(index, ClusterTime(timestamp), Command::ExpireSessions);
         assert_eq!(driver.state.oldest_revision(), oldest);
         assert!(driver.state.changes().horizon() > second, "idle watches must have been notified");
@@ -365,7 +373,8 @@ fn past_read_of_one_key_stops_at_its_next_change() {
 #[test]
 fn page_of_the_past_equals_the_page_of_that_time_and_costs_little_more() {
     let mut driver = filled();
-    let (before, revision) = (driver.state.clone(), driver.state.revision());
+    let before = driver.state.clone();
+    let revision = driver.state.revision();
     for round in 0..200_u32 {
         let key = |nth: u32| ((round * 100 + nth) * 7919 % (KEYS * 5 / 4)).to_be_bytes().to_vec();
         let txn = (0..80).map(|nth| Put::new(key(nth), "new")).fold(Txn::default(), Txn::then);
@@ -376,7 +385,8 @@ fn page_of_the_past_equals_the_page_of_that_time_and_costs_little_more() {
     for (start, descending) in [(0, false), (5000, false), (5000, true), (KEYS - 100, false)] {
         let keys = KeyRange::between(start.to_be_bytes().to_vec(), vec![1]);
         let range = Range { revision, limit: 500, descending, ..Range::new(keys) };
-        let (mut then, mut now) = (0, 0);
+        let mut then = 0;
+        let mut now = 0;
         let expected = before.range_counted(&range, usize::MAX, &mut then);
         assert_eq!(driver.state.range_counted(&range, usize::MAX, &mut now), expected);
         // A page at the end of the range also skips the later keys that have been created there.
@@ -433,7 +443,9 @@ fn limits_of_the_history_are_set_independently_and_are_in_its_digest() {
 
 #[test]
 fn history_counts_the_overhead_of_a_revision_once() {
-    let (mut apart, mut together, keys) = (Driver::new(), Driver::new(), ["a", "b", "c"]);
+    let mut apart = Driver::new();
+    let mut together = Driver::new();
+    let keys = ["a", "b", "c"];
     keys.into_iter().for_each(|key| _ = apart.put(key, ""));
     together.txn(keys.map(|key| Put::new(key, "")).into_iter().fold(Txn::default(), Txn::then));
     assert_eq!(apart.state.changes().bytes(), together.state.changes().bytes() + 2 * 40);
@@ -456,7 +468,8 @@ fn compacted_changes_are_retained_until_they_are_released() {
 #[test]
 fn changes_of_an_unfinished_revision_are_never_released() {
     let mut driver = filled();
-    let (write, next) = (driver.next_write(delete_all()), driver.state.revision().next());
+    let write = driver.next_write(delete_all());
+    let next = driver.state.revision().next();
     assert_eq!(driver.begin(&write), Applied::InProgress);
     driver.state.keyspace.history.take_before((next, 0));
     driver.state.resume(u64::MAX);

@@ -35,8 +35,8 @@ impl Applier {
     }
 
     fn restored(&self) -> Self {
-        let (mut writer, mut reader) =
-            (SnapshotWriter::new(self.machine.clone()), SnapshotReader::new(SMALL));
+        let mut writer = SnapshotWriter::new(self.machine.clone());
+        let mut reader = SnapshotReader::new(SMALL);
         std::iter::from_fn(|| writer.next_slice(100)).for_each(|slice| reader.feed(&slice).unwrap());
         Self { machine: reader.finish().unwrap(), now_ms: self.now_ms }
     }
@@ -181,7 +181,8 @@ fn restored_lease_keeps_its_keys_and_its_remaining_time() {
     applier.machine = applier.machine.clone().into_restored(ClusterId(2), Revision(100));
     let mut applier = applier.restored();
     assert_eq!(applier.machine.leases().get(LEASE), Some(&before));
-    let (index, revision) = (applier.machine.index().next(), applier.machine.revision());
+    let index = applier.machine.index().next();
+    let revision = applier.machine.revision();
     let expired = applier.machine.apply(index, ClusterTime(before.deadline.0 + 1), Command::ExpireLeases);
     assert_eq!(expired, Applied::LeaseExpired(Some(LEASE)));
     assert_eq!((applier.machine.key_count(), applier.machine.revision()), (0, revision.next()));
@@ -241,7 +242,8 @@ fn size_of_the_leases_in_a_snapshot_is_predicted() {
     (1..=3).for_each(|id| drop(applier.grant(LeaseId(id), 500)));
     let bytes =
         |machine: &StateMachine| SnapshotWriter::new(machine.clone()).next_slice(usize::MAX).unwrap().len();
-    let (with_leases, predicted) = (bytes(&applier.machine), applier.machine.leases.snapshot_bytes());
+    let with_leases = bytes(&applier.machine);
+    let predicted = applier.machine.leases.snapshot_bytes();
     applier.machine.leases.clear();
     assert_eq!((with_leases - bytes(&applier.machine)) as u64, predicted);
 }

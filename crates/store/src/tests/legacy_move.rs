@@ -33,7 +33,8 @@ impl Driver {
     fn send(&mut self, owner: u64, step: FollowStep) -> Result<(), StoreError> {
         let summary =
             |Self { state, .. }: &Self| (state.revision(), state.live_bytes(), state.following().cloned());
-        let (before, work_bytes) = (summary(self), self.state.work_bytes());
+        let before = summary(self);
+        let work_bytes = self.state.work_bytes();
         let write = self.next_write(Operation::Follow { owner, step });
         let Applied::Written { revision, outcome, .. } = self.apply(&write) else { panic!("{write:?}") };
         assert_eq!(revision, self.state.revision());
@@ -55,7 +56,8 @@ impl Driver {
 
     /// Advances the cluster time by `ms` with an `ExpireLeases` entry, and returns the lease that it ends.
     fn wait(&mut self, ms: u64) -> Option<LeaseId> {
-        let (index, time) = (self.state.index().next(), ClusterTime(self.state.cluster_time().0 + ms));
+        let index = self.state.index().next();
+        let time = ClusterTime(self.state.cluster_time().0 + ms);
         match self.state.apply_fully(index, time, Command::ExpireLeases) {
             Applied::LeaseExpired(id) => id,
             other => panic!("{other:?}"),
@@ -86,7 +88,8 @@ fn leased(key: &str, revision: u64) -> KeyValue {
 }
 
 fn changes(after: u64, changes: &[KeyValue], is_partial: bool) -> FollowStep {
-    let (after, changes) = (Revision(after), changes.to_vec());
+    let after = Revision(after);
+    let changes = changes.to_vec();
     FollowStep::Apply { after, changes, is_partial, newest: Revision(100), oldest: Revision::FIRST }
 }
 
@@ -347,7 +350,8 @@ fn quota_rejects_only_steps_that_grow_the_data() {
 fn history_follows_the_source_and_ages_only_long_after_the_end() {
     let mut driver = Driver::in_stage(Switching);
     driver.step(changes(10, &[put("a", 11), put("a", 12), put("a", 13)], false));
-    let (after, oldest) = (Revision(13), Revision(11));
+    let after = Revision(13);
+    let oldest = Revision(11);
     driver.step(FollowStep::Apply { after, changes: Vec::new(), is_partial: false, newest: after, oldest });
     driver.wait(10 * DEFAULT_HISTORY_AGE_MS);
     driver.step(Enter(Sealed));
@@ -423,7 +427,8 @@ proptest! {
         for action in actions {
             for step in action.steps(&driver) {
                 driver.step(step);
-                let (pairs, leases) = (driver.pairs_at(0), driver.state.leases());
+                let pairs = driver.pairs_at(0);
+                let leases = driver.state.leases();
                 for id in LEASES {
                     let keys = Vec::from_iter(pairs.iter().filter(|pair| pair.lease == id).map(|pair| &pair.key));
                     prop_assert!(keys.is_empty() || leases.contains(id), "lease {} is missing", id);

@@ -13,7 +13,8 @@ fn ephemeral_id_opens_a_session_only_within_the_grace_period() {
 
 #[test]
 fn old_id_is_reported_as_unused_unless_a_newer_id_was_forgotten() {
-    let (mut applier, used) = (Applier::new(), ephemeral(100, 1));
+    let mut applier = Applier::new();
+    let used = ephemeral(100, 1);
     applier.at(100).put(&used, 1);
     applier.at(101 + LIFETIME_MS);
     assert_eq!(applier.put(&ephemeral(99, 1), 1), expired(applier.now_ms, true));
@@ -26,7 +27,8 @@ fn old_id_is_reported_as_unused_unless_a_newer_id_was_forgotten() {
 
 #[test]
 fn lifetime_of_a_future_id_counts_from_its_creation_time() {
-    let (mut applier, client) = (Applier::new(), ephemeral(5000 + LIFETIME_MS, 1));
+    let mut applier = Applier::new();
+    let client = ephemeral(5000 + LIFETIME_MS, 1);
     assert_eq!(applier.at(5000).put(&client, 1), done(1));
     assert_eq!(applier.at(5000 + 2 * LIFETIME_MS).expire(), 0);
     assert_eq!(applier.put(&client, 1), cached(1));
@@ -51,7 +53,8 @@ fn id_too_far_in_the_future_is_rejected_with_the_cluster_time() {
 
 #[test]
 fn ephemeral_session_expires_one_lifetime_after_its_last_write() {
-    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
+    let mut applier = Applier::new();
+    let client = ephemeral(0, 1);
     applier.at(100).put(&client, 1);
     applier.at(900).put(&client, 2);
     assert_eq!(
@@ -68,7 +71,8 @@ fn ephemeral_session_expires_one_lifetime_after_its_last_write() {
 
 #[test]
 fn overdue_session_keeps_its_results_until_it_is_expired() {
-    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
+    let mut applier = Applier::new();
+    let client = ephemeral(0, 1);
     applier.put(&client, 1);
     applier.at(9 * LIFETIME_MS);
     assert_eq!(applier.put(&client, 1), cached(1));
@@ -78,7 +82,8 @@ fn overdue_session_keeps_its_results_until_it_is_expired() {
 
 #[test]
 fn write_committed_after_the_eviction_of_its_session_is_not_applied_again() {
-    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
+    let mut applier = Applier::new();
+    let client = ephemeral(0, 1);
     applier.put(&client, 1);
     applier.at(LIFETIME_MS + 1);
     assert_eq!(applier.expire(), 1);
@@ -119,7 +124,8 @@ fn one_entry_expires_at_most_a_thousand_sessions() {
 
 #[test]
 fn named_session_never_expires() {
-    let (mut applier, client) = (Applier::new(), named("one"));
+    let mut applier = Applier::new();
+    let client = named("one");
     applier.put(&client, 1);
     assert_eq!(applier.at(u64::MAX).expire(), 0);
     assert_eq!(applier.put(&client, 1), cached(1));
@@ -127,7 +133,8 @@ fn named_session_never_expires() {
 
 #[test]
 fn closed_named_session_is_reopened_by_the_next_write() {
-    let (mut applier, client) = (Applier::new(), named("one"));
+    let mut applier = Applier::new();
+    let client = named("one");
     applier.put(&client, 7);
     let closer = ephemeral(0, 1);
     assert_eq!(applier.close(&closer, 1, &client), done(1));
@@ -138,7 +145,8 @@ fn closed_named_session_is_reopened_by_the_next_write() {
 
 #[test]
 fn retried_close_is_cached_and_does_not_close_a_reopened_session() {
-    let (mut applier, client) = (Applier::new(), named("one"));
+    let mut applier = Applier::new();
+    let client = named("one");
     applier.put(&client, 1);
     for closer in [ephemeral(0, 1), named("two")] {
         let changes = applier.machine.revision().0 - 1;
@@ -161,7 +169,8 @@ fn retried_close_is_cached_and_does_not_close_a_reopened_session() {
 
 #[test]
 fn named_session_cannot_close_itself() {
-    let (mut applier, client) = (Applier::new(), named("one"));
+    let mut applier = Applier::new();
+    let client = named("one");
     applier.put(&client, 1);
     assert!(matches!(applier.close(&client, 2, &client), Applied::Rejected(RequestError::Malformed(_))));
     assert_eq!(applier.put(&client, 1), cached(1));
@@ -169,7 +178,8 @@ fn named_session_cannot_close_itself() {
 
 #[test]
 fn closed_ephemeral_session_rejects_late_retries() {
-    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
+    let mut applier = Applier::new();
+    let client = ephemeral(0, 1);
     applier.put(&client, 1);
     assert_eq!(applier.close(&client, 2, &client), done(1));
     assert_eq!((applier.machine.sessions.kept_bytes(), applier.machine.session_count()), (0, 0));
@@ -184,7 +194,8 @@ fn closed_ephemeral_session_rejects_late_retries() {
 
 #[test]
 fn closing_a_session_older_than_the_lifetime_forgets_its_id() {
-    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
+    let mut applier = Applier::new();
+    let client = ephemeral(0, 1);
     for now_ms in [0, LIFETIME_MS, 2 * LIFETIME_MS] {
         applier.at(now_ms).put(&client, now_ms + 1);
     }
@@ -203,7 +214,8 @@ fn session_list_shows_named_sessions_sorted_by_name() {
     let infos = applier.machine.sessions();
     let names: Vec<_> = infos.iter().map(|info| info.name.to_string()).collect();
     assert_eq!(names, ["one", "two"]);
-    let (last, revision) = (infos[1].last_sequence, infos[1].last_write);
+    let last = infos[1].last_sequence;
+    let revision = infos[1].last_write;
     assert_eq!((last, revision, infos[1].kept_results), (Sequence(9), Revision(5), 2));
 }
 
@@ -353,7 +365,8 @@ fn steady_stream_of_new_clients_is_accepted_without_duplicate_writes() {
 
 #[test]
 fn acknowledgement_in_a_rejected_write_takes_effect() {
-    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
+    let mut applier = Applier::new();
+    let client = ephemeral(0, 1);
     applier.put(&client, 1);
     applier.put(&client, 2);
     let reused = acknowledging(write(&client, 2, compare_and_set(None, "value")), 2);

@@ -144,7 +144,8 @@ fn expired(now_ms: u64, unused: bool) -> Applied {
 #[test]
 fn retried_write_is_applied_once_and_gets_the_same_result() {
     for client in [ephemeral(0, 1), named("one")] {
-        let (mut applier, write) = (Applier::new(), put(&client, 1));
+        let mut applier = Applier::new();
+        let write = put(&client, 1);
         let key = write.operation.key().unwrap();
         assert_eq!(applier.write(write.clone()), done(1));
         applier.write(put_of(&named("other"), key.clone(), Bytes::new()));
@@ -159,7 +160,8 @@ fn retried_write_is_applied_once_and_gets_the_same_result() {
 
 #[test]
 fn sequence_number_reused_for_another_write_is_rejected() {
-    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
+    let mut applier = Applier::new();
+    let client = ephemeral(0, 1);
     applier.write(write(&client, 1, compare_and_set(None, "value")));
     let key = Bytes::from_static(b"key");
     let value = Bytes::from_static(b"value");
@@ -171,7 +173,8 @@ fn sequence_number_reused_for_another_write_is_rejected() {
 
 #[test]
 fn retried_delete_of_a_missing_key_gets_the_recorded_result() {
-    let (mut applier, client) = (Applier::new(), named("one"));
+    let mut applier = Applier::new();
+    let client = named("one");
     let delete = write(&client, 1, Operation::Delete { key: Bytes::from_static(b"key") });
     let not_found = |cached| Applied::Written { revision: Revision(1), outcome: Outcome::NotFound, cached };
     assert_eq!(applier.write(delete.clone()), not_found(false));
@@ -187,7 +190,8 @@ fn retried_delete_of_a_missing_key_gets_the_recorded_result() {
 
 #[test]
 fn retried_compare_and_set_gets_the_recorded_mismatch() {
-    let (mut applier, client) = (Applier::new(), named("one"));
+    let mut applier = Applier::new();
+    let client = named("one");
     let failing = write(&client, 1, compare_and_set(Some("old"), "new"));
     let absent = Outcome::Mismatch { current: None, truncated: false };
     let response = |cached| Applied::Written { revision: Revision(1), outcome: absent.clone(), cached };
@@ -200,7 +204,8 @@ fn retried_compare_and_set_gets_the_recorded_mismatch() {
 #[test]
 fn value_in_a_mismatch_is_truncated_and_charged() {
     for (length, kept) in [(0, 0), (1024, 1024), (1025, 1024)] {
-        let (mut applier, client) = (Applier::new(), named("one"));
+        let mut applier = Applier::new();
+        let client = named("one");
         applier.write(put_of(&client, Bytes::from_static(b"key"), Bytes::from(vec![7; length])));
         let applied = applier.write(write(&client, 2, compare_and_set(None, "new")));
         let current = Some(Bytes::from(vec![7; kept]));
@@ -223,7 +228,8 @@ fn competing_compare_and_sets_have_one_winner() {
 
 #[test]
 fn name_that_looks_like_an_ephemeral_id_is_a_separate_session() {
-    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
+    let mut applier = Applier::new();
+    let client = ephemeral(0, 1);
     let name = named(&client.to_string());
     let key = Bytes::from_static(b"key");
     let delete = Operation::Delete { key };
@@ -235,7 +241,8 @@ fn name_that_looks_like_an_ephemeral_id_is_a_separate_session() {
 
 #[test]
 fn recorded_returns_results_but_never_rejections() {
-    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
+    let mut applier = Applier::new();
+    let client = ephemeral(0, 1);
     assert_eq!(applier.machine.recorded(&put(&client, 1), &mut 0), None);
     applier.put(&client, 1);
     let recorded = Recorded { revision: Revision(2), outcome: Outcome::Done };
@@ -252,7 +259,8 @@ fn recorded_returns_results_but_never_rejections() {
 
 #[test]
 fn numbers_within_the_window_are_applied_in_any_order() {
-    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
+    let mut applier = Applier::new();
+    let client = ephemeral(0, 1);
     for (changes, sequence) in [(1, 3), (2, 1), (3, 4), (4, 2)] {
         assert_eq!(applier.put(&client, sequence), done(changes));
     }
@@ -263,7 +271,8 @@ fn numbers_within_the_window_are_applied_in_any_order() {
 
 #[test]
 fn results_beyond_the_window_are_forgotten_lowest_first() {
-    let (mut applier, client) = (Applier::new(), named("one"));
+    let mut applier = Applier::new();
+    let client = named("one");
     for sequence in 1..=5 {
         applier.put(&client, sequence);
     }
@@ -274,7 +283,8 @@ fn results_beyond_the_window_are_forgotten_lowest_first() {
 
 #[test]
 fn standard_window_keeps_256_results_without_acknowledgements() {
-    let (mut machine, client) = (StateMachine::new(SessionLimits::STANDARD), named("one"));
+    let mut machine = StateMachine::new(SessionLimits::STANDARD);
+    let client = named("one");
     let mut apply = |sequence| {
         let index = machine.index().next();
         machine.apply(index, ClusterTime::ZERO, Command::Write(put(&client, sequence)))
@@ -289,7 +299,8 @@ fn standard_window_keeps_256_results_without_acknowledgements() {
 
 #[test]
 fn new_number_below_a_full_window_is_applied_once_and_not_kept() {
-    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
+    let mut applier = Applier::new();
+    let client = ephemeral(0, 1);
     for sequence in [10, 11, 12, 13] {
         applier.put(&client, sequence);
     }
@@ -301,7 +312,8 @@ fn new_number_below_a_full_window_is_applied_once_and_not_kept() {
 
 #[test]
 fn acknowledgement_raises_the_floor_permanently() {
-    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
+    let mut applier = Applier::new();
+    let client = ephemeral(0, 1);
     applier.put(&client, 1);
     applier.put(&client, 3);
     assert_eq!(applier.write(acknowledging(put(&client, 4), 3)), done(3));
@@ -318,14 +330,16 @@ fn acknowledgement_raises_the_floor_permanently() {
 
 #[test]
 fn acknowledgement_up_to_the_write_itself_does_not_forget_it() {
-    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
+    let mut applier = Applier::new();
+    let client = ephemeral(0, 1);
     assert_eq!(applier.write(acknowledging(put(&client, 7), 7)), done(1));
     assert_eq!(applier.put(&client, 7), cached(1));
 }
 
 #[test]
 fn acknowledgement_of_the_write_itself_is_malformed_and_changes_nothing() {
-    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
+    let mut applier = Applier::new();
+    let client = ephemeral(0, 1);
     applier.put(&client, 1);
     assert!(is_malformed(&applier.write(acknowledging(put(&client, 2), 3))));
     assert_eq!(applier.put(&client, 1), cached(1));
@@ -334,7 +348,8 @@ fn acknowledgement_of_the_write_itself_is_malformed_and_changes_nothing() {
 
 #[test]
 fn maximum_sequence_number_is_applied_once() {
-    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
+    let mut applier = Applier::new();
+    let client = ephemeral(0, 1);
     assert_eq!(applier.write(acknowledging(put(&client, u64::MAX), u64::MAX)), done(1));
     assert_eq!(applier.put(&client, u64::MAX), cached(1));
     assert_eq!(applier.put(&client, u64::MAX - 1), FORGOTTEN);
@@ -349,7 +364,8 @@ fn invalid_write_is_rejected_without_consulting_the_state() {
     assert!(matches!(check_write(&sized(0, 0)), Err(RequestError::Malformed(_))));
     assert!(matches!(check_write(&sized(MAX_KEY_BYTES + 1, 0)), Err(RequestError::TooLarge(_))));
     assert!(matches!(check_write(&sized(1, MAX_VALUE_BYTES + 1)), Err(RequestError::TooLarge(_))));
-    let (key, expected) = (bytes(1), Some(bytes(MAX_VALUE_BYTES + 1)));
+    let key = bytes(1);
+    let expected = Some(bytes(MAX_VALUE_BYTES + 1));
     let compare = Operation::CompareAndSet { key, expected, new: bytes(1) };
     assert!(matches!(check_write(&write(&client, 1, compare)), Err(RequestError::TooLarge(_))));
     let mut applier = Applier::new();
@@ -499,7 +515,9 @@ proptest! {
     #[test]
     fn write_of_any_history_is_applied_at_most_once(steps in prop::collection::vec(step(), 0..200)) {
         let mut applier = Applier::new();
-        let (mut first_responses, mut wrote, mut unused) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+        let mut first_responses = BTreeMap::new();
+        let mut wrote = BTreeSet::new();
+        let mut unused = BTreeSet::new();
         for (now_ms, command) in dated(steps) {
             let before = applier.machine.clone();
             let applied = applier.at(now_ms).apply(command.clone());
@@ -536,7 +554,9 @@ proptest! {
 
     #[test]
     fn replay_of_any_history_gives_the_same_digest_at_every_entry(steps in prop::collection::vec(step(), 0..100)) {
-        let (steps, mut original, mut digests) = (dated(steps), Applier::new(), Vec::new());
+        let steps = dated(steps);
+        let mut original = Applier::new();
+        let mut digests = Vec::new();
         for (now_ms, command) in &steps {
             let applied = original.at(*now_ms).apply(command.clone());
             digests.push((applied, original.machine.digest()));

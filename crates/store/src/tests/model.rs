@@ -73,7 +73,8 @@ impl Model {
     }
 
     fn txn(&mut self, txn: &Txn) -> Result<TxnResult, StoreError> {
-        let (mut next, mut range_errors) = (self.clone(), Vec::new());
+        let mut next = self.clone();
+        let mut range_errors = Vec::new();
         let result = next.run(txn, &self.pairs, &mut range_errors)?;
         if let Some(error) = range_errors.first() {
             return Err(*error);
@@ -102,7 +103,8 @@ impl Model {
     }
 
     fn put(&mut self, put: &Put) -> Result<OpResult, StoreError> {
-        let (previous, revision) = (self.pairs.get(&put.key).cloned(), self.revision.next());
+        let previous = self.pairs.get(&put.key).cloned();
+        let revision = self.revision.next();
         if previous.is_none() && (put.value.is_none() || put.lease.is_none()) {
             return Err(StoreError::KeyNotFound);
         } else if let Some(lease) =
@@ -391,7 +393,8 @@ impl Comparison {
             }
         }
         let bytes_before = self.driver.state.history().bytes;
-        let (outcome, revision) = (self.model.write(&write.operation), self.model.revision);
+        let outcome = self.model.write(&write.operation);
+        let revision = self.model.revision;
         assert_eq!(
             self.driver.apply(&write),
             Applied::Written { revision, outcome: outcome.clone(), cached: false }
@@ -445,7 +448,8 @@ impl Comparison {
                 self.model.compacted = self.model.revision;
             }
         }
-        let (state, oldest) = (&self.driver.state, self.model.oldest());
+        let state = &self.driver.state;
+        let oldest = self.model.oldest();
         assert_eq!((state.revision(), state.oldest_revision()), (self.model.revision, oldest));
         self.model.events.retain(|event| event.pair.mod_revision >= oldest);
         assert_eq!(self.driver.events(Revision(0)), self.model.events);

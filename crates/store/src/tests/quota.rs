@@ -19,8 +19,8 @@ impl Driver {
     }
 
     pub(super) fn set_quota(&mut self, quota_bytes: u64) {
-        let (index, limits) =
-            (self.state.index().next(), StorageLimits { quota_bytes, ..StorageLimits::NONE });
+        let index = self.state.index().next();
+        let limits = StorageLimits { quota_bytes, ..StorageLimits::NONE };
         self.state.apply_fully(index, ClusterTime(index.0), Command::SetStorageLimits(limits));
     }
 

@@ -145,7 +145,8 @@ fn retry_after_compaction_loses_its_pairs_but_keeps_its_branch_and_counts() {
 #[test]
 fn transaction_with_a_compacted_range_fails_without_writing() {
     let mut driver = Driver::new();
-    let (old, oldest) = (driver.put("k", "1"), driver.put("k", "2"));
+    let old = driver.put("k", "1");
+    let oldest = driver.put("k", "2");
     driver.compact(oldest);
     driver.restart();
     let txn = Txn::default().then(Put::new("a", "")).then(Range { revision: old, ..get("k") });
@@ -188,7 +189,8 @@ fn nested_compare_sees_the_state_before_the_transaction() {
 #[test]
 fn invalid_transaction_is_rejected_whichever_branch_would_run() {
     let check = |otherwise: Vec<Op>| check_txn(&Txn { otherwise, ..Txn::default() });
-    let (put, all) = (Op::from(Put::new("k", "")), Op::from(DeleteRange::new(KeyRange::prefix(""))));
+    let put = Op::from(Put::new("k", ""));
+    let all = Op::from(DeleteRange::new(KeyRange::prefix("")));
     let nested = |op: &Op| Op::from(Txn::default().then(op.clone()).otherwise(op.clone()));
     let store = |error| Err(RequestError::Store(error));
     assert_eq!(check(vec![nested(&put)]), Ok(()));

@@ -172,7 +172,8 @@ fn each_use_of_a_key_needs_its_access_in_both_branches_and_at_every_depth() {
     for (key, reads, writes) in
         [("r/k", true, false), ("w/k", false, true), ("rw/k", true, true), ("k", false, false)]
     {
-        let (keys, value) = (KeyRange::key(key), Bytes::new());
+        let keys = KeyRange::key(key);
+        let value = Bytes::new();
         let delete = DeleteRange::new(keys.clone());
         for (op, is_allowed) in [
             (Op::Range(get(key)), reads),
@@ -422,7 +423,8 @@ fn token_expires_at_its_deadline_which_a_renewal_can_only_extend() {
 
 #[test]
 fn flood_of_logins_evicts_only_the_idle_tokens_of_its_own_user() {
-    let (mut driver, limit) = (Driver::with_users(), MAX_TOKENS as TokenId);
+    let mut driver = Driver::with_users();
+    let limit = MAX_TOKENS as TokenId;
     driver.log_in("bob", 0).unwrap();
     (1..limit).for_each(|token| driver.log_in("alice", token).unwrap());
     driver.renew_token(1, 2 * TTL_MS);
@@ -479,7 +481,8 @@ fn damaged_snapshot_never_yields_other_users() {
     state.users = driver.state.users.clone();
     let intact = SnapshotWriter::new(state).next_slice(usize::MAX).unwrap();
     for position in 0..intact.len() {
-        let (mut bytes, mut reader) = (intact.to_vec(), SnapshotReader::new(SessionLimits::STANDARD));
+        let mut bytes = intact.to_vec();
+        let mut reader = SnapshotReader::new(SessionLimits::STANDARD);
         bytes[position] ^= 1;
         if let Ok(read) = reader.feed(&bytes).and_then(|()| reader.finish()) {
             assert_eq!(read.users.digest(), driver.state.users.digest(), "byte {position}");

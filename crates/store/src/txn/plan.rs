@@ -119,7 +119,8 @@ impl Plan {
 
     /// Plans a compaction, which fails if `revision` is in the future, or not after an earlier compaction.
     pub(crate) fn compact(keyspace: &Keyspace, revision: Revision) -> (Self, Summary) {
-        let (oldest, current) = (keyspace.history.oldest(), keyspace.revision());
+        let oldest = keyspace.history.oldest();
+        let current = keyspace.revision();
         let compacted = keyspace.history.compacted();
         if revision <= compacted && compacted != Revision(0) {
             (Self::default(), Summary::Failed(StoreError::Compacted { oldest }))
@@ -171,7 +172,8 @@ impl Planner<'_> {
     /// Returns whether `compare` holds for every key in its range. An empty range acts as one missing key,
     /// whose numbers are all 0 and whose value fails every comparison.
     fn holds(&mut self, compare: &Compare) -> Result<bool, StoreError> {
-        let (store, keys) = (&self.keyspace.store, &compare.keys);
+        let store = &self.keyspace.store;
+        let keys = &compare.keys;
         let compared_bytes = if let CompareTarget::Value(value) = &compare.target { value.len() } else { 0 };
         let is_single = keys.end == RangeEnd::Single;
         // Counting the keys first saves comparing each with the ends of the range.
@@ -191,7 +193,8 @@ impl Planner<'_> {
     }
 
     fn put(&mut self, put: &Put) -> Result<(), StoreError> {
-        let (store, key) = (&self.keyspace.store, put.key.clone());
+        let store = &self.keyspace.store;
+        let key = put.key.clone();
         let value = put
             .value
             .clone()

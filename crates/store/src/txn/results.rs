@@ -52,7 +52,8 @@ pub(crate) fn results(
     budget: &mut Budget,
 ) -> Result<TxnResult, TxnResult> {
     let next = if changed { revision } else { revision.next() };
-    let (puts, free_bytes) = (Vec::new(), MAX_RESPONSE_BYTES.min(budget.max_result_bytes()));
+    let puts = Vec::new();
+    let free_bytes = MAX_RESPONSE_BYTES.min(budget.max_result_bytes());
     let mut result = outline(txn, &mut &*trace);
     let replayed =
         Replay { keyspace, revision, next, done: 0, puts, free_bytes, budget }.txn(txn, &mut result);

@@ -166,7 +166,8 @@ fn explain<M: Model>(key: &str, operations: &[Operation<M>], step_limit: u64) ->
     let mut ends: Vec<usize> = (0..operations.len()).collect();
     ends.retain(|at| operations[*at].response.is_some());
     ends.sort_by_key(|at| operations[*at].response.as_ref().map(|response| response.at));
-    let (mut explained, mut order) = (0, Vec::new());
+    let mut explained = 0;
+    let mut order = Vec::new();
     let mut unexplained = ends.len();
     while explained + 1 < unexplained {
         let middle = usize::midpoint(explained, unexplained);

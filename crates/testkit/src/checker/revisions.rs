@@ -90,7 +90,8 @@ impl<'a> Numbered<'a> {
         let ends = operations.iter().filter_map(Attempt::response);
         let mut ends: Vec<_> = ends.filter_map(|(at, _, revision)| Some((at, revision?))).collect();
         ends.sort_unstable();
-        let (mut passed, mut known) = (0, 0);
+        let mut passed = 0;
+        let mut known = 0;
         let number = |operation: &'a Attempt| {
             while let Some((_, revision)) = ends.get(passed).filter(|(at, _)| *at < operation.call_ns) {
                 known = known.max(*revision);
@@ -115,7 +116,8 @@ fn made_twice(numbered: &[Numbered]) -> Option<RevisionViolation> {
     for write in numbered.iter().filter(|operation| operation.is_write()) {
         let Some(revision) = write.revision() else { continue };
         if let Some(first) = made.insert(revision, write.attempt) {
-            let (first, second) = (Box::new(first.clone()), Box::new(write.attempt.clone()));
+            let first = Box::new(first.clone());
+            let second = Box::new(write.attempt.clone());
             return Some(RevisionViolation::Twice { revision, first, second });
         }
     }

@@ -113,8 +113,8 @@ fn only_a_verified_certificate_of_a_server_proves_a_host() {
 #[test]
 fn client_without_a_certificate_is_served_only_if_there_is_no_ca_file() {
     let ca = TestCa::new();
-    let (anonymous, pem) =
-        (Credential::from_pem(Some(&ca.pem()), None).unwrap(), ca.issue("server", &[HOST]));
+    let anonymous = Credential::from_pem(Some(&ca.pem()), None).unwrap();
+    let pem = ca.issue("server", &[HOST]);
     for role in [Role::Gateway, Role::Peer] {
         let [client_says, _] = handshake_errors(pair(&anonymous, &ca.credential(role, &pem)));
         assert!(client_says.contains("requires a certificate"), "{client_says}");
@@ -148,7 +148,8 @@ fn allowed_names_and_hosts_apply_in_both_directions() {
 
 #[test]
 fn rejected_side_names_the_certificate_that_it_has_presented() {
-    let (ca, other) = (TestCa::new(), TestCa::new());
+    let ca = TestCa::new();
+    let other = TestCa::new();
     let alice = ca.credential(Role::Client, &other.issue("alice", &[]));
     let [client_says, _] = handshake_errors(pair(&alice, &ca.node(HOST)));
     assert!(
@@ -221,7 +222,8 @@ fn path_length_of_a_trusted_ca_is_enforced() {
 fn node_certificate_that_peers_would_reject_fails_to_load() {
     let permitted_subtrees = vec![GeneralSubtree::DnsName("example.com".to_owned())];
     let constraints = NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() };
-    let (ca, narrow) = (TestCa::new(), TestCa::with(|params| params.name_constraints = Some(constraints)));
+    let ca = TestCa::new();
+    let narrow = TestCa::with(|params| params.name_constraints = Some(constraints));
     for (trusted, pem, why) in [
         (&ca, TestCa::new().issue("node", &[HOST]), "was signed by an untrusted CA"),
         (&ca, ca.issue("alice", &[]), "lacks serverAuth"),

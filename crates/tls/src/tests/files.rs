@@ -50,8 +50,10 @@ fn serial(pem: &str) -> String {
 
 #[test]
 fn every_ca_is_read_however_the_file_is_laid_out() {
-    let (first, second) = (TestCa::new(), TestCa::new());
-    let (other, ca) = (first.pem(), second.pem());
+    let first = TestCa::new();
+    let second = TestCa::new();
+    let other = first.pem();
+    let ca = second.pem();
     let whole = format!("{other}{ca}");
     let texts = [
         format!("{}{}", other.trim_end(), ca.trim_end()),
@@ -76,7 +78,8 @@ fn every_ca_is_read_however_the_file_is_laid_out() {
 
 #[test]
 fn part_of_a_file_that_cannot_be_used_is_an_error() {
-    let (first, second) = (TestCa::new(), TestCa::new());
+    let first = TestCa::new();
+    let second = TestCa::new();
     let ca = second.pem();
     for (appended, why) in [
         (ca[..100].to_owned(), "no matching END"),
@@ -154,26 +157,32 @@ fn expiry_is_that_of_the_first_in_the_chain_including_its_newest_ca() {
 
 #[test]
 fn change_applies_after_two_equal_reads() {
-    let (ca, other) = (TestCa::new(), TestCa::new());
+    let ca = TestCa::new();
+    let other = TestCa::new();
     let directory = TempDir::new().unwrap();
     let path = directory.path().join("ca");
     fs::write(&path, ca.pem()).unwrap();
     let mut loaded = Loaded::default();
     let mut source = reload::Source::open(credential::Part::Cas, vec![path.clone()], &mut loaded).unwrap();
-    let (partial, whole) = (other.pem(), other.pem() + &ca.pem());
+    let partial = other.pem();
+    let whole = other.pem() + &ca.pem();
     let results = [&*ca.pem(), &partial, &whole, &whole, &whole, "x", "x", "x", &whole].map(|text| {
         fs::write(&path, text).unwrap();
         source.reload(&loaded).ok().map(|next| next.is_some())
     });
-    let (kept, changed, failed) = (Some(false), Some(true), None);
+    let kept = Some(false);
+    let changed = Some(true);
+    let failed = None;
     assert_eq!(results, [kept, kept, kept, changed, kept, kept, failed, failed, kept]);
 }
 
 #[test]
 fn member_keeps_its_files_if_the_new_ones_are_unusable_or_would_cut_it_off() {
-    let (ca, other) = (TestCa::new(), TestCa::new());
+    let ca = TestCa::new();
+    let other = TestCa::new();
     for role in [Role::Peer, Role::Node] {
-        let (first, second) = (ca.issue("node", &[HOST]), ca.issue("node", &[HOST]));
+        let first = ca.issue("node", &[HOST]);
+        let second = ca.issue("node", &[HOST]);
         let node = OnDisk::new(role, &ca, &first);
         let expired = ca.issue_with("node", &[HOST], |params| params.not_after = date_time_ymd(2025, 1, 1));
         for wrong in [
@@ -198,7 +207,8 @@ fn revocation_applies_in_both_directions_and_no_damaged_file_undoes_or_delays_it
     let ca = TestCa::new();
     let issuing = intermediate(&ca, "issuing", |_| {});
     let node = OnDisk::new(Role::Node, &ca, &ca.issue("node", &[HOST]));
-    let (stolen, below) = (ca.issue("peer", &[HOST]), issuing.issue("peer", &[HOST]) + &issuing.pem());
+    let stolen = ca.issue("peer", &[HOST]);
+    let below = issuing.issue("peer", &[HOST]) + &issuing.pem();
     let assert_both = |why| {
         for pem in [&stolen, &below] {
             assert_verdicts(&verdicts(&ca, &node.credential, pem), [why; 2]);
@@ -221,9 +231,11 @@ fn revocation_applies_in_both_directions_and_no_damaged_file_undoes_or_delays_it
 
 #[test]
 fn open_connection_fails_its_recheck_after_its_revocation_or_the_removal_of_a_ca() {
-    let (ca, other) = (TestCa::new(), TestCa::new());
+    let ca = TestCa::new();
+    let other = TestCa::new();
     let node = OnDisk::new(Role::Node, &ca, &ca.issue("node", &[HOST]));
-    let (alice, peer) = (ca.client("alice"), ca.node(HOST));
+    let alice = ca.client("alice");
+    let peer = ca.node(HOST);
     let [_, of_alice] = connect(&alice, &node.credential);
     let [_, of_bob] = connect(&ca.client("bob"), &node.credential);
     let [to_peer, _] = connect(&node.credential, &peer);

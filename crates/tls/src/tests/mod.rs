@@ -88,7 +88,8 @@ fn handshake_identifies_both_peers_with_any_chunk_size() {
 #[test]
 fn channel_binding_is_shared_only_by_the_ends_of_one_session() {
     let ca = TestCa::new();
-    let (alice, node) = (ca.client("alice"), ca.node(HOST));
+    let alice = ca.client("alice");
+    let node = ca.node(HOST);
     assert!(pair(&alice, &node).iter().all(|end| end.channel_binding().is_none()));
     let [first, second] = [(); 2].map(|()| connect(&alice, &node).map(|end| end.channel_binding().unwrap()));
     assert!(first[0] == first[1] && second[0] == second[1] && first[0] != second[0]);
@@ -185,7 +186,8 @@ fn change_keys(tls: &mut Tls) {
 #[test]
 fn key_updates_do_not_interrupt_the_stream() {
     let [mut client, mut node] = connected();
-    let (mut cipher, mut plain) = (Vec::new(), BytesMut::new());
+    let mut cipher = Vec::new();
+    let mut plain = BytesMut::new();
     for round in 0..20 {
         change_keys(&mut client);
         client.seal(&[round; 1_000], &mut cipher);
@@ -199,7 +201,8 @@ fn key_updates_do_not_interrupt_the_stream() {
 #[test]
 fn key_update_flood_is_rejected_despite_occasional_data() {
     let [mut client, mut node] = connected();
-    let (mut cipher, mut plain) = (Vec::new(), BytesMut::new());
+    let mut cipher = Vec::new();
+    let mut plain = BytesMut::new();
     for _ in 0..6 {
         change_keys(&mut client);
         client.seal(b"x", &mut cipher);
@@ -264,7 +267,8 @@ fn flood_of_empty_records_is_rejected() {
     let mut plain = BytesMut::new();
     let opened = (first..first + 100).try_for_each(|number| {
         let payload = OutboundChunks::Single(b"");
-        let (typ, version) = (ContentType::ApplicationData, ProtocolVersion::TLSv1_2);
+        let typ = ContentType::ApplicationData;
+        let version = ProtocolVersion::TLSv1_2;
         let record = cipher.encrypt(OutboundPlainMessage { typ, version, payload }, number).unwrap().encode();
         node.open(&record, &mut plain)
     });

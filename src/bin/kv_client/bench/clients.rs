@@ -166,9 +166,11 @@ impl Clients {
 
     /// Opens `count` idle connections, spread over the endpoints, and returns how many the nodes accepted.
     pub(super) fn open_idle(&mut self, count: usize) -> io::Result<usize> {
-        let (endpoints, deadline) = (self.options.endpoints.clone(), self.clock.now() + self.options.timeout);
+        let endpoints = self.options.endpoints.clone();
+        let deadline = self.clock.now() + self.options.timeout;
         for first in (0..count).step_by(MAX_CONCURRENT_DIALS) {
-            let (begun, now) = (self.clients.len(), self.clock.now());
+            let begun = self.clients.len();
+            let now = self.clock.now();
             for number in first..count.min(first + MAX_CONCURRENT_DIALS) {
                 let index = self.add(std::slice::from_ref(&endpoints[number % endpoints.len()]));
                 self.clients[index].driver.dispatcher.connect(now);
@@ -243,7 +245,8 @@ impl Clients {
             load.pace.take();
             let task = (load.next)(load.workload);
             let client = &mut self.clients[index];
-            let (dispatcher, deadline) = (&mut client.driver.dispatcher, now + self.options.timeout);
+            let dispatcher = &mut client.driver.dispatcher;
+            let deadline = now + self.options.timeout;
             let call = match &task.call {
                 TaskKind::Write(operation) => dispatcher.begin_write(now, deadline, operation.clone(), None),
                 TaskKind::Read(body) => dispatcher.begin(now, deadline, body.clone()),

@@ -44,13 +44,16 @@ pub(super) fn measure(
     let shared = || turns.lock().expect("no client panics");
     let (sender, results) = mpsc::channel();
     for client in clients {
-        let (turns, sender) = (Arc::clone(&turns), sender.clone());
+        let turns = Arc::clone(&turns);
+        let sender = sender.clone();
         thread::Builder::new().spawn(move || contend(&client, &turns, &sender)).map_err(cannot_run)?;
     }
     drop(sender);
-    let (mut measurements, interval) =
-        (Measurements::new(began), Duration::from_millis(arguments.interval_ms));
-    let (mut now, mut next_interval, mut acquired_at) = (began, began + interval, began);
+    let mut measurements = Measurements::new(began);
+    let interval = Duration::from_millis(arguments.interval_ms);
+    let mut now = began;
+    let mut next_interval = began + interval;
+    let mut acquired_at = began;
     loop {
         let result = results.recv_timeout(next_interval.since(now));
         now = shared().clock.now();

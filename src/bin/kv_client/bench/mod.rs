@@ -75,7 +75,8 @@ pub(crate) fn run(arguments: &BenchArguments, options: &Options, json: bool) -> 
     let (mut measurements, unsent) =
         bench.load(arguments.rate, until, &mut Workload::next, &mut report::progress)?;
     let deliveries = watchers.map(|watchers| watchers.finish(|error| measurements.on_error(error)));
-    let (deliveries, idle) = (deliveries.as_ref(), bench.clients.idle());
+    let deliveries = deliveries.as_ref();
+    let idle = bench.clients.idle();
     print(report::Result { arguments, measurements: &measurements, deliveries, unsent, idle }, json)?;
     bench.clients.close_sessions().map_err(cannot_run)?;
     Ok(measurements.failures() == 0)
@@ -158,7 +159,8 @@ impl Bench<'_> {
         on_interval: &mut dyn FnMut(&Interval, Option<kvstore_core::types::NodeId>),
     ) -> Result<(Measurements, u64), Failure> {
         let now = self.clients.now();
-        let (mut pace, mut measurements) = (Pace::new(now, rate, until), Measurements::new(now));
+        let mut pace = Pace::new(now, rate, until);
+        let mut measurements = Measurements::new(now);
         let mut responded_at = Duration::ZERO;
         let mut on_interval = |interval: &Interval, leader| {
             on_interval(interval, leader);

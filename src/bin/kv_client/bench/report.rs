@@ -50,7 +50,8 @@ impl Result<'_> {
     pub(super) fn write_text(&self, out: &mut impl Write) -> io::Result<()> {
         let measurements = self.measurements;
         let seconds = measurements.duration().as_secs_f64();
-        let (responses, rate) = (measurements.responses, measurements.responses_per_second());
+        let responses = measurements.responses;
+        let rate = measurements.responses_per_second();
         writeln!(out, "{}", describe(self.arguments))?;
         writeln!(out, "  {responses} responses in {seconds:.3} s, {rate:.0} per second")?;
         let latencies = &measurements.latencies;
@@ -61,8 +62,10 @@ impl Result<'_> {
             "  latency in us: p50 {p50:.0}, p90 {p90:.0}, p99 {p99:.0}, p99.9 {p999:.0}, max {max:.0}"
         )?;
         if let Some(deliveries @ Deliveries { latencies, .. }) = self.deliveries {
-            let (events, rate) = (latencies.count(), deliveries.per_second());
-            let (p50, p99) = (latencies.at(0.5), latencies.at(0.99));
+            let events = latencies.count();
+            let rate = deliveries.per_second();
+            let p50 = latencies.at(0.5);
+            let p99 = latencies.at(0.99);
             writeln!(
                 out,
                 "  {events} events, {rate:.0} per second; put to event in us: p50 {p50:.0}, p99 {p99:.0}"
@@ -72,7 +75,8 @@ impl Result<'_> {
         writeln!(out, "  longest gap between two acknowledgements: {gap:.1} ms")?;
         let errors = measurements.errors.iter().map(|(word, count)| format!(" {word} {count}"));
         let errors = errors.collect::<Vec<_>>().join(",");
-        let (count, unknown) = (measurements.errors.values().sum::<u64>(), measurements.unknown);
+        let count = measurements.errors.values().sum::<u64>();
+        let unknown = measurements.unknown;
         writeln!(
             out,
             "  errors: {count}{}{errors}; unknown outcomes: {unknown}",

@@ -76,7 +76,8 @@ impl Workload {
         let key = self.distribution.write(&mut self.rng);
         let operation = match self.op {
             Op::Cas => {
-                let (expected, new) = (self.seen.get(&key).cloned(), self.value());
+                let expected = self.seen.get(&key).cloned();
+                let new = self.value();
                 Operation::CompareAndSet { key: name(key), expected, new }
             }
             Op::Txn => {

@@ -306,7 +306,8 @@ impl Runner<'_> {
         thread::scope(|scope| {
             let begun = |endpoint| (endpoint, scope.spawn(move || take(endpoint)));
             let taken: Vec<_> = options.endpoints.iter().map(begun).collect();
-            let (mut status, mut reported) = (DONE, Vec::new());
+            let mut status = DONE;
+            let mut reported = Vec::new();
             for (endpoint, snapshot) in taken {
                 match snapshot.join().expect("a snapshot request does not panic") {
                     // Two endpoints lead to the same node, so do not print its snapshot twice.

@@ -143,7 +143,9 @@ fn acquire(
         return Ok(lock.map_or(Acquisition::HeldByAnother, |lock| Acquisition::Acquired(Box::new(lock))));
     }
     let lease_id = Arc::new(OnceLock::new());
-    let (waiter, claim, granted) = (client.clone(), claim.clone(), Arc::clone(&lease_id));
+    let waiter = client.clone();
+    let claim = claim.clone();
+    let granted = Arc::clone(&lease_id);
     let sender = sender.clone();
     thread::spawn(move || {
         let lease = waiter.lease(claim.ttl).inspect(|lease| _ = granted.set(lease.id()));

@@ -55,7 +55,8 @@ pub(super) fn run(
     events: &Receiver<Event>,
 ) -> io::Result<Ending> {
     let leader = Leader::prepare(program, lock.token())?;
-    let (watchdog, terminal) = (Watchdog::start(leader.group())?, Terminal::open(leader.group()));
+    let watchdog = Watchdog::start(leader.group())?;
+    let terminal = Terminal::open(leader.group());
     let Some(schedule) = Schedule::first(lock, ttl) else { return Ok(Ending::Lost(loss_reason(lock))) };
     let mut supervisor = Supervisor { watchdog, terminal, leader, lock, ttl, deadline: None, schedule };
     let ending = supervisor.supervise(events);
@@ -96,7 +97,8 @@ impl Supervisor<'_> {
 
     /// Extends the schedule if the lease was renewed. Returns the reason if the command must not go on.
     fn check_lock(&mut self) -> Result<(), &'static str> {
-        let (deadline, mut next) = (self.lock.deadline(), self.schedule);
+        let deadline = self.lock.deadline();
+        let mut next = self.schedule;
         let mut sent = Ok(());
         if self.deadline.replace(deadline) != Some(deadline) && now() < self.schedule.terminate_at {
             next = Schedule::before(deadline, self.ttl);

@@ -36,7 +36,8 @@ impl Output {
     /// Prints one event of a watch, and flushes it.
     pub(crate) fn event(&mut self, event: &Event) -> io::Result<()> {
         let Event { kind, pair, previous, .. } = event;
-        let (revision, is_put) = (pair.mod_revision.0, *kind == EventKind::Put);
+        let revision = pair.mod_revision.0;
+        let is_put = *kind == EventKind::Put;
         let name = if is_put { "put" } else { "delete" };
         if self.json {
             let mut object = json!({ "ok": true, "type": name, "revision": revision });

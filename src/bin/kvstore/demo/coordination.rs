@@ -20,7 +20,8 @@ const TTL: Duration = Duration::from_secs(10);
 /// # Errors
 /// Fails if the lock is lost or held twice, or if the watch misses or repeats a write.
 pub(super) fn survive_leader_kill(cluster: &mut Cluster, leader: usize) -> Result<(Revision, Revision)> {
-    let (holder, rival) = (cluster.client()?, cluster.client_of(leader)?);
+    let holder = cluster.client()?;
+    let rival = cluster.client_of(leader)?;
     let lock = holder.lock("job", TTL, &Deadline::never())?;
     let mut watcher = rival.watch(KeyRange::key("progress"), WatchOptions::default())?;
     let mut written = Vec::new();

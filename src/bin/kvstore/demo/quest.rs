@@ -169,7 +169,8 @@ impl Quest {
     /// Reads a key through `node` and checks its value. Returns whether that node served the read. A response
     /// from another node is an error, unless the machine stalled during the read.
     fn responds_itself(&mut self, node: usize, number: u32) -> Result<bool> {
-        let (asked, expected) = (Instant::now(), format!("value{number}"));
+        let asked = Instant::now();
+        let expected = format!("value{number}");
         let reply = self.cluster.client_of(node)?.get(format!("key{number}"))?;
         ensure!(reply.value.as_deref() == Some(expected.as_bytes()), "key{number} is {:?}", reply.value);
         let is_same = place_of(reply.node)? == node;

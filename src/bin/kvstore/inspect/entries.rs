@@ -32,7 +32,8 @@ pub(super) const FIELDS: [&str; 6] = ["index", "term", "kind", "client", "seq", 
 
 /// Returns an entry as a JSON object with the keys in `FIELDS`.
 pub(super) fn describe(entry: &Entry) -> Value {
-    let (mut client, mut sequence) = (None, None);
+    let mut client = None;
+    let mut sequence = None;
     let (kind, content) = match &entry.payload {
         Payload::NoOp { leader } => ("no-op", format!("leader {leader}")),
         Payload::Configuration(configuration) => {
@@ -58,7 +59,8 @@ pub(super) fn describe(entry: &Entry) -> Value {
             Err(error) => ("unknown", format!("a command of another version: {error}")),
         },
     };
-    let (index, term) = (entry.index.0, entry.term.0);
+    let index = entry.index.0;
+    let term = entry.term.0;
     json!({ "index": index, "term": term, "kind": kind, "client": client, "seq": sequence, "content": content })
 }
 

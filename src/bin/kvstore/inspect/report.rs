@@ -68,7 +68,8 @@ impl<'a> Report<'a> {
             Some(found) => format!("the snapshot at index {} and {entries} after it", found.snapshot.index),
             None => entries,
         };
-        let (node, boot) = (recovered.node, recovered.boot);
+        let node = recovered.node;
+        let boot = recovered.boot;
         let mut words =
             format!("would start as node {node}, with a boot number above {boot}, at index {last}: {begins}");
         if let Ok(Some(TornTail { path, offset, bytes })) = &self.inspection().verdict {

@@ -343,7 +343,8 @@ fn reader_never_votes_unless_it_is_promoted() {
 
 #[test]
 fn unsafe_membership_change_is_rejected_with_a_hint() {
-    let (two, three) = (cluster(&[1, 2]), cluster(&[1, 2, 3]));
+    let two = cluster(&[1, 2]);
+    let three = cluster(&[1, 2, 3]);
     let rejected = |now: &Configuration, answering: &[u64], change: &MemberChange| {
         wish(now, answering, change).expect_err("the change is rejected")
     };

@@ -137,7 +137,8 @@ fn entry_from_a_newer_version_stops_the_node_and_is_not_delivered() {
         [(Payload::Configuration(newer), "install kvstore 0.3"), (unknown, "use the kvstore")]
     {
         let entries = vec![Entry::new(LogIndex(2), Term(1), ClusterTime::ZERO, payload)];
-        let (prev_log_index, prev_log_term) = (LogIndex(1), Term(0));
+        let prev_log_index = LogIndex(1);
+        let prev_log_term = Term(0);
         let term = Term(1);
         let append =
             AppendEntries { term, prev_log_index, prev_log_term, entries, leader_commit: LogIndex(1) };
@@ -373,7 +374,8 @@ fn responses_over_the_withheld_limit_become_busy_errors() {
     };
     let withheld = resource(&mut world, "client_withheld_bytes");
     assert!(withheld.used > withheld.limit / 2 && withheld.used <= withheld.limit, "{withheld:?}");
-    let (mut ids, mut busy) = (Vec::new(), 0);
+    let mut ids = Vec::new();
+    let mut busy = 0;
     while ids.len() < 100 {
         world.settle();
         for frame in client.receive() {
@@ -777,7 +779,8 @@ fn closing_a_client_releases_its_withheld_responses_once() {
         world.node(1).bus.reply(name, &response(id, 1 << 20));
     }
     let bus = &mut world.node(1).bus;
-    let (mut others, free) = (0, LIMITS.budget.withheld_bytes - bus.clients.withheld_pool().sum());
+    let mut others = 0;
+    let free = LIMITS.budget.withheld_bytes - bus.clients.withheld_pool().sum();
     bus.clients.withheld_pool().update(Account::ANONYMOUS, ELSEWHERE, &mut others, free);
     (3..10).for_each(|id| bus.stream(name, &response(id, 1 << 20)));
     // The socket drains before the connection is closed.

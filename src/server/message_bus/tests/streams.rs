@@ -106,7 +106,8 @@ fn streams_pause_at_half_of_the_output_memory_and_only_clients_that_do_not_read_
     for stalled in [0, 4] {
         let (mut world, mut clients) = super::clients::small_node(8);
         let mut ready: Vec<ClientConnection> = clients.iter().map(|(_, name)| *name).collect();
-        let (never_read, mut received) = (ready[..stalled].to_vec(), 0);
+        let never_read = ready[..stalled].to_vec();
+        let mut received = 0;
         let mut paused = Vec::new();
         for _ in 0..60 {
             for name in ready.drain(..) {

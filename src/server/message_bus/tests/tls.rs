@@ -465,7 +465,8 @@ fn handshakes_get_as_much_time_as_the_rest_of_the_turn() {
     for (others_ms, expected) in [(0, 1), (3, 3), (9, 8)] {
         let mut world = with_high_connection_limit();
         let mut crowd = world.crowd(30);
-        let (now, mut passed) = (world.now, others_ms);
+        let now = world.now;
+        let mut passed = others_ms;
         let bus = &mut world.node(1).bus;
         (0..bus.ready_peers()).for_each(|_| bus.read_next_peer(now));
         // Simulate a clock on which each handshake step takes 1 ms.
@@ -580,7 +581,8 @@ fn one_byte_tls_record_costs_more_than_one_byte_of_read_budget() {
     world.talk(&mut client);
     client.drip(&frame::MAGIC[..1]);
     let (events, _) = world.network.take_events(address(1));
-    let (now, bus) = (world.now, &mut world.node(1).bus);
+    let now = world.now;
+    let bus = &mut world.node(1).bus;
     events.into_iter().for_each(|(id, readiness)| bus.on_event(id, readiness));
     assert_eq!(bus.read_next_client(now).bytes, 512);
 }

@@ -8,7 +8,9 @@ const CLAIMED: usize = 0;
 
 /// Returns node 1 of a single-node cluster that has invited node 2.
 fn inviting() -> Peers {
-    let (directory, address, role) = (None, String::new(), MemberRole::Joining);
+    let directory = None;
+    let address = String::new();
+    let role = MemberRole::Joining;
     let mut records = cluster_of(&[1]).records().to_vec();
     records.push(MemberRecord { directory, ..MemberRecord::invited(NodeId(2), role, address) });
     peers(1, &[], Some(configuration_of(records)))

@@ -38,7 +38,8 @@ fn refuse(peers: &mut Peers, entry: usize) {
 
 /// Dials `entry`, where a node responds with `hello`. Returns whether that node then has a link.
 fn links_at(peers: &mut Peers, entry: usize, hello: PeerHello) -> bool {
-    let (id, node) = (connection(2000 + entry as u32), hello.member());
+    let id = connection(2000 + entry as u32);
+    let node = hello.member();
     peers.on_dial(entry, id);
     peers.on_hello(at(1), id, Some(entry), hello).is_ok() && peers.link(node) == Some(id)
 }

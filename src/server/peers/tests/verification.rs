@@ -133,7 +133,8 @@ fn flood_of_claims_causes_three_dial_backs_per_heartbeat() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     peers.take_effects();
-    let (mut dial_backs, mut number) = (0, 2);
+    let mut dial_backs = 0;
+    let mut number = 2;
     for millis in 0..1000 {
         for _ in 0..10 {
             peers.on_hello(at(millis), connection(number), None, dialling(number, hello(2, 9))).unwrap();
@@ -218,7 +219,8 @@ fn dial_forwarded_to_a_member_listed_at_another_entry_is_not_confirmed() {
     // This node has just started and has not reached any other node yet.
     let mut peers = bootstrapped_behind_proxies(2);
     refuse_logged_addresses(&mut peers);
-    let (to_first, third) = (peers.hello(connection(1000)).dial, peers.address(1).to_owned());
+    let to_first = peers.hello(connection(1000)).dial;
+    let third = peers.address(1).to_owned();
     assert_eq!(peers.confirmation(&dial_back_of(3, &third, &[to_first])).dials, []);
     let to_third = peers.hello(connection(1001)).dial;
     assert_eq!(peers.confirmation(&dial_back_of(3, &third, &[to_third])).dials, [to_third]);

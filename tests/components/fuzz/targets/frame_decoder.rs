@@ -43,7 +43,8 @@ fn frames(source: &mut Source<'_>) -> Vec<u8> {
 }
 
 fn decode(stream: &[u8], piece: usize) -> (Vec<Frame>, Option<FrameError>) {
-    let (mut received, mut frames) = (BytesMut::new(), Vec::new());
+    let mut received = BytesMut::new();
+    let mut frames = Vec::new();
     for (at, bytes) in stream.chunks(piece).enumerate() {
         received.extend_from_slice(bytes);
         loop {

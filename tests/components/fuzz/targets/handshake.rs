@@ -202,7 +202,8 @@ fn next_move(source: &mut Source<'_>) -> Move {
             frame::encode(FrameKind::Message, &mut out, |out| Message::Heartbeat(heartbeat).encode(out));
         }
         _ => {
-            let (id, body) = (source.u64(), RequestBody::Status);
+            let id = source.u64();
+            let body = RequestBody::Status;
             let request = Request { id, time_left_ms: 100, unresponsive_leader: None, body };
             frame::encode(FrameKind::Request, &mut out, |out| request.encode(out));
         }

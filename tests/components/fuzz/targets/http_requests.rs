@@ -15,7 +15,8 @@ pub fn http_requests(data: &[u8]) {
 }
 
 fn requests(pieces: &[&[u8]], entrance: RequestOrigin<'_>) -> Vec<HttpRequest> {
-    let (mut input, mut requests) = (BytesMut::new(), Vec::new());
+    let mut input = BytesMut::new();
+    let mut requests = Vec::new();
     for piece in pieces {
         input.extend_from_slice(piece);
         while let Some(request) = http::cut(&mut input, entrance) {

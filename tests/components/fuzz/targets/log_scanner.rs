@@ -36,7 +36,8 @@ pub fn log_scanner(data: &[u8]) {
     static LOG: OnceLock<Log> = OnceLock::new();
     let log = LOG.get_or_init(write_log);
     let mut source = Source::new(data);
-    let (mut segments, mut is_forged) = (log.segments.clone(), false);
+    let mut segments = log.segments.clone();
+    let mut is_forged = false;
     while !source.is_empty() {
         let at = source.choice(segments.len());
         let number = at as u64 + 1;

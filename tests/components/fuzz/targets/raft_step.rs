@@ -134,8 +134,10 @@ fn message(raft: &Raft, source: &mut Source<'_>) -> Message {
     let last = raft.log().last();
     let choice = source.choice(14);
     let term = Term(source.number(raft.term().0));
-    let (index, index_term) = (LogIndex(source.number(last.index.0)), Term(source.number(last.term.0)));
-    let (number, flag) = (source.number(3), source.flag());
+    let index = LogIndex(source.number(last.index.0));
+    let index_term = Term(source.number(last.term.0));
+    let number = source.number(3);
+    let flag = source.flag();
     match choice {
         0 => Message::PreVote(PreVote {
             term,
@@ -162,7 +164,8 @@ fn message(raft: &Raft, source: &mut Source<'_>) -> Message {
             })
         }
         6 => {
-            let (hint_index, hint_term) = (LogIndex(source.number(last.index.0)), index_term);
+            let hint_index = LogIndex(source.number(last.index.0));
+            let hint_term = index_term;
             let result = match flag {
                 true => AppendResult::Match { match_index: index },
                 false => AppendResult::Conflict { prev_log_index: index, hint_index, hint_term },
@@ -177,7 +180,8 @@ fn message(raft: &Raft, source: &mut Source<'_>) -> Message {
             Message::ReadIndexResponse(ReadIndexResponse { term, request: number, read_index })
         }
         11 => {
-            let (offset, chunk) = (source.number(0), Bytes::from_static(b"chunk"));
+            let offset = source.number(0);
+            let chunk = Bytes::from_static(b"chunk");
             let snapshot = SnapshotId { index, term: index_term, bytes: source.number(9000), checksum: 1 };
             Message::InstallSnapshot(InstallSnapshot { term, snapshot, offset, chunk })
         }

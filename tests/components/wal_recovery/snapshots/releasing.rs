@@ -7,7 +7,8 @@ fn segments_before_a_snapshot_are_released_and_used_again() {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk).unwrap();
     storage.persist(&bootstrap().batch()).unwrap();
-    let (mut index, mut most) = (1, 0);
+    let mut index = 1;
+    let mut most = 0;
     for _ in 0..40 {
         for _ in 0..10 {
             index += 1;

@@ -185,7 +185,8 @@ impl Run<'_> {
 
     fn keep_lease(&mut self, caller: usize, gateway: usize) {
         let Caller { has_lease, grant, keep_alive, .. } = self.callers[caller];
-        let (now, stream) = (self.world.now, self.still_open(keep_alive));
+        let now = self.world.now;
+        let stream = self.still_open(keep_alive);
         let Some(lease) = &mut self.callers[caller].lease else {
             if has_lease && self.activity == Activity::Busy && self.still_open(grant).is_none() {
                 let request = LeaseGrantRequest { ttl: TTL.as_secs() as i64, id: 0 };
@@ -232,7 +233,8 @@ impl Run<'_> {
 
     /// Starts a put or a get. One in twenty has a very short deadline, and one in twenty is cancelled early.
     fn call_anything(&mut self, caller: usize, gateway: usize) {
-        let (is_large, soon) = (self.rng.chance(4_000), self.rng.around(Duration::from_millis(2)));
+        let is_large = self.rng.chance(4_000);
+        let soon = self.rng.around(Duration::from_millis(2));
         let timeout = self.rng.chance(50_000).then_some(soon);
         let key = if self.rng.chance(500_000) {
             let put = self.draw_put(is_large);
@@ -257,12 +259,14 @@ impl Run<'_> {
             let length = self.rng.between(64 << 10, (USUAL_REQUEST_BYTES - LARGE_KEY.len()) as u64) as usize;
             value.append(&mut vec![0; length - value.len()]);
         }
-        let (key, prev_kv) = (self.draw_key(is_large), self.rng.chance(200_000));
+        let key = self.draw_key(is_large);
+        let prev_kv = self.rng.chance(200_000);
         PutRequest { key, value: value.into(), prev_kv, ..PutRequest::default() }
     }
 
     fn draw_get(&mut self, is_large: bool) -> RangeRequest {
-        let (key, serializable) = (self.draw_key(is_large), self.rng.chance(200_000));
+        let key = self.draw_key(is_large);
+        let serializable = self.rng.chance(200_000);
         RangeRequest { key, serializable, ..RangeRequest::default() }
     }
 
@@ -291,7 +295,8 @@ impl Run<'_> {
         let now = self.world.now;
         let key = CallKey { connection: caller as u64, number: self.rules.take_number() };
         self.trace(|| format!("caller {caller} -> gateway {gateway}: call {} is a {method:?}", key.number));
-        let (known, may_fail) = (self.rules.known(), caller == CALLERS || timeout.is_some());
+        let known = self.rules.known();
+        let may_fail = caller == CALLERS || timeout.is_some();
         self.calls.insert(key, Call { caller, gateway, began: now, known, request, may_fail });
         let head = CallHead {
             method,

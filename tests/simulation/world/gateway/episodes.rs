@@ -83,7 +83,8 @@ impl Run<'_> {
         (0..self.gateways.len()).for_each(|gateway| self.start(gateway));
         (0..CALLERS).for_each(|caller| self.on_tick(caller));
         // A greedy caller and a quiet period each take long to simulate, so a run has at most one of each.
-        let (greedy, quiet) = (self.draws.index(3 * EPISODES), self.draws.index(EPISODES));
+        let greedy = self.draws.index(3 * EPISODES);
+        let quiet = self.draws.index(EPISODES);
         for episode in 0..EPISODES {
             self.activity = Activity::Busy;
             if episode == quiet {
@@ -184,7 +185,8 @@ impl Run<'_> {
 
     /// Returns a minority of the nodes. Three times in four, it includes the leader.
     fn draw_victims(&mut self) -> Vec<usize> {
-        let (nodes, leader) = (self.world.plan.nodes, self.world.leader());
+        let nodes = self.world.plan.nodes;
+        let leader = self.world.leader();
         let mut victims = self.draws.shuffled(&Vec::from_iter(0..nodes));
         if self.draws.chance(750_000) {
             victims.sort_by_key(|node| Some(*node) != leader);
@@ -195,7 +197,8 @@ impl Run<'_> {
 
     /// Starts a fault that ends after at most `lasts`. Returns the routes that it blocks.
     fn inject(&mut self, fault: Fault, gateway: usize, lasts: Duration) -> Vec<(usize, usize)> {
-        let (nodes, site) = (self.world.plan.nodes, self.site(gateway));
+        let nodes = self.world.plan.nodes;
+        let site = self.site(gateway);
         let affects_all =
             Fault::OUTAGES.contains(&fault) || matches!(fault, Fault::SlowDisks | Fault::HostPauses);
         let victims = if affects_all { Vec::from_iter(0..nodes) } else { self.draw_victims() };

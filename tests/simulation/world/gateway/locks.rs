@@ -80,7 +80,8 @@ impl Run<'_> {
 
     pub(super) fn on_elected(&mut self, caller: usize, response: &CampaignResponse) {
         let leader = response.leader.clone().expect("a campaign's response has a leader");
-        let (now, lease) = (self.world.now, LeaseId(leader.lease));
+        let now = self.world.now;
+        let lease = LeaseId(leader.lease);
         if self.world.guarantees.is_valid(now, lease) {
             self.world.guarantees.on_acquired(now, lease, Revision(leader.rev as u64));
         }

@@ -74,7 +74,8 @@ pub(crate) fn play(world: &mut World, seed: u64) {
     }
     let mut rng = Rng::new(seed, 14);
     // Leases keep the leader writing and watches keep the nodes asking, so some runs go without, to be truly idle.
-    let (has_lease, has_watch) = (rng.chance(700_000), rng.chance(500_000));
+    let has_lease = rng.chance(700_000);
+    let has_watch = rng.chance(500_000);
     let mut run = Run {
         gateways: (0..world.plan.gateways).map(|_| None).collect(),
         callers: (0..CALLERS).map(|_| Caller::new(has_lease, has_watch)).collect(),
@@ -139,9 +140,11 @@ impl Run<'_> {
     fn start(&mut self, gateway: usize) {
         let endpoints: Vec<String> =
             (0..self.world.plan.nodes).map(|node| self.world.advertise(node)).collect();
-        let (endpoints, seed) = (self.rng.shuffled(&endpoints), self.rng.u64());
+        let endpoints = self.rng.shuffled(&endpoints);
+        let seed = self.rng.u64();
         self.trace(|| format!("gateway {gateway} starts with {endpoints:?}"));
-        let (site, is_secured) = (self.site(gateway), self.world.plan.pipes.is_secured);
+        let site = self.site(gateway);
+        let is_secured = self.world.plan.pipes.is_secured;
         self.gateways[gateway] = Some(Gateway::start(self.world.now, site, endpoints, is_secured, seed));
         self.schedule_turn(gateway, self.world.now);
     }
@@ -172,14 +175,16 @@ impl Run<'_> {
     }
 
     fn take_turn(&mut self, gateway: usize) {
-        let (now, site) = (self.world.now, self.site(gateway));
+        let now = self.world.now;
+        let site = self.site(gateway);
         let Some(process) = self.gateways[gateway].as_mut().filter(|process| process.turn_at == now) else {
             return;
         };
         self.world.trace.speaker(Some((now, site)));
         let (due, outputs) = process.turn(now);
         self.world.trace.speaker(None);
-        let (unsent_bytes, has_exited) = (process.unsent_bytes(), process.try_exit(now));
+        let unsent_bytes = process.unsent_bytes();
+        let has_exited = process.try_exit(now);
         self.world.launch(&[now]);
         self.check_buffers(gateway, unsent_bytes);
         self.schedule_turn(gateway, due.max(now + TURN_PAUSE));

@@ -47,7 +47,8 @@ pub(super) enum Crash {
 
 impl Episode {
     fn draw(rng: &mut Rng, count: usize) -> Self {
-        let (ms, all) = (Duration::from_millis, Vec::from_iter(0..count));
+        let ms = Duration::from_millis;
+        let all = Vec::from_iter(0..count);
         match rng.weighted(&[6, u64::from(count > 1), 3]) {
             0 => {
                 let how = rng.pick(&[End::Kill, End::PowerCut]);
@@ -60,7 +61,8 @@ impl Episode {
             }
             1 => Self::Hung { nodes: rng.shuffled(&all)[..count / 2].to_vec() },
             _ => {
-                let (part, length) = (rng.pick(&[Stalled::Disk, Stalled::Host]), ms(rng.between(200, 1_000)));
+                let part = rng.pick(&[Stalled::Disk, Stalled::Host]);
+                let length = ms(rng.between(200, 1_000));
                 let is_staggered = rng.chance(300_000);
                 let period =
                     length * if is_staggered { count as u32 } else { 1 } + ms(rng.between(700, 3_000));
@@ -93,7 +95,8 @@ impl World {
     }
 
     pub(super) fn play_episode(&mut self, episode: &Episode) {
-        let (leader, count) = (self.await_leader(SLACK), self.plan.nodes);
+        let leader = self.await_leader(SLACK);
+        let count = self.plan.nodes;
         self.trace.line(self.now, || format!("episode, counted from node {}: {episode:?}", leader + 1));
         let from_leader = |nodes: &[usize]| Vec::from_iter(nodes.iter().map(|node| (leader + node) % count));
         match episode {
@@ -142,7 +145,8 @@ impl World {
     }
 
     fn play_stalling(&mut self, nodes: &[usize], stalls: Stalls) {
-        let (lease, leaders) = (self.keep_lease(RENEWED_TTL), self.checker.leader_count());
+        let lease = self.keep_lease(RENEWED_TTL);
+        let leaders = self.checker.leader_count();
         self.schedule_stalls(nodes, stalls, self.now + FAULT_LENGTH);
         self.serve(FAULT_LENGTH, self.longest_timeout() + stalls.length * 2 + SLACK);
         // A leader that alone is paused cannot be told from a frozen one, so it is replaced each time.

@@ -34,7 +34,8 @@ impl World {
     /// Injects a fault that slows machines down. It ends with the fault phase at the latest.
     pub(super) fn on_slow_fault(&mut self, fault: Fault, node: usize) {
         let until = (self.now + self.how_long() * 4).min(Instant::ZERO + self.plan.turmoil);
-        let (rng, all) = (&mut self.streams.faults, Vec::from_iter(0..self.plan.nodes));
+        let rng = &mut self.streams.faults;
+        let all = Vec::from_iter(0..self.plan.nodes);
         match fault {
             Fault::SlowDisks => {
                 let delays = draw_sync_delays(rng, all.len(), SLOWEST_SYNC);

@@ -42,7 +42,8 @@ impl World {
     /// Runs for `duration`, and until a new write and a new read have completed. No call may fail or take longer
     /// than `longest_call`.
     pub(super) fn serve(&mut self, duration: Duration, longest_call: Duration) {
-        let (until, first) = (self.now + duration, self.operations.records().len());
+        let until = self.now + duration;
+        let first = self.operations.records().len();
         self.serve_until(longest_call, |world| {
             let ended = || world.operations.records()[first..].iter().filter(|record| record.ended.is_some());
             let is_write = |record: &Record| matches!(record.asked, Asked::Write(_));
@@ -52,7 +53,8 @@ impl World {
 
     /// Runs until `is_done`. No call may fail or take longer than `longest_call`, counted from now at the earliest.
     fn serve_until(&mut self, longest_call: Duration, is_done: impl Fn(&Self) -> bool) {
-        let (began, mut oldest) = (self.now, 0);
+        let began = self.now;
+        let mut oldest = 0;
         while !is_done(self) {
             self.run_until(self.now + TICK);
             let records = self.operations.records();
@@ -94,7 +96,8 @@ impl World {
     }
 
     pub(super) fn check_leader_is_not_slow(&self) {
-        let (delays, limit) = (self.sync_delays(), self.majority_step() * SLOW_LEADER_STEPS);
+        let delays = self.sync_delays();
+        let limit = self.majority_step() * SLOW_LEADER_STEPS;
         if let Some(leader) = self.leader().filter(|leader| delays[*leader] >= limit.max(SLOW_LEADER_SYNC)) {
             violated!(
                 "a much slower leader steps aside",
@@ -133,7 +136,8 @@ impl World {
     pub(super) fn check_abandoned_lease_ends(&mut self) {
         let leader = self.await_leader(SLACK);
         let step = self.majority_step().max(self.step(self.sync_delays()[leader]));
-        let (longest_call, limit) = (step * CALL_STEPS + SLACK, ABANDONED_TTL + step * EXPIRY_STEPS + SLACK);
+        let longest_call = step * CALL_STEPS + SLACK;
+        let limit = ABANDONED_TTL + step * EXPIRY_STEPS + SLACK;
         let id = self.grant_lease(ABANDONED_TTL, longest_call);
         let until = self.now + limit;
         self.serve_until(longest_call, |world| world.has_expired(id) || until < world.now);
@@ -148,7 +152,8 @@ impl World {
 
     /// Gets a lease from a healthy cluster, and lets the client library renew it.
     pub(super) fn keep_lease(&mut self, ttl: Duration) -> KeptLease {
-        let (sent, id) = (self.now, self.grant_lease(ttl, SLACK));
+        let sent = self.now;
+        let id = self.grant_lease(ttl, SLACK);
         KeptLease { id, renewal: self.clients.all[0].dispatcher.keep_lease(id, ttl, sent) }
     }
 

@@ -362,7 +362,8 @@ impl Dispatcher {
 
     /// Dials node `index` without a call that waits for the connection.
     fn queue_dial(&mut self, index: usize, now: Instant) {
-        let (link, address) = (self.known.dial(index, now), self.known.node(index).address.clone());
+        let link = self.known.dial(index, now);
+        let address = self.known.node(index).address.clone();
         self.link_actions.push_back(Action::Dial { link, address });
     }
 

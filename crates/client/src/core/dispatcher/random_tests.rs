@@ -215,10 +215,13 @@ fn run_writes(
     in_flight: usize,
     counts: &mut Counts,
 ) {
-    let (mut now, mut unbegun, mut running) = (Instant::ZERO, 0..writes, BTreeMap::new());
+    let mut now = Instant::ZERO;
+    let mut unbegun = 0..writes;
+    let mut running = BTreeMap::new();
     while !(unbegun.is_empty() && running.is_empty()) {
         for number in unbegun.by_ref().take(in_flight - running.len()) {
-            let (key, deadline) = (Bytes::from(number.to_string()), now + Duration::from_secs(2));
+            let key = Bytes::from(number.to_string());
+            let deadline = now + Duration::from_secs(2);
             let operation = Operation::Put { key: key.clone(), value: Bytes::new() };
             running.insert(dispatcher.begin_write(now, deadline, operation, None), (key, deadline));
         }
@@ -244,7 +247,8 @@ fn run_writes(
 
 /// Checks that the result of the write to `key` is true.
 fn check_result(cluster: &mut Cluster, key: &Bytes, result: Result<Completion, Error>, counts: &mut Counts) {
-    let (sent, seed) = (cluster.sent.remove(key).unwrap_or_default(), cluster.seed);
+    let sent = cluster.sent.remove(key).unwrap_or_default();
+    let seed = cluster.seed;
     let applied = sent.iter().filter(|name| cluster.applied.contains_key(name)).count();
     let open = sent.iter().filter(|name| cluster.may_yet_be_applied(name));
     let open = open.filter(|name| !cluster.applied.contains_key(name)).count();
@@ -280,7 +284,8 @@ fn run_seeds(seeds: u64, writes: u64, in_flight: usize) {
     let mut counts = Counts::default();
     for seed in 0..seeds {
         let endpoints: Vec<String> = (1..=2).map(Cluster::address).collect();
-        let (mut dispatcher, mut cluster) = (Dispatcher::new(&endpoints, seed), Cluster::new(seed));
+        let mut dispatcher = Dispatcher::new(&endpoints, seed);
+        let mut cluster = Cluster::new(seed);
         run_writes(&mut dispatcher, &mut cluster, writes, in_flight, &mut counts);
         while let Some((_, request)) = dispatcher.close_request() {
             let RequestBody::Write(write) = request.body else { panic!("the final request is not a write") };

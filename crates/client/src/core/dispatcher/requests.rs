@@ -342,7 +342,8 @@ impl Dispatcher {
         // not yet overdue.
         pending.fan_out |=
             !pending.attempts.is_within_hedge_delay() && self.known.has_slow_dial(now, pending.began);
-        let (class, route) = (SizeClass::of(pending.payload_bytes), pending.asked.route());
+        let class = SizeClass::of(pending.payload_bytes);
+        let route = pending.asked.route();
         let mut stalled = None;
         for attempt in pending.attempts.in_flight_mut().iter_mut().filter(|attempt| attempt.hedge_at <= now) {
             let index = self.known.by_link(attempt.link).expect("a lost link has no attempts in flight");

@@ -296,7 +296,8 @@ impl KnownNodes {
                 if *ours != theirs || *needs_check && self.follows_rival(server_hello) =>
             {
                 if *needs_check {
-                    let (addresses, clusters) = ([first.clone(), address.clone()], [*ours, theirs]);
+                    let addresses = [first.clone(), address.clone()];
+                    let clusters = [*ours, theirs];
                     self.conflict.get_or_insert(Error::DifferentClusters { addresses, clusters });
                 }
                 return None;

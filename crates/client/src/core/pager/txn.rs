@@ -153,7 +153,8 @@ impl TxnPager {
 
     /// Splits `keys` at the writes so far, and leaves out what they deleted.
     fn parts(&self, keys: &KeyRange) -> Vec<Part> {
-        let (mut parts, mut rest) = (Vec::new(), keys.clone());
+        let mut parts = Vec::new();
+        let mut rest = keys.clone();
         let first = self.written.partition_point(|other| other.keys.start <= keys.start).saturating_sub(1);
         for write @ Written { keys: written, is_put } in &self.written[first..] {
             if written.start > rest.start {

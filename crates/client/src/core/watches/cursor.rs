@@ -85,7 +85,8 @@ impl Cursor {
     pub(super) fn on_events(&mut self, mut events: Vec<Event>) -> Result<(), EventsError> {
         pack(&mut events);
         for event in events {
-            let (revision, bytes) = (event.pair.mod_revision, event.payload_bytes() as u64);
+            let revision = event.pair.mod_revision;
+            let bytes = event.payload_bytes() as u64;
             let last = self.buffer.back().map(|last| last.revision);
             if Some(revision) <= self.complete || Some(revision) < last {
                 return Err(EventsError::OutOfOrder);

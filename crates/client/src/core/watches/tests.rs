@@ -237,7 +237,8 @@ fn closed_watch_cancels_its_stream_and_leaves_nothing_behind() {
 
 #[test]
 fn progress_notice_applies_only_to_older_streams_and_a_lower_one_takes_nothing_back() {
-    let (mut script, late) = (Script::streaming(0), WatchId(2));
+    let mut script = Script::streaming(0);
+    let late = WatchId(2);
     script.progress(0, 40);
     script.watches.open(
         late,
@@ -309,7 +310,8 @@ fn loss_of_another_link_drops_no_request() {
 
 #[test]
 fn unread_event_does_not_keep_the_buffer_that_it_arrived_in() {
-    let (mut script, event) = (Script::streaming(0), event(11, 100));
+    let mut script = Script::streaming(0);
+    let event = event(11, 100);
     let received = event.pair.value.clone();
     script.watches.on_frame(A, ResponseBody::Events { events: vec![event], complete: Revision(11) });
     assert!(received.is_unique());

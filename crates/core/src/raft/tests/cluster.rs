@@ -234,7 +234,8 @@ impl Cluster {
 
     /// Starts a node from its disk.
     pub(super) fn start(&mut self, id: NodeId) {
-        let (now, tune) = (self.now, self.tune);
+        let now = self.now;
+        let tune = self.tune;
         let node = self.node_mut(id);
         assert!(node.raft.is_none(), "node {id} is already running");
         node.boots += 1;
@@ -271,7 +272,8 @@ impl Cluster {
 
     /// Calls `f` on a node's Raft state, then checks all invariants and reports what changed.
     pub(super) fn call<T>(&mut self, id: NodeId, f: impl FnOnce(&mut Raft, Instant) -> T) -> T {
-        let (now, reports) = (self.now, self.report.is_some());
+        let now = self.now;
+        let reports = self.report.is_some();
         let node = self.node_mut(id);
         let snapshot = reports.then(|| Snapshot::of(node));
         let raft = node.raft.as_mut().unwrap_or_else(|| panic!("node {id} is not running"));
@@ -279,7 +281,8 @@ impl Cluster {
         let result = f(raft, now);
         invariants::check(raft);
         test_util::check_step(&before, &test_util::InvariantState::of(raft));
-        let (events, reads) = (raft.take_events(), raft.take_reads());
+        let events = raft.take_events();
+        let reads = raft.take_reads();
         let changes = snapshot.and_then(|snapshot| report::changes(&snapshot, &Snapshot::of(node)));
         if let Some(changes) = changes {
             self.say(|| format!("n{id} {changes}"));
@@ -336,7 +339,8 @@ impl Cluster {
         self.call(id, Raft::tick);
         // After a tick, the next deadline must be in the future unless there is work to do. Otherwise an
         // event loop that sleeps until that deadline would spin.
-        let (raft, now) = (self.raft(id), self.now);
+        let raft = self.raft(id);
+        let now = self.now;
         let is_calm = raft.next_deadline() > now || raft.has_ready(now);
         assert!(is_calm, "node {id} requests another tick immediately but has no work");
     }

@@ -19,7 +19,8 @@ pub(super) fn message(words: &[&str]) -> Message {
             Message::PreVote(PreVote { term, last_log_index, last_log_term, round: fields.number("round") })
         }
         "PreVoteResponse" => {
-            let (round, vote_granted) = (fields.number("round"), fields.flag("granted"));
+            let round = fields.number("round");
+            let vote_granted = fields.flag("granted");
             Message::PreVoteResponse(PreVoteResponse { term, round, vote_granted })
         }
         "RequestVote" => {
@@ -45,7 +46,8 @@ pub(super) fn message(words: &[&str]) -> Message {
             Message::AppendEntriesResponse(AppendEntriesResponse { term, result })
         }
         "Heartbeat" => {
-            let (commit, round) = (LogIndex(fields.number("commit")), fields.number("round"));
+            let commit = LogIndex(fields.number("commit"));
+            let round = fields.number("round");
             Message::Heartbeat(Heartbeat { term, commit, round })
         }
         "HeartbeatResponse" => {
@@ -96,7 +98,8 @@ impl<'a> Fields<'a> {
             };
             Entry::new(LogIndex(index), Term(term.parse().expect("a term")), ClusterTime::ZERO, payload)
         });
-        let (entries, leader_commit) = (entries.collect(), LogIndex(self.number("commit")));
+        let entries = entries.collect();
+        let leader_commit = LogIndex(self.number("commit"));
         Message::AppendEntries(AppendEntries { term, prev_log_index, prev_log_term, entries, leader_commit })
     }
 }

@@ -56,7 +56,9 @@ fn seeds(range: std::ops::Range<u64>) -> Vec<u64> {
 
 #[test]
 fn raft_stays_safe_under_random_faults_and_recovers() {
-    let (mut committed, mut reads, mut elections) = (0, 0, 0);
+    let mut committed = 0;
+    let mut reads = 0;
+    let mut elections = 0;
     let seeds = seeds(0..150);
     for seed in &seeds {
         let done = play(*seed, |_, _| Vec::new());
@@ -143,7 +145,8 @@ fn failovers(
     let runs: Vec<_> = seeds(range).into_iter().map(|seed| failover(seed, with_evidence)).collect();
     let mut times: Vec<Duration> = runs.iter().map(|(took, _)| *took).collect();
     times.sort_unstable();
-    let (usual, worst) = (times[times.len() * 9 / 10], times[times.len() - 1]);
+    let usual = times[times.len() * 9 / 10];
+    let worst = times[times.len() - 1];
     let repeated = runs.iter().filter(|(_, count)| *count > elections).count();
     println!("median {:?}, 90 % {usual:?}, worst {worst:?}, repeated {repeated}", times[times.len() / 2]);
     assert!(usual <= Duration::from_millis(usual_ms), "the 90th percentile of failover time is {usual:?}");

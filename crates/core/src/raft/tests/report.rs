@@ -151,11 +151,13 @@ pub(super) fn message(message: &Message) -> String {
         },
         Message::TimeoutNow(m) => format!("TimeoutNow term={}", m.term),
         Message::InstallSnapshot(m) => {
-            let (index, term) = (m.snapshot.index, m.snapshot.term);
+            let index = m.snapshot.index;
+            let term = m.snapshot.term;
             format!("InstallSnapshot term={} {index}@{term} offset={}", m.term, m.offset)
         }
         Message::InstallSnapshotResponse(m) => {
-            let (index, snapshot) = (m.snapshot.index, m.snapshot.term);
+            let index = m.snapshot.index;
+            let snapshot = m.snapshot.term;
             let result = match m.result {
                 InstallResult::Received { chunk, offset } => format!("chunk={chunk} received={offset}"),
                 InstallResult::Installed => "installed".to_owned(),

@@ -93,7 +93,9 @@ fn difference(expected: &str, played: &str) -> String {
             longest[i][j] = if old[i] == new[j] { longest[i + 1][j + 1] + 1 } else { skip };
         }
     }
-    let (mut i, mut j, mut out) = (0, 0, Vec::new());
+    let mut i = 0;
+    let mut j = 0;
+    let mut out = Vec::new();
     while i < old.len() || j < new.len() {
         if i < old.len() && j < new.len() && old[i] == new[j] {
             out.push(format!("  {}", old[i]));
@@ -177,7 +179,8 @@ impl ScriptRunner {
             "propose" | "read" | "transfer" | "members" => client_request(cluster, command, &words),
             "status" | "log" => look(cluster, command),
             "send" => {
-                let (from, to) = (words.id(0), words.id(1));
+                let from = words.id(0);
+                let to = words.id(1);
                 let message = forge::message(&words.0[2..]);
                 cluster.checks.is_forged = true;
                 cluster.say(|| format!("n{from} -> n{to} {}", report::message(&message)));
@@ -313,7 +316,8 @@ fn environment(cluster: &mut Cluster, command: &str, words: &Arguments) {
         "bootstrap" => cluster.bootstrap(words.id(0)),
         "crash" => words.ids().into_iter().for_each(|id| cluster.crash(id)),
         "empty" => {
-            let (old, new) = (words.id(0), NodeId(words.id(0).0 + 10));
+            let old = words.id(0);
+            let new = NodeId(words.id(0).0 + 10);
             cluster.crash(old);
             cluster.add(new);
             cluster.link_to_all(new);
@@ -335,7 +339,8 @@ fn environment(cluster: &mut Cluster, command: &str, words: &Arguments) {
         "link-up" => cluster.link_up(words.id(0), words.id(1)),
         "peer-dead" => cluster.peer_dead(words.id(0), words.id(1)),
         "unread" => {
-            let (id, peer) = (words.id(0), words.id(1));
+            let id = words.id(0);
+            let peer = words.id(1);
             cluster.call(id, |raft, now| raft.on_unread(now, Some(member(peer))));
         }
         "begin-reads" => _ = cluster.begin_reads(words.id(0)),

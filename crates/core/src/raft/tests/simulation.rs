@@ -338,7 +338,8 @@ impl Simulation {
 
     /// Notifies node `id` that its link to `peer` is down and, shortly afterwards, up again.
     fn break_link(&mut self, id: NodeId, peer: NodeId) {
-        let (down, up) = (self.up_to(30), self.up_to(60));
+        let down = self.up_to(30);
+        let up = self.up_to(60);
         self.schedule(down, SimEvent::LinkGoesDown { id, peer });
         self.schedule(down + 1 + up, SimEvent::LinkComesUp { id, peer });
     }

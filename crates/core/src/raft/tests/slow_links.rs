@@ -56,9 +56,12 @@ fn lead_for(duration: Duration, per_append: Duration) -> Run {
     let leader = cluster.leader().expect("a leader is elected");
     cluster.events.clear();
     let mut lines: BTreeMap<(NodeId, NodeId), Line> = BTreeMap::new();
-    let (begin, command) = (cluster.now, "x".repeat(1 << 10));
-    let (replaced_at, end) = (begin + duration / 3, begin + duration);
-    let (mut longest_heartbeat, mut most_in_flight) = (Duration::ZERO, 0);
+    let begin = cluster.now;
+    let command = "x".repeat(1 << 10);
+    let replaced_at = begin + duration / 3;
+    let end = begin + duration;
+    let mut longest_heartbeat = Duration::ZERO;
+    let mut most_in_flight = 0;
     while cluster.now < end && cluster.leader() == Some(leader) {
         if cluster.now == replaced_at {
             lines.clear();

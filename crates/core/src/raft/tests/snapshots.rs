@@ -79,7 +79,8 @@ fn follower_behind_the_compacted_log_catches_up_by_snapshot() {
     let inputs = cluster.call(LEADER, |raft, _| raft.take_snapshot_inputs());
     assert!(matches!(inputs[..], [SnapshotInput::Response(Member { id: BEHIND, .. }, _)]));
 
-    let (installed, id) = (snapshot.clone(), id_of(&snapshot));
+    let installed = snapshot.clone();
+    let id = id_of(&snapshot);
     cluster.node_mut(BEHIND).disk.entries = cluster.node(LEADER).disk.entries.clone();
     cluster.call(BEHIND, |raft, _| raft.on_snapshot_installed(installed));
     respond(&mut cluster, id, InstallResult::Installed);
@@ -161,7 +162,8 @@ fn chunk_of_an_unneeded_snapshot_is_acknowledged_after_the_write() {
 fn needed_chunk_goes_to_the_caller_and_resets_the_election_timer() {
     let (mut cluster, snapshot) = one_behind();
     cluster.now += Duration::from_millis(100);
-    let (message, before) = (chunk(&cluster, id_of(&snapshot)), cluster.raft(BEHIND).next_deadline());
+    let message = chunk(&cluster, id_of(&snapshot));
+    let before = cluster.raft(BEHIND).next_deadline();
     cluster.deliver(InFlightMessage { from: LEADER, to: BEHIND, message });
     assert!(cluster.raft(BEHIND).next_deadline() > before);
     let inputs = cluster.call(BEHIND, |raft, _| raft.take_snapshot_inputs());
@@ -200,7 +202,8 @@ fn with_uncommitted_entries() -> Raft {
 fn snapshot_is_needed_unless_the_log_is_known_to_hold_its_last_entry() {
     let raft = with_uncommitted_entries();
     let needs = |index, term| {
-        let (index, term) = (LogIndex(index), Term(term));
+        let index = LogIndex(index);
+        let term = Term(term);
         raft.needs_snapshot(&SnapshotId { index, term, bytes: 10_000, checksum: 7 })
     };
     assert!(!needs(1, 0), "committed");
@@ -255,7 +258,8 @@ fn vote_is_not_repeated_for_a_new_incarnation_of_the_candidate() {
     let mut raft = with_uncommitted_entries();
     let mut grants = |incarnation| {
         let candidate = Member { id: LEADER, incarnation: Incarnation(incarnation) };
-        let (last_log_index, last_log_term) = (LogIndex(30), Term(2));
+        let last_log_index = LogIndex(30);
+        let last_log_term = Term(2);
         let request =
             RequestVote { term: Term(4), last_log_index, last_log_term, leadership_transfer: false };
         raft.step(Instant::ZERO, candidate, Message::RequestVote(request));

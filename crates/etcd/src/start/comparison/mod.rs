@@ -133,8 +133,10 @@ impl Summary {
     /// Members stop at different entries, so the pairs are compared at the lower revision. Leases and users have no history,
     /// and can be compared only if none has changed in between.
     fn agrees_with(&self, other: &Self) -> bool {
-        let (ours, theirs) = (self.log, other.log);
-        let (revision, index) = (self.revision.min(other.revision), ours.applied.min(theirs.applied));
+        let ours = self.log;
+        let theirs = other.log;
+        let revision = self.revision.min(other.revision);
+        let index = ours.applied.min(theirs.applied);
         let key_digests = self.key_digests[&revision].zip(other.key_digests[&revision]);
         key_digests.is_none_or(|(ours, theirs)| ours == theirs)
             && (self.table_digest == other.table_digest

@@ -73,7 +73,8 @@ pub(super) fn fingerprint(directory: &Path) -> Result<Option<String>> {
 
 /// Reads etcd's files, if there are any. Fails if they are damaged, or if this member could not serve their data.
 pub(super) fn read(settings: &Settings) -> Result<Option<EtcdFiles>> {
-    let (path, wal_dir) = (settings.data_dir.join("member").join(DATABASE), wal_dir(settings));
+    let path = settings.data_dir.join("member").join(DATABASE);
+    let wal_dir = wal_dir(settings);
     if !has_log(settings)? {
         ensure!(
             !path.exists(),

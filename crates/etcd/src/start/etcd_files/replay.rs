@@ -134,7 +134,9 @@ impl EtcdLog {
             applied = missing.map_or(commit, |(index, _)| commit.min(index - 1));
         }
         // The entries up to `base` are unknown, so that index counts as a change of every kind.
-        let (mut last_change, mut last_committed_change, mut last_table_change) = (base, base, base);
+        let mut last_change = base;
+        let mut last_committed_change = base;
+        let mut last_table_change = base;
         for (index, change) in changes {
             last_change = index;
             if index <= commit {

@@ -94,7 +94,8 @@ impl Wal {
         ending: Ending,
         mut visit: impl FnMut(Entry) -> Result<()>,
     ) -> Result<Self> {
-        let (mut wal, files) = (Self::default(), numbered_files(directory, ".wal")?);
+        let mut wal = Self::default();
+        let files = numbered_files(directory, ".wal")?;
         let first =
             files.iter().rposition(|(_, first)| *first <= index).context("a file of the log is missing")?;
         for (position, (path, _)) in files.iter().enumerate().skip(first) {
@@ -196,7 +197,8 @@ mod tests {
         let mut file = file();
         change(&mut file);
         [Ending::Stopped, Ending::Killed].map(|ending| {
-            let (mut wal, mut last) = (Wal::default(), 0);
+            let mut wal = Wal::default();
+            let mut last = 0;
             let visit = |entry: Entry| {
                 last = entry.index;
                 Ok(())

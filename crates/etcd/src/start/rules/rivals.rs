@@ -12,7 +12,8 @@ use kv_gateway::service::cluster::short_id;
 
 /// Returns whether the local member must stop in favour of `other`. Both must have a log.
 pub(super) fn must_yield(local: &Local, other: &Report, survey: &Survey) -> bool {
-    let (ours, other_serves) = (&local.report, survey.cluster_of(other).serves());
+    let ours = &local.report;
+    let other_serves = survey.cluster_of(other).serves();
     if other.cluster() == ours.cluster() {
         return match other.note.sender == ours.note.sender {
             // One store runs twice. The process at the member's recorded address is the member.
@@ -45,7 +46,8 @@ pub(super) fn must_yield(local: &Local, other: &Report, survey: &Survey) -> bool
 /// Returns whether `other` was forced by a repeated flag, and has all entries of the local cluster, which has no leader.
 /// Yielding is then harmless even if that flag was only left set.
 fn loses_nothing_to(ours: &Report, other: &Report, survey: &Survey) -> bool {
-    let (lineage, cluster) = (&other.note.lineage, Cluster::of(ours, survey.reports.iter().chain([ours])));
+    let lineage = &other.note.lineage;
+    let cluster = Cluster::of(ours, survey.reports.iter().chain([ours]));
     other.is_verified()
         && lineage.predecessor == ours.cluster()
         && lineage.forced_again_at >= Some(cluster.newest.last_entry)
@@ -81,7 +83,8 @@ pub(super) fn find_stalemate<'a>(ours: &Report, survey: &'a Survey) -> Option<Cl
 /// Returns whether the cluster of `newer` was put in the place of that of `older` on purpose.
 fn replaces(newer: &Report, older: &Report, newer_serves: bool) -> bool {
     // Only an operator can give a cluster a second voter.
-    let (is_successor, has_grown) = (is_successor(newer, older), newer.voters().len() > 1);
+    let is_successor = is_successor(newer, older);
+    let has_grown = newer.voters().len() > 1;
     if older.is_only_voter() {
         let is_deliberate = is_successor || has_grown && (newer_serves || has_started_empty(older));
         return is_deliberate && (newer.member_at(older).is_some() || older.watches(newer))

@@ -98,7 +98,8 @@ fn only_a_deliberate_cluster_replaces_an_older_one() {
 
 #[test]
 fn wiped_member_yields_even_if_its_clock_is_behind() {
-    let (wiped, old) = (serving(Source::Empty, 1, &[1]), serving(Source::Empty, 2, &[1, 2, 3]));
+    let wiped = serving(Source::Empty, 1, &[1]);
+    let old = serving(Source::Empty, 2, &[1, 2, 3]);
     assert_eq!(decisions(&[&wiped, &old[1..]].concat()), "yield run run");
 }
 
@@ -112,7 +113,8 @@ fn copy_that_was_forced_at_another_address_yields() {
 
 #[test]
 fn successor_wins_even_if_its_clock_is_behind() {
-    let (mut forced, old) = (serving(Source::Succession, 1, &[1]), serving(Source::Empty, 2, &[1, 2, 3]));
+    let mut forced = serving(Source::Succession, 1, &[1]);
+    let old = serving(Source::Empty, 2, &[1, 2, 3]);
     forced[0].note.lineage.predecessor = old[0].cluster();
     assert_eq!(decisions(&[&forced, &old[1..]].concat()), "run yield yield");
 }
@@ -148,7 +150,8 @@ fn copy_of_an_only_voter_forms_a_successor_only_if_its_learner_is_ahead() {
 
 #[test]
 fn repeated_force_wins_only_if_the_old_members_lose_nothing() {
-    let (mut forced, mut old) = (serving(Source::Imported, 2, &[1]), cluster(Source::Empty, 1, &[1, 2, 3]));
+    let mut forced = serving(Source::Imported, 2, &[1]);
+    let mut old = cluster(Source::Empty, 1, &[1, 2, 3]);
     let lineage = &mut forced[0].note.lineage;
     (lineage.predecessor, lineage.forced_again_at) = (old[0].cluster(), Some(old[0].last_entry));
     assert_eq!(decisions(&[&forced, &old[1..]].concat()), "run yield yield");
@@ -175,7 +178,8 @@ fn cluster_with_another_id_at_the_address_of_a_dead_member_has_no_effect() {
 
 #[test]
 fn sole_voter_yields_to_its_grown_cluster_but_not_to_a_removed_leader() {
-    let (alone, grown) = (serving(Source::Empty, 1, &[1]), serving(Source::Empty, 1, &[1, 2, 3]));
+    let alone = serving(Source::Empty, 1, &[1]);
+    let grown = serving(Source::Empty, 1, &[1, 2, 3]);
     assert_eq!(decisions(&[&alone, &grown[1..]].concat()), "yield run run");
     assert_eq!(decisions(&[&alone, &grown[2..]].concat()), "run run");
 }
@@ -192,7 +196,8 @@ fn copy_waits_for_a_member_of_every_majority() {
 
 #[test]
 fn copy_waits_while_it_could_elect_a_member_that_lacks_an_entry() {
-    let (earlier, later) = (with_copies(1, &[5, 6, 5]), with_copies(1, &[5, 9, 6]));
+    let earlier = with_copies(1, &[5, 6, 5]);
+    let later = with_copies(1, &[5, 9, 6]);
     assert_eq!(decisions(&earlier), "wait run run");
     assert_eq!(name_of_decision(&local(&later[0], &earlier[1..]), &later[1..]), "run");
 }
@@ -219,7 +224,8 @@ fn newest_log_leads_once_all_voters_have_stopped_their_nodes() {
 
 #[test]
 fn copy_joins_a_successor_only_with_the_incarnation_that_it_lists() {
-    let (mut copies, successor) = (with_copies(2, &[5, 5]), cluster(Source::Succession, 2, &[1, 2]));
+    let mut copies = with_copies(2, &[5, 5]);
+    let successor = cluster(Source::Succession, 2, &[1, 2]);
     assert_eq!(decisions(&[&copies[..1], &successor[1..]].concat()), "fail run");
     copies[0].note.unverified = Some(member(1).incarnation);
     assert_eq!(decisions(&[&copies[..1], &successor[1..]].concat()), "join run");

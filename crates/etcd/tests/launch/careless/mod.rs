@@ -50,7 +50,8 @@ fn kept_seeds() -> Result<()> {
 
 #[test]
 fn fresh_seeds() -> Result<()> {
-    let (from, count) = (number("SIM_FROM")?.unwrap_or(1), number("CARELESS_SEEDS")?);
+    let from = number("SIM_FROM")?.unwrap_or(1);
+    let count = number("CARELESS_SEEDS")?;
     run_all(match env::var("CARELESS_STEPS") {
         Ok(steps) => {
             let replays = (1..=count.unwrap_or(1)).map(|run| Ok((format!("replay-{run}"), steps.parse()?)));
@@ -72,9 +73,13 @@ fn number(name: &str) -> Result<Option<u64>> {
 fn run_all(plans: Vec<(String, Plan)>) -> Result<()> {
     testkit::require_etcd();
     kvstore_net::raise_descriptor_limit();
-    let (cores, began) = (thread::available_parallelism()?.get(), Instant::now());
+    let cores = thread::available_parallelism()?.get();
+    let began = Instant::now();
     let (sender, results) = mpsc::channel();
-    let (mut started, mut done, mut followed, mut failed) = (0, 0, 0, Vec::new());
+    let mut started = 0;
+    let mut done = 0;
+    let mut followed = 0;
+    let mut failed = Vec::new();
     let mut load = 0.0;
     thread::scope(|scope| {
         while done < plans.len() {
@@ -100,7 +105,9 @@ fn run_all(plans: Vec<(String, Plan)>) -> Result<()> {
                 }
             }
             done += 1;
-            let (seconds, total, failures) = (began.elapsed().as_secs(), plans.len(), failed.len());
+            let seconds = began.elapsed().as_secs();
+            let total = plans.len();
+            let failures = failed.len();
             eprintln!(
                 "{seconds:4} s: {done:3} of {total} plans, {failures} failed, advice followed {followed} times"
             );

@@ -217,7 +217,8 @@ impl Operator {
     }
 
     fn copy(&mut self, machine: usize) -> Result<()> {
-        let (views, key) = (self.settle()?, self.new_key());
+        let views = self.settle()?;
+        let key = self.new_key();
         let client = views.first().and_then(|view| self.machines[view.machine].connect(GRACE).ok());
         let source = &mut self.machines[machine];
         source.copy = Some(self.oracle.copy(machine));
@@ -268,7 +269,8 @@ impl Operator {
         let must_act = is_advised || (!self.oracle.may_exit(machine) && others.is_empty());
         let is_repeated = self.machines[machine].is_forced;
         self.start(machine, &[FORCE])?;
-        let (forced, began) = (&self.machines[machine], Instant::now());
+        let forced = &self.machines[machine];
+        let began = Instant::now();
         let members = loop {
             let client = forced.is_ready().then(|| forced.connect(GRACE).ok()).flatten();
             let members = client.and_then(|mut client| self.member_ids(&mut client).ok());
@@ -321,7 +323,8 @@ impl Operator {
             if member.is_running() {
                 running.insert(machine);
             } else if member.pid().is_ok() {
-                let (status, has_panicked) = (member.wait_for_exit()?, member.log().contains("panicked"));
+                let status = member.wait_for_exit()?;
+                let has_panicked = member.log().contains("panicked");
                 self.note(format!(
                     "  m{machine} has exited: {}",
                     self.machines[machine].message().unwrap_or_default()
@@ -396,7 +399,8 @@ impl Operator {
 
     /// Returns the view of a member that must keep serving, so that a call to it has a definite outcome.
     fn healthy_view(&mut self) -> Result<Option<View>> {
-        let (views, running) = (self.settle()?, self.running()?);
+        let views = self.settle()?;
+        let running = self.running()?;
         Ok(views.into_iter().find(|view| self.oracle.quorum(&running).contains(&view.machine)))
     }
 

@@ -271,9 +271,11 @@ impl Oracle {
     /// Checks what must hold in every round, and records the round's writes.
     pub(super) fn check_round(&mut self, views: &[View]) -> Result<()> {
         let known = Vec::from_iter(views.iter().filter(|view| self.is_of_cluster(view.machine)));
-        let (required, header) = (self.required.clone(), self.header);
+        let required = self.required.clone();
+        let header = self.header;
         for view in views {
-            let (machine, data) = (view.machine, &mut self.directories[view.machine]);
+            let machine = view.machine;
+            let data = &mut self.directories[view.machine];
             data.writes.insert(view.written.clone());
             data.was_forced = view.is_forced;
             check_continues(view, &data.writes, data.header, "its directory")?;
@@ -298,7 +300,8 @@ impl Oracle {
     /// Checks what may be false for a moment, but must soon hold.
     pub(super) fn check_settled(&self, views: &[View], running: &Machines) -> Result<()> {
         for view in views {
-            let (machine, data) = (view.machine, &self.directories[view.machine]);
+            let machine = view.machine;
+            let data = &self.directories[view.machine];
             for other in views.iter().filter(|other| !other.agrees_with(view)) {
                 let is_source =
                     data.role == Role::Elsewhere && data.era == self.era && self.is_of_cluster(other.machine);
@@ -330,7 +333,9 @@ impl Oracle {
 
 /// Checks that `view` continues the history of `source`, which had `writes` and `header`.
 fn check_continues(view: &View, writes: &Writes, header: Option<Header>, source: &str) -> Result<()> {
-    let (machine, now, lost) = (view.machine, view.header, writes - &view.writes);
+    let machine = view.machine;
+    let now = view.header;
+    let lost = writes - &view.writes;
     ensure!(lost.is_empty(), "m{machine} lacks writes of {source} that no step has discarded: {lost:?}");
     let before = header.unwrap_or(now);
     ensure!(

@@ -269,7 +269,8 @@ impl Generator {
     }
 
     fn on_some(&mut self, action: Action) {
-        let (machines, count) = (self.shuffled(), self.choose(&[1, 1, 1, 2, 2, 3]).min(self.size));
+        let machines = self.shuffled();
+        let count = self.choose(&[1, 1, 1, 2, 2, 3]).min(self.size);
         self.push(action, &machines[..count]);
     }
 

@@ -84,7 +84,8 @@ impl Operator {
     /// Restarts members as a supervisor does, until there is something to do. Returns that, and the latest round.
     fn wait_for_next(&mut self) -> Result<(Next, Vec<View>)> {
         let began = Instant::now();
-        let (mut changed_at, mut failed_before) = (began, Machines::new());
+        let mut changed_at = began;
+        let mut failed_before = Machines::new();
         self.start_wanted()?;
         loop {
             let views = self.settle()?;
@@ -112,7 +113,8 @@ impl Operator {
             );
             // The pause follows the restart, so that even a slow member has exited by the time its message is read.
             self.start_wanted()?;
-            let (paused, ready) = (Instant::now(), self.ready(&failing));
+            let paused = Instant::now();
+            let ready = self.ready(&failing);
             while paused.elapsed() < RESTART_PAUSE.max(began.elapsed() / 4) && self.ready(&failing) == ready {
                 thread::sleep(4 * POLL);
             }

@@ -215,7 +215,8 @@ fn strip_padding_and_priority(flags: u8, mut payload: &[u8]) -> Option<&[u8]> {
 
 /// Writes `fields` as a HEADERS frame for the stream of `first`, and as many CONTINUATION frames as they need.
 fn write_block(first: FrameHead, mut fields: &[u8], output: &mut BytesMut) {
-    let (mut kind, mut flags) = (HEADERS, first.flags & END_STREAM);
+    let mut kind = HEADERS;
+    let mut flags = first.flags & END_STREAM;
     loop {
         let (payload, rest) = fields.split_at(fields.len().min(MAX_PAYLOAD_BYTES));
         output.put_uint(payload.len() as u64, 3);

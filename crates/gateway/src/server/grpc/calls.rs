@@ -93,7 +93,8 @@ impl Calls {
         loop {
             let number = self.next_to_poll()?;
             let Some(call) = self.open.get_mut(&number) else { continue };
-            let (before, is_announced) = (call.inbox.len(), call.head.is_none());
+            let before = call.inbox.len();
+            let is_announced = call.head.is_none();
             let is_alive = call.poll();
             self.inbox_bytes += call.inbox.len() - before;
             if !is_alive {
@@ -196,8 +197,10 @@ impl Calls {
                 self.waiting.insert(number);
                 return Ok(None);
             }
-            let (method, inbox_bytes) = (call.method, call.inbox.len());
-            let (message, upload_bytes) = (call.take_message(length), std::mem::take(&mut call.upload_bytes));
+            let method = call.method;
+            let inbox_bytes = call.inbox.len();
+            let message = call.take_message(length);
+            let upload_bytes = std::mem::take(&mut call.upload_bytes);
             call.in_flight_bytes = Some(inbox_bytes);
             self.uploads.remove(&number);
             self.inbox_bytes -= inbox_bytes;

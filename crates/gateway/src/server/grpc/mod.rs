@@ -74,7 +74,8 @@ impl GrpcProtocol {
             // The default of 20 closes the connection of a client that cancels many calls at once.
             .max_pending_accept_reset_streams(MAX_STREAMS as usize)
             .handshake(Pipe(Rc::clone(&buffers)));
-        let (calls, state) = (Calls::new(Rc::clone(&shared)), State::Handshake(Box::new(handshake)));
+        let calls = Calls::new(Rc::clone(&shared));
+        let state = State::Handshake(Box::new(handshake));
         Self {
             shared,
             caller,

@@ -187,7 +187,8 @@ pub(super) fn encode_shared(responses: Vec<SharedResponse>) -> Outgoing {
     // The number of the last field of `WatchResponse`.
     const EVENTS: u32 = 11;
 
-    let (mut pieces, mut remaining) = (Box::<Pieces>::default(), 0);
+    let mut pieces = Box::<Pieces>::default();
+    let mut remaining = 0;
     for SharedResponse { head, events } in responses {
         let length = head.encoded_len()
             + events.clone().map(|event| message::encoded_len(EVENTS, &event)).sum::<usize>();

@@ -46,7 +46,8 @@ pub(super) fn end_stream(mut responder: Responder, error: Option<&Status>, out: 
     let status = error.map_or(200, |error| error.code.http_status());
     begin_stream(&mut responder, status, out);
     if let Some(Status { code, message }) = error {
-        let (message, reason) = (quote(message), kvstore_http::reason(status));
+        let message = quote(message);
+        let reason = kvstore_http::reason(status);
         let codes = format!(r#""grpc_code":{},"http_code":{status}"#, code.0);
         let body = format!(r#"{{"error":{{{codes},"message":{message},"http_status":"{reason}"}}}}"#);
         chunk(responder, body.into_bytes(), out);

@@ -204,7 +204,8 @@ impl Change {
     }
 
     fn next_step(&mut self, now: Instant, roster: &Roster, local: &LocalMember) -> Result<Step, Status> {
-        let (id, began_at) = (self.id, *self.began_at.get_or_insert(now));
+        let id = self.id;
+        let began_at = *self.began_at.get_or_insert(now);
         Ok(match (&self.action, roster.configuration.record(id)) {
             // Another call may have changed the member since, and a second proposal would undo that.
             (Action::Add { .. } | Action::Update(_), _) if self.effect == Effect::Committed => Step::Finish,
@@ -298,7 +299,8 @@ impl Change {
 
     /// Returns the response for a change that is complete.
     pub(crate) fn response(&self, header: Option<ResponseHeader>) -> Response {
-        let (id, mut members) = (self.id.0, self.members.clone());
+        let id = self.id.0;
+        let mut members = self.members.clone();
         match &self.action {
             Action::Add { urls, is_learner } => {
                 let member =

@@ -33,7 +33,8 @@ pub(crate) struct Publication {
 impl Publication {
     /// Creates the publication of `local`. Fails if its attributes would leave no space for other peer URLs.
     pub(crate) fn new(local: LocalMember) -> Result<Self, Error> {
-        let (bytes, limit) = (local.attributes.encoded_len(), MAX_METADATA_BYTES - MAX_PEER_URL_BYTES);
+        let bytes = local.attributes.encoded_len();
+        let limit = MAX_METADATA_BYTES - MAX_PEER_URL_BYTES;
         if bytes > limit {
             let message =
                 format!("the name and the advertised URLs take {bytes} bytes: shorten them to {limit}");

@@ -116,7 +116,8 @@ fn removal_whose_response_is_lost_succeeds() {
 
 #[test]
 fn removal_succeeds_although_another_voter_was_briefly_unresponsive() {
-    let (mut change, others) = (Change::remove(NodeId(3)), [2, 3].map(|id| record(id, MemberRole::Voter)));
+    let mut change = Change::remove(NodeId(3));
+    let others = [2, 3].map(|id| record(id, MemberRole::Voter));
     propose(&mut change, &others, Err(rejection()));
     assert!(change.is_waiting() && !change.may_be_applied());
     propose(&mut change, &others, Ok(()));
@@ -125,7 +126,8 @@ fn removal_succeeds_although_another_voter_was_briefly_unresponsive() {
 
 #[test]
 fn rejected_removal_is_not_proposed_again_while_another_voter_lags() {
-    let (mut change, others) = (Change::remove(NodeId(2)), [2, 3].map(|id| record(id, MemberRole::Voter)));
+    let mut change = Change::remove(NodeId(2));
+    let others = [2, 3].map(|id| record(id, MemberRole::Voter));
     propose(&mut change, &others, Err(rejection()));
     assert_eq!((read(&mut change, &others), change.is_waiting()), (Ok(false), true));
     assert_eq!(read_at(Instant::ZERO + CATCH_UP_TIMEOUT, &mut change, &others), Err(Status::UNHEALTHY));
@@ -133,7 +135,8 @@ fn rejected_removal_is_not_proposed_again_while_another_voter_lags() {
 
 #[test]
 fn second_rejection_of_a_removal_is_final() {
-    let (mut change, others) = (Change::remove(NodeId(3)), [2, 3].map(|id| record(id, MemberRole::Voter)));
+    let mut change = Change::remove(NodeId(3));
+    let others = [2, 3].map(|id| record(id, MemberRole::Voter));
     propose(&mut change, &others, Err(rejection()));
     assert_eq!(read(&mut change, &others), Ok(false));
     assert_eq!(change.on_result(Instant::ZERO, Err(rejection()), &local()), Err(Status::UNHEALTHY));
@@ -150,7 +153,8 @@ fn pending_removal_is_awaited_and_survives_a_promotion() {
 
 #[test]
 fn promotion_waits_briefly_for_a_lagging_learner() {
-    let (mut change, others) = (Change::promote(NodeId(3)), [record(3, MemberRole::Reader)]);
+    let mut change = Change::promote(NodeId(3));
+    let others = [record(3, MemberRole::Reader)];
     assert_eq!(read(&mut change, &others), Ok(false));
     assert_eq!(
         read_at(Instant::ZERO + CATCH_UP_TIMEOUT, &mut change, &others),
@@ -174,7 +178,8 @@ fn oversized_attributes_stop_the_start() {
 
 #[test]
 fn removal_waits_for_a_pending_one_and_fails_if_the_leader_cancels_it() {
-    let (mut change, voters) = (Change::remove(NodeId(3)), [2, 3].map(|id| record(id, MemberRole::Voter)));
+    let mut change = Change::remove(NodeId(3));
+    let voters = [2, 3].map(|id| record(id, MemberRole::Voter));
     let mut pending = voters.clone();
     pending[0].goal = Some(Goal::Leave);
     assert_eq!((read(&mut change, &pending), change.is_waiting()), (Ok(false), true));

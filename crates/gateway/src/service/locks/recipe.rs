@@ -143,7 +143,8 @@ impl Recipe {
 
     /// Returns the requests of the current step, which all have the same method, or `None` if no step is left.
     pub(super) fn requests(&self) -> Option<Vec<Request>> {
-        let (key, token) = (self.key.clone(), self.token);
+        let key = self.key.clone();
+        let token = self.token;
         let exists = || Compare { create_revision: Some(token), ..compare(&key, CompareTarget::Create) };
         let txn =
             |compare, success, failure| vec![TxnRequest { compare: vec![compare], success, failure }.into()];
@@ -155,7 +156,8 @@ impl Recipe {
         };
         let delete = DeleteRangeRequest { key: key.clone(), ..Default::default() };
         let deletion = |key: &Bytes, after| {
-            let (filters, prev_kv) = (vec![FilterType::Noput as i32], *key == self.key);
+            let filters = vec![FilterType::Noput as i32];
+            let prev_kv = *key == self.key;
             watch(after, WatchCreateRequest { key: key.clone(), filters, prev_kv, ..Default::default() })
         };
         Some(match &self.step {
@@ -228,7 +230,8 @@ impl Recipe {
     /// Returns a range that selects the newest key in the queue, up to `max_create_revision` unless that is 0.
     fn newest(&self, max_create_revision: i64) -> RangeRequest {
         let (key, range_end) = self.queue();
-        let (sort_target, sort_order) = (SortTarget::Create as i32, SortOrder::Descend as i32);
+        let sort_target = SortTarget::Create as i32;
+        let sort_order = SortOrder::Descend as i32;
         let all = RangeRequest { key, range_end, sort_target, sort_order, ..Default::default() };
         RangeRequest { limit: 1, keys_only: true, max_create_revision, ..all }
     }
@@ -284,7 +287,8 @@ impl Recipe {
 
     /// Handles the result of [`Step::Join`] or [`Step::ReadPosition`].
     fn on_position(&mut self, result: TxnResponse, send: &mut dyn FnMut(Response)) -> Next {
-        let (after, is_join) = (revision(&result.header), self.step == Step::Join);
+        let after = revision(&result.header);
+        let is_join = self.step == Step::Join;
         if !is_join && !result.succeeded {
             return self.go_to(Step::FindDeletion);
         }
@@ -306,7 +310,8 @@ impl Recipe {
         if let Some(predecessor) = found {
             return self.go_to(Step::Wait { predecessor: detached(&predecessor.key), after });
         }
-        let (header, key) = (result.header, self.key.clone());
+        let header = result.header;
+        let key = self.key.clone();
         send(if self.method == Method::Lock {
             LockResponse { header, key }.into()
         } else {
@@ -324,7 +329,8 @@ impl Recipe {
         event: Event,
         send: &mut dyn FnMut(Response),
     ) -> Option<Result<Step, Status>> {
-        let (pair, is_put) = (event.kv?, event.r#type == EventType::Put as i32);
+        let pair = event.kv?;
+        let is_put = event.r#type == EventType::Put as i32;
         let after = pair.mod_revision;
         match self.step {
             Step::Wait { .. } if pair.key != self.key => Some(Ok(Step::ReadPosition)),

@@ -34,7 +34,9 @@ impl Batch {
 
     /// Returns one response without a header, or several fragments if the batch is too large and `may_fragment`.
     pub(super) fn into_responses(self, watch_id: i64, may_fragment: bool) -> Vec<WatchResponse> {
-        let (mut responses, mut events, mut size) = (Vec::new(), Vec::new(), FragmentSize::default());
+        let mut responses = Vec::new();
+        let mut events = Vec::new();
+        let mut size = FragmentSize::default();
         let response = |events, fragment| WatchResponse { watch_id, events, fragment, ..Default::default() };
         for event in self.events.into_iter().map(to_api) {
             if may_fragment && size.begins_next(&event) {
@@ -55,10 +57,13 @@ pub(super) fn shared_responses(
     may_fragment: bool,
 ) -> Vec<SharedResponse> {
     let head = |fragment| WatchResponse { header: header.clone(), watch_id, fragment, ..Default::default() };
-    let (mut responses, mut rest, mut size) = (Vec::new(), events.clone(), FragmentSize::default());
+    let mut responses = Vec::new();
+    let mut rest = events.clone();
+    let mut size = FragmentSize::default();
     while may_fragment && let Some(event) = rest.next() {
         if size.begins_next(&event) {
-            let (mut fragment, index) = (events.clone(), rest.indexes.start - 1);
+            let mut fragment = events.clone();
+            let index = rest.indexes.start - 1;
             (fragment.indexes.end, events.indexes.start) = (index, index);
             responses.push(SharedResponse { head: head(true), events: fragment });
         }

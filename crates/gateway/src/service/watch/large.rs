@@ -212,7 +212,8 @@ mod tests {
 
     /// Returns large revisions whose limit one fetch of the keys from `b` to `d` has used up.
     fn fetched(events: Result<Rc<Vec<Event>>, Error>) -> LargeRevisions {
-        let (mut large, scope) = (LargeRevisions::new(100), scope(KeyRange::between("b", "d"), false));
+        let mut large = LargeRevisions::new(100);
+        let scope = scope(KeyRange::between("b", "d"), false);
         large.holdings.add(Caller::NONE, 100);
         large.fetched.push(Fetched {
             proof: Proof::Missing,

@@ -55,7 +55,9 @@ impl Files {
 fn handshake(mut server: Tls, config: &Arc<ClientConfig>) -> Result<Tls, TlsError> {
     let mut client = ClientConnection::new(config.clone(), "127.0.0.1".try_into().unwrap()).unwrap();
     while client.wants_write() {
-        let (mut request, mut response, plain) = (Vec::new(), Vec::new(), &mut BytesMut::new());
+        let mut request = Vec::new();
+        let mut response = Vec::new();
+        let plain = &mut BytesMut::new();
         client.write_tls(&mut request).unwrap();
         server.open(&request, plain)?;
         server.respond(plain)?;
@@ -108,8 +110,9 @@ fn common_name_is_a_user_only_with_client_cert_auth_but_always_has_its_own_share
         Ok((certified.user.clone(), certified.holder()))
     };
     let with_names = "--trusted-ca-file @trusted.crt --client-cert-auth";
-    let (alice, bob, nameless) =
-        (call(with_names, "alice")?, call(with_names, "bob")?, call(with_names, "nameless")?);
+    let alice = call(with_names, "alice")?;
+    let bob = call(with_names, "bob")?;
+    let nameless = call(with_names, "nameless")?;
     assert_eq!(
         [&alice, &bob, &nameless].map(|(name, _)| name.as_deref()),
         [Some("alice"), Some("bob"), None]

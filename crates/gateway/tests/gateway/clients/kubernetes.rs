@@ -58,7 +58,8 @@ fn start_gateway(directory: &Path, cluster: &Cluster) -> Result<Gateway> {
         ensure!(output.status == 0, "{output:?}");
     }
     let option = |name, file| format!("--{name}={}", directory.join("pki/etcd").join(file).display());
-    let (certificate, key) = (option("cert-file", "server.crt"), option("key-file", "server.key"));
+    let certificate = option("cert-file", "server.crt");
+    let key = option("key-file", "server.key");
     let cas = option("trusted-ca-file", "ca.crt");
     Gateway::start_with(cluster, &[&certificate, &key, &cas, "--client-cert-auth=true"])
 }

@@ -119,7 +119,9 @@ fn patroni_keeps_running_while_its_etcd_is_converted_and_taken_back() -> Result<
     first.process.output();
     etcd.stop()?;
     for member in 0..3 {
-        let (data, url, members) = (etcd.data(member), etcd.peer_url(member), etcd.initial_cluster());
+        let data = etcd.data(member);
+        let url = etcd.peer_url(member);
+        let members = etcd.initial_cluster();
         let settings = format!("NAME=m{member} DATA_DIR={} PEER_URL={url} MEMBERS={members}", data.display());
         first.shell(&etcd, &format!("{settings}\n{restore}"))?;
     }

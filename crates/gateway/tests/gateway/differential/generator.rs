@@ -106,7 +106,8 @@ impl Generator {
 
     /// Returns a key and a range end. With a probability of `percent` in 100 the end is not empty.
     fn keys(&mut self, percent: u32) -> (Bytes, Bytes) {
-        let (key, other) = (self.key(), self.key());
+        let key = self.key();
+        let other = self.key();
         match self.sometimes(percent, |this| this.random.random_range(1..=10)) {
             0 => (key, Bytes::new()),
             1 => ("\0".into(), "\0".into()),
@@ -155,7 +156,8 @@ impl Generator {
     }
 
     pub(super) fn put(&mut self) -> PutRequest {
-        let (ignore_value, ignore_lease) = (self.percent(8), self.percent(8));
+        let ignore_value = self.percent(8);
+        let ignore_lease = self.percent(8);
         PutRequest {
             key: self.key(),
             value: self.sometimes(if ignore_value { 10 } else { 100 }, Self::value),
@@ -193,7 +195,8 @@ impl Generator {
 
     fn compare(&mut self) -> Compare {
         let (key, range_end) = self.keys(30);
-        let (result, target) = (self.random.random_range(0..4), self.random.random_range(0..5));
+        let result = self.random.random_range(0..4);
+        let target = self.random.random_range(0..5);
         let mut compare = Compare { result, target, key, range_end, ..Default::default() };
         // The operand is sometimes missing, or belongs to another target.
         match if self.percent(90) { target } else { self.random.random_range(0..6) } {

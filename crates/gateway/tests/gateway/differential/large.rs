@@ -48,7 +48,8 @@ fn txn(success: impl IntoIterator<Item = RequestOp>) -> TxnRequest {
 fn results_above_3_mib_are_the_same_as_from_etcd() -> Result<()> {
     testkit::require_etcd();
     let cluster = setup::bootstrapped_with(1, &[&CALM[..], &["--unsafe-no-fsync"]].concat())?;
-    let (gateway, etcd) = (Gateway::start(&cluster)?, Etcd::start(1)?);
+    let gateway = Gateway::start(&cluster)?;
+    let etcd = Etcd::start(1)?;
     let servers = &mut [Server::connect(gateway.port())?, Server::connect(etcd.port(0))?];
     let all = RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() };
     let read = |range: &RangeRequest| RequestOp {

@@ -36,7 +36,8 @@ impl Transcript {
 
 fn transcript(port: u16, is_json: bool) -> Result<Vec<Value>> {
     let mut log = Transcript { server: Server::connect(port)?, is_json, responses: Vec::new() };
-    let (mut other, name) = (Server::connect(port)?.grpc, bytes::Bytes::from(format!("primary-{is_json}")));
+    let mut other = Server::connect(port)?.grpc;
+    let name = bytes::Bytes::from(format!("primary-{is_json}"));
     for id in [10, 11, -5] {
         log.call(LeaseGrantRequest { id, ttl: 600 })?;
     }
@@ -96,9 +97,11 @@ fn transcript(port: u16, is_json: bool) -> Result<Vec<Value>> {
 fn locks_and_elections_get_the_same_responses_as_from_etcd() -> Result<()> {
     testkit::require_etcd();
     let cluster = setup::bootstrapped(1)?;
-    let (gateway, etcd) = (Gateway::start(&cluster)?, Etcd::start(1)?);
+    let gateway = Gateway::start(&cluster)?;
+    let etcd = Etcd::start(1)?;
     for is_json in [false, true] {
-        let (ours, theirs) = (transcript(gateway.port(), is_json)?, transcript(etcd.port(0), is_json)?);
+        let ours = transcript(gateway.port(), is_json)?;
+        let theirs = transcript(etcd.port(0), is_json)?;
         for (number, (ours, theirs)) in ours.iter().zip(&theirs).enumerate() {
             assert_eq!(ours, theirs, "response {number}, is_json: {is_json}");
         }

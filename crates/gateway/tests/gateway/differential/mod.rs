@@ -36,7 +36,8 @@ fn random_requests_get_the_same_responses_as_from_etcd() -> Result<()> {
     let requests = variable("DIFFERENTIAL_REQUESTS", DEFAULT_REQUESTS)?;
     let seed = variable("DIFFERENTIAL_SEED", 1)?;
     let cluster = setup::bootstrapped_with(1, &[&CALM[..], &["--unsafe-no-fsync"]].concat())?;
-    let (gateway, etcd) = (Gateway::start(&cluster)?, Etcd::start(1)?);
+    let gateway = Gateway::start(&cluster)?;
+    let etcd = Etcd::start(1)?;
     let mut run = Run {
         gateway: Server::connect(gateway.port())?,
         etcd: Server::connect(etcd.port(0))?,

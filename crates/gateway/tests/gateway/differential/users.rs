@@ -52,8 +52,8 @@ impl Servers {
     fn start() -> Result<Self> {
         require_strict_etcd();
         let cluster = bootstrapped_with(1, &[&CALM[..], &CHEAP_HASHES, &["--unsafe-no-fsync"]].concat())?;
-        let (gateway, etcd) =
-            (Gateway::start(&cluster)?, Etcd::start_program(STRICT_ETCD, 1, &CHEAP_HASHES, None)?);
+        let gateway = Gateway::start(&cluster)?;
+        let etcd = Etcd::start_program(STRICT_ETCD, 1, &CHEAP_HASHES, None)?;
         Ok(Self {
             sessions: [Session::enable(gateway.client()?)?, Session::enable(etcd.client()?)?],
             ports: [gateway.port(), etcd.port(0)],
@@ -182,7 +182,8 @@ impl Run {
     /// Returns a call of the Auth service. Each step has a different password.
     fn auth_call(&mut self, step: u64) -> Call {
         let random = &mut self.generator;
-        let (user, range) = (random.pick(&USERS), random.pick(&RANGES));
+        let user = random.pick(&USERS);
+        let range = random.pick(&RANGES);
         let role = if random.percent(4) { random.pick(&["root", ""]) } else { random.pick(&ROLES) };
         let access = random.pick(&["read", "write", "readwrite", "readwrite"]);
         Call::parse(&match random.below(100) {
@@ -240,7 +241,8 @@ impl Run {
 
     /// Sends a call to both servers. The verdicts must be equal, and so must the responses of the Auth service.
     fn compare(&mut self, caller: &'static str, call: &Call) {
-        let (method, request) = (call.0, call.request());
+        let method = call.0;
+        let request = call.request();
         let is_json = self.generator.percent(15);
         self.servers.use_json(is_json);
         self.servers.use_tokens(self.tokens.get(caller).cloned().unwrap_or_default());
@@ -423,8 +425,8 @@ fn documented_differences_in_verdicts_are_real() -> Result<()> {
     assert_eq!(servers.verdicts("get b1 a"), ["ok", denied]);
     assert_eq!(servers.verdicts("put b1"), [denied, "ok"], "the last grant should replace the one before");
 
-    let (user, mut watches) =
-        (servers.tokens(), [servers.sessions[0].watch("a")?, servers.sessions[1].watch("a")?]);
+    let user = servers.tokens();
+    let mut watches = [servers.sessions[0].watch("a")?, servers.sessions[1].watch("a")?];
     servers.use_tokens(root);
     servers.run_all("role revoke-permission user a; user passwd user user-secret; put a")?;
     assert_eq!(

@@ -26,7 +26,8 @@ pub(super) struct Watches {
 impl Watches {
     /// Creates random watches, and compares the history that they receive.
     pub(super) fn open(run: &mut Run) -> Result<Self> {
-        let (ours, theirs) = (Receiver::open(&mut run.gateway.grpc)?, Receiver::open(&mut run.etcd.grpc)?);
+        let ours = Receiver::open(&mut run.gateway.grpc)?;
+        let theirs = Receiver::open(&mut run.etcd.grpc)?;
         let mut watches = Self { ours, theirs, open: BTreeMap::new() };
         for _ in 0..WATCHES_PER_STREAM {
             let create = run.generator.watch();
@@ -54,7 +55,8 @@ impl Watches {
         // etcd ignores a progress request while a watch is behind. So put and delete a key of each watch, and read up to that event.
         let first_key = |watch: &WatchCreateRequest| watch.key.clone().max("\0".into());
         let keys: BTreeSet<Bytes> = self.open.values().map(first_key).collect();
-        let (mut puts, mut deletes) = (TxnRequest::default(), TxnRequest::default());
+        let mut puts = TxnRequest::default();
+        let mut deletes = TxnRequest::default();
         for key in keys {
             let put = PutRequest { key: key.clone(), ..Default::default() };
             puts.success.push(RequestOp { request_put: Some(put.into()), ..Default::default() });

@@ -116,7 +116,8 @@ fn any_authority_is_accepted_in_any_request_and_the_other_headers_are_unchanged(
     for (seed, chunk_bytes) in (0..).zip([1, 7, 100, 1 << 16]) {
         let mut encoder =
             Encoder { rng: StdRng::seed_from_u64(seed), table: VecDeque::new(), capacity: 4096 };
-        let (mut bytes, mut expected) = (preface(), Vec::new());
+        let mut bytes = preface();
+        let mut expected = Vec::new();
         for stream in streams(500) {
             let method = *[Method::Put, Method::Range, Method::Txn].choose(&mut encoder.rng).unwrap();
             // The last authority empties the table, so it is rare. As with a real client, timeouts fill the table.
@@ -149,7 +150,9 @@ fn any_authority_is_accepted_in_any_request_and_the_other_headers_are_unchanged(
 #[test]
 fn the_reason_for_rejecting_a_stream_or_a_connection_is_reported() {
     let headers = |flags, block: &[u8]| frame(HEADERS, flags, 1, block);
-    let (post, http, root) = (0x83, 0x86, 0x84);
+    let post = 0x83;
+    let http = 0x86;
+    let root = 0x84;
     let unfinished = headers(0, &[post]);
     for (bytes, reason, is_closed) in [
         (headers(END_HEADERS, &[post, root]), "missing scheme", false),

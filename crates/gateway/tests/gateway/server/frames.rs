@@ -32,7 +32,8 @@ pub(super) fn streams(count: u32) -> impl Iterator<Item = u32> {
 
 /// Returns the headers of a call, as HPACK literals.
 pub(super) fn header_block(method: Method) -> Vec<u8> {
-    let (path, grpc) = (method.grpc_path(), "application/grpc");
+    let path = method.grpc_path();
+    let grpc = "application/grpc";
     let headers = [(":method", "POST"), (":scheme", "http"), (":path", path), ("content-type", grpc)];
     let literal = |(name, value): (&str, &str)| {
         [&[0, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()

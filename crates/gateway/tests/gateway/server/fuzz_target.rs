@@ -20,7 +20,8 @@ pub(crate) fn gateway_protocols(data: &[u8]) -> usize {
     let Some((mode, data)) = data.split_first() else { return 0 };
     let is_http2 = mode & 1 == 1;
     let bytes = [if is_http2 { HTTP2_PREFACE } else { &[] }, data].concat();
-    let (whole, split) = (run(&bytes, usize::MAX), run(&bytes, usize::from(mode >> 1) + 1));
+    let whole = run(&bytes, usize::MAX);
+    let split = run(&bytes, usize::from(mode >> 1) + 1);
     // An error can end the connection earlier in one of the runs. In HTTP/2, a reset can also overtake a request.
     if !bytes.starts_with(HTTP2_PREFACE) {
         assert!(whole.starts_with(&split) || split.starts_with(&whole), "{whole:?} differs from {split:?}");

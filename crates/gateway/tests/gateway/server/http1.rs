@@ -37,7 +37,8 @@ fn pipelined_requests_are_served_one_at_a_time() {
     );
     assert!(matches!(&wire.take_requests()[..], [(1, Request::Put(put))] if put.key.is_empty()));
     wire.protocol.finish(1, Err(Status::LEASE_NOT_FOUND));
-    let (response, error) = (text(&mut wire), "\"etcdserver: requested lease not found\"");
+    let response = text(&mut wire);
+    let error = "\"etcdserver: requested lease not found\"";
     assert!(response.starts_with("HTTP/1.1 404 Not Found\r\n"));
     assert!(response.ends_with(&format!(r#"{{"error":{error},"code":5,"message":{error}}}"#)), "{response}");
     assert!(!wire.protocol.is_closed());

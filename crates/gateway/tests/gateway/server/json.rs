@@ -80,7 +80,8 @@ impl Http {
 fn calls_and_streams_work_under_every_prefix() -> Result<()> {
     let (cluster, _) = setup::running(1)?;
     let gateway = Gateway::start(&cluster)?;
-    let (mut http, mut watch) = (Http::connect(&gateway)?, Http::connect(&gateway)?);
+    let mut http = Http::connect(&gateway)?;
+    let mut watch = Http::connect(&gateway)?;
     assert_eq!(watch.request("POST /v3/watch", r#"{"create_request":{"key":"YQ=="}}"#)?.0, 200);
     assert_eq!(watch.message()?["result"]["created"], true);
 

@@ -12,7 +12,8 @@ use crate::harness::Gateway;
 fn waiters_let_their_connection_unlock_and_leave_when_it_closes() -> Result<()> {
     let cluster = setup::bootstrapped(1)?;
     let gateway = Gateway::start(&cluster)?;
-    let (mut client, mut other) = (gateway.client()?, gateway.client()?);
+    let mut client = gateway.client()?;
+    let mut other = gateway.client()?;
     let mut wait_for_queue = |count: usize| {
         let queue = RangeRequest {
             key: "job/".into(),

@@ -28,7 +28,8 @@ fn connections_that_hold_the_memory_budget_are_closed_and_others_are_not() -> Re
     const BUDGET: u64 = 32 << 20;
     let (cluster, _) = setup::running(1)?;
     let gateway = Gateway::start_with(&cluster, &["--limit", &format!("buffer-bytes={BUDGET}")])?;
-    let (mut client, mut http) = (gateway.client()?, Http::connect(&gateway)?);
+    let mut client = gateway.client()?;
+    let mut http = Http::connect(&gateway)?;
     let id = client.call(&LeaseGrantRequest { ttl: 600, id: 0 })?.id;
     let mut renewals = client.open::<LeaseKeepAliveRequest>()?;
 
@@ -61,7 +62,8 @@ fn connections_that_hold_the_memory_budget_are_closed_and_others_are_not() -> Re
 fn a_thousand_large_gets_that_are_never_read_hold_little_memory() -> Result<()> {
     let (cluster, _) = setup::running(1)?;
     let gateway = Gateway::start(&cluster)?;
-    let (mut client, mut http) = (gateway.client()?, Http::connect(&gateway)?);
+    let mut client = gateway.client()?;
+    let mut http = Http::connect(&gateway)?;
     client.call(&put("large", 1_500_000))?;
     let get = RangeRequest { key: "large".into(), ..RangeRequest::default() };
     let gets: Vec<u8> = frames::streams(1_000).flat_map(|stream| frames::call(stream, &get)).collect();
@@ -78,7 +80,8 @@ fn a_thousand_large_gets_that_are_never_read_hold_little_memory() -> Result<()> 
 fn callers_that_keep_reading_are_not_closed_although_their_results_exceed_the_budget() -> Result<()> {
     let (cluster, _) = setup::running(1)?;
     let gateway = Gateway::start_with(&cluster, &["--limit", "buffer-bytes=5000000"])?;
-    let (native, mut http) = (cluster.client()?, Http::connect(&gateway)?);
+    let native = cluster.client()?;
+    let mut http = Http::connect(&gateway)?;
     (0..12).try_for_each(|key| native.put(format!("k{key}"), vec![0; 1 << 20]).map(drop))?;
     let first =
         |limit| RangeRequest { key: "k".into(), range_end: "l".into(), limit, ..RangeRequest::default() };
@@ -113,10 +116,12 @@ fn slow_reader_that_makes_all_clients_wait_is_closed() -> Result<()> {
     let (cluster, _) = setup::running(1)?;
     // The result is between 1.5 and 2 times as large.
     let gateway = Gateway::start_with(&cluster, &["--limit", "buffer-bytes=4400000"])?;
-    let (native, mut http) = (cluster.client()?, Http::connect(&gateway)?);
+    let native = cluster.client()?;
+    let mut http = Http::connect(&gateway)?;
     (0..7).try_for_each(|key| native.put(format!("k{key}"), vec![0; 1 << 20]).map(drop))?;
     let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() };
-    let (began, mut slow) = (Instant::now(), TcpStream::connect(("127.0.0.1", gateway.port()))?);
+    let began = Instant::now();
+    let mut slow = TcpStream::connect(("127.0.0.1", gateway.port()))?;
     slow.write_all(&[frames::preface(), frames::call(1, &all)].concat())?;
     let mut read = || {
         std::thread::sleep(READING_TIME / 20);
@@ -135,7 +140,8 @@ fn caller_that_takes_leases_until_it_fails_leaves_some_for_others() -> Result<()
         |max_leases| cluster.client()?.write(Operation::SetLeaseLimit { max_leases }).map_err(Error::from);
     set_limit(64)?;
     let gateway = Gateway::start(&cluster)?;
-    let (mut greedy, mut other) = (gateway.client()?, gateway.client()?);
+    let mut greedy = gateway.client()?;
+    let mut other = gateway.client()?;
     let grant = LeaseGrantRequest { ttl: 600, id: 0 };
     (0..56).try_for_each(|_| greedy.call(&grant).map(drop))?;
     let status = greedy.call(&grant).expect_err("the caller has used its share");

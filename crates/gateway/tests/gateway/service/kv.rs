@@ -21,7 +21,8 @@ fn txn_op(request: TxnRequest) -> RequestOp {
 }
 
 fn version_is(key: &str, result: CompareResult, version: i64) -> Compare {
-    let (result, target) = (result as i32, CompareTarget::Version as i32);
+    let result = result as i32;
+    let target = CompareTarget::Version as i32;
     Compare { key: bytes(key), result, target, version: Some(version), ..Compare::default() }
 }
 
@@ -136,7 +137,8 @@ fn operations_see_earlier_writes_and_compares_do_not() -> Result<()> {
 
     let [before, missed, written, nested] = response.responses.try_into().expect("four responses");
     let only_revision = |revision| Some(ResponseHeader { revision, ..ResponseHeader::default() });
-    let (before, nested) = (before.response_range.unwrap(), nested.response_txn.unwrap());
+    let before = before.response_range.unwrap();
+    let nested = nested.response_txn.unwrap();
     assert_eq!((before.count, before.header), (0, only_revision(1)));
     assert_eq!(missed.response_delete_range.unwrap().header, only_revision(1));
     assert_eq!(written.response_put.unwrap().header, only_revision(2));

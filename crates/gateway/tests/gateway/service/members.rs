@@ -40,7 +40,8 @@ fn gateway_claims_to_be_the_leader_and_can_move_it() -> Result<()> {
     client.call(&MoveLeaderRequest { target_id: 3 })?;
     assert_eq!(cluster.wait_until_whole()?, 2);
     let after = client.call(&StatusRequest {})?;
-    let (old, new) = (before.header.unwrap(), after.header.unwrap());
+    let old = before.header.unwrap();
+    let new = after.header.unwrap();
     assert_eq!((after.leader, new.member_id), (3, 3));
     assert!(new.cluster_id != 0 && new.cluster_id == old.cluster_id && new.raft_term > old.raft_term);
     Ok(())
@@ -61,8 +62,8 @@ fn full_store_raises_an_alarm_that_ends_once_keys_are_deleted() -> Result<()> {
     let cluster = bootstrapped_with(1, &[&CALM[..], &["--max-data-bytes", "1048576"]].concat())?;
     let gateway = Gateway::start(&cluster)?;
     let mut client = gateway.client()?;
-    let (list, value) =
-        (AlarmRequest { action: AlarmAction::Get as i32, ..Default::default() }, "x".repeat(1_000_000));
+    let list = AlarmRequest { action: AlarmAction::Get as i32, ..Default::default() };
+    let value = "x".repeat(1_000_000);
     client.call(&put("a", &value))?;
     assert_eq!(client.call(&put("b", &value)), Err(Status::NO_SPACE));
     assert_eq!(client.call(&txn([put_op(put("b", &value))])), Err(Status::NO_SPACE));

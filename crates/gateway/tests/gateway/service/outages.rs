@@ -19,7 +19,8 @@ use crate::harness::{Gateway, freeze_leader, kill_leader};
 
 /// Writes and reads `key`, and renews lease 1, until `stop` is set. Returns the revisions of its writes.
 fn work(mut client: GrpcClient, key: &str, stop: &AtomicBool) -> Result<Vec<i64>> {
-    let (mut revisions, mut term) = (Vec::new(), 0);
+    let mut revisions = Vec::new();
+    let mut term = 0;
     let mut renewals = client.open_with(&[("hasleader", "true")])?;
     while !stop.load(Ordering::Relaxed) {
         let header = client.call(&PutRequest { lease: 1, ..put(key, "v") })?.header.context("no header")?;
@@ -73,7 +74,8 @@ fn no_call_fails_when_only_the_link_to_the_leader_is_cut() -> Result<()> {
     mesh.connect(|node| cluster.endpoint(node))?;
     (0..3).try_for_each(|node| cluster.start(node))?;
     let proxies = (0..3).map(|node| mesh.listener(node)).collect::<Vec<_>>();
-    let (open, cut) = (LinkConditions::default(), LinkConditions::cut());
+    let open = LinkConditions::default();
+    let cut = LinkConditions::cut();
     let resets = LinkConditions { resets: true, ..open };
 
     let faults = [(cut, cut, true), (resets, resets, true), (cut, open, false), (open, cut, false)];

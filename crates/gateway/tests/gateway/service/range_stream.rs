@@ -63,7 +63,8 @@ fn merged_parts_equal_the_range_and_sorts_and_filters_are_rejected() -> Result<(
 fn streamed_list_takes_little_memory_and_survives_the_death_of_the_leader() -> Result<()> {
     const MEBIBYTES: usize = 64;
     let (mut cluster, gateway, mut client) = start(3)?;
-    let (native, names) = (cluster.client()?, Vec::from_iter((0..MEBIBYTES).map(|key| format!("{key:02}"))));
+    let native = cluster.client()?;
+    let names = Vec::from_iter((0..MEBIBYTES).map(|key| format!("{key:02}")));
     names.iter().try_for_each(|key| native.put(key, vec![0; 1 << 20]).map(drop))?;
     let before = gateway.peak_mib()?;
     let _unread = open(&mut client, &get_all())?;

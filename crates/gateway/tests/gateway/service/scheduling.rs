@@ -116,7 +116,9 @@ impl Fixture {
     }
 
     fn with(limits: &[&str], tuning: Tuning) -> Result<Self> {
-        let (cluster, poll, clock) = (bootstrapped(1)?, Poll::new()?, Clock::start());
+        let cluster = bootstrapped(1)?;
+        let poll = Poll::new()?;
+        let clock = Clock::start();
         let registration =
             Registration { registry: Arc::new(poll.registry().try_clone()?), first_token: Token(0) };
         let config = ServiceConfig {
@@ -127,9 +129,11 @@ impl Fixture {
             limits: Limits::parse(limits.iter().copied())?,
             tuning,
         };
-        let (service, native) =
-            (Service::new(config, registration, rand::random(), clock.now())?, cluster.client()?);
-        let (callers, requires_leader, timeout) = (Callers::default(), false, TIMEOUT);
+        let service = Service::new(config, registration, rand::random(), clock.now())?;
+        let native = cluster.client()?;
+        let callers = Callers::default();
+        let requires_leader = false;
+        let timeout = TIMEOUT;
         let mut fixture = Self {
             service,
             callers,
@@ -154,7 +158,8 @@ impl Fixture {
     fn call<R: Rpc>(&mut self, request: R) -> CallKey {
         self.calls += 1;
         let call = CallKey { connection: self.connection, number: self.calls };
-        let (deadline, requires_leader) = (Some(self.clock.now() + self.timeout), self.requires_leader);
+        let deadline = Some(self.clock.now() + self.timeout);
+        let requires_leader = self.requires_leader;
         let head = CallHead {
             accepts_progress: false,
             method: R::METHOD,
@@ -172,7 +177,8 @@ impl Fixture {
     }
 
     fn run_until(&mut self, is_done: impl Fn(&Self) -> bool) -> Result<()> {
-        let (deadline, mut events) = (self.clock.now() + TIMEOUT, Events::with_capacity(16));
+        let deadline = self.clock.now() + TIMEOUT;
+        let mut events = Events::with_capacity(16);
         loop {
             let due = self.service.turn(self.clock.now(), &mut self.callers);
             if is_done(self) {
@@ -239,7 +245,8 @@ fn greedy_caller_leaves_calls_and_keep_alive_streams_for_another_connection() ->
     assert_eq!(results, [rejection("calls", 256), rejection("keep-alive-streams", 256)]);
 
     fixture.connection = 1;
-    let (read, stream) = (fixture.call(get("k")), fixture.call(LeaseKeepAliveRequest { id: 1 }));
+    let read = fixture.call(get("k"));
+    let stream = fixture.call(LeaseKeepAliveRequest { id: 1 });
     fixture.input(stream, Input::RequestsEnded);
     fixture.wait_for(read)??;
     Ok(fixture.wait_for(stream)??)
@@ -502,7 +509,8 @@ fn calls_wait_for_their_deadline_unless_they_require_a_leader() -> Result<()> {
     fixture.timeout = Duration::from_millis(200);
     let hurried = fixture.call(put("hurried", ""));
     (fixture.timeout, fixture.requires_leader) = (TIMEOUT, true);
-    let (read, sent_write) = (fixture.call(get("k")), fixture.call(put("sent", "")));
+    let read = fixture.call(get("k"));
+    let sent_write = fixture.call(put("sent", ""));
     let waiter = fixture.call(LockRequest { name: "job".into(), lease: 0 });
 
     assert_eq!(fixture.wait_for(hurried)?, Err(Status::TIMED_OUT));
@@ -530,7 +538,8 @@ fn idle_streams_let_the_service_sleep_and_end_only_at_their_deadline_or_without_
     let patient = renew(&mut fixture);
     assert!(!fixture.service.is_idle());
     fixture.requires_leader = true;
-    let (requiring, watch) = (renew(&mut fixture), fixture.watch([])?);
+    let requiring = renew(&mut fixture);
+    let watch = fixture.watch([])?;
     (fixture.timeout, fixture.requires_leader) = (Duration::from_millis(200), false);
     let hurried = renew(&mut fixture);
     assert!(fixture.wait_for(hurried)?.is_err());
@@ -554,7 +563,8 @@ fn idle_streams_let_the_service_sleep_and_end_only_at_their_deadline_or_without_
 #[test]
 fn shutdown_ends_streams_and_finishes_unary_calls() -> Result<()> {
     let mut fixture = Fixture::start()?;
-    let (write, stream) = (fixture.call(put("k", "v")), fixture.call(LeaseKeepAliveRequest { id: 1 }));
+    let write = fixture.call(put("k", "v"));
+    let stream = fixture.call(LeaseKeepAliveRequest { id: 1 });
     fixture.service.shut_down(fixture.clock.now(), &mut fixture.callers);
     let late = fixture.call(LeaseKeepAliveRequest { id: 1 });
     assert_eq!(fixture.callers.ended, [(stream, Err(Status::STOPPED)), (late, Err(Status::STOPPED))]);
@@ -641,7 +651,8 @@ fn cancelled_snapshot_stops_waiting_for_a_slot() -> Result<()> {
     for key in 0..4 {
         fixture.native.put(key.to_string(), vec![1; 1 << 20])?;
     }
-    let (other, mut downloads) = (Gateway::start(&fixture.cluster)?, Vec::new());
+    let other = Gateway::start(&fixture.cluster)?;
+    let mut downloads = Vec::new();
     for _ in 0..4 {
         let mut client = other.client()?;
         let mut stream = client.open()?;

@@ -99,7 +99,9 @@ fn sample(method: Method) -> Call {
 
 /// Calls every method with the token of `session`, and returns those that succeed. The others must fail with `error`.
 fn allowed_methods(session: &mut Session, error: &Status) -> Vec<Method> {
-    let (token, is_json, mut allowed) = (session.token.clone(), session.json_port.is_some(), Vec::new());
+    let token = session.token.clone();
+    let is_json = session.json_port.is_some();
+    let mut allowed = Vec::new();
     for &method in Method::ALL.iter().filter(|method| !is_json || !method.json_paths().is_empty()) {
         match session.send(&sample(method)) {
             Ok(_) => allowed.push(method),
@@ -179,8 +181,8 @@ fn limited_user_can_use_no_method_on_the_data_of_others() -> Result<()> {
 #[test]
 fn limited_user_cannot_find_or_renew_the_lease_of_a_foreign_lock() -> Result<()> {
     let mut store = Protected::start()?;
-    let (mut holder, mut other) =
-        (store.user("a", &["readwrite /a/ /a0"])?, store.user("b", &["readwrite /b/ /b0"])?);
+    let mut holder = store.user("a", &["readwrite /a/ /a0"])?;
+    let mut other = store.user("b", &["readwrite /b/ /b0"])?;
     holder.run_all("lease grant 1 600; lock /a/lock 1")?;
     for command in ["lease list", "lease keep-alive 1", "lease revoke 1"] {
         assert_eq!([other.run(command), holder.run(command)], [DENIED, ALLOWED], "{command}");
@@ -214,7 +216,8 @@ fn watch_without_a_valid_token_is_rejected_but_its_stream_stays_open() -> Result
 
 #[test]
 fn common_name_is_the_user_only_without_a_token_and_through_a_gateway_that_may_state_it() -> Result<()> {
-    let (files, certificates) = (Files::new(), Certificates::new()?);
+    let files = Files::new();
+    let certificates = Certificates::new()?;
     certificates.issue("bob")?;
     let cluster = certificates.start_node_with(&[&CHEAP_HASHES[..], &["--insecure"]].concat())?;
     let start = |user: Option<&str>, more: &str| {
@@ -224,7 +227,10 @@ fn common_name_is_the_user_only_without_a_token_and_through_a_gateway_that_may_s
     };
     let [of_root, of_bob, plain] =
         [Some("root"), Some("bob"), None].map(|user| start(user, "--client-cert-auth"));
-    let (of_root, of_bob, plain, without_names) = (of_root?, of_bob?, plain?, start(Some("root"), "")?);
+    let of_root = of_root?;
+    let of_bob = of_bob?;
+    let plain = plain?;
+    let without_names = start(Some("root"), "")?;
     let mut root = Session::enable(files.client(&of_root, Some("alice"))?)?;
     root.add_user("alice", &["write a"])?;
     root.add_user("bob", &["write b"])?;
@@ -281,14 +287,17 @@ fn calls_of_pigsty_work_and_can_be_repeated() -> Result<()> {
 /// Kamaji identifies itself and its tenants by their certificates, and removes tenants while others run.
 #[test]
 fn calls_of_kamaji_add_and_remove_tenants() -> Result<()> {
-    let (files, certificates) = (Files::new(), Certificates::new()?);
+    let files = Files::new();
+    let certificates = Certificates::new()?;
     let cluster = certificates.start_node()?;
     let listener =
         "--cert-file @sec1.crt --key-file @sec1.key --trusted-ca-file @trusted.crt --client-cert-auth";
     let options = files.options(&format!("{listener} {}", certificates.dialling("root").join(" ")));
     let gateway = Gateway::start_with(&cluster, &words(&options))?;
     let connect = |name| files.client(&gateway, Some(name)).map(Session::anonymous);
-    let (mut root, mut alice, mut bob) = (connect("root")?, connect("alice")?, connect("bob")?);
+    let mut root = connect("root")?;
+    let mut alice = connect("alice")?;
+    let mut bob = connect("bob")?;
     root.run_all(
         "user add root --no-password; role add root; user grant-role root root; auth enable; auth status",
     )?;

@@ -13,7 +13,8 @@ use crate::session::{Session, create_watch};
 #[test]
 fn invalid_name_or_password_gets_an_error_that_states_the_limit() -> Result<()> {
     let mut store = Protected::start()?;
-    let (name, password) = ("n".repeat(256), "p".repeat(72));
+    let name = "n".repeat(256);
+    let password = "p".repeat(72);
     for (command, code, text) in [
         (format!("user add {name}n secret"), Code::INVALID_ARGUMENT, "256 bytes"),
         (format!("role add {name}n"), Code::INVALID_ARGUMENT, "256 bytes"),
@@ -52,7 +53,8 @@ fn flood_of_logins_causes_no_election_and_callers_with_tokens_overtake_it() -> R
     let guess = AuthenticateRequest { name: "root".into(), password: "guess".into() };
     let mut flood = Vec::new();
     for _ in 0..100 {
-        let (mut client, mut logins) = (store.gateway.client()?, Vec::new());
+        let mut client = store.gateway.client()?;
+        let mut logins = Vec::new();
         for _ in 0..8 {
             let mut login = client.open_with(&[("grpc-timeout", "1H")])?;
             client.send(&mut login, &guess)?;
@@ -87,7 +89,8 @@ fn streams_without_a_user_do_not_keep_their_connections() -> Result<()> {
     let mut unauthenticated = Vec::new();
     for _ in 0..6 {
         let mut client = gateway.client()?;
-        let (mut rejected, mut health) = (client.open()?, client.open()?);
+        let mut rejected = client.open()?;
+        let mut health = client.open()?;
         client.send(&mut rejected, &create_watch("a"))?;
         client.send(&mut health, &HealthWatchRequest::default())?;
         assert!(client.receive(&mut rejected)?.is_some() && client.receive(&mut health)?.is_some());

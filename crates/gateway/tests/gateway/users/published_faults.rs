@@ -95,7 +95,8 @@ fn every_part_of_a_transaction_is_checked_in_both_branches_at_every_depth() -> R
     let mut store = Protected::start()?;
     let mut user = store.user("user", &["write a"])?;
     store.root.run_all("lease grant 1 600; put b --lease 1")?;
-    let (writable, foreign) = ("YQ==", "Yg==");
+    let writable = "YQ==";
+    let foreign = "Yg==";
     for (operation, expected) in [
         (json!({"request_put": {"key": writable}}), ALLOWED),
         (json!({"request_delete_range": {"key": writable}}), ALLOWED),
@@ -142,8 +143,10 @@ fn grant_of_one_key_does_not_allow_a_watch_from_that_key_on() -> Result<()> {
 /// CVE-2018-16886.
 #[test]
 fn json_call_does_not_run_as_the_user_in_a_certificate_of_the_gateway() -> Result<()> {
-    let (files, certificates) = (Files::new(), Certificates::new()?);
-    let (cluster, tls) = (certificates.start_node_with(&CHEAP_HASHES)?, certificates.dialling("root"));
+    let files = Files::new();
+    let certificates = Certificates::new()?;
+    let cluster = certificates.start_node_with(&CHEAP_HASHES)?;
+    let tls = certificates.dialling("root");
     let mut store = Protected::new(cluster, &words(&tls))?;
     let mut session = Session { json_port: Some(store.gateway.port()), ..store.anonymous()? };
     assert_eq!(session.run("user list"), NO_USER);
@@ -175,9 +178,11 @@ fn read_all(path: &Path) -> Result<String> {
 /// CVE-2021-28235: passwords reached the debug log. Pull request 11943: they reached the write-ahead log.
 #[test]
 fn no_password_or_token_reaches_a_log_the_disk_or_a_metric() -> Result<()> {
-    let (since, port) = (Instant::now(), free_ports(1)?.remove(0));
+    let since = Instant::now();
+    let port = free_ports(1)?.remove(0);
     let mut cluster = prepared_with(1, &CHEAP_HASHES)?;
-    let (mut node, mut gateway) = (cluster.command(0), Command::new(GATEWAY));
+    let mut node = cluster.command(0);
+    let mut gateway = Command::new(GATEWAY);
     let address = format!("127.0.0.1:{}", port.number());
     gateway.args(["--endpoints", &cluster.endpoint(0), "--listen", &address]);
     for command in [&mut node, &mut gateway] {

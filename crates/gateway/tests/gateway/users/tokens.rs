@@ -15,7 +15,8 @@ fn token_works_in_each_header_at_any_gateway_and_after_a_failover() -> Result<()
     let mut store = Protected::new(running(3)?.0, &[])?;
     let user = store.user("system:node:a", &["write app/ app0"])?;
     kill_leader(&mut store.cluster)?;
-    let (other, token) = (Gateway::start(&store.cluster)?, user.token.expect("the user has logged in"));
+    let other = Gateway::start(&store.cluster)?;
+    let token = user.token.expect("the user has logged in");
     for header in ["Authorization: ", "authorization: Bearer ", "Grpc-Metadata-Token: "] {
         let put = |body| http(other.port(), "POST /v3/kv/put", &format!("{header}{token}\r\n"), body);
         assert!(put(r#"{"key":"YXBwL2E="}"#)?.starts_with("HTTP/1.1 200")); // app/a
@@ -89,8 +90,9 @@ fn new_password_or_deletion_ends_the_tokens_and_open_calls_of_that_user() -> Res
         let mut second = Session::log_in(store.gateway.client()?, name)?;
         let renewal = LeaseKeepAliveRequest { id: 1 };
         // A call whose request is withheld must not outlive its permission either.
-        let (mut withheld, mut renewals, mut watch) =
-            (session.open()?, session.start(&renewal)?, session.watch("a")?);
+        let mut withheld = session.open()?;
+        let mut renewals = session.start(&renewal)?;
+        let mut watch = session.watch("a")?;
         session.client.receive(&mut renewals)?;
 
         store.root.run_all(&format!("{change}; put a"))?;

@@ -187,7 +187,8 @@ impl<R: Read + Seek> BoltReader<R> {
         let offset = id * page_bytes;
         let damaged = |what| Err(Error::Damaged { offset, what });
         let mut header = self.read_at(offset, PAGE_HEADER_BYTES)?;
-        let (stored_id, _kind_and_count) = (header.get_u64_le(), header.get_u32_le());
+        let stored_id = header.get_u64_le();
+        let _kind_and_count = header.get_u32_le();
         let pages = 1 + u64::from(header.get_u32_le());
         if stored_id != id {
             return damaged("a page has the wrong id");
@@ -217,7 +218,9 @@ impl Page {
     fn parse(&self) -> Result<Node, Error> {
         let damaged = |what| Error::Damaged { offset: self.offset, what };
         let mut header = self.bytes.get(..PAGE_HEADER_BYTES).ok_or(damaged("a page is too short"))?;
-        let (_id, kind, count) = (header.get_u64_le(), header.get_u16_le(), header.get_u16_le());
+        let _id = header.get_u64_le();
+        let kind = header.get_u16_le();
+        let count = header.get_u16_le();
         let elements_end = PAGE_HEADER_BYTES + usize::from(count) * ELEMENT_BYTES;
         let elements = self.bytes.get(PAGE_HEADER_BYTES..elements_end);
         let elements = elements.ok_or(damaged("a page has too many elements"))?.chunks(ELEMENT_BYTES);
@@ -229,7 +232,8 @@ impl Page {
                 for (at, mut element) in (PAGE_HEADER_BYTES as u64..).step_by(ELEMENT_BYTES).zip(elements) {
                     let [_flags, distance, key_bytes, value_bytes] =
                         [(); 4].map(|()| u64::from(element.get_u32_le()));
-                    let (start, middle) = (at + distance, at + distance + key_bytes);
+                    let start = at + distance;
+                    let middle = at + distance + key_bytes;
                     if start < used || middle + value_bytes > self.bytes.len() as u64 {
                         return Err(damaged("an entry overlaps another or the end of its page"));
                     }

@@ -99,8 +99,10 @@ impl BoltWriter {
 
     /// Adds the leaves of a bucket, and then each level of its branches.
     fn add_bucket(&mut self, bucket: Bucket) {
-        let (position, first_leaf) = (self.buckets.len(), self.pages.len());
-        let (mut start, mut bytes) = (0, PAGE_HEADER_BYTES);
+        let position = self.buckets.len();
+        let first_leaf = self.pages.len();
+        let mut start = 0;
+        let mut bytes = PAGE_HEADER_BYTES;
         let mut longest_key = USUAL_KEY_BYTES;
         for at in 0..bucket.len {
             let (key, value) = (bucket.entry)(at);
@@ -160,7 +162,8 @@ impl BoltWriter {
         let mut fields = [MAGIC, VERSION, length(PAGE_BYTES), 0].map(u32::to_le_bytes).concat();
         fields.put_slice(&self.last_bucket());
         // The free list follows the meta pages. bbolt keeps even transactions in page 0, and odd ones in page 1.
-        let (free_list, transaction) = (2, id);
+        let free_list = 2;
+        let transaction = id;
         fields.put_slice(&[free_list, self.page_count, transaction].map(u64::to_le_bytes).concat());
         fields.put_u64_le(meta_checksum(&fields));
         fields
@@ -181,7 +184,8 @@ impl BoltWriter {
     fn branch(&self, children: Range<usize>) -> Vec<u8> {
         let mut body = vec![0; children.len() * ELEMENT_BYTES];
         for (at, child) in (0..).step_by(ELEMENT_BYTES).zip(&self.pages[children]) {
-            let (key, offset) = (self.first_key(child), body.len() - at);
+            let key = self.first_key(child);
+            let offset = body.len() - at;
             let mut element = &mut body[at..];
             element.put_u32_le(length(offset));
             element.put_u32_le(length(key.len()));

@@ -34,7 +34,8 @@ impl EventList {
             }
         }
         timestamped.sort_unstable();
-        let (mut call_of, mut return_of) = (vec![0; operations.len()], vec![None; operations.len()]);
+        let mut call_of = vec![0; operations.len()];
+        let mut return_of = vec![None; operations.len()];
         let mut events = Vec::new();
         for (at, (_, is_return, number)) in timestamped.into_iter().enumerate() {
             if is_return {
@@ -87,13 +88,15 @@ impl EventList {
     }
 
     fn unlink(&mut self, at: usize) {
-        let (previous, next) = (self.previous[at], self.next[at]);
+        let previous = self.previous[at];
+        let next = self.next[at];
         self.next[previous] = next;
         self.previous[next] = previous;
     }
 
     fn link(&mut self, at: usize) {
-        let (previous, next) = (self.previous[at], self.next[at]);
+        let previous = self.previous[at];
+        let next = self.next[at];
         self.next[previous] = at;
         self.previous[next] = at;
     }

@@ -34,8 +34,10 @@ impl<S: Clone + Eq + std::hash::Hash> Needs<S> {
             (needs.map(&mut number), makes)
         };
         let by_operation: Vec<_> = operations.iter().map(one).collect();
-        let (waiting, makers) = (vec![0; numbers.len()], vec![0; numbers.len()]);
-        let (makers_of_anything, stranded) = (0, 0);
+        let waiting = vec![0; numbers.len()];
+        let makers = vec![0; numbers.len()];
+        let makers_of_anything = 0;
+        let stranded = 0;
         let mut needs = Self { by_operation, numbers, waiting, makers, makers_of_anything, stranded };
         (0..operations.len()).for_each(|operation| needs.take_back(operation));
         needs

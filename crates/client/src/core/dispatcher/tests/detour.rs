@@ -74,7 +74,8 @@ fn detour_lasts_until_the_leader_responds() {
     assert!(script.pull().starts_with("dial a, put b seq 2 ack 2 relay 1@5, wait "));
     script.written(B, 12, false);
     script.done();
-    let (link, close) = (script.links[B], script.dispatcher.known.path_to_leader());
+    let link = script.links[B];
+    let close = script.dispatcher.known.path_to_leader();
     assert!(matches!(close, Some((via, Some(leader))) if via == link && leader.relay), "{close:?}");
 
     script.server_hello(A);

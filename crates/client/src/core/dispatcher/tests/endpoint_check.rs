@@ -21,7 +21,8 @@ fn unlisted_endpoint_of_another_cluster_fails_every_request_before_it_is_sent() 
     script.server_hello(C);
     assert_eq!(script.pull(), "close c, failed");
     let both = format!("a:1 is in cluster {}, and c:1 is in cluster {}", ClusterId(1), ClusterId(2));
-    let (error, addresses) = (script.error(), ["a:1".into(), "c:1".into()]);
+    let error = script.error();
+    let addresses = ["a:1".into(), "c:1".into()];
     assert_eq!(error, Error::DifferentClusters { addresses, clusters: [ClusterId(1), ClusterId(2)] });
     assert!(error.to_string().contains(&both), "{error}");
     script.get(true);

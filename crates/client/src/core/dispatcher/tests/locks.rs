@@ -113,7 +113,8 @@ impl Node {
 
 /// Returns a contender that has just written its key behind two others.
 fn join() -> (Script, Node, Contender) {
-    let (lease, ttl) = (LeaseId(3), Duration::from_secs(60));
+    let lease = LeaseId(3);
+    let ttl = Duration::from_secs(60);
     let keys = [1, 2, 3].map(|id| format!("job/{}", LeaseId(id)).into());
     let node = Node { keys, revision: CREATED[2], ..Node::default() };
     let mut script = Script::with_put_at_leader();

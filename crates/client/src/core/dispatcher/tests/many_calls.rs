@@ -161,7 +161,8 @@ fn no_session_of_a_burst_is_reused_after_a_calm_period() {
         script.apply(&attempt);
     }
     (0..400).for_each(|_| script.put());
-    let (idle, sent) = (&write(&burst[399]).client, script.batch().sent);
+    let idle = &write(&burst[399]).client;
+    let sent = script.batch().sent;
     assert!(sent.len() == 400 && sent.iter().all(|attempt| write(attempt).client != *idle));
 }
 

@@ -19,7 +19,8 @@ fn partly_sent_write_fails_definitely() {
 
 #[test]
 fn write_on_a_broken_connection_stays_unknown_after_rejections() {
-    let (full, key) = ("full".to_owned(), "key".to_owned());
+    let full = "full".to_owned();
+    let key = "key".to_owned();
     let later = [
         RequestError::NoLeader,
         RequestError::Busy(full.clone()),

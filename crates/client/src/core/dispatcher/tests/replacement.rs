@@ -22,7 +22,8 @@ fn after_losing_a(endpoints: &[usize]) -> Script {
 /// Runs the dispatcher for `millis`, and returns the errors of the calls that ended. The nodes in `foreign`
 /// are in cluster 2, and the others are down.
 fn run(script: &mut Script, foreign: &[usize], millis: u64) -> Vec<Error> {
-    let (end, mut errors) = (script.now + Duration::from_millis(millis), Vec::new());
+    let end = script.now + Duration::from_millis(millis);
+    let mut errors = Vec::new();
     while script.now < end {
         match script.dispatcher.pull(script.now) {
             Action::Dial { link, address } => {

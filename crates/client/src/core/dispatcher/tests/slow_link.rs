@@ -90,7 +90,8 @@ impl SlowLink {
                     }
                 }
                 Action::Send { link, request } => {
-                    let (node, mut bytes) = (self.script.node_of(link), 30);
+                    let node = self.script.node_of(link);
+                    let mut bytes = 30;
                     if let RequestBody::Write(write) = &request.body {
                         bytes += write.operation.payload_bytes();
                         self.writes.push((node, write.client.clone()));
@@ -140,7 +141,8 @@ impl SlowLink {
 #[test]
 fn flood_of_ended_calls_fills_no_buffer_and_delays_no_small_request() {
     for (is_cancelled, timeout_ms) in [(true, 5_000), (false, 20), (false, 300)] {
-        let (mut link, mut small) = (SlowLink::new(100), Vec::new());
+        let mut link = SlowLink::new(100);
+        let mut small = Vec::new();
         link.script.dispatcher.discard_unknown_writes();
         for _ in 0..200 {
             let call = link.put(MIB, timeout_ms);

@@ -88,7 +88,8 @@ impl Store {
         if deleted < self.compacted {
             return Some(WatchResponse { canceled: true, ..WatchResponse::default() }.into());
         }
-        let (kv, prev_kv) = (Some(pair(key, deleted)), Some(pair(key, self.created[key])));
+        let kv = Some(pair(key, deleted));
+        let prev_kv = Some(pair(key, self.created[key]));
         let events = vec![Event { r#type: EventType::Delete as i32, kv, prev_kv }];
         Some(WatchResponse { events, ..WatchResponse::default() }.into())
     }

@@ -77,7 +77,8 @@ impl Stream {
             return;
         };
         let watch = self.watches.get_mut(&id).expect("a suspended watch exists");
-        let (revision, mut filter) = (watch.position(context).next(), watch.selection.filter.clone());
+        let revision = watch.position(context).next();
+        let mut filter = watch.selection.filter.clone();
         filter.with_previous &= revision != watch.compacted;
         let all = match context.shared.large.get(revision, &filter, &self.head, &mut context.cluster.driver) {
             Some(Ok(all)) => all,

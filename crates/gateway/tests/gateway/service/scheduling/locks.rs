@@ -33,7 +33,8 @@ impl Fixture {
 
     /// Calls `Lock`, and runs until it waits for its predecessor.
     fn join(&mut self, lease: i64) -> Result<CallKey> {
-        let (before, call) = (self.watches(), self.lock(lease));
+        let before = self.watches();
+        let call = self.lock(lease);
         self.run_until(|fixture| fixture.watches() == before + 2)?;
         Ok(call)
     }
@@ -69,7 +70,8 @@ impl Fixture {
 
     /// Calls `Lock`, and returns when a node has applied its write, but the service has not read the response.
     fn lock_unnoticed(&mut self, lease: i64) -> Result<CallKey> {
-        let (before, call) = (self.native.get(HOLDER)?.revision, self.lock(lease));
+        let before = self.native.get(HOLDER)?.revision;
+        let call = self.lock(lease);
         stop(&self.cluster, 0)?;
         self.run_until(|_| true)?;
         self.cluster.signal(0, Signal::CONT)?;
@@ -81,7 +83,8 @@ impl Fixture {
 #[test]
 fn waiter_leaves_the_queue_however_it_ends() -> Result<()> {
     let mut fixture = Fixture::with_leases(&[])?;
-    let (before, unsent) = (fixture.native.get(HOLDER)?.revision, fixture.lock(1));
+    let before = fixture.native.get(HOLDER)?.revision;
+    let unsent = fixture.lock(1);
     fixture.input(unsent, Input::Cancelled);
     assert!(fixture.service.is_idle());
 
@@ -123,7 +126,8 @@ fn cancellation_spares_the_other_calls_with_the_same_lease() -> Result<()> {
     assert_eq!(fixture.final_queue()?, ["job/1"]);
 
     // The call that created the key is cancelled after its retry has joined. Then the retry is cancelled too.
-    let (first, retry) = (fixture.join(2)?, fixture.join(2)?);
+    let first = fixture.join(2)?;
+    let retry = fixture.join(2)?;
     fixture.input(first, Input::Cancelled);
     fixture.finish_step()?;
     assert_eq!(fixture.queue()?, ["job/1", "job/2"]);
@@ -131,7 +135,8 @@ fn cancellation_spares_the_other_calls_with_the_same_lease() -> Result<()> {
     assert_eq!(fixture.final_queue()?, ["job/1"]);
 
     // The later of two calls is cancelled.
-    let (first, second) = (fixture.join(2)?, fixture.join(2)?);
+    let first = fixture.join(2)?;
+    let second = fixture.join(2)?;
     fixture.input(second, Input::Cancelled);
     fixture.finish_step()?;
     fixture.native.delete("job/1")?;

@@ -161,7 +161,8 @@ fn only_large_changes_wait_for_the_memory_that_other_callers_hold() -> Result<()
 #[test]
 fn cancellation_goes_first_and_discards_only_the_unread_changes_of_its_watch() -> Result<()> {
     let mut fixture = Fixture::start()?;
-    let (stream, abandoned) = (fixture.watch([create(5), create(6)])?, fixture.watch([create(7)])?);
+    let stream = fixture.watch([create(5), create(6)])?;
+    let abandoned = fixture.watch([create(7)])?;
     [stream, abandoned].into_iter().for_each(|stream| fixture.stall(stream));
     (0..2).try_for_each(|_| fixture.deliver(1))?;
     fixture.request(stream, cancel(5));
@@ -278,7 +279,8 @@ fn progress_is_sent_after_an_idle_interval_unless_the_caller_does_not_read() -> 
     let interval = Duration::from_secs(3_600);
     let mut fixture = Fixture::with(&[], Tuning { progress_interval: interval, ..Tuning::default() })?;
     let notified = || [WatchCreateRequest { progress_notify: true, ..create(5) }];
-    let (reading, stalled) = (fixture.watch(notified())?, fixture.watch(notified())?);
+    let reading = fixture.watch(notified())?;
+    let stalled = fixture.watch(notified())?;
     fixture.stall(stalled);
     assert_eq!(fixture.drain(reading)?, []);
     // The response that created the watch counts as activity in the first interval.
