@@ -1,9 +1,11 @@
-//! A server that echoes lines: kvstore's event loop in miniature. `docs/learning/tutorial.md` walks through it.
+//! A server that echoes lines: kvstore's event loop in miniature. `docs/learning/tutorial.md` walks
+//! through it.
 //!
 //!     cargo run --example echo [ADDRESS]
 //!
-//! One thread serves every client, so it must never wait for any one of them. All sockets are non-blocking,
-//! and the only call that sleeps is `poll`. One iteration of the loop is called a *turn*.
+//! One thread serves every client, so it must never wait for any one of them. All sockets are
+//! non-blocking, and the only call that sleeps is `poll`. One iteration of the loop is called a
+//! *turn*.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -16,7 +18,8 @@ use mio::{Events, Interest, Poll, Token};
 
 /// Every event carries the token that its socket was registered with. Connections count up from 1.
 const LISTENER: Token = Token(0);
-/// The most that is read from one connection per turn, so that a fast client cannot starve the others.
+/// The most that is read from one connection per turn, so that a fast client cannot starve the
+/// others.
 const READ_BYTES: usize = 4 << 10;
 /// A client must not be able to grow a buffer without limit. This limits the input buffer...
 const MAX_LINE_BYTES: usize = 16 << 10;
@@ -42,8 +45,9 @@ fn run(mut listener: TcpListener, idle_timeout: Duration) -> io::Result<()> {
     let mut buffer = [0; READ_BYTES];
 
     loop {
-        // 1. Sleep until a socket is ready or the next timer is due. Events are edge-triggered: the kernel does not
-        //    report the same input twice. So if the last turn left input unread, do not sleep at all.
+        // 1. Sleep until a socket is ready or the next timer is due. Events are edge-triggered: the
+        //    kernel does not report the same input twice. So if the last turn left input unread, do
+        //    not sleep at all.
         let has_work = connections.values().any(Connection::wants_to_read);
         let until_timer = timers.next_wake().map(|wake| wake.since(clock.now()));
         match poll.poll(&mut events, if has_work { Some(Duration::ZERO) } else { until_timer }) {
@@ -52,7 +56,8 @@ fn run(mut listener: TcpListener, idle_timeout: Duration) -> io::Result<()> {
         }
         let now = clock.now();
 
-        // 2. Record the events. Each `Stream` remembers that it is ready until a read or write shows otherwise.
+        // 2. Record the events. Each `Stream` remembers that it is ready until a read or write
+        //    shows otherwise.
         for event in &events {
             if let Some(connection) = connections.get_mut(&event.token()) {
                 connection.stream.on_event(net::readiness(event));
@@ -69,14 +74,17 @@ fn run(mut listener: TcpListener, idle_timeout: Duration) -> io::Result<()> {
                         last_token,
                         Interest::READABLE | Interest::WRITABLE,
                     )?;
-                    let stream = Stream::connected(TcpSocket::from(std::net::TcpStream::from(socket)));
+                    let stream =
+                        Stream::connected(TcpSocket::from(std::net::TcpStream::from(socket)));
                     let idle_timer = timers.insert(now + idle_timeout, last_token);
-                    connections.insert(last_token, Connection { stream, idle_timer, input_ended: false });
+                    connections
+                        .insert(last_token, Connection { stream, idle_timer, input_ended: false });
                 }
             }
         }
 
-        // 3. Serve each connection once. Dropping a connection closes its socket; an error affects no other client.
+        // 3. Serve each connection once. Dropping a connection closes its socket; an error affects
+        //    no other client.
         connections.retain(|_, connection| {
             let served = connection.serve(&mut buffer);
             match served {
@@ -87,7 +95,8 @@ fn run(mut listener: TcpListener, idle_timeout: Duration) -> io::Result<()> {
             served.is_ok()
         });
 
-        // 4. Fire timers last, so that a client whose input has just arrived is not mistaken for an idle one.
+        // 4. Fire timers last, so that a client whose input has just arrived is not mistaken for an
+        //    idle one.
         let mut fired = Vec::new();
         timers.advance(now, &mut fired);
         for (_, token) in fired {
@@ -105,15 +114,15 @@ struct Connection {
 }
 
 impl Connection {
-    /// Returns whether to read in this turn. Back-pressure is the last condition: while a client does not
-    /// read its responses, the server does not read its requests, and TCP eventually blocks the client's
-    /// writes.
+    /// Returns whether to read in this turn. Back-pressure is the last condition: while a client
+    /// does not read its responses, the server does not read its requests, and TCP eventually
+    /// blocks the client's writes.
     fn wants_to_read(&self) -> bool {
         self.stream.is_readable() && !self.input_ended && self.stream.unsent() < MAX_UNSENT_BYTES
     }
 
-    /// Reads once, echoes the complete lines, and writes. Returns whether any bytes moved, or an error if the
-    /// connection should be closed.
+    /// Reads once, echoes the complete lines, and writes. Returns whether any bytes moved, or an
+    /// error if the connection should be closed.
     fn serve(&mut self, buffer: &mut [u8]) -> io::Result<bool> {
         let mut received = 0;
         if self.wants_to_read() {
@@ -123,8 +132,8 @@ impl Connection {
             }
         }
 
-        // TCP has no message boundaries: one read may bring half a line, or many lines. An incomplete line
-        // stays in `input` until the rest arrives.
+        // TCP has no message boundaries: one read may bring half a line, or many lines. An
+        // incomplete line stays in `input` until the rest arrives.
         while let Some(end) = self.stream.input.iter().position(|byte| *byte == b'\n') {
             let line = self.stream.input.split_to(end + 1);
             self.stream.output().put(&line);
@@ -134,8 +143,8 @@ impl Connection {
             return Err(ErrorKind::InvalidData.into());
         }
 
-        // The kernel may take only part of the output. The rest stays queued until the socket is writable
-        // again.
+        // The kernel may take only part of the output. The rest stays queued until the socket is
+        // writable again.
         let sent = self.stream.flush()?;
         if self.input_ended && !self.stream.has_output() {
             return Err(ErrorKind::UnexpectedEof.into());

@@ -17,10 +17,11 @@ pub(crate) fn run(client: &Client) -> Result<(), Box<dyn Error>> {
         Some(text) => str::from_utf8(&text)?.parse()?,
         None => 0,
     };
-    // This process could be paused here until its lease has expired and another process has the lock. The
-    // condition makes the store reject the write in that case.
-    let increment =
-        Txn::default().when(lock.held_condition()).then(Put::new("counter", (count + 1).to_string()));
+    // This process could be paused here until its lease has expired and another process has the
+    // lock. The condition makes the store reject the write in that case.
+    let increment = Txn::default()
+        .when(lock.held_condition())
+        .then(Put::new("counter", (count + 1).to_string()));
     if !client.txn(increment)?.value.succeeded {
         return Err("the lock was lost, so the counter was not incremented".into());
     }

@@ -24,7 +24,9 @@ pub(crate) fn run(client: &Client, out: &mut impl Write) -> Result<(), Box<dyn E
             match event.kind {
                 EventKind::Put if event.pair.key == "config/stop" => return Ok(()),
                 EventKind::Put => print(out, &event.pair)?,
-                EventKind::Delete => writeln!(out, "{} was deleted", event.pair.key.escape_ascii())?,
+                EventKind::Delete => {
+                    writeln!(out, "{} was deleted", event.pair.key.escape_ascii())?
+                }
             }
         }
     }

@@ -1,7 +1,7 @@
 //! A replicated key-value store built on Raft, and its Rust client.
 //!
-//! Start with [`client::Client`]. It finds the leader, retries during a failover, and applies each write at
-//! most once.
+//! Start with [`client::Client`]. It finds the leader, retries during a failover, and applies each
+//! write at most once.
 //!
 //! ```no_run
 //! use kvstore::client::{Client, Comparison, Options};
@@ -19,17 +19,20 @@
 //! # Ok::<(), kvstore::client::Error>(())
 //! ```
 //!
-//! A program that needs only the client should depend on the crate `kvstore-client`, which [`client`] re-exports.
+//! A program that needs only the client should depend on the crate `kvstore-client`, which
+//! [`client`] re-exports.
 //!
 //! # The node
 //!
-//! The other modules are the node. [`server`] is its event loop, which drives a [`replica`]. The replica connects
-//! Raft and the log on disk to the state machine in [`kvstore_store`]. These modules are not a stable API.
-//! `docs/learning/architecture.md` explains how they fit together.
+//! The other modules are the node. [`server`] is its event loop, which drives a [`replica`]. The
+//! replica connects Raft and the log on disk to the state machine in [`kvstore_store`]. These
+//! modules are not a stable API. `docs/learning/architecture.md` explains how they fit together.
 
-// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic APIs.
+// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic
+// APIs.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
-// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has
+// exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod replica;

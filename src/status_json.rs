@@ -1,16 +1,18 @@
-//! Renders a node's status as JSON, so that its HTTP pages, `kv_client` and `kvstore inspect` use the same fields.
+//! Renders a node's status as JSON, so that its HTTP pages, `kv_client` and `kvstore inspect` use
+//! the same fields.
 
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_protocol::client::{NodeStatus, Warning, WarningKind};
 use serde_json::{Map, Value, json};
 
-/// Returns a node's status as an element of `nodes` in `kv_client status --json`. `address` is where the node
-/// was reached, and its lag is measured against `commit`.
+/// Returns a node's status as an element of `nodes` in `kv_client status --json`. `address` is
+/// where the node was reached, and its lag is measured against `commit`.
 #[must_use]
 pub fn node(status: &NodeStatus, warnings: &[Warning], address: &str, commit: LogIndex) -> Value {
     let resources = status.resources.iter();
-    let resources = resources
-        .map(|resource| (resource.name.clone(), json!({ "used": resource.used, "cap": resource.limit })));
+    let resources = resources.map(|resource| {
+        (resource.name.clone(), json!({ "used": resource.used, "cap": resource.limit }))
+    });
     json!({
         "id": id(status.id),
         "addr": address,
@@ -41,7 +43,8 @@ pub fn node(status: &NodeStatus, warnings: &[Warning], address: &str, commit: Lo
     })
 }
 
-/// Returns a node's id as a number, or as a string if it is hexadecimal. JavaScript would round such a large number.
+/// Returns a node's id as a number, or as a string if it is hexadecimal. JavaScript would round
+/// such a large number.
 #[must_use]
 pub fn id(id: NodeId) -> Value {
     if id.is_decimal() { id.0.into() } else { id.to_string().into() }

@@ -35,7 +35,8 @@ struct Fed {
 
 impl Fed {
     fn new() -> Self {
-        let mut fed = Self { state: StateMachine::new(SessionLimits::STANDARD), sequence: Sequence(0) };
+        let mut fed =
+            Self { state: StateMachine::new(SessionLimits::STANDARD), sequence: Sequence(0) };
         (0..KEYS).for_each(|number| fed.put(key(number)));
         fed
     }
@@ -60,7 +61,8 @@ fn apply(criterion: &mut Criterion) {
     criterion.bench_function("kv/apply a put over 100,000 keys", |bencher| {
         bencher.iter(|| fed.put(key(random.random_range(0..KEYS))));
     });
-    // A snapshot shares the tree's leaves with the state, so the first write to each leaf copies it.
+    // A snapshot shares the tree's leaves with the state, so the first write to each leaf copies
+    // it.
     criterion.bench_function("kv/apply a put beside a fresh snapshot", |bencher| {
         bencher.iter_custom(|puts| {
             let mut total = Duration::ZERO;
@@ -93,7 +95,8 @@ fn read(criterion: &mut Criterion) {
     });
 }
 
-/// Measures writing and reading one snapshot slice, which is the snapshot work of one event loop turn.
+/// Measures writing and reading one snapshot slice, which is the snapshot work of one event loop
+/// turn.
 fn snapshot(criterion: &mut Criterion) {
     let fed = Fed::new();
     let slices = || {

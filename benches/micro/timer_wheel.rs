@@ -1,8 +1,8 @@
 //! Compares the timer wheel with a binary heap and a B-tree.
 //!
-//! A server's timers are usually rescheduled or cancelled, and rarely fire. The benchmarks therefore measure
-//! setting and cancelling, rescheduling (as after a heartbeat), and finally firing all timers. Each runs with
-//! 10, 1,000 and 100,000 timers already set.
+//! A server's timers are usually rescheduled or cancelled, and rarely fire. The benchmarks
+//! therefore measure setting and cancelling, rescheduling (as after a heartbeat), and finally
+//! firing all timers. Each runs with 10, 1,000 and 100,000 timers already set.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap};
@@ -67,8 +67,8 @@ impl Timers for TimerWheel<u32> {
     }
 }
 
-/// A binary heap with lazy deletion. A cancelled timer stays in the heap until it reaches the top, or until
-/// cancelled timers outnumber live ones and the heap is rebuilt.
+/// A binary heap with lazy deletion. A cancelled timer stays in the heap until it reaches the top,
+/// or until cancelled timers outnumber live ones and the heap is rebuilt.
 struct Heap {
     timers: BinaryHeap<Reverse<(Instant, u64)>>,
     /// The values of the live timers, by timer number.

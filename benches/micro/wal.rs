@@ -13,8 +13,10 @@ use tempfile::TempDir;
 const COMMAND: &[u8] = &[b'c'; 120];
 
 pub(crate) fn run() {
-    let mut criterion =
-        Criterion::default().sample_size(20).measurement_time(Duration::from_secs(3)).configure_from_args();
+    let mut criterion = Criterion::default()
+        .sample_size(20)
+        .measurement_time(Duration::from_secs(3))
+        .configure_from_args();
     for entries in [1, 16, 256] {
         append(&mut criterion, entries);
     }
@@ -37,11 +39,18 @@ impl Log {
         let (storage, _) = opened.expect("a new log");
         let mut log = Self { storage, last: LogIndex::ZERO, _directory: directory };
         let member = Member { id: NodeId(1), incarnation: Incarnation(1) };
-        let bootstrap =
-            Configuration::bootstrap(ClusterId(1), 1, [(member, String::new())]).expect("one member");
-        let entry = Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, Payload::Configuration(bootstrap));
+        let bootstrap = Configuration::bootstrap(ClusterId(1), 1, [(member, String::new())])
+            .expect("one member");
+        let entry = Entry::new(
+            LogIndex(1),
+            Term::ZERO,
+            ClusterTime::ZERO,
+            Payload::Configuration(bootstrap),
+        );
         let hard_state = Some(HardState { term: Term(1), voted_for: None });
-        log.storage.persist(&Batch { hard_state, entries: &[entry], ..Batch::default() }).expect("a disk");
+        log.storage
+            .persist(&Batch { hard_state, entries: &[entry], ..Batch::default() })
+            .expect("a disk");
         log.last = LogIndex(1);
         log.prepare();
         log
@@ -57,7 +66,9 @@ impl Log {
         let first = self.last.next();
         self.last = self.last.plus(count);
         let command = || Payload::Command(Bytes::from_static(COMMAND));
-        (0..count).map(|more| Entry::new(first.plus(more), Term(1), ClusterTime(1), command())).collect()
+        (0..count)
+            .map(|more| Entry::new(first.plus(more), Term(1), ClusterTime(1), command()))
+            .collect()
     }
 }
 
@@ -71,7 +82,9 @@ fn append(criterion: &mut Criterion, entries: u64) {
             for _ in 0..batches {
                 let entries = log.next(entries);
                 let begin = Instant::now();
-                log.storage.persist(&Batch { entries: &entries, ..Batch::default() }).expect("a disk");
+                log.storage
+                    .persist(&Batch { entries: &entries, ..Batch::default() })
+                    .expect("a disk");
                 log.storage.mark_synced().expect("a disk");
                 total += begin.elapsed();
                 log.prepare();

@@ -32,7 +32,12 @@ fn put() -> Write {
 }
 
 fn request() -> Request {
-    Request { id: 9, time_left_ms: 5_000, unresponsive_leader: None, body: RequestBody::Write(put()) }
+    Request {
+        id: 9,
+        time_left_ms: 5_000,
+        unresponsive_leader: None,
+        body: RequestBody::Write(put()),
+    }
 }
 
 fn requests(criterion: &mut Criterion) {
@@ -57,8 +62,9 @@ fn requests(criterion: &mut Criterion) {
 fn messages(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("wire/append of 64 puts");
     let command = Command::Write(put()).to_bytes();
-    let entry =
-        |index| Entry::new(LogIndex(index), Term(1), ClusterTime(1), Payload::Command(command.clone()));
+    let entry = |index| {
+        Entry::new(LogIndex(index), Term(1), ClusterTime(1), Payload::Command(command.clone()))
+    };
     let append = AppendEntries {
         term: Term(1),
         prev_log_index: LogIndex(9),

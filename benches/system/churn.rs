@@ -1,7 +1,9 @@
-//! Checks that the memory of three `kv_etcd` stops growing while connections, watches and leases come and go.
+//! Checks that the memory of three `kv_etcd` stops growing while connections, watches and leases
+//! come and go.
 //!
-//! Run `make churn`. Short-lived clients visit all members, and each uses new keys. The benchmark prints the
-//! memory of every member once a minute, and fails if a member still grows in the second half of the run.
+//! Run `make churn`. Short-lived clients visit all members, and each uses new keys. The benchmark
+//! prints the memory of every member once a minute, and fails if a member still grows in the second
+//! half of the run.
 
 use std::ops::Range;
 use std::thread;
@@ -11,8 +13,8 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use clap::{Parser, value_parser};
 use kv_gateway::api::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, Status, WatchCancelRequest,
-    WatchCreateRequest, WatchRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, Status,
+    WatchCancelRequest, WatchCreateRequest, WatchRequest,
 };
 use testkit::grpc_client::GrpcClient;
 
@@ -20,18 +22,21 @@ use crate::etcd::{Etcd, Program};
 use crate::gateway::servers::{NODES, memory_mib};
 use crate::machine::machine;
 
-/// The most that a member's mean memory may grow from the third quarter of the run to the fourth, in MiB. That is one
-/// huge page, which is the step in which the allocator takes memory from the system.
+/// The most that a member's mean memory may grow from the third quarter of the run to the fourth,
+/// in MiB. That is one huge page, which is the step in which the allocator takes memory from the
+/// system.
 const MAX_GROWTH_MIB: f64 = 2.0;
 /// The percentage of the clients that may fail, as they do if the machine stalls.
 const MAX_FAILED_PERCENT: u32 = 1;
-/// The number of clients that arrive together. They share syncs, which leaves more of the machine to other work.
+/// The number of clients that arrive together. They share syncs, which leaves more of the machine
+/// to other work.
 const BURST: u32 = 30;
 const WATCHES_PER_CLIENT: usize = 4;
 const VALUE_BYTES: usize = 256;
 const LEASE_SECONDS: i64 = 10;
 
-/// Checks that the memory of `kv_etcd` stops growing under a churn of connections, watches and leases.
+/// Checks that the memory of `kv_etcd` stops growing under a churn of connections, watches and
+/// leases.
 #[derive(Debug, Parser)]
 struct Options {
     /// The length of the run. The history alone grows for the first ten minutes
@@ -67,7 +72,8 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
         print!("{minute:6}  {clients:7}  {failed:6}");
         let mut sample = [0.0; NODES];
         for (member, process) in cluster.pids().into_iter().enumerate() {
-            // A kernel that is short of memory drops the program's pages and swaps out others, which would hide a leak.
+            // A kernel that is short of memory drops the program's pages and swaps out others,
+            // which would hide a leak.
             sample[member] = memory_mib(process, "RssAnon:")? + memory_mib(process, "VmSwap:")?;
             print!("  {:5.1} ({:5.1})", memory_mib(process, "VmRSS:")?, sample[member]);
         }
@@ -86,10 +92,16 @@ fn judge(samples: &[[f64; NODES]]) -> Result<()> {
     for member in 0..NODES {
         let [before, after] = [third, fourth]
             .map(|part| part.iter().map(|sample| sample[member]).sum::<f64>() / quarter as f64);
-        println!("member {member}: {before:.1} MiB in the third quarter, and {after:.1} MiB in the fourth");
+        println!(
+            "member {member}: {before:.1} MiB in the third quarter, and {after:.1} MiB in the \
+             fourth"
+        );
         growth = growth.max(after - before);
     }
-    ensure!(growth <= MAX_GROWTH_MIB, "the memory is still growing, by {growth:.1} MiB in {quarter} minutes");
+    ensure!(
+        growth <= MAX_GROWTH_MIB,
+        "the memory is still growing, by {growth:.1} MiB in {quarter} minutes"
+    );
     println!("The memory is flat: no member has grown by more than {MAX_GROWTH_MIB} MiB.");
     Ok(())
 }
@@ -97,7 +109,8 @@ fn judge(samples: &[[f64; NODES]]) -> Result<()> {
 /// Runs the clients with these `numbers` at the same time, and returns how many have failed.
 fn visit_together(cluster: &Etcd, numbers: Range<u32>) -> u32 {
     thread::scope(|scope| {
-        let clients = Vec::from_iter(numbers.map(|number| scope.spawn(move || visit(cluster, number))));
+        let clients =
+            Vec::from_iter(numbers.map(|number| scope.spawn(move || visit(cluster, number))));
         let mut failed = 0;
         for client in clients {
             if let Err(error) = client.join().expect("a client does not panic") {
@@ -118,8 +131,9 @@ fn visit(cluster: &Etcd, number: u32) -> Result<()> {
     Ok(())
 }
 
-/// Watches `key`, writes it with a lease, renews the lease, and returns the number of events. A client that `cleans_up`
-/// then cancels its watches and revokes the lease. The others just disconnect, so that their leases expire.
+/// Watches `key`, writes it with a lease, renews the lease, and returns the number of events. A
+/// client that `cleans_up` then cancels its watches and revokes the lease. The others just
+/// disconnect, so that their leases expire.
 fn register(client: &mut GrpcClient, key: &Bytes, cleans_up: bool) -> Result<usize, Status> {
     let lease = client.call(&LeaseGrantRequest { ttl: LEASE_SECONDS, id: 0 })?.id;
     let mut watches = client.open::<WatchRequest>()?;
@@ -144,7 +158,8 @@ fn register(client: &mut GrpcClient, key: &Bytes, cleans_up: bool) -> Result<usi
     if cleans_up {
         for watch_id in ids {
             let cancel_request = Some(WatchCancelRequest { watch_id });
-            client.send(&mut watches, &WatchRequest { cancel_request, ..WatchRequest::default() })?;
+            client
+                .send(&mut watches, &WatchRequest { cancel_request, ..WatchRequest::default() })?;
         }
         client.call(&LeaseRevokeRequest { id: lease })?;
     }

@@ -1,7 +1,9 @@
-//! Measures how long a conversion of three members pauses their clients, and how long a restart of etcd does.
+//! Measures how long a conversion of three members pauses their clients, and how long a restart of
+//! etcd does.
 //!
-//! Run `make conversion`. Each round stops etcd, converts its files, discards the result, and starts etcd on the same
-//! files. A missed target does not change the exit status, because it depends on the machine.
+//! Run `make conversion`. Each round stops etcd, converts its files, discards the result, and
+//! starts etcd on the same files. A missed target does not change the exit status, because it
+//! depends on the machine.
 
 use std::process::Command;
 use std::time::Instant;
@@ -43,18 +45,23 @@ struct Options {
 /// Measures each size, and prints one table of medians.
 pub(crate) fn run(words: &[String]) -> Result<()> {
     let options = Options::parse_from(["conversion".to_owned()].iter().chain(words));
-    let (sizes, rounds) = if options.quick { (vec![1], 1) } else { (options.sizes, options.rounds) };
+    let (sizes, rounds) =
+        if options.quick { (vec![1], 1) } else { (options.sizes, options.rounds) };
     let Some(version) = etcd::version() else { return Ok(()) };
     println!("{}. All members share this machine. The data is from {version}.", machine());
-    let heading = ["values", "etcd stops", "etcd starts", "kv_etcd starts", "ratio of the pauses", "target"];
+    let heading =
+        ["values", "etcd stops", "etcd starts", "kv_etcd starts", "ratio of the pauses", "target"];
     let mut lines = vec![heading.map(str::to_owned)];
     for mebibytes in sizes {
         let keys = (mebibytes << 20) / VALUE_BYTES;
         println!("\nwriting {keys} keys with {mebibytes} MiB of values");
-        let mut cluster =
-            Etcd::start_on(Hosts::default(), vec![format!("--quota-backend-bytes={}", 8_u64 << 30)])?;
+        let mut cluster = Etcd::start_on(
+            Hosts::default(),
+            vec![format!("--quota-backend-bytes={}", 8_u64 << 30)],
+        )?;
         load(&cluster, keys)?;
-        let mut times = (0..rounds).map(|_| measure(&mut cluster, keys)).collect::<Result<Vec<_>>>()?;
+        let mut times =
+            (0..rounds).map(|_| measure(&mut cluster, keys)).collect::<Result<Vec<_>>>()?;
         let [stop, restart, conversion] = [0, 1, 2].map(|column| {
             times.sort_by(|one, other| one[column].total_cmp(&other[column]));
             times[times.len() / 2][column]
@@ -77,8 +84,10 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
 fn load(cluster: &Etcd, keys: usize) -> Result<()> {
     let value: Bytes = (0..VALUE_BYTES).map(|_| rand::random::<u8>()).collect();
     let put = |number: usize| {
-        let key =
-            format!("/registry/pods/default/workload-{:08x}", (number as u32).wrapping_mul(0x9e37_79b1));
+        let key = format!(
+            "/registry/pods/default/workload-{:08x}",
+            (number as u32).wrapping_mul(0x9e37_79b1)
+        );
         let request = PutRequest { key: key.into(), value: value.clone(), ..PutRequest::default() };
         RequestOp { request_put: Some(Box::new(request)), ..RequestOp::default() }
     };
@@ -101,7 +110,8 @@ fn load(cluster: &Etcd, keys: usize) -> Result<()> {
     })
 }
 
-/// Runs one round. Returns the seconds in which etcd stops, in which it starts, and in which `kv_etcd` starts.
+/// Runs one round. Returns the seconds in which etcd stops, in which it starts, and in which
+/// `kv_etcd` starts.
 fn measure(cluster: &mut Etcd, keys: usize) -> Result<[f64; 3]> {
     cluster.settle()?;
     let began = Instant::now();
@@ -110,8 +120,11 @@ fn measure(cluster: &mut Etcd, keys: usize) -> Result<[f64; 3]> {
     // A conversion does not change the bytes of etcd's files, so hard links preserve them.
     let directories = Vec::from_iter((0..NODES).map(|node| cluster.data_dir(node)));
     for directory in &directories {
-        let status =
-            Command::new("cp").arg("-al").arg(directory).arg(directory.with_extension("etcd")).status()?;
+        let status = Command::new("cp")
+            .arg("-al")
+            .arg(directory)
+            .arg(directory.with_extension("etcd"))
+            .status()?;
         ensure!(status.success(), "cannot link the files in {}", directory.display());
     }
     let conversion = start(cluster, Program::KvEtcd, keys)?;
@@ -121,7 +134,10 @@ fn measure(cluster: &mut Etcd, keys: usize) -> Result<[f64; 3]> {
         fs::rename(directory.with_extension("etcd"), directory)?;
     }
     let restart = start(cluster, Program::Etcd, keys)?;
-    println!("  etcd stops in {stop:.2} s and starts in {restart:.2} s; kv_etcd starts in {conversion:.2} s");
+    println!(
+        "  etcd stops in {stop:.2} s and starts in {restart:.2} s; kv_etcd starts in \
+         {conversion:.2} s"
+    );
     Ok([stop, restart, conversion])
 }
 
@@ -134,8 +150,12 @@ fn start(cluster: &mut Etcd, program: Program, keys: usize) -> Result<f64> {
     cluster.spawn_all()?;
     (0..NODES).try_for_each(|node| cluster.wait_for_put(node))?;
     let seconds = began.elapsed().as_secs_f64();
-    let all =
-        RangeRequest { key: "/".into(), range_end: "0".into(), count_only: true, ..RangeRequest::default() };
+    let all = RangeRequest {
+        key: "/".into(),
+        range_end: "0".into(),
+        count_only: true,
+        ..RangeRequest::default()
+    };
     for node in 0..NODES {
         let count = cluster.connect(node).context("a member has exited")?.call(&all)?.count;
         ensure!(count == keys as i64, "{} has {count} keys instead of {keys}", program.name());

@@ -40,7 +40,8 @@ impl Program {
     }
 }
 
-/// Returns etcd's version, or prints the reason and returns `None` if [`testkit::ETCD_VERSION`] is not installed.
+/// Returns etcd's version, or prints the reason and returns `None` if [`testkit::ETCD_VERSION`] is
+/// not installed.
 pub(crate) fn version() -> Option<String> {
     testkit::check_etcd().inspect_err(|reason| println!("{reason}")).ok()?;
     Some(format!("etcd {}", testkit::ETCD_VERSION))
@@ -82,7 +83,16 @@ impl Etcd {
             // The proxies recognise only kvstore's nodes, and treat etcd's as clients.
             (0..nodes).for_each(|node| mesh.set_for_clients(node, hosts.link(), hosts.link()));
         }
-        Ok(Self { program, processes: Vec::new(), ports, leader: 0, directory, options, hosts, mesh })
+        Ok(Self {
+            program,
+            processes: Vec::new(),
+            ports,
+            leader: 0,
+            directory,
+            options,
+            hosts,
+            mesh,
+        })
     }
 
     fn started(mut self) -> Result<Self> {
@@ -107,12 +117,15 @@ impl Etcd {
         }
     }
 
-    /// Stops all nodes with SIGTERM. The leader is last, because it would wait for a stopping node to take over.
+    /// Stops all nodes with SIGTERM. The leader is last, because it would wait for a stopping node
+    /// to take over.
     pub(crate) fn terminate_all(&mut self) -> Result<()> {
         self.processes.swap(0, self.leader);
         let (leader, followers) = self.processes.split_at_mut(1);
         for group in [followers, leader] {
-            group.iter().try_for_each(|process| kill_process(Pid::from_child(process), Signal::TERM))?;
+            group
+                .iter()
+                .try_for_each(|process| kill_process(Pid::from_child(process), Signal::TERM))?;
             group.iter_mut().try_for_each(|process| process.wait().map(drop))?;
         }
         self.processes.clear();
@@ -125,7 +138,8 @@ impl Etcd {
 
     /// Waits until `node` has acknowledged a put.
     ///
-    /// This does not use the Go client, whose pause of one second after a refused connection would hide the result.
+    /// This does not use the Go client, whose pause of one second after a refused connection would
+    /// hide the result.
     pub(crate) fn wait_for_put(&self, node: usize) -> Result<()> {
         let put = PutRequest { key: "started".into(), ..PutRequest::default() };
         self.poll("acknowledged put", Duration::from_millis(1), || {
@@ -141,7 +155,9 @@ impl Etcd {
     /// Waits until all nodes agree on a leader and on the commit index. Returns the leader's index.
     pub(crate) fn settle(&mut self) -> Result<usize> {
         self.leader =
-            self.poll("leader that all nodes know", Duration::from_millis(100), || self.find_leader())?;
+            self.poll("leader that all nodes know", Duration::from_millis(100), || {
+                self.find_leader()
+            })?;
         Ok(self.leader)
     }
 
@@ -164,7 +180,9 @@ impl Etcd {
 
     /// Returns the nodes' client ports, with the leader first.
     pub(crate) fn ports(&self) -> Vec<u16> {
-        (0..self.hosts.nodes).map(|offset| self.port((self.leader + offset) % self.hosts.nodes)).collect()
+        (0..self.hosts.nodes)
+            .map(|offset| self.port((self.leader + offset) % self.hosts.nodes))
+            .collect()
     }
 
     fn spawn(&self, node: usize) -> Result<Child> {
@@ -174,17 +192,27 @@ impl Etcd {
             Some(mesh) => format!("http://{}", mesh.listener(node)),
             None => url(nodes + node),
         };
-        let cluster =
-            (0..nodes).map(|node| format!("n{node}={}", advertised(node))).collect::<Vec<_>>().join(",");
+        let cluster = (0..nodes)
+            .map(|node| format!("n{node}={}", advertised(node)))
+            .collect::<Vec<_>>()
+            .join(",");
         let client = url(node);
         let peer = url(nodes + node);
         let mut command = Command::new(self.program.path());
         command.args(["--name", &format!("n{node}"), "--log-level", "error"]);
         command.arg("--data-dir").arg(self.data_dir(node));
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
-        command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &advertised(node)]);
-        command.args(["--initial-cluster", &cluster, "--initial-cluster-state", "new"]).args(&self.options);
-        let process = self.hosts.command(node, command).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        command.args([
+            "--listen-peer-urls",
+            &peer,
+            "--initial-advertise-peer-urls",
+            &advertised(node),
+        ]);
+        command
+            .args(["--initial-cluster", &cluster, "--initial-cluster-state", "new"])
+            .args(&self.options);
+        let process =
+            self.hosts.command(node, command).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         process.with_context(|| format!("cannot start {}", self.program.path().display()))
     }
 
@@ -200,19 +228,26 @@ impl Etcd {
             if let Some(value) = look() {
                 return Ok(value);
             }
-            ensure!(Instant::now() < deadline, "{} has no {what} after {TIMEOUT:?}", self.program.name());
+            ensure!(
+                Instant::now() < deadline,
+                "{} has no {what} after {TIMEOUT:?}",
+                self.program.name()
+            );
             std::thread::sleep(interval);
         }
     }
 
     fn find_leader(&self) -> Option<usize> {
-        let views = (0..self.hosts.nodes).map(|node| self.status(node)).collect::<Option<Vec<_>>>()?;
+        let views =
+            (0..self.hosts.nodes).map(|node| self.status(node)).collect::<Option<Vec<_>>>()?;
         let leader = views[0].leader;
         let index = views[0].raft_index;
         if views.iter().any(|view| (view.leader, view.raft_index) != (leader, index)) {
             return None;
         }
-        views.into_iter().position(|view| view.header.is_some_and(|header| header.member_id == leader))
+        views
+            .into_iter()
+            .position(|view| view.header.is_some_and(|header| header.member_id == leader))
     }
 }
 

@@ -1,7 +1,8 @@
-//! Repeats one kind of failover, and measures how long a connected client waits and where that time goes.
+//! Repeats one kind of failover, and measures how long a connected client waits and where that time
+//! goes.
 //!
-//! Run it with `cargo bench --bench system -- failover --trials 200 --signal kill`; `--help` lists the
-//! options.
+//! Run it with `cargo bench --bench system -- failover --trials 200 --signal kill`; `--help` lists
+//! the options.
 
 use std::io::{self, IsTerminal, Write};
 use std::process::Command;
@@ -69,8 +70,8 @@ struct Plan {
     quick: bool,
 }
 
-/// The timings of one trial. `first_write` is measured from the fault. The other fields come from the new
-/// leader's log, and are measured from its last contact with the old leader.
+/// The timings of one trial. `first_write` is measured from the fault. The other fields come from
+/// the new leader's log, and are measured from its last contact with the old leader.
 #[derive(Clone, Copy)]
 struct Trial {
     first_write: Duration,
@@ -155,7 +156,10 @@ fn try_once(cluster: &mut Cluster, mesh: Option<&Mesh>, strike: LeaderFault) -> 
         }
     }
     let step = |name: &str| {
-        let field = line.text.split_whitespace().find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
+        let field = line
+            .text
+            .split_whitespace()
+            .find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
         let field = field.with_context(|| format!("no {name} in: {}", line.text))?;
         field.parse::<f64>().with_context(|| format!("{name} is no number in: {}", line.text))
     };
@@ -169,7 +173,9 @@ fn try_once(cluster: &mut Cluster, mesh: Option<&Mesh>, strike: LeaderFault) -> 
 
 /// Drops all traffic from the other nodes to `node`.
 fn deafen(mesh: &Mesh, node: usize) {
-    (0..NODES).filter(|other| *other != node).for_each(|other| mesh.set(other, node, LinkConditions::cut()));
+    (0..NODES)
+        .filter(|other| *other != node)
+        .for_each(|other| mesh.set(other, node, LinkConditions::cut()));
 }
 
 fn show_progress(number: u32, count: u32, last: Duration) -> io::Result<()> {
@@ -185,15 +191,27 @@ fn show_progress(number: u32, count: u32, last: Duration) -> io::Result<()> {
 
 fn report(trials: &[Trial]) {
     let columns: [(&str, Vec<f64>); 4] = [
-        ("signal to first acknowledged write", column(trials, |trial| trial.first_write.as_secs_f64() * 1e3)),
+        (
+            "signal to first acknowledged write",
+            column(trials, |trial| trial.first_write.as_secs_f64() * 1e3),
+        ),
         ("  last heard to noticed", column(trials, |trial| trial.noticed_ms)),
         ("  last heard to won", column(trials, |trial| trial.won_ms)),
         ("  last heard to first commit", column(trials, |trial| trial.first_commit_ms)),
     ];
-    println!("\n\n  {:<36} {:>9} {:>9} {:>9} {:>9}", "milliseconds", "min", "median", "99 %", "max");
+    println!(
+        "\n\n  {:<36} {:>9} {:>9} {:>9} {:>9}",
+        "milliseconds", "min", "median", "99 %", "max"
+    );
     for (name, values) in &columns {
         let at = |share: f64| percentile(values, share);
-        println!("  {name:<36} {:>9.1} {:>9.1} {:>9.1} {:>9.1}", at(0.0), at(0.5), at(0.99), at(1.0));
+        println!(
+            "  {name:<36} {:>9.1} {:>9.1} {:>9.1} {:>9.1}",
+            at(0.0),
+            at(0.5),
+            at(0.99),
+            at(1.0)
+        );
     }
     println!("\n  first acknowledged write:");
     histogram(&columns[0].1);
@@ -231,7 +249,8 @@ fn fill(cluster: &Cluster, keys: u64) -> Result<()> {
         .args(["--clients", "64", "--pipeline", "16", "--count", "1"])
         .output()
         .context("cannot start kv_client")?;
-    let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    let [stdout, stderr] =
+        [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     ensure!(output.status.success(), "kv_client bench failed:\n{stderr}{stdout}");
     Ok(())
 }

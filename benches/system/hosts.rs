@@ -9,7 +9,8 @@ use testkit::slow_disks::SlowDisks;
 
 use crate::gateway::servers::NODES;
 
-/// The number of nodes, their disks and their network. The default is three nodes, with nothing intercepted.
+/// The number of nodes, their disks and their network. The default is three nodes, with nothing
+/// intercepted.
 #[derive(Clone)]
 pub(crate) struct Hosts {
     pub(crate) nodes: usize,
@@ -30,7 +31,8 @@ impl Hosts {
         self.disks.as_ref().map(|disks| disks.wrap(node, &command)).unwrap_or(command)
     }
 
-    /// Reserves the proxies through which the nodes must connect, or returns `None` if the links have no delay.
+    /// Reserves the proxies through which the nodes must connect, or returns `None` if the links
+    /// have no delay.
     pub(crate) fn mesh(&self) -> Result<Option<Mesh>> {
         (!self.link_delay.is_zero()).then(|| Mesh::new(self.nodes)).transpose()
     }

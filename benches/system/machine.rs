@@ -8,7 +8,8 @@ pub(crate) fn machine() -> String {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let cpus = read("/proc/cpuinfo");
     let models: Vec<&str> = cpus.lines().filter(|line| line.starts_with("model name")).collect();
-    let model = models.first().and_then(|line| line.split_once(": ")).map_or("unknown", |(_, model)| model);
+    let model =
+        models.first().and_then(|line| line.split_once(": ")).map_or("unknown", |(_, model)| model);
     let kernel = read("/proc/sys/kernel/osrelease");
     let load = read("/proc/loadavg");
     let load = load.split(' ').next().unwrap_or("unknown");

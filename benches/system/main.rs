@@ -1,7 +1,8 @@
 //! Benchmarks of whole clusters of real processes.
 //!
-//! `cargo bench --bench system -- NAME [OPTIONS]` runs one of them; its module describes the options. Without
-//! a name, all of them run. `--quick` shortens each to a check that it still works.
+//! `cargo bench --bench system -- NAME [OPTIONS]` runs one of them; its module describes the
+//! options. Without a name, all of them run. `--quick` shortens each to a check that it still
+//! works.
 
 mod capacity;
 mod churn;
@@ -32,11 +33,15 @@ const BENCHES: [(&str, Bench); 6] = [
 fn main() -> Result<()> {
     // Cargo appends `--bench` to the arguments.
     let words: Vec<String> = std::env::args().skip(1).filter(|word| word != "--bench").collect();
-    let Some((name, options)) = words.split_first().filter(|(name, _)| !name.starts_with('-')) else {
+    let Some((name, options)) = words.split_first().filter(|(name, _)| !name.starts_with('-'))
+    else {
         return BENCHES.iter().try_for_each(|(_, run)| run(&words));
     };
     match BENCHES.iter().find(|(known, _)| known == name) {
         Some((_, run)) => run(options),
-        None => bail!("unknown benchmark {name:?}; use one of {}", BENCHES.map(|(name, _)| name).join(", ")),
+        None => bail!(
+            "unknown benchmark {name:?}; use one of {}",
+            BENCHES.map(|(name, _)| name).join(", ")
+        ),
     }
 }

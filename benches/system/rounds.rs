@@ -5,8 +5,9 @@ use std::time::Duration;
 use anyhow::Result;
 use testkit::percentile::percentile;
 
-/// Calls `measure` with side 0 and side 1 in each of `rounds` rounds, and returns the results of each side.
-/// The sides take turns at going first, so that a drift in the machine's speed affects both equally.
+/// Calls `measure` with side 0 and side 1 in each of `rounds` rounds, and returns the results of
+/// each side. The sides take turns at going first, so that a drift in the machine's speed affects
+/// both equally.
 pub(crate) fn alternate(
     rounds: usize,
     names: [&str; 2],
@@ -18,13 +19,15 @@ pub(crate) fn alternate(
         for side in [round % 2, 1 - round % 2] {
             results[side].push(measure(side)?);
         }
-        let [first, second] = [0, 1].map(|side| format!("{} {:.1}", names[side], results[side][round]));
+        let [first, second] =
+            [0, 1].map(|side| format!("{} {:.1}", names[side], results[side][round]));
         println!("  round {} of {rounds}: {first}, {second} {unit}", round + 1);
     }
     Ok(results)
 }
 
-/// Returns the nearest-rank percentile of `values`, which must not be empty. `share` is between 0 and 1.
+/// Returns the nearest-rank percentile of `values`, which must not be empty. `share` is between 0
+/// and 1.
 pub(crate) fn quantile(values: &[f64], share: f64) -> f64 {
     let mut ascending = values.to_vec();
     ascending.sort_by(f64::total_cmp);

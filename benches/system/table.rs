@@ -104,15 +104,18 @@ pub(crate) fn print_parts<P: ValueEnum>(
 
 /// Prints `rows` in aligned columns, below a heading.
 fn print(rows: &[Row]) {
-    let cells =
-        rows.iter().map(|row| [&row.what, &row.measured, &row.target, &row.result].map(String::as_str));
-    let lines: Vec<[&str; 4]> = [["", "measured", "target", "result"]].into_iter().chain(cells).collect();
+    let cells = rows
+        .iter()
+        .map(|row| [&row.what, &row.measured, &row.target, &row.result].map(String::as_str));
+    let lines: Vec<[&str; 4]> =
+        [["", "measured", "target", "result"]].into_iter().chain(cells).collect();
     print_columns(&lines);
 }
 
 /// Prints an empty line, and then `lines` in aligned columns.
 pub(crate) fn print_columns<const N: usize>(lines: &[[impl AsRef<str>; N]]) {
-    let width = |column: usize| lines.iter().map(|line| line[column].as_ref().len()).max().unwrap_or(0);
+    let width =
+        |column: usize| lines.iter().map(|line| line[column].as_ref().len()).max().unwrap_or(0);
     println!();
     for line in lines {
         let cells: [String; N] =

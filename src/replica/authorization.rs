@@ -10,8 +10,9 @@
 //! | any other request for the leader | on arrival, once the leader has applied the changes that it has inherited |
 //! | an export without a leader | after the node has replayed its whole log |
 //!
-//! Writes are also checked on arrival, so that a client without permission cannot fill the log. A request that fails
-//! on arrival is checked again after a read index, because this node may not have applied its login or its grant yet.
+//! Writes are also checked on arrival, so that a client without permission cannot fill the log. A
+//! request that fails on arrival is checked again after a read index, because this node may not
+//! have applied its login or its grant yet.
 
 use kvstore_core::raft::ProposeError;
 use kvstore_core::time::Instant;
@@ -33,9 +34,9 @@ impl<D: Disk> Replica<D> {
         self.configuration().is_none_or(|configuration| configuration.cluster_version >= USERS)
     }
 
-    /// Notes that a request has used its token. Unless its connection has a certificate, also charges it to its
-    /// user's share of each limit. A login is charged to its host, and all other requests
-    /// without a valid user share one account.
+    /// Notes that a request has used its token. Unless its connection has a certificate, also
+    /// charges it to its user's share of each limit. A login is charged to its host, and all other
+    /// requests without a valid user share one account.
     pub(super) fn identify(&mut self, pending: &mut PendingRequest) {
         let name = match self.state.users().name_of(&pending.author) {
             Ok(None) => return,
@@ -54,7 +55,8 @@ impl<D: Disk> Replica<D> {
         };
     }
 
-    /// Returns whether the store is open, although the operator has configured a root password to close it.
+    /// Returns whether the store is open, although the operator has configured a root password to
+    /// close it.
     pub(super) fn awaits_root(&self) -> bool {
         self.user_upkeep.has_root_password() && !self.state.users().is_enabled()
     }
@@ -68,12 +70,13 @@ impl<D: Disk> Replica<D> {
         }
         let body = &request.body;
         let is_status = is_status(body);
-        // Clients need the status to find the leader, before they can log in. A one-way request cannot be rejected.
+        // Clients need the status to find the leader, before they can log in. A one-way request
+        // cannot be rejected.
         if is_status && requester.proof.is_none() || body.has(Flag::OneWay) {
             return Ok(());
         }
-        // The applied users may be far older than the log. The export checks its author itself, and only that
-        // author can continue it.
+        // The applied users may be far older than the log. The export checks its author itself, and
+        // only that author can continue it.
         if matches!(body, RequestBody::Export(_))
             && body.properties().timing == Timing::Now
             && !self.has_caught_up()
@@ -81,7 +84,9 @@ impl<D: Disk> Replica<D> {
             return Ok(());
         }
         if awaits_root && !(is_status && self.leader().is_none()) {
-            return Err(busy("this node serves no data until the cluster has stored its root password"));
+            return Err(busy(
+                "this node serves no data until the cluster has stored its root password",
+            ));
         }
         if requester.needs_root {
             self.state.require_root(author)?;
@@ -89,22 +94,32 @@ impl<D: Disk> Replica<D> {
         Ok(self.state.authorize(author, body)?)
     }
 
-    /// Checks a request that needs no read index for its result. Returns whether it needs one for this check.
-    pub(super) fn authorize_on_arrival(&mut self, pending: &PendingRequest) -> Result<bool, RequestError> {
+    /// Checks a request that needs no read index for its result. Returns whether it needs one for
+    /// this check.
+    pub(super) fn authorize_on_arrival(
+        &mut self,
+        pending: &PendingRequest,
+    ) -> Result<bool, RequestError> {
         let body = &pending.request.body;
         match self.authorize(pending) {
             Err(_) if self.leader().is_some() && !self.raft.is_quarantined() => Ok(true),
-            // The token may be from a login that this node has not applied, and a new login would need a leader.
+            // The token may be from a login that this node has not applied, and a new login would
+            // need a leader.
             Err(error) if error == AuthError::InvalidToken.into() => Err(RequestError::NoLeader),
             Err(error) => Err(error),
-            Ok(()) if matches!(body, RequestBody::Write(_)) || is_status(body) || !body.is_for_leader() => {
+            Ok(())
+                if matches!(body, RequestBody::Write(_))
+                    || is_status(body)
+                    || !body.is_for_leader() =>
+            {
                 Ok(false)
             }
             Ok(()) => Ok(!self.user_upkeep.is_leader_current(self.raft.term(), self.raft.log())),
         }
     }
 
-    /// Completes the requests whose password has been checked, and sends the commands about users that are due.
+    /// Completes the requests whose password has been checked, and sends the commands about users
+    /// that are due.
     pub(super) fn work_on_users(&mut self, now: Instant, transport: &mut impl Transport) {
         while let Some((pending, verdict)) =
             self.passwords.next_finished(now, self.state.users(), &mut self.storage)
@@ -112,7 +127,9 @@ impl<D: Disk> Replica<D> {
             let waiter = pending.waiter();
             if pending.is_viewer {
                 self.on_viewer_checked(&pending, verdict);
-            } else if let Err(error) = verdict.and_then(|hash| self.on_password_matched(now, pending, hash)) {
+            } else if let Err(error) =
+                verdict.and_then(|hash| self.on_password_matched(now, pending, hash))
+            {
                 self.reject(waiter, error);
             }
         }
@@ -144,7 +161,8 @@ impl<D: Disk> Replica<D> {
         self.user_upkeep.deadline(self.state.users().is_enabled() && !self.watches.is_empty())
     }
 
-    /// Proposes a command that no client waits for. If that fails, its sender repeats it for as long as it matters.
+    /// Proposes a command that no client waits for. If that fails, its sender repeats it for as
+    /// long as it matters.
     pub(super) fn propose_user_command(&mut self, now: Instant, command: UserCommand) {
         if self.supports_users() && self.space.check_renewal(&self.raft, &self.state).is_ok() {
             let timestamp = self.clock.read(now, self.state.cluster_time());

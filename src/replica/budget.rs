@@ -1,17 +1,19 @@
 //! Divides a fifth of a node's memory among the buffers and queues that clients can fill.
 //!
-//! Each limit is a fixed share of the memory, up to a maximum. [`Budget::for_memory`] has the shares, and
-//! `docs/reference/bounds.md` repeats them. Sessions are replicated, so their share comes from the quota instead.
+//! Each limit is a fixed share of the memory, up to a maximum. [`Budget::for_memory`] has the
+//! shares, and `docs/reference/bounds.md` repeats them. Sessions are replicated, so their share
+//! comes from the quota instead.
 
-/// A node with less memory gets the limits for this many bytes, because smaller ones could not hold the largest
-/// usual request or response.
+/// A node with less memory gets the limits for this many bytes, because smaller ones could not hold
+/// the largest usual request or response.
 const MIN_MEMORY_BYTES: u64 = 256 << 20;
 /// Shares are counted in parts of the memory: 1 MiB each at `MIN_MEMORY_BYTES`.
 const PARTS: u64 = 256;
-/// The memory of a waiting request without its keys and values. Each of the six queues gets half a part for that.
+/// The memory of a waiting request without its keys and values. Each of the six queues gets half a
+/// part for that.
 const REQUEST_BYTES: u64 = 256;
-/// The memory of a watch, with keys of the average size that `watch_key_bytes` allows. One with a key of 64 bytes was
-/// measured at 810 bytes.
+/// The memory of a watch, with keys of the average size that `watch_key_bytes` allows. One with a
+/// key of 64 bytes was measured at 810 bytes.
 const WATCH_BYTES: u64 = 1 << 10;
 /// The memory of an idle connection.
 const PLAIN_CONNECTION_BYTES: u64 = 2 << 10;
@@ -22,13 +24,14 @@ const TLS_CONNECTION_BYTES: u64 = 12 << 10;
 pub struct QueueLimit {
     /// The maximum number of requests.
     pub requests: usize,
-    /// The limit on the bytes of their keys and values. Only small requests and the newest one may exceed it.
+    /// The limit on the bytes of their keys and values. Only small requests and the newest one may
+    /// exceed it.
     pub bytes: usize,
 }
 
 impl QueueLimit {
-    /// A request with fewer bytes of keys and values is subject only to the limit on the number of requests, so that
-    /// one large request cannot lock it out.
+    /// A request with fewer bytes of keys and values is subject only to the limit on the number of
+    /// requests, so that one large request cannot lock it out.
     pub const SMALL_BYTES: usize = 1 << 10;
 }
 
@@ -47,7 +50,8 @@ pub struct Budget {
     pub tls_clients: usize,
     /// The number of watches, unless the operator sets it.
     pub watches: usize,
-    /// The number of writes that wait for their entry, and separately the number of such lease renewals.
+    /// The number of writes that wait for their entry, and separately the number of such lease
+    /// renewals.
     pub waiting_writes: usize,
     /// Reads that wait for the state to be current.
     pub reads: QueueLimit,
@@ -65,7 +69,8 @@ impl Budget {
 
     /// Returns the limits of a node that may use `memory_bytes`.
     pub const fn for_memory(memory_bytes: u64) -> Self {
-        let part = if memory_bytes < MIN_MEMORY_BYTES { MIN_MEMORY_BYTES } else { memory_bytes } / PARTS;
+        let part =
+            if memory_bytes < MIN_MEMORY_BYTES { MIN_MEMORY_BYTES } else { memory_bytes } / PARTS;
         let requests = part / 2 / REQUEST_BYTES;
         Self {
             input_bytes: at_most(8 * part, 256 << 20),
@@ -75,10 +80,19 @@ impl Budget {
             tls_clients: at_most(3 * part / TLS_CONNECTION_BYTES, 1 << 16),
             watches: at_most(12 * part / WATCH_BYTES, 1 << 16),
             waiting_writes: at_most(requests, 1 << 16),
-            reads: QueueLimit { requests: at_most(requests, 1 << 16), bytes: at_most(part, 32 << 20) },
-            parked: QueueLimit { requests: at_most(requests, 4096), bytes: at_most(part, 32 << 20) },
+            reads: QueueLimit {
+                requests: at_most(requests, 1 << 16),
+                bytes: at_most(part, 32 << 20),
+            },
+            parked: QueueLimit {
+                requests: at_most(requests, 4096),
+                bytes: at_most(part, 32 << 20),
+            },
             paced: QueueLimit { requests: at_most(requests, 8192), bytes: at_most(part, 64 << 20) },
-            relayed: QueueLimit { requests: at_most(requests, 4096), bytes: at_most(part, 16 << 20) },
+            relayed: QueueLimit {
+                requests: at_most(requests, 4096),
+                bytes: at_most(part, 16 << 20),
+            },
         }
     }
 
@@ -119,7 +133,8 @@ mod tests {
                 paced,
                 relayed,
             } = Budget::for_memory(memory_bytes);
-            let queue = |limit: QueueLimit| limit.requests as u64 * REQUEST_BYTES + limit.bytes as u64;
+            let queue =
+                |limit: QueueLimit| limit.requests as u64 * REQUEST_BYTES + limit.bytes as u64;
             // The default quota is less than 30% of the memory.
             let SessionLimits { ephemeral, named, .. } =
                 SessionLimits::STANDARD.with_reserve_within(memory_bytes * 3 / 10);
@@ -129,7 +144,8 @@ mod tests {
                 + watches as u64 * WATCH_BYTES
                 + 2 * waiting_writes as u64 * REQUEST_BYTES
                 + [reads, parked, paced, relayed].map(queue).iter().sum::<u64>()
-                + ((reads.requests + parked.requests + paced.requests) * QueueLimit::SMALL_BYTES) as u64
+                + ((reads.requests + parked.requests + paced.requests) * QueueLimit::SMALL_BYTES)
+                    as u64
                 + (ephemeral.sessions + named.sessions) as u64 * SESSION_BYTES
                 + (ephemeral.kept_bytes + named.kept_bytes);
             assert!(sum <= memory_bytes / 5, "{sum} bytes with {mebibytes} MiB");
@@ -139,8 +155,8 @@ mod tests {
     #[test]
     fn smallest_budget_holds_the_largest_usual_frame() {
         let Budget { input_bytes, output_bytes, withheld_bytes, .. } = Budget::for_memory(0);
-        // Turns begin at a third of the input, and waiting connections may add a quarter. Large responses get three
-        // quarters of the output.
+        // Turns begin at a third of the input, and waiting connections may add a quarter. Large
+        // responses get three quarters of the output.
         for bytes in [input_bytes / 12 * 5, output_bytes / 4 * 3, withheld_bytes] {
             assert!(bytes > USUAL_FRAME_BYTES, "{bytes}");
         }

@@ -1,8 +1,9 @@
 //! Finds out when a node that has started has applied everything that it served in earlier runs.
 //!
-//! A node starts from its last snapshot, and does not know how much of its log is committed. The end of the log is no
-//! substitute, because a node may apply committed entries before it has synced them. So the node requests one read
-//! index, which covers every entry that was committed before it started.
+//! A node starts from its last snapshot, and does not know how much of its log is committed. The
+//! end of the log is no substitute, because a node may apply committed entries before it has synced
+//! them. So the node requests one read index, which covers every entry that was committed before it
+//! started.
 
 use kvstore_core::raft::{Raft, ReadState};
 use kvstore_core::types::LogIndex;

@@ -7,8 +7,9 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
 use kvstore_process::histogram::{Histogram, doubling_bounds};
 
-/// The maximum number of event loop turns for which the proposal time is kept, to measure commit latency.
-/// Beyond this limit, new entries are timed as if they were proposed in the last recorded turn.
+/// The maximum number of event loop turns for which the proposal time is kept, to measure commit
+/// latency. Beyond this limit, new entries are timed as if they were proposed in the last recorded
+/// turn.
 const MAX_TURNS: usize = 4096;
 /// The buckets for syncs, from 0.25 ms to 8.192 s.
 const SYNC_BOUNDS: &[u64] = &doubling_bounds(250_000);
@@ -27,15 +28,15 @@ pub struct Counters {
     pub quarantines: u64,
     /// When a client last reported a complete backup to this node.
     pub last_backup: Option<Instant>,
-    /// For failovers that this node won, the duration of each phase: noticing the old leader's failure
-    /// (counted from its last message), winning the election, and the first commit.
+    /// For failovers that this node won, the duration of each phase: noticing the old leader's
+    /// failure (counted from its last message), winning the election, and the first commit.
     pub failovers: [(&'static str, Histogram); 3],
     /// The commit latency on the leader: the time from proposing an entry to applying it.
     pub commits: Histogram,
     /// The duration of each log write, including its sync.
     pub syncs: Histogram,
-    /// The entries that this leader has proposed but not yet applied, grouped by the event loop turn that
-    /// proposed them.
+    /// The entries that this leader has proposed but not yet applied, grouped by the event loop
+    /// turn that proposed them.
     proposed: VecDeque<Proposed>,
     /// The last log index at the previous call to `on_log`.
     last: LogIndex,
@@ -64,7 +65,8 @@ impl Default for Counters {
             leases_expired: 0,
             quarantines: 0,
             last_backup: None,
-            failovers: ["noticed", "won", "first_commit"].map(|phase| (phase, Histogram::default())),
+            failovers: ["noticed", "won", "first_commit"]
+                .map(|phase| (phase, Histogram::default())),
             commits: Histogram::default(),
             syncs: Histogram::with_bounds(SYNC_BOUNDS),
             proposed: VecDeque::new(),
@@ -74,8 +76,8 @@ impl Default for Counters {
 }
 
 impl Counters {
-    /// Starts measuring the commit latency of the entries that this leader appended since the last call, up
-    /// to index `last`.
+    /// Starts measuring the commit latency of the entries that this leader appended since the last
+    /// call, up to index `last`.
     pub(super) fn on_log(&mut self, now: Instant, leads: bool, last: LogIndex) {
         let count = last.0.saturating_sub(std::mem::replace(&mut self.last, last).0);
         if !leads {
@@ -91,8 +93,8 @@ impl Counters {
         }
     }
 
-    /// Records the commit latency of each group of entries that is now fully applied. A group is the entries
-    /// proposed in one turn of the event loop.
+    /// Records the commit latency of each group of entries that is now fully applied. A group is
+    /// the entries proposed in one turn of the event loop.
     pub(super) fn on_applied(&mut self, now: Instant, applied: LogIndex) {
         while let Some(turn) = self.proposed.pop_front_if(|turn| turn.last <= applied) {
             self.commits.record(now.since(turn.at), turn.count);
@@ -122,10 +124,17 @@ mod tests {
         counters.on_applied(at(13), LogIndex(7));
         assert_eq!(counters.commits.count(), 0);
         counters.on_applied(at(14), LogIndex(9));
-        assert_eq!((counters.commits.count(), counters.commits.sum()), (4, Duration::from_millis(3 * 4 + 2)));
+        assert_eq!(
+            (counters.commits.count(), counters.commits.sum()),
+            (4, Duration::from_millis(3 * 4 + 2))
+        );
         counters.on_log(at(20), true, LogIndex(10));
         counters.on_log(at(21), false, LogIndex(10));
         counters.on_applied(at(22), LogIndex(10));
-        assert_eq!(counters.commits.count(), 4, "entries applied after losing leadership are not counted");
+        assert_eq!(
+            counters.commits.count(),
+            4,
+            "entries applied after losing leadership are not counted"
+        );
     }
 }

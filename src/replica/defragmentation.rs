@@ -1,15 +1,16 @@
 //! Returns memory to the system after most of the data has been deleted.
 //!
-//! The allocator can only return whole pages, and the remaining values are scattered over all of them. So once the
-//! stored data has halved, the node copies what is left to new allocations, which are adjacent. That copies at most one
-//! byte for each byte that was freed.
+//! The allocator can only return whole pages, and the remaining values are scattered over all of
+//! them. So once the stored data has halved, the node copies what is left to new allocations, which
+//! are adjacent. That copies at most one byte for each byte that was freed.
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_store::StateMachine;
 
 /// The stored data must have shrunk by at least this many bytes.
 const MIN_FREED_BYTES: u64 = 32 << 20;
-/// The time that background threads get to free the old data, because copying helps only afterwards.
+/// The time that background threads get to free the old data, because copying helps only
+/// afterwards.
 const DELAY: Duration = Duration::from_secs(10);
 
 /// The schedule and progress of the copying.
@@ -27,8 +28,8 @@ impl Defragmentation {
         self.next.as_ref().map(|(due, _)| *due)
     }
 
-    /// Schedules a pass if one is needed, and copies one leaf of the store if a pass is due. The pass waits while the state
-    /// `is_cloned`, because a clone keeps the old allocations.
+    /// Schedules a pass if one is needed, and copies one leaf of the store if a pass is due. The
+    /// pass waits while the state `is_cloned`, because a clone keeps the old allocations.
     pub(super) fn step(&mut self, now: Instant, is_cloned: bool, state: &mut StateMachine) {
         let bytes = state.stored_bytes() + state.changes().retained_bytes();
         self.peak_bytes = self.peak_bytes.max(bytes);

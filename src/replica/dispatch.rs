@@ -1,8 +1,8 @@
-//! Routes each client request: responds to it, redirects or relays it to the leader, proposes it, or parks it
-//! until a leader is known.
+//! Routes each client request: responds to it, redirects or relays it to the leader, proposes it,
+//! or parks it until a leader is known.
 //!
-//! Each handler either responds, passes the request to the part of the replica where it waits, or returns the
-//! error to send to the client.
+//! Each handler either responds, passes the request to the part of the replica where it waits, or
+//! returns the error to send to the client.
 
 use kvstore_core::raft::ProposeError;
 use kvstore_core::time::Instant;
@@ -16,8 +16,8 @@ use kvstore_core::wire::{MAX_RESPONSE_BYTES, USUAL_REQUEST_BYTES};
 use kvstore_protocol::client::properties::{Flag, Properties, Route, Timing};
 use kvstore_protocol::client::users::{AuthError, Author};
 use kvstore_protocol::client::{
-    Command, ExportStep, ITEM_BYTES, Operation, Range, RangeResult, RequestBody, RequestError, ResponseBody,
-    StoreError, Txn, UnresponsiveLeader, Write,
+    Command, ExportStep, ITEM_BYTES, Operation, Range, RangeResult, RequestBody, RequestError,
+    ResponseBody, StoreError, Txn, UnresponsiveLeader, Write,
 };
 use kvstore_protocol::peer::RelayRequest;
 use kvstore_storage::Disk;
@@ -29,12 +29,12 @@ use super::transport::{ClientConnection, Header, Progress, Transport, Waiter, bu
 use super::watches::NewWatch;
 use super::{Replica, leases};
 
-/// The maximum number of reads that one call to `respond_to_reads` serves. The rest wait for the next call,
-/// which keeps each turn of the event loop short.
+/// The maximum number of reads that one call to `respond_to_reads` serves. The rest wait for the
+/// next call, which keeps each turn of the event loop short.
 const MAX_ANSWERED_READS: usize = 4096;
 
-/// One call to `respond_to_reads` stops after this much work: the bytes of its responses, plus a fixed amount
-/// for each key that it examined. The remaining reads wait for the next call.
+/// One call to `respond_to_reads` stops after this much work: the bytes of its responses, plus a
+/// fixed amount for each key that it examined. The remaining reads wait for the next call.
 const MAX_READ_BYTES: u64 = 4 << 20;
 
 const LOG_FULL: &str = "too many log entries are waiting for a majority of nodes to store them";
@@ -68,7 +68,8 @@ impl<D: Disk> Replica<D> {
             pending.requester.proof = None;
             pending.author = Author::Anonymous;
         }
-        // A member of release 0.1 could decode a larger write neither as an entry nor as a relayed request.
+        // A member of release 0.1 could decode a larger write neither as an entry nor as a relayed
+        // request.
         if let RequestBody::Write(write) = &pending.request.body
             && self.configuration().is_some_and(|latest| latest.cluster_version < LARGE_REQUESTS)
         {
@@ -85,10 +86,14 @@ impl<D: Disk> Replica<D> {
         let body = &pending.request.body;
         let Properties { route, timing, .. } = body.properties();
         // Keys that this node served before its restart must not appear to be deleted.
-        let timing = if timing == Timing::Stale && !self.has_caught_up() { Timing::Read } else { timing };
-        // A node without data rejects the request immediately, so that the client tries another node.
-        let is_local = route == Route::Given || matches!(body, RequestBody::Export(ExportStep::Begin));
-        let has_no_data = self.join_record().is_none() || is_local && self.configuration().is_none();
+        let timing =
+            if timing == Timing::Stale && !self.has_caught_up() { Timing::Read } else { timing };
+        // A node without data rejects the request immediately, so that the client tries another
+        // node.
+        let is_local =
+            route == Route::Given || matches!(body, RequestBody::Export(ExportStep::Begin));
+        let has_no_data =
+            self.join_record().is_none() || is_local && self.configuration().is_none();
         if has_no_data && !body.has(Flag::Unjoined) {
             return Err(RequestError::NoCluster(String::new()));
         }
@@ -103,7 +108,8 @@ impl<D: Disk> Replica<D> {
         if is_for_leader && !self.raft.is_leader() {
             return Err(self.not_leader());
         }
-        pending.awaits_authorization = timing != Timing::Read && self.authorize_on_arrival(&pending)?;
+        pending.awaits_authorization =
+            timing != Timing::Read && self.authorize_on_arrival(&pending)?;
         match timing {
             _ if pending.awaits_authorization => self.on_read(now, pending)?,
             Timing::Now => self.execute(now, waiter, pending, &mut 0)?,
@@ -114,8 +120,9 @@ impl<D: Disk> Replica<D> {
         Ok(())
     }
 
-    /// Executes a request that has waited as its [`Timing`] requires, and adds the work of a read to
-    /// `work_bytes`. Every timing leads to this one match, so a new request cannot compile without a handler.
+    /// Executes a request that has waited as its [`Timing`] requires, and adds the work of a read
+    /// to `work_bytes`. Every timing leads to this one match, so a new request cannot compile
+    /// without a handler.
     fn execute(
         &mut self,
         now: Instant,
@@ -127,11 +134,15 @@ impl<D: Disk> Replica<D> {
         let max_bytes = pending.max_result_bytes;
         // An arm that returns has no response yet, or none at all.
         let body = match pending.request.body {
-            R::Write(ref write) => return self.on_write(now, waiter, write.clone(), pending, false),
-            R::Get { key, .. } => ResponseBody::Value(self.state.get(&key)),
-            R::Range { range, .. } => {
-                self.page_response(now, &range, self.state.range_counted(&range, max_bytes, work_bytes))
+            R::Write(ref write) => {
+                return self.on_write(now, waiter, write.clone(), pending, false);
             }
+            R::Get { key, .. } => ResponseBody::Value(self.state.get(&key)),
+            R::Range { range, .. } => self.page_response(
+                now,
+                &range,
+                self.state.range_counted(&range, max_bytes, work_bytes),
+            ),
             R::ResultPage { range, .. } => {
                 let page = self.state.retained_range(&range, max_bytes, work_bytes);
                 let page = page.inspect(|_| self.hold_revision_of(now, &range));
@@ -139,7 +150,8 @@ impl<D: Disk> Replica<D> {
             }
             R::Read { txn, .. } => self.txn_response(now, &txn, max_bytes, work_bytes)?,
             R::Watch { keys, from, previous, credit, resumed } => {
-                let watch = NewWatch { keys, author: pending.author, from, previous, credit, resumed };
+                let watch =
+                    NewWatch { keys, author: pending.author, from, previous, credit, resumed };
                 self.watches.start(waiter, watch, self.state.changes())?;
                 ResponseBody::WatchCreated { oldest: self.state.oldest_revision() }
             }
@@ -170,25 +182,43 @@ impl<D: Disk> Replica<D> {
                 ResponseBody::Roster(self.membership.roster(now, stale, &self.raft, &self.space)?)
             }
             R::ChangeMembers { seen, change } => {
-                let index =
-                    self.membership.begin_change(now, waiter, seen, &change, &mut self.raft, &self.space)?;
+                let index = self.membership.begin_change(
+                    now,
+                    waiter,
+                    seen,
+                    &change,
+                    &mut self.raft,
+                    &self.space,
+                )?;
                 self.requests.writes.wait_for_entry(waiter, index, self.raft.log());
                 return Ok(());
             }
             R::Transfer { to } if to == self.raft.member().id => ResponseBody::Transferred,
             R::Transfer { to } => {
-                return self.leadership_transfer.request(now, waiter, to, &mut self.raft, &self.membership);
+                return self.leadership_transfer.request(
+                    now,
+                    waiter,
+                    to,
+                    &mut self.raft,
+                    &self.membership,
+                );
             }
             R::ListSessions => ResponseBody::Sessions(self.state.sessions()),
-            R::Snapshot => return self.snapshots.request_snapshot(waiter, self.raft.log().applied()),
+            R::Snapshot => {
+                return self.snapshots.request_snapshot(waiter, self.raft.log().applied());
+            }
             R::Export(step) => return self.on_export_step(now, pending, step),
             R::RecordBackup => {
                 self.counters.last_backup = Some(now);
                 ResponseBody::BackupRecorded
             }
-            R::LogIn { .. } if !self.state.users().is_enabled() => return Err(AuthError::NotEnabled.into()),
+            R::LogIn { .. } if !self.state.users().is_enabled() => {
+                return Err(AuthError::NotEnabled.into());
+            }
             R::LogIn { .. } | R::HashPassword { .. } => return self.passwords.push(pending),
-            R::Users(query) => ResponseBody::Users(self.state.users().report(&pending.author, &query)?),
+            R::Users(query) => {
+                ResponseBody::Users(self.state.users().report(&pending.author, &query)?)
+            }
             R::AsUser { .. } | R::Limited { .. } => {
                 unreachable!("a pending request has been unwrapped")
             }
@@ -218,23 +248,27 @@ impl<D: Disk> Replica<D> {
         let leader = self.leader().filter(|_| !self.raft.is_leader())?;
         let body = &pending.request.body;
         let asking = UnresponsiveLeader { id: leader.id, term: self.raft.term(), relay: true };
-        let is_asked = pending.request.unresponsive_leader == Some(asking) && !body.has(Flag::Direct);
+        let is_asked =
+            pending.request.unresponsive_leader == Some(asking) && !body.has(Flag::Direct);
         let is_wanted = body.is_for_leader() && (is_asked || self.relays_unasked(pending));
         (is_wanted && self.membership.members.is_linked(leader)).then_some(leader)
     }
 
-    /// Returns whether the sender of a request can reach the leader only through this node. A request that has
-    /// already been relayed is not relayed again, so it cannot circulate.
+    /// Returns whether the sender of a request can reach the leader only through this node. A
+    /// request that has already been relayed is not relayed again, so it cannot circulate.
     fn relays_unasked(&self, pending: &PendingRequest) -> bool {
         let has_no_address = |leader: Member| {
-            self.membership.contact(leader.id, &self.raft).is_some_and(|contact| contact.address.is_empty())
+            self.membership
+                .contact(leader.id, &self.raft)
+                .is_some_and(|contact| contact.address.is_empty())
         };
         pending.client != ClientConnection::RELAY
-            && (self.relay.confined.contains(&pending.client) || self.leader().is_some_and(has_no_address))
+            && (self.relay.confined.contains(&pending.client)
+                || self.leader().is_some_and(has_no_address))
     }
 
-    /// Serves a request that `from` has relayed. Only a current member may vouch for a client: a removed node can
-    /// keep its link for a while, but has lost its permissions.
+    /// Serves a request that `from` has relayed. Only a current member may vouch for a client: a
+    /// removed node can keep its link for a while, but has lost its permissions.
     pub(super) fn on_relay_request(&mut self, now: Instant, from: Member, request: RelayRequest) {
         let mut pending = self.relay.on_request(now, from, request);
         self.identify(&mut pending);
@@ -243,7 +277,8 @@ impl<D: Disk> Replica<D> {
         } else if matches!(pending.request.body, RequestBody::Write(_))
             && !self.requests.back_pressure.takes_requests(now)
         {
-            // The server is not reading from its own clients now, and relayed writes must not overtake them.
+            // The server is not reading from its own clients now, and relayed writes must not
+            // overtake them.
             self.reject(pending.waiter(), busy(LOG_FULL));
         } else {
             self.serve(now, pending);
@@ -251,21 +286,23 @@ impl<D: Disk> Replica<D> {
     }
 
     pub(super) fn is_member(&self, peer: Member) -> bool {
-        self.configuration().is_some_and(|configuration| configuration.member(peer.id) == Some(peer))
+        self.configuration()
+            .is_some_and(|configuration| configuration.member(peer.id) == Some(peer))
     }
 
-    /// Stops waiting for the requests that were relayed to a leader for which `is_lost` holds. They may still be
-    /// applied.
+    /// Stops waiting for the requests that were relayed to a leader for which `is_lost` holds. They
+    /// may still be applied.
     pub(super) fn reject_relayed(&mut self, is_lost: impl Fn(Member) -> bool) {
         let waiters = self.relay.take_lost(is_lost);
         self.reject_lost(waiters);
     }
 
-    /// Returns whether this node knows a better leader than the one that the client reported as unresponsive:
-    /// either this node itself, or a leader of a later term. Also returns `true` if the client reported none.
+    /// Returns whether this node knows a better leader than the one that the client reported as
+    /// unresponsive: either this node itself, or a leader of a later term. Also returns `true` if
+    /// the client reported none.
     ///
-    /// The unresponsive node may have been re-elected in a later term. It then counts as a better leader only
-    /// if this node has heard from it recently.
+    /// The unresponsive node may have been re-elected in a later term. It then counts as a better
+    /// leader only if this node has heard from it recently.
     fn knows_better_leader(&self, now: Instant, unresponsive: Option<UnresponsiveLeader>) -> bool {
         let is_news = |unresponsive: UnresponsiveLeader| {
             unresponsive.term < self.raft.term()
@@ -275,7 +312,8 @@ impl<D: Disk> Replica<D> {
         self.raft.is_leader() || unresponsive.is_none_or(is_news)
     }
 
-    /// Reports the progress of a connection's watches: after their events, or immediately if it has none.
+    /// Reports the progress of a connection's watches: after their events, or immediately if it has
+    /// none.
     fn on_watch_progress(&mut self, waiter: Waiter) -> Result<(), RequestError> {
         if self.watches.request_progress(waiter) {
             return Ok(());
@@ -299,25 +337,31 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Starts a read that needs no read index.
-    fn on_stale_read(&mut self, now: Instant, mut pending: PendingRequest) -> Result<(), RequestError> {
+    fn on_stale_read(
+        &mut self,
+        now: Instant,
+        mut pending: PendingRequest,
+    ) -> Result<(), RequestError> {
         pending.trace.start(now, Progress::Confirmed(now));
         self.requests.reads.push_stale(self.raft.log().applied(), self.with_estimate(pending))
     }
 
     fn with_estimate(&self, mut read: PendingRequest) -> PendingRequest {
-        read.work_bytes = if read.is_scan() { self.state.estimate_read(&read.request.body) } else { 0 };
+        read.work_bytes =
+            if read.is_scan() { self.state.estimate_read(&read.request.body) } else { 0 };
         read
     }
 
     /// Handles a write on the leader.
     ///
-    /// If the result is already recorded, it is committed and is returned immediately. If an earlier attempt
-    /// is in the log, the client waits for that entry. Otherwise the write is proposed, unless it is expensive
-    /// and must wait for its turn. `has_turn` says that it has done so.
+    /// If the result is already recorded, it is committed and is returned immediately. If an
+    /// earlier attempt is in the log, the client waits for that entry. Otherwise the write is
+    /// proposed, unless it is expensive and must wait for its turn. `has_turn` says that it has
+    /// done so.
     ///
-    /// Named sessions are an exception. A closed name can be reused with the same sequence numbers, and a
-    /// deposed leader may not know about the close. So their recorded results are returned only after a
-    /// linearizable read, and their retries never wait for an earlier attempt's entry.
+    /// Named sessions are an exception. A closed name can be reused with the same sequence numbers,
+    /// and a deposed leader may not know about the close. So their recorded results are returned
+    /// only after a linearizable read, and their retries never wait for an earlier attempt's entry.
     fn on_write(
         &mut self,
         now: Instant,
@@ -335,8 +379,8 @@ impl<D: Disk> Replica<D> {
             if let ClientId::Named(_) = write.client {
                 return self.on_read(now, pending);
             }
-            // Computing a transaction's results again can take long, so it counts towards the limit on reads.
-            // Reads also wait for an entry in progress, which may be this write.
+            // Computing a transaction's results again can take long, so it counts towards the limit
+            // on reads. Reads also wait for an entry in progress, which may be this write.
             if pending.is_scan() || self.state.is_busy() {
                 return self.on_stale_read(now, pending);
             }
@@ -351,13 +395,15 @@ impl<D: Disk> Replica<D> {
         }
         self.space.check_write(&write.operation, waiter.bytes, &self.raft, &self.state)?;
         self.requests.check_log_share(waiter, &self.raft)?;
-        let work_bytes = self.state.estimate_write(&write.operation, self.pacer.new_keys(self.raft.log()));
+        let work_bytes =
+            self.state.estimate_write(&write.operation, self.pacer.new_keys(self.raft.log()));
         if !has_turn && self.pacer.must_wait(now, work_bytes) {
             pending.work_bytes = work_bytes;
             return self.pacer.push(pending);
         }
 
-        let new_keys = if let Operation::Txn(txn) = &write.operation { txn.item_count() as u64 } else { 0 };
+        let new_keys =
+            if let Operation::Txn(txn) = &write.operation { txn.item_count() as u64 } else { 0 };
         let command = Command::write_from(waiter.account, pending.author.clone(), write);
         let timestamp = self.clock.read(now, self.state.cluster_time());
         waiter.trace.start(now, Progress::Proposed(self.raft.log().last_index().next()));
@@ -368,7 +414,9 @@ impl<D: Disk> Replica<D> {
                 Ok(())
             }
             Err(ProposeError::NotLeader) => Err(self.not_leader()),
-            Err(ProposeError::Transferring) => self.requests.parking.park(now, pending, &mut self.timers),
+            Err(ProposeError::Transferring) => {
+                self.requests.parking.park(now, pending, &mut self.timers)
+            }
             Err(ProposeError::Full) => Err(busy(LOG_FULL)),
         }
     }
@@ -389,7 +437,8 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Handles the lease grants and renewals that arrived in this turn. `now` must be from after they were read.
+    /// Handles the lease grants and renewals that arrived in this turn. `now` must be from after
+    /// they were read.
     pub(super) fn serve_lease_arrivals(&mut self, now: Instant) {
         for pending in std::mem::take(&mut self.leases.arrived) {
             let waiter = pending.waiter();
@@ -402,7 +451,12 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Adds a renewal to this turn's log entry.
-    fn on_renewal(&mut self, now: Instant, pending: PendingRequest, id: LeaseId) -> Result<(), RequestError> {
+    fn on_renewal(
+        &mut self,
+        now: Instant,
+        pending: PendingRequest,
+        id: LeaseId,
+    ) -> Result<(), RequestError> {
         if self.raft.transferring_to().is_some() {
             return self.requests.parking.park(now, pending, &mut self.timers);
         }
@@ -414,9 +468,9 @@ impl<D: Disk> Replica<D> {
 
     /// Rejects a request that has waited too long for a usable leader.
     ///
-    /// If this node still hears from the leader, it redirects the client there: the leader is alive, so the
-    /// fault is in the client's connection to it. There is no redirect if the client has seen a later term,
-    /// because this node's leader is then about to be deposed.
+    /// If this node still hears from the leader, it redirects the client there: the leader is
+    /// alive, so the fault is in the client's connection to it. There is no redirect if the client
+    /// has seen a later term, because this node's leader is then about to be deposed.
     pub(super) fn on_parking_timeout(&mut self, now: Instant, slot: usize, timer: TimerKey) {
         let Some(pending) = self.requests.parking.take(slot, timer) else { return };
         let is_outdated = pending
@@ -431,8 +485,8 @@ impl<D: Disk> Replica<D> {
         self.reject(pending.waiter(), error);
     }
 
-    /// Collects the read indexes that Raft has confirmed. If the leader changed before a read got its index,
-    /// the read is routed again like a new request.
+    /// Collects the read indexes that Raft has confirmed. If the leader changed before a read got
+    /// its index, the read is routed again like a new request.
     pub(super) fn take_read_indexes(&mut self, now: Instant) {
         for state in self.raft.take_reads() {
             self.catch_up.on_read_state(&state);
@@ -443,8 +497,9 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Serves the reads whose read index has been applied, up to `MAX_ANSWERED_READS` and `MAX_READ_BYTES`.
-    /// Scans come last, and only if `may_scan` is set. Returns the work that this took, in bytes.
+    /// Serves the reads whose read index has been applied, up to `MAX_ANSWERED_READS` and
+    /// `MAX_READ_BYTES`. Scans come last, and only if `may_scan` is set. Returns the work that this
+    /// took, in bytes.
     pub(super) fn respond_to_reads(&mut self, now: Instant, may_scan: bool) -> u64 {
         if self.state.is_busy() {
             return 0;
@@ -460,14 +515,16 @@ impl<D: Disk> Replica<D> {
                 break;
             }
         }
-        // Serve one waiting scan even if the limits were reached, so that other reads cannot starve scans.
+        // Serve one waiting scan even if the limits were reached, so that other reads cannot starve
+        // scans.
         if may_scan && !has_scanned {
             work_bytes += self.respond_to_scan(now);
         }
         work_bytes
     }
 
-    /// Serves the next scan whose read index has been applied, if any. Returns the work that it took, in bytes.
+    /// Serves the next scan whose read index has been applied, if any. Returns the work that it
+    /// took, in bytes.
     pub(super) fn respond_to_scan(&mut self, now: Instant) -> u64 {
         if self.state.is_busy() {
             return 0;
@@ -483,8 +540,9 @@ impl<D: Disk> Replica<D> {
         pending: PendingRequest,
         step: ExportStep,
     ) -> Result<(), RequestError> {
-        // An export belongs to its account. A node that has restarted without a leader cannot check users, so it must
-        // be impossible to get this account without the same token or certificate.
+        // An export belongs to its account. A node that has restarted without a leader cannot check
+        // users, so it must be impossible to get this account without the same token or
+        // certificate.
         let account = match &pending.author {
             Author::Anonymous => pending.connection_account,
             author => Account(digest_of(&to_bytes(author)) as u64),
@@ -498,7 +556,8 @@ impl<D: Disk> Replica<D> {
             state.require_root(&pending.author)
         };
         match step {
-            // This node may only be lagging, and its log would then lack writes that `Begin` waits for.
+            // This node may only be lagging, and its log would then lack writes that `Begin` waits
+            // for.
             ExportStep::BeginLocal if self.raft.is_sticky(now) => {
                 Err(busy("this node has a leader: request an ordinary export"))
             }
@@ -511,7 +570,9 @@ impl<D: Disk> Replica<D> {
                 &self.state,
                 &mut self.storage,
             ),
-            ExportStep::Read { export, offset } => self.snapshots.downloads.read(waiter, export, offset),
+            ExportStep::Read { export, offset } => {
+                self.snapshots.downloads.read(waiter, export, offset)
+            }
             ExportStep::End { export } => {
                 self.snapshots.downloads.end_export(waiter, export);
                 self.respond(waiter, ResponseBody::ExportEnded);
@@ -520,13 +581,18 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Returns whether a local export can begin: the state and the log are at rest, and neither is known to be
-    /// incomplete or disputed.
+    /// Returns whether a local export can begin: the state and the log are at rest, and neither is
+    /// known to be incomplete or disputed.
     fn can_export_log(&self) -> bool {
-        let is_disputed =
-            self.integrity.warnings(&self.raft).any(|warning| warning.member == self.raft.member().id);
+        let is_disputed = self
+            .integrity
+            .warnings(&self.raft)
+            .any(|warning| warning.member == self.raft.member().id);
         self.has_state()
-            && !(self.state.is_busy() || self.has_unsynced() || is_joining(&self.raft) || is_disputed)
+            && !(self.state.is_busy()
+                || self.has_unsynced()
+                || is_joining(&self.raft)
+                || is_disputed)
     }
 
     /// Responds with the leader's view of the members.
@@ -548,9 +614,10 @@ impl<D: Disk> Replica<D> {
         let error = if pending.is_abandoned_scan(now) {
             busy("the deadline passed while the read waited for other expensive reads")
         } else if let Err(error) = self.authorize(&pending) {
-            // The users have changed since this stale read arrived, and its login may still be unapplied. Routing it
-            // again gets it a read index.
-            let is_stale = pending.request.body.properties().timing == Timing::Stale && self.has_caught_up();
+            // The users have changed since this stale read arrived, and its login may still be
+            // unapplied. Routing it again gets it a read index.
+            let is_stale =
+                pending.request.body.properties().timing == Timing::Stale && self.has_caught_up();
             if is_stale && !pending.awaits_authorization {
                 self.serve(now, pending);
                 return estimate;
@@ -574,7 +641,8 @@ impl<D: Disk> Replica<D> {
         estimate.max(ITEM_BYTES as u64)
     }
 
-    /// Runs a read-only transaction, and holds its revision if the client must read the results in pages.
+    /// Runs a read-only transaction, and holds its revision if the client must read the results in
+    /// pages.
     fn txn_response(
         &mut self,
         now: Instant,
@@ -582,25 +650,35 @@ impl<D: Disk> Replica<D> {
         max_bytes: usize,
         work_bytes: &mut u64,
     ) -> Result<ResponseBody, RequestError> {
-        let body = self.state.read_counted(txn, max_bytes, work_bytes).unwrap_or_else(ResponseBody::Error);
+        let body =
+            self.state.read_counted(txn, max_bytes, work_bytes).unwrap_or_else(ResponseBody::Error);
         if let ResponseBody::Outline(_) = body {
             // An outline stands for a result that exceeds `max_bytes` or a whole response.
             if max_bytes <= MAX_RESPONSE_BYTES {
                 return Err(RequestError::Store(StoreError::ResultTooLarge));
             }
-            self.retention.hold_for_page(now, kvstore_store::oldest_read(txn, self.state.revision()));
+            self.retention
+                .hold_for_page(now, kvstore_store::oldest_read(txn, self.state.revision()));
         }
         Ok(body)
     }
 
-    fn hash_response(&self, revision: Revision, work_bytes: &mut u64) -> Result<ResponseBody, RequestError> {
+    fn hash_response(
+        &self,
+        revision: Revision,
+        work_bytes: &mut u64,
+    ) -> Result<ResponseBody, RequestError> {
         let hash = self.state.hash_at(revision, work_bytes).map_err(RequestError::Store)?;
         Ok(ResponseBody::Hash { hash, compacted: self.state.changes().compacted() })
     }
 
     fn history_response(&self) -> ResponseBody {
         let quota = self.space.quota_status(&self.raft, &self.state);
-        ResponseBody::History(self.state.history(), quota, self.state.following().cloned().map(Box::new))
+        ResponseBody::History(
+            self.state.history(),
+            quota,
+            self.state.following().cloned().map(Box::new),
+        )
     }
 
     /// Returns the response for a page of `range`, and holds its revision if more pages may follow.
@@ -613,19 +691,29 @@ impl<D: Disk> Replica<D> {
         if page.as_ref().is_ok_and(|page| page.more && page.pairs.len() as u64 != range.limit) {
             self.hold_revision_of(now, range);
         }
-        page.map_or_else(|error| ResponseBody::Error(RequestError::Store(error)), ResponseBody::Range)
+        page.map_or_else(
+            |error| ResponseBody::Error(RequestError::Store(error)),
+            ResponseBody::Range,
+        )
     }
 
     fn hold_revision_of(&mut self, now: Instant, range: &Range) {
-        let revision = if range.revision == Revision(0) { self.state.revision() } else { range.revision };
+        let revision =
+            if range.revision == Revision(0) { self.state.revision() } else { range.revision };
         self.retention.hold_for_page(now, revision);
     }
 
-    /// Responds to a retried write with its recorded result, and returns the work that this took, in bytes. If
-    /// the session was closed while the retry waited, routes the write again.
-    fn respond_with_recorded(&mut self, now: Instant, write: &Write, pending: PendingRequest) -> u64 {
+    /// Responds to a retried write with its recorded result, and returns the work that this took,
+    /// in bytes. If the session was closed while the retry waited, routes the write again.
+    fn respond_with_recorded(
+        &mut self,
+        now: Instant,
+        write: &Write,
+        pending: PendingRequest,
+    ) -> u64 {
         let mut work_bytes = 0;
-        let Some(Recorded { revision, outcome }) = self.state.recorded(write, &mut work_bytes) else {
+        let Some(Recorded { revision, outcome }) = self.state.recorded(write, &mut work_bytes)
+        else {
             self.serve(now, pending);
             return 0;
         };
@@ -635,8 +723,8 @@ impl<D: Disk> Replica<D> {
         work_bytes
     }
 
-    /// Rejects all waiting requests and ends all watches, so that their clients try other nodes. Call
-    /// this when the node is removed or quarantined, since it will apply no more entries.
+    /// Rejects all waiting requests and ends all watches, so that their clients try other nodes.
+    /// Call this when the node is removed or quarantined, since it will apply no more entries.
     pub fn dismiss_clients(&mut self, transport: &mut impl Transport) {
         let writes = self.requests.writes.take_overwritten(LogIndex(u64::MAX));
         self.reject_lost(writes);
@@ -644,8 +732,10 @@ impl<D: Disk> Replica<D> {
         self.reject_lost(renewals);
         self.reject_relayed(|_| true);
         let parked = self.requests.parking.take_all(&mut self.timers);
-        let unproposed =
-            parked.into_iter().chain(self.pacer.reset()).chain(std::mem::take(&mut self.leases.arrived));
+        let unproposed = parked
+            .into_iter()
+            .chain(self.pacer.reset())
+            .chain(std::mem::take(&mut self.leases.arrived));
         for pending in unproposed.chain(self.requests.reads.take_all()) {
             self.reject(pending.waiter(), self.not_leader());
         }
@@ -656,8 +746,8 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Rejects `waiters` with `LeadershipLost`, because this node can no longer determine whether their log
-    /// entries will be committed.
+    /// Rejects `waiters` with `LeadershipLost`, because this node can no longer determine whether
+    /// their log entries will be committed.
     pub(super) fn reject_lost(&mut self, waiters: Vec<Waiter>) {
         for waiter in waiters {
             self.membership.reconfiguration.take_notice(waiter);
@@ -667,7 +757,11 @@ impl<D: Disk> Replica<D> {
 
     /// Returns the header of a response that reflects this node's current state.
     pub(super) fn header(&self) -> Header {
-        Header { revision: self.state.revision(), index: self.state.index(), term: self.raft.term() }
+        Header {
+            revision: self.state.revision(),
+            index: self.state.index(),
+            term: self.raft.term(),
+        }
     }
 
     /// Queues a response that reflects this node's current state.

@@ -6,7 +6,8 @@ use kvstore_storage::{Batch, Disk, WriteError};
 
 use super::{LONG_TURN_BYTES, MAX_APPLY_ENTRIES, Replica, Transport, send};
 
-/// A batch of Raft's state that has been passed to the storage, and that Raft does not yet know to be durable.
+/// A batch of Raft's state that has been passed to the storage, and that Raft does not yet know to
+/// be durable.
 pub(super) struct BatchInFlight {
     mark: Mark,
     /// When the write began, or `None` if the batch was empty.
@@ -20,7 +21,8 @@ struct Turn {
     /// The state that Raft has to store, or `None` if that must wait for an earlier write.
     ready: Option<Ready>,
     began: Instant,
-    /// The current time. It advances after the sync, so that the timeouts of later messages count from then.
+    /// The current time. It advances after the sync, so that the timeouts of later messages count
+    /// from then.
     now: Instant,
     /// The state machine's total work when the turn began, in bytes.
     work_before: u64,
@@ -29,7 +31,8 @@ struct Turn {
 }
 
 impl<D: Disk> Replica<D> {
-    /// Performs all effects of one turn: sends messages, writes to disk, applies entries and responds.
+    /// Performs all effects of one turn: sends messages, writes to disk, applies entries and
+    /// responds.
     ///
     /// `now` is the start of the turn. `clock` is read after slow operations, such as the sync.
     ///
@@ -64,33 +67,43 @@ impl<D: Disk> Replica<D> {
             Some(ready) => std::mem::take(&mut ready.messages),
             None => self.raft.take_messages(now),
         };
-        Turn { messages, ready, began: now, now, work_before: self.state.work_bytes(), work_bytes: 0 }
+        Turn {
+            messages,
+            ready,
+            began: now,
+            now,
+            work_before: self.state.work_bytes(),
+            work_bytes: 0,
+        }
     }
 
-    /// Step 1: sends the messages that promise nothing about the disk, which also include pre-votes and read
-    /// confirmations. Followers can then write their logs while this node writes its log.
+    /// Step 1: sends the messages that promise nothing about the disk, which also include pre-votes
+    /// and read confirmations. Followers can then write their logs while this node writes its log.
     fn send_entries_and_heartbeats(&self, turn: &mut Turn, transport: &mut impl Transport) {
         send(transport, std::mem::take(&mut turn.messages));
-        // After a follower receives entries, it waits for its log sync before it reads its sockets again. Responses to
-        // its relayed requests would be delayed by that wait if they arrived just after the entries. The leader
-        // therefore leaves this flush to step 2, which sends both together. It does not if applying entries used up
-        // the last turn, because step 2 may then take long again, and would delay the heartbeats.
+        // After a follower receives entries, it waits for its log sync before it reads its sockets
+        // again. Responses to its relayed requests would be delayed by that wait if they arrived
+        // just after the entries. The leader therefore leaves this flush to step 2, which sends
+        // both together. It does not if applying entries used up the last turn, because step 2 may
+        // then take long again, and would delay the heartbeats.
         let may_respond = self.relay.owes_responses() && self.raft.log().peek_to_apply().is_some();
         if !may_respond || self.is_scan_due {
             transport.flush();
         }
     }
 
-    /// Step 2: applies the committed entries and responds. They are durable on a majority, so they need not wait
-    /// for this turn's sync. If no client is waiting, the sync goes first, because the leader may be waiting for it.
+    /// Step 2: applies the committed entries and responds. They are durable on a majority, so they
+    /// need not wait for this turn's sync. If no client is waiting, the sync goes first, because
+    /// the leader may be waiting for it.
     fn apply_already_committed(
         &mut self,
         turn: &mut Turn,
         clock: impl FnMut() -> Instant,
         transport: &mut impl Transport,
     ) {
-        let has_clients =
-            self.requests.has_reads_or_writes() || self.leases.has_waiters() || !self.watches.is_empty();
+        let has_clients = self.requests.has_reads_or_writes()
+            || self.leases.has_waiters()
+            || !self.watches.is_empty();
         if std::mem::take(&mut self.is_scan_due) && self.has_state() {
             turn.work_bytes += self.respond_to_scan(turn.now);
         }
@@ -100,9 +113,14 @@ impl<D: Disk> Replica<D> {
         self.send_to_clients(clock, transport);
     }
 
-    /// Step 3: stores any new term, vote and entries, with one write and one sync. On a slow disk, the write is still
-    /// in flight when this step ends, and the following turns skip this step until it has completed.
-    fn write_and_sync_log(&mut self, turn: &Turn, clock: impl FnOnce() -> Instant) -> Result<(), WriteError> {
+    /// Step 3: stores any new term, vote and entries, with one write and one sync. On a slow disk,
+    /// the write is still in flight when this step ends, and the following turns skip this step
+    /// until it has completed.
+    fn write_and_sync_log(
+        &mut self,
+        turn: &Turn,
+        clock: impl FnOnce() -> Instant,
+    ) -> Result<(), WriteError> {
         let Some(Ready { hard_state, ref entries, mark, .. }) = turn.ready else { return Ok(()) };
         let is_empty = hard_state.is_none() && entries.is_empty();
         self.batch = Some(BatchInFlight { mark, began: (!is_empty).then(clock) });
@@ -118,8 +136,8 @@ impl<D: Disk> Replica<D> {
         Ok(())
     }
 
-    /// Step 4: once the write has completed, sends the messages that a crash must not make false, which also include
-    /// vote requests. Raft releases them only when it is notified of the sync.
+    /// Step 4: once the write has completed, sends the messages that a crash must not make false,
+    /// which also include vote requests. Raft releases them only when it is notified of the sync.
     fn send_votes_and_acknowledgements(
         &mut self,
         turn: &mut Turn,
@@ -138,7 +156,8 @@ impl<D: Disk> Replica<D> {
         transport.flush();
     }
 
-    /// Step 5: applies the entries that the sync has committed or that step 2 has left, and responds.
+    /// Step 5: applies the entries that the sync has committed or that step 2 has left, and
+    /// responds.
     fn apply_newly_committed(
         &mut self,
         turn: &mut Turn,
@@ -147,7 +166,8 @@ impl<D: Disk> Replica<D> {
     ) {
         self.check_leader_change(turn.now);
         if turn.work_bytes < LONG_TURN_BYTES {
-            let most = MAX_APPLY_ENTRIES.max(2 * turn.ready.as_ref().map_or(0, |ready| ready.entries.len()));
+            let most = MAX_APPLY_ENTRIES
+                .max(2 * turn.ready.as_ref().map_or(0, |ready| ready.entries.len()));
             self.apply_committed(turn.now, most, &mut turn.work_bytes);
         }
         self.send_to_clients(&mut clock, transport);
@@ -181,7 +201,13 @@ impl<D: Disk> Replica<D> {
     fn manage_space(&mut self, now: Instant) {
         if self.snapshots.has_state() {
             let offered_bytes = self.snapshots.offered_bytes(now);
-            if self.space.measure(now, offered_bytes, &mut self.raft, &mut self.storage, &self.state) {
+            if self.space.measure(
+                now,
+                offered_bytes,
+                &mut self.raft,
+                &mut self.storage,
+                &self.state,
+            ) {
                 self.snapshots.on_space_changed();
             }
         }
@@ -189,8 +215,8 @@ impl<D: Disk> Replica<D> {
         self.space.prepare_segment(now, &self.raft, &mut self.storage);
     }
 
-    /// Sends join requests to the leader, and this node's status to the members. The status includes the free space,
-    /// so this step comes after the measurement.
+    /// Sends join requests to the leader, and this node's status to the members. The status
+    /// includes the free space, so this step comes after the measurement.
     fn report_to_peers(&mut self, now: Instant, transport: &mut impl Transport) {
         self.membership.note_acknowledged(&self.raft);
         self.membership.reconfiguration.forward_join_requests(&self.raft, transport);
@@ -198,8 +224,8 @@ impl<D: Disk> Replica<D> {
         self.membership.send_status(now, &self.space, is_lagging, &self.raft, transport);
     }
 
-    /// Drops the entries that a snapshot covers, reads back those that Raft needs again, and frees old history.
-    /// Then records in the log any sync that the background work has done.
+    /// Drops the entries that a snapshot covers, reads back those that Raft needs again, and frees
+    /// old history. Then records in the log any sync that the background work has done.
     fn maintain_log_and_memory(&mut self, now: Instant) -> Result<(), WriteError> {
         if self.has_state() {
             self.snapshots.compact_log(now, &mut self.raft, &mut self.storage, &self.space);
@@ -212,8 +238,8 @@ impl<D: Disk> Replica<D> {
         self.storage.mark_synced()
     }
 
-    /// Logs the turn's events, and decides when the next turn is due and whether it accepts requests. This step comes
-    /// last, because the others can move a deadline or append an entry.
+    /// Logs the turn's events, and decides when the next turn is due and whether it accepts
+    /// requests. This step comes last, because the others can move a deadline or append an entry.
     fn end_turn(&mut self, now: Instant) {
         self.event_log.record(now, &mut self.raft, &self.membership, &mut self.counters);
         for event in &self.event_log.events {

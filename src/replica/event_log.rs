@@ -1,4 +1,5 @@
-//! Logs one line for each change of Raft role or of a member. Scripts and tests depend on the wording of these lines.
+//! Logs one line for each change of Raft role or of a member. Scripts and tests depend on the
+//! wording of these lines.
 
 use kvstore_core::raft::{Cause, Raft, RaftEvent, StepDown, Timeline};
 use kvstore_core::time::{Duration, Instant};
@@ -24,7 +25,12 @@ pub(super) struct EventLog {
 
 impl EventLog {
     pub(super) fn new(now: Instant, raft: &Raft) -> Self {
-        Self { started: now, no_warning_before: now, events: Vec::new(), members: ChangeLog::new(raft.log()) }
+        Self {
+            started: now,
+            no_warning_before: now,
+            events: Vec::new(),
+            members: ChangeLog::new(raft.log()),
+        }
     }
 
     /// Takes this turn's events from Raft, logs them, and updates `counters`.
@@ -44,7 +50,9 @@ impl EventLog {
                     let cause = cause.as_str();
                     *counters.elections.entry(cause).or_default() += 1;
                     let port = membership.members.port(id, raft);
-                    log::info!("election started id={id} port={port} term={term} cause=\"{cause}\"");
+                    log::info!(
+                        "election started id={id} port={port} term={term} cause=\"{cause}\""
+                    );
                 }
                 RaftEvent::Won { .. } => {}
                 RaftEvent::Elected { term, timeline, committed } => {
@@ -67,25 +75,32 @@ impl EventLog {
                     let cause = match cause {
                         StepDown::HigherTerm => "higher term".to_owned(),
                         StepDown::Transfer(to) => format!("transfer to node {to}"),
-                        StepDown::NoQuorum { missing, .. } => format!("no quorum without node {missing}"),
+                        StepDown::NoQuorum { missing, .. } => {
+                            format!("no quorum without node {missing}")
+                        }
                         StepDown::HungDisk(_) => "hung disk".to_owned(),
                     };
                     let port = membership.members.port(id, raft);
                     log::info!(
-                        "stepping down id={id} port={port} term={from} new_term={to} cause=\"{cause}\""
+                        "stepping down id={id} port={port} term={from} new_term={to} \
+                         cause=\"{cause}\""
                     );
                 }
-                // Rate-limit the log line, because a faulty peer may violate the protocol in every message.
+                // Rate-limit the log line, because a faulty peer may violate the protocol in every
+                // message.
                 RaftEvent::ProtocolViolation { .. } if now < self.no_warning_before => {}
                 RaftEvent::ProtocolViolation { from, what } => {
                     self.no_warning_before = now + WARNING_PERIOD;
-                    log::error!("dropped a message from node {from} that violates the protocol: {what}");
+                    log::error!(
+                        "dropped a message from node {from} that violates the protocol: {what}"
+                    );
                 }
             }
         }
     }
 
-    /// Logs the `elected leader` line, with the duration of each failover phase as this node measured it.
+    /// Logs the `elected leader` line, with the duration of each failover phase as this node
+    /// measured it.
     fn announce_elected(
         &self,
         id: Member,

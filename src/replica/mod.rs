@@ -1,14 +1,14 @@
 //! One cluster node without its sockets: connects Raft, the state machine and the durable log.
 //!
-//! The inputs are the `on_…` methods, [`Replica::bootstrap`], [`Replica::begin_leadership_transfer`] and
-//! [`Replica::tick`]. All effects happen in [`Replica::process_ready`], which runs once per turn (one
-//! iteration of the event loop) and alone defines their order. The server and the simulator both run this
-//! code.
+//! The inputs are the `on_…` methods, [`Replica::bootstrap`],
+//! [`Replica::begin_leadership_transfer`] and [`Replica::tick`]. All effects happen in
+//! [`Replica::process_ready`], which runs once per turn (one iteration of the event loop) and alone
+//! defines their order. The server and the simulator both run this code.
 //!
 //! # Layout
 //!
-//! Each folder owns a part of the state and borrows whatever else it needs. A folder imports only from
-//! folders below it in this table, and none of them depends on [`Replica`].
+//! Each folder owns a part of the state and borrows whatever else it needs. A folder imports only
+//! from folders below it in this table, and none of them depends on [`Replica`].
 //!
 //! | folder | owns |
 //! |---|---|
@@ -29,9 +29,10 @@
 //! | `time/` | timers, the cluster clock and session expiry |
 //! | `transport/` | the [`Transport`] trait and the queue of responses |
 //!
-//! [`Replica`] connects them: this file has its inputs, `effects.rs` the order of its effects, `dispatch.rs`
-//! routes client requests, `authorization.rs` checks their users, `viewers.rs` those of the live view,
-//! `quarantine.rs` handles a wrong state, and `queries.rs` has its read-only views.
+//! [`Replica`] connects them: this file has its inputs, `effects.rs` the order of its effects,
+//! `dispatch.rs` routes client requests, `authorization.rs` checks their users, `viewers.rs` those
+//! of the live view, `quarantine.rs` handles a wrong state, and `queries.rs` has its read-only
+//! views.
 
 mod authorization;
 mod budget;
@@ -106,7 +107,8 @@ use kvstore_store::{Applied, SessionLimits, StateMachine};
 pub struct ReplicaOptions {
     /// The `HOST:PORT` at which the other members reach this node.
     pub address: String,
-    /// Raft's timeouts and limits. Its `member` field is ignored: the identity comes from the data directory.
+    /// Raft's timeouts and limits. Its `member` field is ignored: the identity comes from the data
+    /// directory.
     pub raft: raft::Config,
     /// The session limits. They must be equal on all nodes, or the nodes' states would diverge.
     pub sessions: SessionLimits,
@@ -120,12 +122,14 @@ pub struct ReplicaOptions {
     pub max_watches: usize,
     /// The memory that this node may use, in bytes.
     pub memory_bytes: u64,
-    /// The most live data that this node can store, in bytes. The smallest voter's value is the cluster's quota.
+    /// The most live data that this node can store, in bytes. The smallest voter's value is the
+    /// cluster's quota.
     pub max_data_bytes: u64,
-    /// Whether writes are synced to disk (`false` with `--unsafe-no-fsync`). The replica only reports this in
-    /// `status`.
+    /// Whether writes are synced to disk (`false` with `--unsafe-no-fsync`). The replica only
+    /// reports this in `status`.
     pub fsync: bool,
-    /// Gives the members' names and client addresses, or is `None` if clients use the same addresses as the members.
+    /// Gives the members' names and client addresses, or is `None` if clients use the same
+    /// addresses as the members.
     pub contact_of: Option<ContactOf>,
     /// When to take snapshots, and how much of the log to keep after one.
     pub snapshots: SnapshotOptions,
@@ -136,12 +140,13 @@ pub struct ReplicaOptions {
 /// One cluster node without its sockets.
 ///
 /// Invariants:
-/// - The state machine's index equals the log's applied index. An entry that takes several turns to apply
-///   counts in neither until it is complete, and reads and snapshots wait for it.
-/// - While a snapshot is being loaded, the state machine is empty except for its index, revision, time and users. Nothing is
-///   then applied to it or read from it ([`Replica::has_state`]), and neither while it is quarantined.
-/// - Every response is queued in `responses`, and is sent only after the state that it reports is durable on
-///   a majority.
+/// - The state machine's index equals the log's applied index. An entry that takes several turns to
+///   apply counts in neither until it is complete, and reads and snapshots wait for it.
+/// - While a snapshot is being loaded, the state machine is empty except for its index, revision,
+///   time and users. Nothing is then applied to it or read from it ([`Replica::has_state`]), and
+///   neither while it is quarantined.
+/// - Every response is queued in `responses`, and is sent only after the state that it reports is
+///   durable on a majority.
 pub struct Replica<D: Disk> {
     raft: Raft,
     state: StateMachine,
@@ -173,32 +178,36 @@ pub struct Replica<D: Disk> {
     viewer_logins: Vec<ViewerLogin>,
     user_upkeep: UserUpkeep,
 
-    /// Whether applying entries used up the last turn. A waiting scan then runs first in this turn, so that
-    /// expensive writes cannot starve scans.
+    /// Whether applying entries used up the last turn. A waiting scan then runs first in this turn,
+    /// so that expensive writes cannot starve scans.
     is_scan_due: bool,
 
     counters: Counters,
     event_log: EventLog,
 }
 
-/// The maximum number of entries that one call to `apply_committed` applies, which keeps each turn of the
-/// event loop short. After a disk write, the limit rises to twice the number of entries written if that is
-/// higher, so that a node that is catching up applies entries as fast as it stores them.
+/// The maximum number of entries that one call to `apply_committed` applies, which keeps each turn
+/// of the event loop short. After a disk write, the limit rises to twice the number of entries
+/// written if that is higher, so that a node that is catching up applies entries as fast as it
+/// stores them.
 const MAX_APPLY_ENTRIES: usize = 1024;
-/// One call to `apply_committed` stops after the state machine has processed this many bytes, which takes a
-/// few milliseconds.
+/// One call to `apply_committed` stops after the state machine has processed this many bytes, which
+/// takes a few milliseconds.
 const MAX_APPLY_BYTES: u64 = 16 << 20;
-/// The work that one call to `apply_committed` does on an entry that takes several turns: about 4,000 keys.
+/// The work that one call to `apply_committed` does on an entry that takes several turns: about
+/// 4,000 keys.
 const MAX_RESUME_BYTES: u64 = 4 << 20;
-/// After this much work on entries and reads together, a turn starts no further entry or scan, so heartbeats
-/// go out first. A request cannot be interrupted, so the last one may add up to `kv::MAX_EXAMINED` keys.
+/// After this much work on entries and reads together, a turn starts no further entry or scan, so
+/// heartbeats go out first. A request cannot be interrupted, so the last one may add up to
+/// `kv::MAX_EXAMINED` keys.
 const LONG_TURN_BYTES: u64 = 2 * MAX_APPLY_BYTES;
 
 // Methods that feed events into the replica.
 impl<D: Disk> Replica<D> {
     /// Creates a replica from the state that storage has recovered.
     ///
-    /// Loading the snapshot can take seconds, so `clock` is read afterwards and timers start from that time.
+    /// Loading the snapshot can take seconds, so `clock` is read afterwards and timers start from
+    /// that time.
     ///
     /// # Errors
     /// If the snapshot or a command in the log has an unsupported format.
@@ -211,7 +220,8 @@ impl<D: Disk> Replica<D> {
         Self::with_state(options, storage, recovered, None, clock)
     }
 
-    /// Does the same as [`Replica::new`], but takes the snapshot's `state` if the caller has it in memory.
+    /// Does the same as [`Replica::new`], but takes the snapshot's `state` if the caller has it in
+    /// memory.
     pub(crate) fn with_state(
         options: ReplicaOptions,
         storage: Storage<D>,
@@ -221,8 +231,12 @@ impl<D: Disk> Replica<D> {
     ) -> Result<Self, StateError> {
         let this_node = Member { id: recovered.node, incarnation: recovered.incarnation };
         let config = raft::Config { member: this_node, ..options.raft };
-        let snapshots =
-            Snapshots::new(options.snapshots, options.sessions, options.memory_bytes, storage.snapshot_id());
+        let snapshots = Snapshots::new(
+            options.snapshots,
+            options.sessions,
+            options.memory_bytes,
+            storage.snapshot_id(),
+        );
         let (state, snapshot) = match state {
             Some(state) => (state, recovered.snapshot.take().map(|found| found.snapshot)),
             None => recovered::state_and_snapshot(recovered.snapshot.take(), options.sessions)?,
@@ -231,8 +245,12 @@ impl<D: Disk> Replica<D> {
         let now = clock();
         let membership = Membership::new(now, this_node, &options, &recovered);
         let budget = Budget::for_memory(options.memory_bytes);
-        let space =
-            Space::new(options.fsync, storage.segment_bytes(), options.memory_bytes, options.max_data_bytes);
+        let space = Space::new(
+            options.fsync,
+            storage.segment_bytes(),
+            options.memory_bytes,
+            options.max_data_bytes,
+        );
         let Recovered { hard_state, entries, .. } = recovered;
         let raft = Raft::recover(config, hard_state, snapshot, storage.term_starts(), entries, now);
         Ok(Self {
@@ -268,7 +286,8 @@ impl<D: Disk> Replica<D> {
         })
     }
 
-    /// Bootstraps a new cluster: stores `configuration` as the first entry, and lets the other members join.
+    /// Bootstraps a new cluster: stores `configuration` as the first entry, and lets the other
+    /// members join.
     ///
     /// # Panics
     /// If this node's log is not empty.
@@ -286,7 +305,9 @@ impl<D: Disk> Replica<D> {
             PeerMessage::JoinRequest(join_request) if self.raft.is_leader() => {
                 self.on_join_request(now, join_request)
             }
-            PeerMessage::Users(command) if self.is_member(from) => self.propose_user_command(now, command),
+            PeerMessage::Users(command) if self.is_member(from) => {
+                self.propose_user_command(now, command)
+            }
             PeerMessage::JoinRequest(_) | PeerMessage::Users(_) | PeerMessage::Introduction(_) => {}
             PeerMessage::RelayRequest(request) => self.on_relay_request(now, from, *request),
             PeerMessage::RelayResponse(response) => {
@@ -302,7 +323,8 @@ impl<D: Disk> Replica<D> {
                 let state = self.has_state().then_some(&self.state);
                 self.integrity.on_report(from, &report, state, &mut self.raft)
             }
-            // The log must not overtake the snapshot that is being loaded. The leader sends the entries again.
+            // The log must not overtake the snapshot that is being loaded. The leader sends the
+            // entries again.
             PeerMessage::Raft(Message::AppendEntries(_)) if !self.snapshots.has_state() => {}
             PeerMessage::Raft(message) => {
                 if let Message::AppendEntries(append) = &message {
@@ -313,14 +335,15 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Notifies Raft that data from a member, or with `None` from a peer that may be the leader, has arrived but is not
-    /// read yet. This delays an election, because the data may contain a heartbeat or a response to one.
+    /// Notifies Raft that data from a member, or with `None` from a peer that may be the leader,
+    /// has arrived but is not read yet. This delays an election, because the data may contain a
+    /// heartbeat or a response to one.
     pub fn on_unread(&mut self, now: Instant, from: Option<Member>) {
         self.raft.on_unread(now, from);
     }
 
-    /// Reports that this process was paused or blocked from `began` until `now`. Call it before passing in the messages
-    /// that arrived meanwhile.
+    /// Reports that this process was paused or blocked from `began` until `now`. Call it before
+    /// passing in the messages that arrived meanwhile.
     pub fn on_stalled(&mut self, began: Instant, now: Instant) {
         self.raft.on_stalled(began, now);
         self.slowness.on_stalled(now, self.raft.member(), now.since(began));
@@ -331,26 +354,28 @@ impl<D: Disk> Replica<D> {
         self.requests.on_client_hello(client, account);
     }
 
-    /// Charges the watches and reads of a connection without a certificate to its `machine` while they have no user.
+    /// Charges the watches and reads of a connection without a certificate to its `machine` while
+    /// they have no user.
     pub fn charge_to_machine(&mut self, client: ClientConnection, machine: Account) {
         self.requests.machines.insert(client, machine);
     }
 
-    /// Records that a client can reach no other member, so that its requests for the leader are relayed.
+    /// Records that a client can reach no other member, so that its requests for the leader are
+    /// relayed.
     pub fn confine(&mut self, client: ClientConnection) {
         self.relay.confined.insert(client);
     }
 
-    /// Handles a client request. The response is sent by `process_ready`, in this turn of the event loop or a
-    /// later one.
+    /// Handles a client request. The response is sent by `process_ready`, in this turn of the event
+    /// loop or a later one.
     pub fn on_request(&mut self, now: Instant, client: ClientConnection, request: Request) {
         let mut pending = self.requests.accept(now, client, request);
         self.identify(&mut pending);
         self.serve(now, pending);
     }
 
-    /// Drops a closed connection's reads, watches and requests that were waiting for a leader. Its writes
-    /// that are already in the log are still applied.
+    /// Drops a closed connection's reads, watches and requests that were waiting for a leader. Its
+    /// writes that are already in the log are still applied.
     pub fn on_client_gone(&mut self, client: ClientConnection) {
         self.requests.on_client_gone(client, &mut self.timers);
         self.pacer.on_client_gone(client);
@@ -362,7 +387,8 @@ impl<D: Disk> Replica<D> {
         self.watches.on_client_gone(client);
     }
 
-    /// Resumes the watches of a connection for which [`Transport::may_stream`] has returned `false`.
+    /// Resumes the watches of a connection for which [`Transport::may_stream`] has returned
+    /// `false`.
     pub fn on_client_drained(&mut self, client: ClientConnection) {
         self.watches.on_client_drained(client);
     }
@@ -389,8 +415,8 @@ impl<D: Disk> Replica<D> {
         self.leadership_transfer.resign_again(now, &mut self.raft, &self.membership);
     }
 
-    /// Handles the loss of the connection to `peer`. The peer is not considered dead yet; the next connection
-    /// attempt decides that.
+    /// Handles the loss of the connection to `peer`. The peer is not considered dead yet; the next
+    /// connection attempt decides that.
     pub fn on_link_down(&mut self, now: Instant, peer: Member) {
         self.membership.members.on_link_down(peer);
         self.membership.announcements.on_link_down(peer);
@@ -399,20 +425,20 @@ impl<D: Disk> Replica<D> {
         self.reject_relayed(|leader| leader == peer);
     }
 
-    /// Handles evidence that a disconnected peer's process is dead: reconnecting was refused, or reached a
-    /// process with a higher boot number.
+    /// Handles evidence that a disconnected peer's process is dead: reconnecting was refused, or
+    /// reached a process with a higher boot number.
     pub fn on_peer_dead(&mut self, now: Instant, peer: Member) {
         self.raft.on_peer_dead(now, peer);
     }
 
-    /// Queues a join request from a node that a `member` command has invited. The request is handled, or
-    /// forwarded to the leader, in this turn of the event loop.
+    /// Queues a join request from a node that a `member` command has invited. The request is
+    /// handled, or forwarded to the leader, in this turn of the event loop.
     pub fn on_join_request(&mut self, now: Instant, join_request: JoinRequest) {
         self.membership.reconfiguration.on_join_request(now, join_request);
     }
 
-    /// Sets the keys that members have proven and that the configuration lacks. As the leader, this node records them,
-    /// together with the random `secret` if the configuration has none.
+    /// Sets the keys that members have proven and that the configuration lacks. As the leader, this
+    /// node records them, together with the random `secret` if the configuration has none.
     pub fn set_unrecorded_keys(
         &mut self,
         now: Instant,
@@ -424,9 +450,9 @@ impl<D: Disk> Replica<D> {
 
     /// Handles a notification that the configuration at `index` does not contain this node.
     ///
-    /// Returns `Some(index)` if the removal is permanent: the process must exit, and the data directory
-    /// cannot be used again. Returns `None` if the notification is outdated, or if this node has stored
-    /// nothing yet and so may join again.
+    /// Returns `Some(index)` if the removal is permanent: the process must exit, and the data
+    /// directory cannot be used again. Returns `None` if the notification is outdated, or if this
+    /// node has stored nothing yet and so may join again.
     ///
     /// # Errors
     /// If writing the removal to disk fails.
@@ -444,8 +470,8 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Starts a graceful shutdown. A leader transfers leadership first, so that clients do not have to wait
-    /// for an election.
+    /// Starts a graceful shutdown. A leader transfers leadership first, so that clients do not have
+    /// to wait for an election.
     pub fn begin_leadership_transfer(&mut self, now: Instant) {
         self.leadership_transfer.begin_shutdown(now, &mut self.raft, &self.membership);
     }
@@ -456,7 +482,8 @@ impl<D: Disk> Replica<D> {
             match timer {
                 ReplicaTimer::Raft => self.raft.tick(now),
                 ReplicaTimer::Parked { slot } => self.on_parking_timeout(now, slot, key),
-                // Tokens must not expire while a full disk prevents both their renewal and a new login.
+                // Tokens must not expire while a full disk prevents both their renewal and a new
+                // login.
                 ReplicaTimer::Expiry
                     if self.state.users().is_enabled()
                         && self.space.check_renewal(&self.raft, &self.state).is_err() =>
@@ -467,8 +494,11 @@ impl<D: Disk> Replica<D> {
                     self.session_expiry.propose(now, &self.clock, &mut self.raft, &self.state)
                 }
                 ReplicaTimer::Watches if !self.has_state() => {}
-                ReplicaTimer::Watches => self.watches.tick(now, self.state.changes(), &mut self.raft),
-                // These timers only wake the event loop. `process_ready` checks for their work in every turn.
+                ReplicaTimer::Watches => {
+                    self.watches.tick(now, self.state.changes(), &mut self.raft)
+                }
+                // These timers only wake the event loop. `process_ready` checks for their work in
+                // every turn.
                 ReplicaTimer::Leases
                 | ReplicaTimer::Pacing
                 | ReplicaTimer::Passwords
@@ -481,13 +511,14 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Records that the process uses `bytes` of memory that the system cannot reclaim. Call it several times per second.
+    /// Records that the process uses `bytes` of memory that the system cannot reclaim. Call it
+    /// several times per second.
     pub fn on_memory_measured(&mut self, bytes: u64) {
         self.space.on_memory_measured(bytes);
     }
 
-    /// Records when this turn of the event loop ended, so that the replica can measure how long snapshot work
-    /// delayed the turn.
+    /// Records when this turn of the event loop ended, so that the replica can measure how long
+    /// snapshot work delayed the turn.
     pub fn on_turn_end(&mut self, now: Instant) {
         self.snapshots.end_turn(now);
     }
@@ -495,16 +526,22 @@ impl<D: Disk> Replica<D> {
 
 // Methods that the steps of `process_ready` call, to apply entries and to respond.
 impl<D: Disk> Replica<D> {
-    /// Returns the members' high-water marks (furthest known progress) that have risen since the last call.
-    /// The server uses them to reject a peer that reconnects with outdated data.
+    /// Returns the members' high-water marks (furthest known progress) that have risen since the
+    /// last call. The server uses them to reject a peer that reconnects with outdated data.
     pub fn take_high_water_marks(&mut self) -> Vec<(Member, HighWaterMark)> {
         self.membership.members.take_unpublished()
     }
 
-    /// Sends the queued responses, and then events. In this order, `WatchCreated` precedes a watch's events,
-    /// and the response to a write does not wait for the watches that the write wakes.
+    /// Sends the queued responses, and then events. In this order, `WatchCreated` precedes a
+    /// watch's events, and the response to a write does not wait for the watches that the write
+    /// wakes.
     fn send_to_clients(&mut self, clock: impl FnOnce() -> Instant, transport: &mut impl Transport) {
-        self.slow_calls.report(&mut self.responses.finished, self.raft.log().applied(), clock, transport);
+        self.slow_calls.report(
+            &mut self.responses.finished,
+            self.raft.log().applied(),
+            clock,
+            transport,
+        );
         self.send_responses(transport);
         // The watches of a quarantined node have all ended, but some may still have to be notified.
         if self.snapshots.has_state() {
@@ -523,8 +560,10 @@ impl<D: Disk> Replica<D> {
             is_low_on_memory: self.space.capacity().is_low_on_memory,
         };
         self.retention.end_turn(now, circumstances, &mut self.state, &mut self.storage);
-        // A scan of the memory does not count. Its clone is brief, and so frequent that it would starve the copying.
-        let is_cloned = self.snapshots.being_written().is_some() || !self.snapshots.downloads.is_empty();
+        // A scan of the memory does not count. Its clone is brief, and so frequent that it would
+        // starve the copying.
+        let is_cloned =
+            self.snapshots.being_written().is_some() || !self.snapshots.downloads.is_empty();
         self.defragmentation.step(now, is_cloned, &mut self.state);
     }
 
@@ -534,8 +573,9 @@ impl<D: Disk> Replica<D> {
         self.responses.send(transport);
     }
 
-    /// Applies at most `most` committed entries, responds to the clients that wait for them, and serves the
-    /// reads that are now ready. Adds the work that this takes to `turn_bytes`, the work of the turn so far.
+    /// Applies at most `most` committed entries, responds to the clients that wait for them, and
+    /// serves the reads that are now ready. Adds the work that this takes to `turn_bytes`, the work
+    /// of the turn so far.
     fn apply_committed(&mut self, now: Instant, most: usize, turn_bytes: &mut u64) {
         if !self.has_state() {
             return;
@@ -561,7 +601,8 @@ impl<D: Disk> Replica<D> {
         self.counters.on_applied(now, self.raft.log().applied());
         self.take_read_indexes(now);
         *turn_bytes += self.respond_to_reads(now, may_scan);
-        // Reads and snapshots have waited for this entry, so no other large one may begin in this turn.
+        // Reads and snapshots have waited for this entry, so no other large one may begin in this
+        // turn.
         if was_busy && !self.state.is_busy() {
             *turn_bytes += LONG_TURN_BYTES;
         }
@@ -581,9 +622,15 @@ impl<D: Disk> Replica<D> {
             }
             Payload::Configuration(configuration) => {
                 self.state.apply_configuration(index, entry.timestamp, configuration.cluster);
-                self.membership.forget_removed(index, &configuration, &self.raft, &mut self.storage);
+                self.membership.forget_removed(
+                    index,
+                    &configuration,
+                    &self.raft,
+                    &mut self.storage,
+                );
                 for waiter in self.requests.writes.on_applied(index, entry.term) {
-                    let description = self.membership.reconfiguration.take_notice(waiter).unwrap_or_default();
+                    let description =
+                        self.membership.reconfiguration.take_notice(waiter).unwrap_or_default();
                     self.respond(waiter, ResponseBody::MembersChanged(description));
                 }
             }
@@ -591,8 +638,8 @@ impl<D: Disk> Replica<D> {
                 let applied = if self.state.is_busy() {
                     self.state.resume(MAX_RESUME_BYTES).unwrap_or(Applied::InProgress)
                 } else {
-                    let command =
-                        Command::decode(command).expect("commands are validated before they are stored");
+                    let command = Command::decode(command)
+                        .expect("commands are validated before they are stored");
                     self.requests.writes.on_applying(&command);
                     self.state.apply(index, entry.timestamp, command)
                 };
@@ -612,28 +659,33 @@ impl<D: Disk> Replica<D> {
         self.reject_lost(overwritten);
     }
 
-    /// Responds to the clients that wait for a command that was just applied, and records its effects.
+    /// Responds to the clients that wait for a command that was just applied, and records its
+    /// effects.
     fn on_command_applied(&mut self, index: LogIndex, term: Term, applied: Applied) {
         match applied {
             Applied::Expired { .. } => self.session_expiry.on_applied(),
-            Applied::LeaseExpired(lease) => self.counters.leases_expired += u64::from(lease.is_some()),
+            Applied::LeaseExpired(lease) => {
+                self.counters.leases_expired += u64::from(lease.is_some())
+            }
             Applied::Renewed { ttls_ms } => {
                 self.counters.lease_renewals += ttls_ms.iter().flatten().count() as u64;
                 for (waiter, body) in self.leases.on_renewed(index, term, ttls_ms) {
                     self.respond(waiter, body);
                 }
             }
-            _ => self.requests.on_command_applied(self.header(), term, applied, &mut self.responses),
+            _ => {
+                self.requests.on_command_applied(self.header(), term, applied, &mut self.responses)
+            }
         }
     }
 
-    /// Reacts to a change of leader or term, or to the end of a leadership transfer: updates the lookup table
-    /// of in-flight writes, rejects writes whose entries were truncated, and retries the requests that were
-    /// waiting for a leader.
+    /// Reacts to a change of leader or term, or to the end of a leadership transfer: updates the
+    /// lookup table of in-flight writes, rejects writes whose entries were truncated, and retries
+    /// the requests that were waiting for a leader.
     fn check_leader_change(&mut self, now: Instant) {
-        // Reads whose leader was lost are parked (queued to wait for a new leader) by this call. It must come
-        // first: parked requests are retried only when a leader change is noticed below, so reads parked
-        // afterwards would miss that retry.
+        // Reads whose leader was lost are parked (queued to wait for a new leader) by this call. It
+        // must come first: parked requests are retried only when a leader change is noticed below,
+        // so reads parked afterwards would miss that retry.
         self.take_read_indexes(now);
         let is_new = self.requests.observe_leader(&self.raft);
         if !self.raft.is_leader() {
@@ -652,7 +704,8 @@ impl<D: Disk> Replica<D> {
         let expired = self.relay.take_expired(now);
         self.reject_lost(expired);
         let was_transferring = self.leadership_transfer.note_transfer(self.raft.transferring_to());
-        self.leadership_transfer.respond_to_transfers(&self.raft, &mut self.responses.at(self.header()));
+        self.leadership_transfer
+            .respond_to_transfers(&self.raft, &mut self.responses.at(self.header()));
         if was_transferring {
             self.leadership_transfer.resign_again(now, &mut self.raft, &self.membership);
         }
@@ -661,7 +714,10 @@ impl<D: Disk> Replica<D> {
                 self.serve(now, pending);
             }
         }
-        if (is_new || was_transferring) && self.leader().is_some() && self.raft.transferring_to().is_none() {
+        if (is_new || was_transferring)
+            && self.leader().is_some()
+            && self.raft.transferring_to().is_none()
+        {
             self.serve_parked(now);
         }
     }
@@ -672,11 +728,16 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Proposes this turn's lease grants and renewals, and any expiry that is due. Returns the current time.
+    /// Proposes this turn's lease grants and renewals, and any expiry that is due. Returns the
+    /// current time.
     ///
-    /// The clock is read again first. The turn's `now` may be from before a request was sent, and a TTL that
-    /// started then would end early.
-    fn propose_lease_entries(&mut self, mut now: Instant, mut clock: impl FnMut() -> Instant) -> Instant {
+    /// The clock is read again first. The turn's `now` may be from before a request was sent, and a
+    /// TTL that started then would end early.
+    fn propose_lease_entries(
+        &mut self,
+        mut now: Instant,
+        mut clock: impl FnMut() -> Instant,
+    ) -> Instant {
         let has_arrivals = !self.leases.arrived.is_empty();
         if has_arrivals {
             now = now.max(clock());
@@ -693,7 +754,11 @@ impl<D: Disk> Replica<D> {
 
     fn extend_clock(&mut self, now: Instant) {
         if self.raft.is_leader() {
-            self.clock.extend(now, &self.raft, leases::lease_state(&self.raft, &self.state, &self.space));
+            self.clock.extend(
+                now,
+                &self.raft,
+                leases::lease_state(&self.raft, &self.state, &self.space),
+            );
         }
     }
 
@@ -701,8 +766,8 @@ impl<D: Disk> Replica<D> {
         self.snapshots.has_work(now, &self.raft, &self.storage, &self.state, &self.space)
     }
 
-    /// Handles completed background disk work, advances each snapshot transfer, and starts a snapshot if one
-    /// is due.
+    /// Handles completed background disk work, advances each snapshot transfer, and starts a
+    /// snapshot if one is due.
     fn work_on_snapshots(
         &mut self,
         now: Instant,
@@ -720,7 +785,11 @@ impl<D: Disk> Replica<D> {
         if !self.is_writing() {
             self.snapshots.save(self.may_save_unconfirmed(), &mut self.raft, &mut self.storage)?;
         }
-        self.snapshots.downloads.limit_memory(now, &self.state, self.space.capacity().is_low_on_memory);
+        self.snapshots.downloads.limit_memory(
+            now,
+            &self.state,
+            self.space.capacity().is_low_on_memory,
+        );
         let responder = &mut self.responses.at(self.header());
         self.snapshots.step(now, clock, &mut self.raft, &mut self.storage, transport, responder)?;
         if !self.has_unsynced() {
@@ -744,13 +813,21 @@ impl<D: Disk> Replica<D> {
                 self.snapshots.on_written();
             }
             StorageEvent::SnapshotWritten => {
-                if let Some(received) = self.snapshots.take_received(&self.raft, &mut self.storage) {
+                if let Some(received) = self.snapshots.take_received(&self.raft, &mut self.storage)
+                {
                     self.integrity.forget_state(now, &mut self.storage);
-                    self.snapshots.begin_loading(received, &self.raft, &mut self.storage, &mut self.state);
+                    self.snapshots.begin_loading(
+                        received,
+                        &self.raft,
+                        &mut self.storage,
+                        &mut self.state,
+                    );
                 }
             }
             StorageEvent::EntriesRead(entries) => self.raft.on_entries_read(&entries),
-            StorageEvent::NoSpaceForSegment => self.space.on_no_space_for_segment(now, self.raft.member().id),
+            StorageEvent::NoSpaceForSegment => {
+                self.space.on_no_space_for_segment(now, self.raft.member().id)
+            }
             StorageEvent::NoSpaceForSnapshot => {
                 let responder = &mut self.responses.at(self.header());
                 self.snapshots.on_disk_full(now, &self.raft, &mut self.storage, responder);
@@ -760,9 +837,15 @@ impl<D: Disk> Replica<D> {
 
     fn arm_timers(&mut self, now: Instant) {
         let deadlines = [
-            (ReplicaTimer::Raft, Some(self.raft.next_deadline()).filter(|deadline| *deadline < Instant::MAX)),
+            (
+                ReplicaTimer::Raft,
+                Some(self.raft.next_deadline()).filter(|deadline| *deadline < Instant::MAX),
+            ),
             (ReplicaTimer::Expiry, self.session_expiry.deadline(&self.clock, &self.state)),
-            (ReplicaTimer::Leases, self.leases.deadline(&self.clock, &self.raft, &self.state, &self.space)),
+            (
+                ReplicaTimer::Leases,
+                self.leases.deadline(&self.clock, &self.raft, &self.state, &self.space),
+            ),
             (ReplicaTimer::Passwords, self.passwords.deadline()),
             (ReplicaTimer::Users, self.upkeep_deadline()),
             (ReplicaTimer::Pacing, self.pacer.deadline(now)),
@@ -770,7 +853,10 @@ impl<D: Disk> Replica<D> {
             (ReplicaTimer::Announcements, self.membership.status_deadline(&self.space, &self.raft)),
             (ReplicaTimer::Integrity, Some(self.integrity.deadline())),
             (ReplicaTimer::Snapshot, self.snapshots.deadline(now)),
-            (ReplicaTimer::Watches, self.watches.deadline(self.state.changes()).filter(|_| self.has_state())),
+            (
+                ReplicaTimer::Watches,
+                self.watches.deadline(self.state.changes()).filter(|_| self.has_state()),
+            ),
         ];
         for (timer, deadline) in deadlines {
             self.timers.arm(timer, deadline);

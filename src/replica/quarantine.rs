@@ -1,15 +1,18 @@
 //! Takes a wrong state out of service, and has it replaced.
 //!
-//! 1. The node dismisses its clients, stops applying entries, cancels its snapshots and downloads, and gives up
-//!    leadership. Its log and its vote do not depend on the state, so it keeps taking part in Raft.
+//! 1. The node dismisses its clients, stops applying entries, cancels its snapshots and downloads,
+//!    and gives up leadership. Its log and its vote do not depend on the state, so it keeps taking
+//!    part in Raft.
 //! 2. It copies its files for inspection, and reports its applied index to the other members.
-//! 3. The leader takes a snapshot beyond that index. Like any snapshot, it counts only once a majority of the voters
-//!    has confirmed the leader's digest. Without such a majority, nothing is replaced.
-//! 4. The node receives and loads that snapshot as a lagging follower would, but keeps the later entries of its log.
+//! 3. The leader takes a snapshot beyond that index. Like any snapshot, it counts only once a
+//!    majority of the voters has confirmed the leader's digest. Without such a majority, nothing is
+//!    replaced.
+//! 4. The node receives and loads that snapshot as a lagging follower would, but keeps the later
+//!    entries of its log.
 //!
-//! The repair uses neither the node's old snapshot nor a replay, because either may be the cause. Its only durable
-//! step is the log record for the new snapshot. After an earlier crash, the node starts from its old files, and is
-//! quarantined again if they lead to a wrong state.
+//! The repair uses neither the node's old snapshot nor a replay, because either may be the cause.
+//! Its only durable step is the log record for the new snapshot. After an earlier crash, the node
+//! starts from its old files, and is quarantined again if they lead to a wrong state.
 
 use kvstore_core::time::Instant;
 use kvstore_protocol::client::Command;
@@ -22,8 +25,13 @@ impl<D: Disk> Replica<D> {
     /// Checks the local state, advances the repair of any member, and reports to the other members.
     pub(super) fn check_integrity(&mut self, now: Instant, transport: &mut impl Transport) {
         if self.has_state()
-            && let Err(fault) =
-                self.integrity.check(now, &self.state, &self.raft, &mut self.snapshots, &mut self.storage)
+            && let Err(fault) = self.integrity.check(
+                now,
+                &self.state,
+                &self.raft,
+                &mut self.snapshots,
+                &mut self.storage,
+            )
         {
             self.quarantine(now, &fault, transport);
         }
@@ -37,10 +45,13 @@ impl<D: Disk> Replica<D> {
     }
 
     fn quarantine(&mut self, now: Instant, fault: &str, transport: &mut impl Transport) {
-        log::error!("this node is quarantined, because {fault}: it serves no clients until it is repaired");
+        log::error!(
+            "this node is quarantined, because {fault}: it serves no clients until it is repaired"
+        );
         self.counters.quarantines += 1;
         self.raft.set_quarantined(self.raft.member(), Some(self.raft.log().applied()));
-        // A leader without a running clock proposes no expiries or limits, which it would derive from the state.
+        // A leader without a running clock proposes no expiries or limits, which it would derive
+        // from the state.
         self.clock.stop();
         self.dismiss_clients(transport);
         let responder = &mut self.responses.at(self.header());
@@ -51,26 +62,32 @@ impl<D: Disk> Replica<D> {
 
     /// Returns whether this node is quarantined, and a restart would help without doing harm.
     ///
-    /// A restart fixes only damaged memory. If a majority has outvoted the node, the cause may be in its files, and it
-    /// would forget that verdict. An intact leader either repairs the node, or may need its vote to keep serving.
+    /// A restart fixes only damaged memory. If a majority has outvoted the node, the cause may be
+    /// in its files, and it would forget that verdict. An intact leader either repairs the node, or
+    /// may need its vote to keep serving.
     pub(super) fn should_restart_to_repair(&self) -> bool {
         let has_intact_leader =
             self.leader().is_some_and(|leader| !self.raft.quarantined().contains_key(&leader));
-        self.raft.is_quarantined() && self.snapshots.verification.has_found_corruption() && !has_intact_leader
+        self.raft.is_quarantined()
+            && self.snapshots.verification.has_found_corruption()
+            && !has_intact_leader
     }
 
-    /// Appends a harmless entry if a quarantined member has applied the leader's whole log. That member may already
-    /// have a snapshot at the last index, and only a later one can replace it atomically.
+    /// Appends a harmless entry if a quarantined member has applied the leader's whole log. That
+    /// member may already have a snapshot at the last index, and only a later one can replace it
+    /// atomically.
     fn prepare_repairs(&mut self, now: Instant) {
-        if self.raft.quarantined().values().any(|applied| *applied == self.raft.log().last_index()) {
+        if self.raft.quarantined().values().any(|applied| *applied == self.raft.log().last_index())
+        {
             let timestamp = self.clock.read(now, self.state.cluster_time());
             // Only the leader succeeds. If it cannot propose now, the next turn tries again.
             let _ = self.raft.propose(timestamp, Command::ExpireSessions.to_bytes());
         }
     }
 
-    /// Returns whether a snapshot may replace the log although no majority has confirmed it. A node that is short of
-    /// disk space may be unable to reach the next checkpoint before it has done so.
+    /// Returns whether a snapshot may replace the log although no majority has confirmed it. A node
+    /// that is short of disk space may be unable to reach the next checkpoint before it has done
+    /// so.
     pub(super) fn may_save_unconfirmed(&self) -> bool {
         self.space.disk_space.level != SpaceLevel::Enough && !self.integrity.has_alarm(&self.raft)
     }

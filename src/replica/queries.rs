@@ -25,13 +25,14 @@ impl<D: Disk> Replica<D> {
         &self.state
     }
 
-    /// Returns `false` while this node has freed its data in order to load a snapshot. Reads and watches then wait.
-    /// Also returns `false` while its data is quarantined.
+    /// Returns `false` while this node has freed its data in order to load a snapshot. Reads and
+    /// watches then wait. Also returns `false` while its data is quarantined.
     pub fn has_state(&self) -> bool {
         self.snapshots.has_state() && !self.raft.is_quarantined()
     }
 
-    /// Returns whether this node is known to have applied every entry that was committed before it started.
+    /// Returns whether this node is known to have applied every entry that was committed before it
+    /// started.
     pub fn has_caught_up(&self) -> bool {
         matches!(self.catch_up, CatchUp::Confirmed(index) if index <= self.raft.log().applied())
     }
@@ -80,17 +81,19 @@ impl<D: Disk> Replica<D> {
 
     /// Returns whether the server should read requests from its clients.
     ///
-    /// Reading pauses while the uncommitted log is full, since a commit usually frees space quickly. After
-    /// 150 ms without a commit, reading resumes so that clients get a `Busy` response.
+    /// Reading pauses while the uncommitted log is full, since a commit usually frees space
+    /// quickly. After 150 ms without a commit, reading resumes so that clients get a `Busy`
+    /// response.
     pub fn takes_requests(&self, now: Instant) -> bool {
         self.requests.back_pressure.takes_requests(now)
     }
 
     /// Returns whether a process that is shutting down may exit now.
     ///
-    /// A leader waits until it has transferred leadership, even if no follower is connected at the moment,
-    /// and until all waiting clients have a response or a redirect. It waits at most one maximum election
-    /// timeout and five syncs. Requests still pending then get no response, because their outcome is unknown.
+    /// A leader waits until it has transferred leadership, even if no follower is connected at the
+    /// moment, and until all waiting clients have a response or a redirect. It waits at most one
+    /// maximum election timeout and five syncs. Requests still pending then get no response,
+    /// because their outcome is unknown.
     pub fn may_exit(&self, now: Instant) -> bool {
         self.leadership_transfer.may_exit(
             now,
@@ -103,8 +106,8 @@ impl<D: Disk> Replica<D> {
         )
     }
 
-    /// Returns the shutdown deadline, at which `may_exit` becomes true, or `None` if this node is not
-    /// shutting down.
+    /// Returns the shutdown deadline, at which `may_exit` becomes true, or `None` if this node is
+    /// not shutting down.
     pub fn exit_at(&self) -> Option<Instant> {
         self.leadership_transfer.exit_at()
     }
@@ -114,14 +117,15 @@ impl<D: Disk> Replica<D> {
         self.membership.join.join_record()
     }
 
-    /// Returns the configurations whose members this node stays connected to: the last committed one and all
-    /// later ones. The configuration received when joining is included until the log catches up with it.
+    /// Returns the configurations whose members this node stays connected to: the last committed
+    /// one and all later ones. The configuration received when joining is included until the log
+    /// catches up with it.
     pub fn configurations(&self) -> Vec<Configuration> {
         self.membership.join.configurations(&self.raft)
     }
 
-    /// Returns the nodes to which other members report having a connection. Only reports from current members
-    /// and connected peers count.
+    /// Returns the nodes to which other members report having a connection. Only reports from
+    /// current members and connected peers count.
     pub fn vouched(&self) -> BTreeSet<Member> {
         self.membership.members.vouched(&self.raft)
     }
@@ -132,24 +136,26 @@ impl<D: Disk> Replica<D> {
         self.membership.version(&self.raft)
     }
 
-    /// Returns the members whose removal this process has applied, each with the index of that removal.
+    /// Returns the members whose removal this process has applied, each with the index of that
+    /// removal.
     pub fn removed_members(&self) -> &BTreeMap<Member, LogIndex> {
         self.membership.join.removed_members()
     }
 
-    /// Returns the version of the current configuration, which a client must include in a membership change.
+    /// Returns the version of the current configuration, which a client must include in a
+    /// membership change.
     pub fn seen_members(&self) -> SeenMembers {
         seen_members(&self.raft)
     }
 
-    /// Returns this node's high-water mark: its boot number, and the last index that is both committed and on
-    /// its disk.
+    /// Returns this node's high-water mark: its boot number, and the last index that is both
+    /// committed and on its disk.
     pub fn high_water_mark(&self) -> HighWaterMark {
         self.membership.announcements.high_water_mark(&self.raft)
     }
 
-    /// Returns the high-water mark of `member`: the highest boot number and log index that this node knows it
-    /// to have reached.
+    /// Returns the high-water mark of `member`: the highest boot number and log index that this
+    /// node knows it to have reached.
     pub fn seen(&self, member: Member) -> HighWaterMark {
         self.membership.members.seen(member)
     }
@@ -161,8 +167,8 @@ impl<D: Disk> Replica<D> {
 
     /// Returns the hello message that the server sends to a new client.
     pub fn server_hello(&self, now: Instant) -> ServerHello {
-        // Report at least the log's last timestamp. After a restart the state machine's time lags behind, and
-        // a client id created from that time would soon be too old to open a session.
+        // Report at least the log's last timestamp. After a restart the state machine's time lags
+        // behind, and a client id created from that time would soon be too old to open a session.
         let timestamp = self.raft.log().last_timestamp().max(self.state.cluster_time());
         ServerHello {
             cluster: self.configuration().map(|configuration| configuration.cluster),
@@ -173,19 +179,24 @@ impl<D: Disk> Replica<D> {
             term: self.raft.term(),
             leader: self.raft.leader().map(|leader| leader.id),
             members: self.membership.members.all_addresses(&self.raft),
-            cluster_version: self.configuration().map_or(0, |configuration| configuration.cluster_version),
+            cluster_version: self
+                .configuration()
+                .map_or(0, |configuration| configuration.cluster_version),
         }
     }
 
-    /// Returns this node's status. The transport later adds its resource limits, its security settings and,
-    /// if this node is not in a cluster, what the node is waiting for.
+    /// Returns this node's status. The transport later adds its resource limits, its security
+    /// settings and, if this node is not in a cluster, what the node is waiting for.
     pub fn status(&self) -> NodeStatus {
         let log = self.raft.log();
         NodeStatus {
             id: self.raft.member().id,
-            // If this node is not in a cluster, the transport later replaces the empty string with the
-            // reason.
-            cluster: self.join_record().map(|join_record| join_record.cluster).ok_or_else(String::new),
+            // If this node is not in a cluster, the transport later replaces the empty string with
+            // the reason.
+            cluster: self
+                .join_record()
+                .map(|join_record| join_record.cluster)
+                .ok_or_else(String::new),
             role: self.raft.role_name(),
             term: self.raft.term(),
             leader: self.raft.leader().map(|leader| leader.id),
@@ -215,12 +226,14 @@ impl<D: Disk> Replica<D> {
         self.integrity.warnings(&self.raft).chain(self.slowness.warnings(now)).collect()
     }
 
-    /// Returns whether this node knows of a member, possibly itself, that is quarantined or has different data.
+    /// Returns whether this node knows of a member, possibly itself, that is quarantined or has
+    /// different data.
     pub fn has_corruption_alarm(&self) -> bool {
         self.integrity.has_alarm(&self.raft)
     }
 
-    /// Returns why a liveness probe should fail, if this node has a problem that only a restart can end.
+    /// Returns why a liveness probe should fail, if this node has a problem that only a restart can
+    /// end.
     pub fn restart_reason(&self, now: Instant) -> Option<&'static str> {
         if self.raft.write_latency().is_hung(now) {
             return Some("disk hangs");
@@ -232,7 +245,11 @@ impl<D: Disk> Replica<D> {
     fn resources(&self) -> Vec<ResourceUsage> {
         let config = self.raft.config();
         let raft = [
-            ("uncommitted_bytes", self.raft.log().uncommitted_bytes(), config.max_uncommitted_bytes),
+            (
+                "uncommitted_bytes",
+                self.raft.log().uncommitted_bytes(),
+                config.max_uncommitted_bytes,
+            ),
             ("in_flight_bytes", self.raft.in_flight_bytes(), config.window_bytes),
         ];
         let limits = raft

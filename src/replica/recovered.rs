@@ -24,7 +24,10 @@ pub enum StateError {
         cause: SnapshotError,
     },
     /// The command in a log entry cannot be decoded.
-    #[error("cannot read the command in log entry {index} ({cause}): use the kvstore version that wrote it")]
+    #[error(
+        "cannot read the command in log entry {index} ({cause}): use the kvstore version that \
+         wrote it"
+    )]
     Command {
         /// The index of the entry.
         index: LogIndex,
@@ -33,8 +36,8 @@ pub enum StateError {
     },
 }
 
-/// Checks that every command in `entries` can be decoded. A committed command cannot be skipped, so it is
-/// better to fail at startup.
+/// Checks that every command in `entries` can be decoded. A committed command cannot be skipped, so
+/// it is better to fail at startup.
 ///
 /// # Errors
 /// Returns an error for the first command that cannot be decoded.
@@ -48,8 +51,8 @@ pub fn check_commands(entries: &[Entry]) -> Result<(), StateError> {
     Ok(())
 }
 
-/// Returns the state machine and metadata from the recovered snapshot, or an empty state machine if there is
-/// no snapshot.
+/// Returns the state machine and metadata from the recovered snapshot, or an empty state machine if
+/// there is no snapshot.
 pub(super) fn state_and_snapshot(
     recovered: Option<RecoveredSnapshot>,
     limits: SessionLimits,
@@ -61,7 +64,8 @@ pub(super) fn state_and_snapshot(
     Ok((state, Some(snapshot)))
 }
 
-/// Builds a state machine from the slices of a recovered snapshot, using the cluster's session `limits`.
+/// Builds a state machine from the slices of a recovered snapshot, using the cluster's session
+/// `limits`.
 ///
 /// # Errors
 /// If the state has an unsupported format, or its index differs from the snapshot's.
@@ -76,8 +80,8 @@ pub fn state_of(
     state.map_err(|cause| StateError::Snapshot { index: snapshot.index, cause })
 }
 
-/// Applies a stopped node's entire log, including entries not known to be committed. Returns the resulting
-/// state and the metadata for a snapshot of it, or `None` if the node has no data.
+/// Applies a stopped node's entire log, including entries not known to be committed. Returns the
+/// resulting state and the metadata for a snapshot of it, or `None` if the node has no data.
 ///
 /// # Errors
 /// If the snapshot or a command has an unsupported format.
@@ -95,7 +99,8 @@ pub fn whole_state(
             Payload::Configuration(next) => Some(next),
             _ => whole.map(|whole| whole.configuration),
         };
-        whole = configuration.map(|configuration| Snapshot { index, term, timestamp, configuration });
+        whole =
+            configuration.map(|configuration| Snapshot { index, term, timestamp, configuration });
     }
     Ok(whole.map(|whole| (whole, state)))
 }

@@ -2,14 +2,17 @@
 //!
 //! Three kinds of readers may still need them:
 //!
-//! - A **scan** reads all its pages at the revision of the first, and should finish at any write rate.
-//! - The **results** of a large transaction are read in pages too. Every node that applies it holds their revision, so
-//!   the client can read them from any node, also after a failover.
-//! - A **watch** is always a little behind the store, so a compaction to the current revision would end it. A node
-//!   without watches retains recent changes too, because the watches of a node that fails resume here.
+//! - A **scan** reads all its pages at the revision of the first, and should finish at any write
+//!   rate.
+//! - The **results** of a large transaction are read in pages too. Every node that applies it holds
+//!   their revision, so the client can read them from any node, also after a failover.
+//! - A **watch** is always a little behind the store, so a compaction to the current revision would
+//!   end it. A node without watches retains recent changes too, because the watches of a node that
+//!   fails resume here.
 //!
-//! Retention is local, and differs between nodes. It never changes what a page or an event contains. A new read or
-//! watch cannot start in retained changes, so whether it is accepted depends only on replicated state.
+//! Retention is local, and differs between nodes. It never changes what a page or an event
+//! contains. A new read or watch cannot start in retained changes, so whether it is accepted
+//! depends only on replicated state.
 
 use std::collections::VecDeque;
 
@@ -40,7 +43,8 @@ const MAX_FREED_BYTES: u64 = 2 << 20;
 struct Holds(VecDeque<(Revision, Instant)>);
 
 impl Holds {
-    /// Holds the changes from `revision` onwards until about `until`, which must not be before that of earlier calls.
+    /// Holds the changes from `revision` onwards until about `until`, which must not be before that
+    /// of earlier calls.
     fn add(&mut self, revision: Revision, until: Instant) {
         while self.0.pop_back_if(|(later, _)| *later >= revision).is_some() {}
         if self.0.back().is_none_or(|(_, last)| *last + RESOLUTION <= until) {
@@ -67,7 +71,8 @@ pub(super) struct Circumstances {
 #[derive(Default)]
 pub(super) struct Retention {
     pages: Holds,
-    /// The changes that watches have read since they were compacted. Such a watch may be reopened to read them again.
+    /// The changes that watches have read since they were compacted. Such a watch may be reopened
+    /// to read them again.
     reads: Holds,
     /// The changes that were compacted recently.
     compactions: Holds,
@@ -108,14 +113,23 @@ impl Retention {
         if let (false, Some(&(revision, _))) = (has_leader, self.compactions.0.front()) {
             self.compactions.add(revision, now + WATCH_TIMEOUT);
         }
-        // The oldest revision has lost its changes if it is large. Watches may still be moving here to read them.
-        let useful =
-            watched.unwrap_or(self.watchable).min(history.oldest()).min(history.oldest_within(RESUME_BYTES));
-        let held = [paged, self.reads.oldest(now), self.compactions.oldest(now).map(|held| held.max(useful))];
-        let max_bytes = max_bytes(state).min(if is_low_on_memory { LOW_MEMORY_BYTES } else { u64::MAX });
+        // The oldest revision has lost its changes if it is large. Watches may still be moving here
+        // to read them.
+        let useful = watched
+            .unwrap_or(self.watchable)
+            .min(history.oldest())
+            .min(history.oldest_within(RESUME_BYTES));
+        let held = [
+            paged,
+            self.reads.oldest(now),
+            self.compactions.oldest(now).map(|held| held.max(useful)),
+        ];
+        let max_bytes =
+            max_bytes(state).min(if is_low_on_memory { LOW_MEMORY_BYTES } else { u64::MAX });
         let affordable = history.oldest_within(history.bytes().saturating_add(max_bytes));
-        let released =
-            state.release_history(held.into_iter().flatten().min().unwrap_or(self.watchable).max(affordable));
+        let released = state.release_history(
+            held.into_iter().flatten().min().unwrap_or(self.watchable).max(affordable),
+        );
         if retained_bytes - state.changes().retained_bytes() > MAX_FREED_BYTES {
             storage.drop_in_background(released);
         }

@@ -4,9 +4,10 @@
 //! arrived --queue--> proposed --sync--> durable here --replication--> committed --apply--> responded
 //! ```
 //!
-//! The four parts add up to the whole call. Followers store an entry while the leader syncs it, so `replication` is
-//! only the wait that remains afterwards. If they commit the entry first, the local disk was the slower one, and
-//! the whole wait is `sync`. The wait for a read index, or for the response to a relayed request, is `replication`.
+//! The four parts add up to the whole call. Followers store an entry while the leader syncs it, so
+//! `replication` is only the wait that remains afterwards. If they commit the entry first, the
+//! local disk was the slower one, and the whole wait is `sync`. The wait for a read index, or for
+//! the response to a relayed request, is `replication`.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -18,7 +19,8 @@ use kvstore_process::slow_log::SlowLog;
 
 use super::transport::{ClientConnection, FinishedCall, Progress, Trace, Transport};
 
-/// The log of slow calls. It times batches of entries instead of calls, so that a fast call costs no clock reading.
+/// The log of slow calls. It times batches of entries instead of calls, so that a fast call costs
+/// no clock reading.
 pub(super) struct SlowCalls {
     log: SlowLog,
     durable: Timeline,
@@ -27,8 +29,8 @@ pub(super) struct SlowCalls {
 
 /// The times at which an index of the log rose.
 ///
-/// Invariant: the indexes ascend strictly. Each turn removes the applied ones, so there is at most one for each
-/// entry that is not applied yet.
+/// Invariant: the indexes ascend strictly. Each turn removes the applied ones, so there is at most
+/// one for each entry that is not applied yet.
 #[derive(Default)]
 struct Timeline(VecDeque<(LogIndex, Instant)>);
 
@@ -49,7 +51,11 @@ impl Timeline {
 
 impl SlowCalls {
     pub(super) fn new(threshold: Duration) -> Self {
-        Self { log: SlowLog::new(threshold), durable: Timeline::default(), committed: Timeline::default() }
+        Self {
+            log: SlowLog::new(threshold),
+            durable: Timeline::default(),
+            committed: Timeline::default(),
+        }
     }
 
     /// Records how far `log` is durable and committed at `now`.
@@ -58,7 +64,8 @@ impl SlowCalls {
         self.committed.record(now, log.committed());
     }
 
-    /// Logs the slow ones of `calls`, and empties the list. The calls of all entries up to `applied` must have finished.
+    /// Logs the slow ones of `calls`, and empties the list. The calls of all entries up to
+    /// `applied` must have finished.
     pub(super) fn report(
         &mut self,
         calls: &mut Vec<FinishedCall>,
@@ -69,7 +76,8 @@ impl SlowCalls {
         if !calls.is_empty() {
             let now = clock();
             calls.retain(|call| self.log.is_slow(now.since(call.waiter.trace.arrived_at)));
-            // The rate limit passes only the first. Among equally slow calls, the largest is the likeliest cause.
+            // The rate limit passes only the first. Among equally slow calls, the largest is the
+            // likeliest cause.
             calls.sort_by_key(|call| {
                 (call.waiter.trace.arrived_at, Reverse(call.waiter.bytes + call.result_bytes))
             });
@@ -91,7 +99,8 @@ fn parts(trace: &Trace, durable: &Timeline, committed: &Timeline, now: Instant) 
         Progress::Proposed(index) => (durable.time_of(index), committed.time_of(index)),
         Progress::Confirmed(at) => (trace.started_at, at),
     };
-    // A failed call has not reached the later steps, and a retry can arrive after its entry has passed the earlier ones.
+    // A failed call has not reached the later steps, and a retry can arrive after its entry has
+    // passed the earlier ones.
     let mut start = trace.arrived_at;
     [trace.started_at, synced_at.min(committed_at), committed_at, now].map(|end| {
         let part = end.min(now).since(start);
@@ -104,7 +113,9 @@ fn describe(call: &FinishedCall, parts: [Duration; 4], transport: &impl Transpor
     let FinishedCall { waiter, kind, result_bytes, has_failed } = call;
     let caller = match waiter.client {
         ClientConnection::RELAY => "a client of another node".to_owned(),
-        client => transport.describe_client(client).unwrap_or_else(|| "an unknown client".to_owned()),
+        client => {
+            transport.describe_client(client).unwrap_or_else(|| "an unknown client".to_owned())
+        }
     };
     let key = waiter.trace.key;
     let bytes = waiter.bytes;
@@ -112,8 +123,8 @@ fn describe(call: &FinishedCall, parts: [Duration; 4], transport: &impl Transpor
     let took = if *has_failed { "failed after" } else { "took" };
     let [queue, sync, replication, apply] = parts.map(|part| part.as_millis());
     format!(
-        "{kind} {key} from {caller} {took} {total} ms (queue {queue}, sync {sync}, replication {replication}, \
-         apply {apply}), request {bytes} bytes, result {result_bytes} bytes"
+        "{kind} {key} from {caller} {took} {total} ms (queue {queue}, sync {sync}, replication \
+         {replication}, apply {apply}), request {bytes} bytes, result {result_bytes} bytes"
     )
 }
 
@@ -138,8 +149,16 @@ mod tests {
         };
         assert_eq!(split(&[(4, 120), (6, 130), (6, 140)], &[(5, 160)]), [10, 20, 30, 40]);
         assert_eq!(split(&[(5, 170)], &[(5, 160)]), [10, 50, 0, 40], "the followers were faster");
-        assert_eq!(split(&[(5, 50)], &[(5, 160)]), [10, 0, 50, 40], "a retry found its entry synced");
+        assert_eq!(
+            split(&[(5, 50)], &[(5, 160)]),
+            [10, 0, 50, 40],
+            "a retry found its entry synced"
+        );
         assert_eq!(split(&[], &[]), [10, 90, 0, 0], "it failed during the sync");
-        assert_eq!(split(&[(9, 50), (3, 60), (5, 130)], &[]), [10, 20, 70, 0], "the log was truncated");
+        assert_eq!(
+            split(&[(9, 50), (3, 60), (5, 130)], &[]),
+            [10, 20, 70, 0],
+            "the log was truncated"
+        );
     }
 }

@@ -1,7 +1,8 @@
 //! Finds out which members are slow, says so, and makes a slow leader step aside.
 //!
-//! Followers can commit entries without their leader's disk. But a leader with a slow disk needs more of them for each
-//! commit, and holds more unsynced entries in memory, so it is better off as a follower.
+//! Followers can commit entries without their leader's disk. But a leader with a slow disk needs
+//! more of them for each commit, and holds more unsynced entries in memory, so it is better off as
+//! a follower.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +16,13 @@ use super::space::Space;
 
 /// The minimum time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// A disk is slow if its syncs typically take this long. A follower is allowed twice as much, because an entry may
-/// have to wait for the previous sync.
+/// A disk is slow if its syncs typically take this long. A follower is allowed twice as much,
+/// because an entry may have to wait for the previous sync.
 const SLOW_SYNC: Duration = Duration::from_millis(50);
 /// A single write or pause is reported if it takes this long.
 const LONG_WAIT: Duration = Duration::from_millis(250);
-/// A leader steps aside if a majority is this many times faster. Its successor therefore has no reason to step aside
-/// in its turn.
+/// A leader steps aside if a majority is this many times faster. Its successor therefore has no
+/// reason to step aside in its turn.
 const SLOWER_FACTOR: u32 = 4;
 /// How long a leader must be that much slower. This is also the pause between attempts.
 const SLOWER_FOR: Duration = Duration::from_secs(3);
@@ -36,7 +37,8 @@ enum Topic {
     Pause,
     Timeouts,
     Leadership,
-    /// The member sent nothing, so this node cannot know whether it was slow, paused or disconnected.
+    /// The member sent nothing, so this node cannot know whether it was slow, paused or
+    /// disconnected.
     Unresponsive,
 }
 
@@ -54,8 +56,8 @@ pub(super) struct Slowness {
     /// When this leader last found that a follower had sent nothing for an election timeout.
     unresponsive_at: BTreeMap<NodeId, Instant>,
     checked_at: Instant,
-    /// The time for which this leader has been much slower than a majority, less the time for which it has not. A brief
-    /// delay on a follower therefore does not restart the wait.
+    /// The time for which this leader has been much slower than a majority, less the time for which
+    /// it has not. A brief delay on a follower therefore does not restart the wait.
     slower_for: Duration,
     /// The leader that this node followed last, unless it has been elected since.
     followed: Option<Member>,
@@ -82,7 +84,9 @@ impl Slowness {
         };
         observation.message = format!("node {member} {verdict}: {reason}");
         observation.seen_at = now;
-        if now >= observation.next_line_at || matches!(topic, Topic::Leadership | Topic::Unresponsive) {
+        if now >= observation.next_line_at
+            || matches!(topic, Topic::Leadership | Topic::Unresponsive)
+        {
             observation.next_line_at = now + WARNING_TTL;
             log::warn!("{}", observation.message);
         }
@@ -102,21 +106,32 @@ impl Slowness {
         let (member, reason) = match event {
             RaftEvent::NewLeader { leader, .. } => return self.followed = Some(leader),
             RaftEvent::Elected { timeline, .. } => {
-                // If this node was paused, the old leader may have stepped down for lack of its responses.
+                // If this node was paused, the old leader may have stepped down for lack of its
+                // responses.
                 let pause = self.observations.get(&(local.id, Topic::Pause));
-                let was_paused = pause.is_some_and(|pause| pause.seen_at + LONG_WAIT >= timeline.last_heard);
+                let was_paused =
+                    pause.is_some_and(|pause| pause.seen_at + LONG_WAIT >= timeline.last_heard);
                 let is_to_blame = timeline.cause == Cause::Timeout && !was_paused;
                 let Some(leader) = self.followed.take().filter(|_| is_to_blame) else { return };
                 let ms = timeline.noticed.since(timeline.last_heard).as_millis();
-                (leader, format!("node {local} replaced it as the leader after {ms} ms without a heartbeat"))
+                (
+                    leader,
+                    format!(
+                        "node {local} replaced it as the leader after {ms} ms without a heartbeat"
+                    ),
+                )
             }
             RaftEvent::SteppingDown { cause: StepDown::NoQuorum { missing, waited }, .. } => (
                 missing,
-                format!("it did not respond for {} ms, so node {local} lost its quorum", waited.as_millis()),
+                format!(
+                    "it did not respond for {} ms, so node {local} lost its quorum",
+                    waited.as_millis()
+                ),
             ),
-            RaftEvent::SteppingDown { cause: StepDown::HungDisk(waited), .. } => {
-                (local, format!("it stepped down because a log sync hung for {} ms", waited.as_millis()))
-            }
+            RaftEvent::SteppingDown { cause: StepDown::HungDisk(waited), .. } => (
+                local,
+                format!("it stepped down because a log sync hung for {} ms", waited.as_millis()),
+            ),
             _ => return,
         };
         if member == local {
@@ -127,7 +142,8 @@ impl Slowness {
         }
     }
 
-    /// Updates the warnings, and starts a leadership transfer if this leader is slow. Call this in every turn.
+    /// Updates the warnings, and starts a leadership transfer if this leader is slow. Call this in
+    /// every turn.
     pub(super) fn check(&mut self, now: Instant, raft: &mut Raft, space: &Space) {
         let elapsed = now.since(self.checked_at);
         if elapsed < CHECK_INTERVAL {
@@ -153,7 +169,8 @@ impl Slowness {
             let ms = length.as_millis();
             let timeout_ms = raft.election_min().as_millis();
             let reason = format!(
-                "it was repeatedly {ms} ms late, so node {local} has raised its election timeout to {timeout_ms} ms"
+                "it was repeatedly {ms} ms late, so node {local} has raised its election timeout \
+                 to {timeout_ms} ms"
             );
             self.observe(now, member, Topic::Timeouts, reason);
         }
@@ -161,20 +178,31 @@ impl Slowness {
         self.step_aside(now, elapsed.min(raft.config().election_min), raft, space);
     }
 
-    /// Observes a follower that is slow to acknowledge entries. A follower with a slow disk keeps responding to
-    /// heartbeats, but a disconnected one does not, so only the time during which it has responded counts.
+    /// Observes a follower that is slow to acknowledge entries. A follower with a slow disk keeps
+    /// responding to heartbeats, but a disconnected one does not, so only the time during which it
+    /// has responded counts.
     fn check_follower(&mut self, now: Instant, raft: &Raft, member: Member) {
-        let Some(MemberProgress { heard_at, latency, .. }) = raft.progress_of(member) else { return };
+        let Some(MemberProgress { heard_at, latency, .. }) = raft.progress_of(member) else {
+            return;
+        };
         if now.since(heard_at) >= raft.election_min() {
             self.unresponsive_at.insert(member.id, now);
         }
         let responsive_since = self.unresponsive_at.get(&member.id).copied().unwrap_or_default();
         let pending = latency.pending(heard_at).min(heard_at.since(responsive_since));
-        self.check_writes(now, member, latency.typical(), pending, SLOW_SYNC * 2, "acknowledging entries");
+        self.check_writes(
+            now,
+            member,
+            latency.typical(),
+            pending,
+            SLOW_SYNC * 2,
+            "acknowledging entries",
+        );
     }
 
-    /// Observes a slow write in flight. Earlier writes alone do not count, because an idle disk may have recovered.
-    /// `typical` is the duration of those earlier writes, and `pending` is how long the write in flight has taken.
+    /// Observes a slow write in flight. Earlier writes alone do not count, because an idle disk may
+    /// have recovered. `typical` is the duration of those earlier writes, and `pending` is how long
+    /// the write in flight has taken.
     fn check_writes(
         &mut self,
         now: Instant,
@@ -189,7 +217,12 @@ impl Slowness {
             self.observe(now, member, Topic::OneWrite, reason);
         } else if typical >= limit && pending >= limit / 2 {
             self.observations.remove(&(member.id, Topic::OneWrite));
-            self.observe(now, member, Topic::Writes, format!("{work} takes {} ms", typical.as_millis()));
+            self.observe(
+                now,
+                member,
+                Topic::Writes,
+                format!("{work} takes {} ms", typical.as_millis()),
+            );
         }
     }
 
@@ -200,12 +233,16 @@ impl Slowness {
             raft.progress_of(member).is_some_and(|progress| {
                 // A new leader has timed too few writes for a median, which is then zero.
                 let typical = Some(progress.latency.typical()).filter(|typical| !typical.is_zero());
-                let latency =
-                    typical.unwrap_or(progress.latency.latest(now)).max(progress.latency.pending(now));
-                now.since(progress.heard_at) < raft.election_min() && latency * SLOWER_FACTOR <= local
+                let latency = typical
+                    .unwrap_or(progress.latency.latest(now))
+                    .max(progress.latency.pending(now));
+                now.since(progress.heard_at) < raft.election_min()
+                    && latency * SLOWER_FACTOR <= local
             })
         };
-        if local < SLOW_SYNC || voters.iter().filter(|voter| is_faster(*voter)).count() < voters.majority() {
+        if local < SLOW_SYNC
+            || voters.iter().filter(|voter| is_faster(*voter)).count() < voters.majority()
+        {
             self.slower_for = self.slower_for.saturating_sub(elapsed);
             return;
         }
@@ -213,7 +250,8 @@ impl Slowness {
         // A successor that is low on space would transfer leadership back.
         if self.slower_for == SLOWER_FOR
             && raft.write_latency().pending(now) >= SLOW_SYNC / 2
-            && let Some(to) = raft.successor(|member| is_faster(member) && space.peer_has_space(member))
+            && let Some(to) =
+                raft.successor(|member| is_faster(member) && space.peer_has_space(member))
             && raft.transfer_leadership(now, to).is_ok()
         {
             self.slower_for = Duration::ZERO;

@@ -1,8 +1,9 @@
 //! Decides who may see the live view while authentication is on: any user.
 //!
-//! The page reads an event stream from every member, and matters most while there is no leader, so it cannot use a
-//! token. A browser's login yields a *ticket* instead: the user's name, and an HMAC under the user's password hash. Each
-//! member verifies a ticket alone. It opens only the live view, and is valid until the user's password changes.
+//! The page reads an event stream from every member, and matters most while there is no leader, so
+//! it cannot use a token. A browser's login yields a *ticket* instead: the user's name, and an HMAC
+//! under the user's password hash. Each member verifies a ticket alone. It opens only the live
+//! view, and is valid until the user's password changes.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -27,7 +28,8 @@ const MIN_HASH_BYTES: usize = 53;
 pub(crate) type ViewerLogin = (ClientConnection, Result<String, RequestError>);
 
 impl<D: Disk> Replica<D> {
-    /// Returns whether a browser may see the live view. `certified` is the user that its certificate names.
+    /// Returns whether a browser may see the live view. `certified` is the user that its
+    /// certificate names.
     pub(crate) fn admits_viewer(&self, certified: Option<&str>, ticket: Option<&str>) -> bool {
         let users = self.state.users();
         !users.is_enabled() && !self.awaits_root()
@@ -50,7 +52,8 @@ impl<D: Disk> Replica<D> {
         (name, password): (String, Secret),
     ) {
         let body = RequestBody::LogIn { name, password, token: Secret::default(), caller };
-        let request = Request { id: 0, time_left_ms: LOGIN_TIMEOUT_MS, unresponsive_leader: None, body };
+        let request =
+            Request { id: 0, time_left_ms: LOGIN_TIMEOUT_MS, unresponsive_leader: None, body };
         let mut pending = self.requests.accept(now, client, request);
         pending.is_viewer = true;
         if let Err(error) = self.passwords.push(pending) {

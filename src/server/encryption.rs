@@ -17,13 +17,14 @@ pub struct Encryption {
 }
 
 impl Encryption {
-    /// Enables TLS with `credential`. `takes_plain` also allows plain text, which a running cluster needs
-    /// while it migrates to TLS.
+    /// Enables TLS with `credential`. `takes_plain` also allows plain text, which a running cluster
+    /// needs while it migrates to TLS.
     pub fn new(credential: Credential, takes_plain: bool) -> Self {
         Self { credential: Some(credential), takes_plain, is_exposed: false }
     }
 
-    /// Records whether other machines can connect in plain text, so that `kv_client status` can report it.
+    /// Records whether other machines can connect in plain text, so that `kv_client status` can
+    /// report it.
     pub(crate) fn with_exposure(self, is_exposed: bool) -> Self {
         Self { is_exposed, ..self }
     }
@@ -49,7 +50,10 @@ impl Encryption {
         SecurityStatus {
             insecure: self.is_exposed,
             certificate_expires: first.as_ref().map(|first| first.expires.try_into().unwrap_or(0)),
-            expiring_ca: first.filter(|first| first.is_ca).map(|ca| ca.to_string()).unwrap_or_default(),
+            expiring_ca: first
+                .filter(|first| first.is_ca)
+                .map(|ca| ca.to_string())
+                .unwrap_or_default(),
             last_error: self.credential.as_ref().map(Credential::last_error).unwrap_or_default(),
         }
     }

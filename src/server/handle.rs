@@ -16,9 +16,11 @@ use super::NodeMetrics;
 
 /// How often the node reports its metrics and its health to the handle.
 pub(super) const REPORT_PERIOD: Duration = Duration::from_secs(1);
-/// The event loop counts as hung if it has not reported for this long. The same limit applies to a disk write.
+/// The event loop counts as hung if it has not reported for this long. The same limit applies to a
+/// disk write.
 const HUNG_AFTER: Duration = Duration::from_secs(20);
-/// The most pipes that wait for the node. At the limit, the oldest is closed, as its dial has probably timed out.
+/// The most pipes that wait for the node. At the limit, the oldest is closed, as its dial has
+/// probably timed out.
 const MAX_WAITING: usize = 8;
 
 /// Controls a node from any thread. All methods work before the node has started, and only
@@ -60,8 +62,8 @@ pub(super) struct Report {
 }
 
 impl NodeHandle {
-    /// Opens a client connection that may speak for any user, and whose requests are relayed to the leader. The node
-    /// starts to read it once it is in a cluster.
+    /// Opens a client connection that may speak for any user, and whose requests are relayed to the
+    /// leader. The node starts to read it once it is in a cluster.
     ///
     /// # Errors
     /// Fails if the process has no file descriptors left.
@@ -77,9 +79,9 @@ impl NodeHandle {
         Ok(client_end)
     }
 
-    /// Lets the node serve a connection that a listener for clients has accepted. The client gets only the permissions
-    /// of its certificate or its login. If it `is_confined`, it cannot use the members' client addresses, so it is told
-    /// none and its requests are relayed.
+    /// Lets the node serve a connection that a listener for clients has accepted. The client gets
+    /// only the permissions of its certificate or its login. If it `is_confined`, it cannot use the
+    /// members' client addresses, so it is told none and its requests are relayed.
     pub fn adopt(&self, connection: PassedConnection, is_confined: bool) {
         self.lock().requests.passed.push((connection, is_confined));
         self.wake();
@@ -96,13 +98,15 @@ impl NodeHandle {
         self.wake();
     }
 
-    /// Returns the node's metrics, which are updated once per second, or `None` until the node has started.
+    /// Returns the node's metrics, which are updated once per second, or `None` until the node has
+    /// started.
     pub fn metrics(&self) -> Option<Arc<NodeMetrics>> {
         self.lock().report.as_ref()?.0.metrics.clone()
     }
 
-    /// Returns why a liveness probe should fail: the node's disk or event loop has been stuck for 20 seconds, or it has
-    /// damaged memory and no intact leader. A node that is still starting counts as alive.
+    /// Returns why a liveness probe should fail: the node's disk or event loop has been stuck for
+    /// 20 seconds, or it has damaged memory and no intact leader. A node that is still starting
+    /// counts as alive.
     pub fn restart_reason(&self) -> Option<&'static str> {
         match self.lock().report.as_ref()? {
             (_, age) if age.now() >= Instant::ZERO + HUNG_AFTER => Some("node hangs"),
@@ -110,20 +114,21 @@ impl NodeHandle {
         }
     }
 
-    /// Sets the response to surveys that arrive before the event loop starts. Until this call, they are rejected. The
-    /// event loop keeps the note, and takes the other fields from its log.
+    /// Sets the response to surveys that arrive before the event loop starts. Until this call, they
+    /// are rejected. The event loop keeps the note, and takes the other fields from its log.
     pub fn set_survey_response(&self, response: SurveyResponse) {
         self.lock().survey_response = Some(response);
     }
 
-    /// Returns the `HOST:PORT` of each process that has sent a survey since the last call, or a hello before the event
-    /// loop started. These processes have passed the peers' TLS, if there is any, but may have named any address.
+    /// Returns the `HOST:PORT` of each process that has sent a survey since the last call, or a
+    /// hello before the event loop started. These processes have passed the peers' TLS, if there is
+    /// any, but may have named any address.
     pub fn take_callers(&self) -> BTreeSet<String> {
         std::mem::take(&mut self.lock().callers)
     }
 
-    /// Waits for the node's next turn. Returns its response to a survey, and the addresses of the members to which it
-    /// has links. Never returns if the node has stopped.
+    /// Waits for the node's next turn. Returns its response to a survey, and the addresses of the
+    /// members to which it has links. Never returns if the node has stopped.
     pub fn observe(&self) -> Observation {
         let (sender, receiver) = mpsc::channel();
         self.lock().requests.observers.push(sender);

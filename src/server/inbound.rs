@@ -23,7 +23,8 @@ pub enum Inbound {
     Message(Member, PeerMessage),
     /// A client sent a request.
     Request(ClientConnection, Request),
-    /// A client sent its hello and waits for the server's hello. A plain-text client has no identity.
+    /// A client sent its hello and waits for the server's hello. A plain-text client has no
+    /// identity.
     ClientHello(ClientConnection, Account),
     /// A client's connection can take streamed frames again, after it had too many unsent.
     ClientDrained(ClientConnection),
@@ -33,11 +34,12 @@ pub enum Inbound {
     Http(ConnectionId, HttpRoute),
     /// A program that is about to start a node sent a survey and waits for the response.
     Survey(ConnectionId),
-    /// A link (the verified connection to a member) was established or replaced. Carries the member's boot
-    /// number, its advertised address (empty unless verified), and the cluster versions that it supports.
+    /// A link (the verified connection to a member) was established or replaced. Carries the
+    /// member's boot number, its advertised address (empty unless verified), and the cluster
+    /// versions that it supports.
     LinkUp(Member, BootNumber, String, VersionRange),
-    /// The members that have proven a key which the configuration lacks have changed to these. The random secret is
-    /// for a configuration that has none.
+    /// The members that have proven a key which the configuration lacks have changed to these. The
+    /// random secret is for a configuration that has none.
     UnrecordedKeys(Vec<(Member, PublicKey)>, ClusterSecret),
     /// The link to a member was lost.
     LinkDown(Member),
@@ -49,7 +51,7 @@ pub enum Inbound {
     JoinRequest(JoinRequest),
     /// The configuration at this log index removed this node from the cluster.
     Removed(LogIndex),
-    /// This node must exit, because it does not support the cluster version or runs on a cloned data
-    /// directory. Carries the message for the operator.
+    /// This node must exit, because it does not support the cluster version or runs on a cloned
+    /// data directory. Carries the message for the operator.
     Unfit(String),
 }

@@ -1,17 +1,17 @@
 //! The server process: a single-threaded event loop around one poll.
 //!
-//! [`Server::run`] is the loop, and one iteration of it is a **turn** ([`Node::turn`]). A turn reads the
-//! input that has arrived, fires timers, and then carries out the replica's effects in a fixed order, with
-//! one write and one sync for all of them. Every turn follows three rules:
+//! [`Server::run`] is the loop, and one iteration of it is a **turn** ([`Node::turn`]). A turn
+//! reads the input that has arrived, fires timers, and then carries out the replica's effects in a
+//! fixed order, with one write and one sync for all of them. Every turn follows three rules:
 //!
-//! * **Read sockets before firing timers.** After a local stall, such as a stopped process,
-//!   the leader's heartbeats are waiting in a socket. An election timer that fired first would depose a
+//! * **Read sockets before firing timers.** After a local stall, such as a stopped process, the
+//!   leader's heartbeats are waiting in a socket. An election timer that fired first would depose a
 //!   healthy leader. After a stall, the sockets are also polled a second time.
-//! * **Limit the work per turn.** Each connection has a read budget, and all clients share another. If work
-//!   is left over, the next poll does not block. Turns that take longer than the heartbeat interval are
-//!   counted and logged.
-//! * **Block only in the poll, and briefly for the log sync.** Disk work and DNS lookups run on threads that
-//!   wake the poll when they finish.
+//! * **Limit the work per turn.** Each connection has a read budget, and all clients share another.
+//!   If work is left over, the next poll does not block. Turns that take longer than the heartbeat
+//!   interval are counted and logged.
+//! * **Block only in the poll, and briefly for the log sync.** Disk work and DNS lookups run on
+//!   threads that wake the poll when they finish.
 //!
 //! # Map
 //!
@@ -32,8 +32,8 @@
 //! | `handle` | the way in for other threads of the process, such as a gateway with a listener for clients |
 //! | `metrics` | counters, election steps, and the Prometheus text |
 //!
-//! `node` and the modules below it receive readiness and the time as arguments, so the simulator runs the
-//! same code.
+//! `node` and the modules below it receive readiness and the time as arguments, so the simulator
+//! runs the same code.
 
 mod clients;
 pub mod conn;
@@ -66,24 +66,24 @@ pub use self::handle::NodeHandle;
 pub use self::metrics::{NodeMetrics, PeerMetrics};
 use self::node::Node;
 pub use self::startup::{
-    Ports, RunError, StartError, config, exit_on_second_signal, prepare_process, revision_at, take_ports,
-    write_restored,
+    Ports, RunError, StartError, config, exit_on_second_signal, prepare_process, revision_at,
+    take_ports, write_restored,
 };
 
 /// The poll token for signals. No connection or listener uses this value.
 const SIGNALS: Token = Token(usize::MAX - 1);
 /// The poll token with which background threads wake the event loop.
 const WAKER: Token = Token(usize::MAX - 2);
-/// The maximum number of events per poll. It exceeds the number of connections, so that events from thousands
-/// of clients cannot crowd out a leader's event and delay its heartbeats.
+/// The maximum number of events per poll. It exceeds the number of connections, so that events from
+/// thousands of clients cannot crowd out a leader's event and delay its heartbeats.
 const EVENTS_PER_POLL: usize = 1 << 17;
 /// The minimum interval between measurements of the process's memory.
 const MEMORY_PERIOD: Duration = Duration::from_millis(100);
 
 /// A node together with its real sockets, disk, clock and signal handling.
 ///
-/// Programs run a node only through this type. It is not generic, so the node is compiled once, in this
-/// library, and not again in each program.
+/// Programs run a node only through this type. It is not generic, so the node is compiled once, in
+/// this library, and not again in each program.
 pub struct Server {
     clock: Clock,
     reactor: Reactor,
@@ -111,11 +111,12 @@ struct Reactor {
 }
 
 impl Server {
-    /// Runs the event loop until the node is removed from the cluster, or has received a shutdown signal and
-    /// transferred its leadership.
+    /// Runs the event loop until the node is removed from the cluster, or has received a shutdown
+    /// signal and transferred its leadership.
     ///
     /// # Errors
-    /// See [`RunError`]. The process must then exit, because its state in memory may be ahead of the disk.
+    /// See [`RunError`]. The process must then exit, because its state in memory may be ahead of
+    /// the disk.
     pub fn run(mut self) -> Result<(), RunError> {
         loop {
             let now = self.poll()?;
@@ -126,18 +127,20 @@ impl Server {
         }
     }
 
-    /// Sleeps until a socket is ready or the next timer is due, or not at all if the last turn has left work.
-    /// Returns the time at which the wait ended.
+    /// Sleeps until a socket is ready or the next timer is due, or not at all if the last turn has
+    /// left work. Returns the time at which the wait ended.
     fn poll(&mut self) -> Result<Instant, RunError> {
         let now = self.clock.now();
         let report_at = self.handle.is_some().then_some(self.report_at);
-        // No event announces a reload of the certificates, after which a turn must close the affected connections.
+        // No event announces a reload of the certificates, after which a turn must close the
+        // affected connections.
         let recheck_at = self.has_tls.then_some(now + kvstore_tls::RELOAD_PERIOD);
         let wake = [self.node.end_turn(now), recheck_at, report_at].into_iter().flatten().min();
         self.reactor.poll(&mut self.node, &self.clock, wake.map(|wake| wake.since(now)))
     }
 
-    /// Reads the input, fires the timers and carries out the effects, and then starts any background work.
+    /// Reads the input, fires the timers and carries out the effects, and then starts any
+    /// background work.
     fn turn(&mut self, now: Instant) -> Result<(), RunError> {
         self.measure_memory(now);
         let Self { clock, reactor, node, .. } = self;
@@ -189,7 +192,8 @@ impl Server {
         }
         for (PassedConnection { stream, slot }, is_confined) in requests.passed {
             node.bus_mut().adopt(Adopted::Passed { is_confined, _slot: slot }, |id| {
-                stream.map_socket(|socket| socket.register(registry, token(id)).map(NodeSocket::Tcp))
+                stream
+                    .map_socket(|socket| socket.register(registry, token(id)).map(NodeSocket::Tcp))
             });
         }
         for observer in requests.observers {
@@ -207,7 +211,8 @@ impl Server {
         if let Some(index) = self.node.take_removal()? {
             let directory = &self.directory;
             warn!(
-                "this node was removed from the cluster at log index {index}; its data remains in {directory}"
+                "this node was removed from the cluster at log index {index}; its data remains in \
+                 {directory}"
             );
             return Ok(true);
         }
@@ -217,7 +222,8 @@ impl Server {
         }
     }
 
-    /// Creates the node, listens on its ports and starts dialling the other nodes. `seed` must be random.
+    /// Creates the node, listens on its ports and starts dialling the other nodes. `seed` must be
+    /// random.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -241,10 +247,17 @@ impl Server {
             handle.set_wake(Arc::clone(&wake));
         }
         let has_tls = ports.encryption.credential().is_some();
-        let node = startup::create_node(config, ports, storage, recovered, seed, &clock, poll.registry())?;
+        let node =
+            startup::create_node(config, ports, storage, recovered, seed, &clock, poll.registry())?;
         let events = Events::with_capacity(EVENTS_PER_POLL);
-        let reactor =
-            Reactor { poll, events, signals: None, wake, names: Resolver::default(), is_leaving: false };
+        let reactor = Reactor {
+            poll,
+            events,
+            signals: None,
+            wake,
+            names: Resolver::default(),
+            is_leaving: false,
+        };
         Ok(Self {
             clock,
             reactor,
@@ -268,8 +281,8 @@ impl Server {
 }
 
 impl Reactor {
-    /// Waits up to `timeout` for events and records each connection's readiness, without reading yet. Returns
-    /// the time at which the wait ended.
+    /// Waits up to `timeout` for events and records each connection's readiness, without reading
+    /// yet. Returns the time at which the wait ended.
     fn poll(
         &mut self,
         node: &mut Node<FileDisk, NodeSocket>,
@@ -278,8 +291,9 @@ impl Reactor {
     ) -> Result<Instant, RunError> {
         match self.poll.poll(&mut self.events, timeout) {
             Ok(()) => {}
-            // The poll was interrupted by a signal, or the process was stopped and resumed. No events are
-            // reported, but input that arrived meanwhile must be read before any timer fires.
+            // The poll was interrupted by a signal, or the process was stopped and resumed. No
+            // events are reported, but input that arrived meanwhile must be read before any timer
+            // fires.
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {
                 self.events.clear();
                 node.on_interrupted();
@@ -292,7 +306,8 @@ impl Reactor {
                 net::LISTENER => node.bus_mut().on_listener_ready(ListenerKind::Main),
                 net::HTTP_LISTENER => node.bus_mut().on_listener_ready(ListenerKind::Http),
                 SIGNALS
-                    if self.signals.iter_mut().flat_map(Signals::pending).count() > 0 && !self.is_leaving =>
+                    if self.signals.iter_mut().flat_map(Signals::pending).count() > 0
+                        && !self.is_leaving =>
                 {
                     info!("received a signal, shutting down (send it again to exit immediately)");
                     self.is_leaving = true;

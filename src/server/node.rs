@@ -1,7 +1,8 @@
-//! A node: its replica, its connections, and the order in which they run in one turn of the event loop.
+//! A node: its replica, its connections, and the order in which they run in one turn of the event
+//! loop.
 //!
-//! Polling, the clock and signals are left to the caller, so that the simulator can run the same node with
-//! simulated sockets, disk and time.
+//! Polling, the clock and signals are left to the caller, so that the simulator can run the same
+//! node with simulated sockets, disk and time.
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
@@ -18,9 +19,9 @@ use super::peers::MembershipView;
 use super::turns::Turns;
 use crate::replica::{ClientConnection, Replica, Transport};
 
-/// The read budget that all clients share in one turn. The last read may exceed it, and remaining input waits
-/// for the next turn. Under heavy load, this budget determines how long a turn takes, and so how long a
-/// heartbeat can be delayed.
+/// The read budget that all clients share in one turn. The last read may exceed it, and remaining
+/// input waits for the next turn. Under heavy load, this budget determines how long a turn takes,
+/// and so how long a heartbeat can be delayed.
 const CLIENTS_BUDGET: ReadBudget = ReadBudget { bytes: 8 << 20, frames: 1024 };
 
 /// A replica and the message bus that serves it.
@@ -31,15 +32,17 @@ pub struct Node<D: Disk, S: Socket> {
     pages: Pages,
     /// The configuration version that was last passed to the message bus.
     configured: u64,
-    /// The log index of the configuration that removed this node from the cluster, once that is known.
+    /// The log index of the configuration that removed this node from the cluster, once that is
+    /// known.
     removed_at: Option<LogIndex>,
-    /// The message to exit with if this node does not support the cluster version or runs on a cloned data
-    /// directory.
+    /// The message to exit with if this node does not support the cluster version or runs on a
+    /// cloned data directory.
     unfit: Option<String>,
 }
 
 impl<D: Disk, S: Socket> Node<D, S> {
-    /// Creates a node from its message bus and replica. Turns that take longer than `heartbeat` are logged.
+    /// Creates a node from its message bus and replica. Turns that take longer than `heartbeat` are
+    /// logged.
     pub fn new(bus: MessageBus<S>, replica: Replica<D>, heartbeat: Duration, now: Instant) -> Self {
         let configured = replica.configuration_version();
         let turns = Turns::new(heartbeat, now);
@@ -62,7 +65,8 @@ impl<D: Disk, S: Socket> Node<D, S> {
         &self.replica
     }
 
-    /// Records that a poll was interrupted and may have missed events, so that the next turn polls again.
+    /// Records that a poll was interrupted and may have missed events, so that the next turn polls
+    /// again.
     pub fn on_interrupted(&mut self) {
         self.turns.on_interrupted();
     }
@@ -72,8 +76,8 @@ impl<D: Disk, S: Socket> Node<D, S> {
         self.replica.on_memory_measured(bytes);
     }
 
-    /// Ends the current turn and returns the deadline for the next one: `now` if work is pending, otherwise
-    /// the next timer, or `None` if there is no timer.
+    /// Ends the current turn and returns the deadline for the next one: `now` if work is pending,
+    /// otherwise the next timer, or `None` if there is no timer.
     pub fn end_turn(&mut self, now: Instant) -> Option<Instant> {
         let wake = if self.has_work(now) { Some(now) } else { self.next_wake(now) };
         if let Some(began) = self.turns.end(now, wake) {
@@ -85,10 +89,10 @@ impl<D: Disk, S: Socket> Node<D, S> {
 
     /// Runs one turn, after the caller has passed in the events from a poll.
     ///
-    /// The turn reads the input that has arrived, fires timers, and carries out the resulting effects. TLS
-    /// handshakes run last, so that they do not delay responses. After a stall, `poll_again` is called to
-    /// collect new events without blocking. `clock` returns the current time, and is called after slow
-    /// operations.
+    /// The turn reads the input that has arrived, fires timers, and carries out the resulting
+    /// effects. TLS handshakes run last, so that they do not delay responses. After a stall,
+    /// `poll_again` is called to collect new events without blocking. `clock` returns the current
+    /// time, and is called after slow operations.
     ///
     /// # Errors
     /// Fails if a disk write or the poll fails. The process must then exit.
@@ -119,15 +123,22 @@ impl<D: Disk, S: Socket> Node<D, S> {
 
     fn next_wake(&self, now: Instant) -> Option<Instant> {
         let look = self.bus.has_viewers().then_some(self.pages.next_look);
-        // A process notices a pause only if it wakes up late. On a healthy cluster, a heartbeat always precedes this time.
-        let pause_check = self.replica.leader().map(|_| now + self.replica.raft().config().heartbeat * 2);
-        let wakes =
-            [self.bus.next_wake(), self.replica.next_wake(), self.replica.exit_at(), look, pause_check];
+        // A process notices a pause only if it wakes up late. On a healthy cluster, a heartbeat
+        // always precedes this time.
+        let pause_check =
+            self.replica.leader().map(|_| now + self.replica.raft().config().heartbeat * 2);
+        let wakes = [
+            self.bus.next_wake(),
+            self.replica.next_wake(),
+            self.replica.exit_at(),
+            look,
+            pause_check,
+        ];
         wakes.into_iter().flatten().min()
     }
 
-    /// Reads once from each connection that may have input, within the budgets: nodes first, then clients.
-    /// Then accepts new connections.
+    /// Reads once from each connection that may have input, within the budgets: nodes first, then
+    /// clients. Then accepts new connections.
     fn read_sockets(&mut self, now: Instant) {
         self.deliver(now);
         for _ in 0..self.bus.ready_peers() {
@@ -146,9 +157,9 @@ impl<D: Disk, S: Socket> Node<D, S> {
         self.deliver(now);
     }
 
-    /// Fires the timers that are due. An election is postponed in two cases: the connection from the leader
-    /// has unread input, which shows that the leader is alive, or this node's data directory may have been
-    /// cloned from a running node.
+    /// Fires the timers that are due. An election is postponed in two cases: the connection from
+    /// the leader has unread input, which shows that the leader is alive, or this node's data
+    /// directory may have been cloned from a running node.
     fn fire_timers(&mut self, now: Instant) {
         self.bus.fire_timers(now);
         self.deliver(now);
@@ -166,25 +177,36 @@ impl<D: Disk, S: Socket> Node<D, S> {
         }
     }
 
-    /// Reports to a leader the members whose heartbeat responses may be queued behind a large relayed request.
+    /// Reports to a leader the members whose heartbeat responses may be queued behind a large
+    /// relayed request.
     fn note_arriving_messages(&mut self, now: Instant) {
         if !self.replica.raft().is_leader() {
             return;
         }
-        let members = self.replica.raft().configuration().into_iter().flat_map(|latest| latest.members());
+        let members =
+            self.replica.raft().configuration().into_iter().flat_map(|latest| latest.members());
         for member in Vec::from_iter(members.filter(|member| self.bus.has_unread(*member))) {
             self.replica.on_unread(now, Some(member));
         }
     }
 
-    /// Carries out the replica's effects for this turn, then passes its new state and membership to the
-    /// message bus and flushes the output.
-    fn process_ready(&mut self, now: Instant, clock: impl FnMut() -> Instant) -> Result<(), WriteError> {
+    /// Carries out the replica's effects for this turn, then passes its new state and membership to
+    /// the message bus and flushes the output.
+    fn process_ready(
+        &mut self,
+        now: Instant,
+        clock: impl FnMut() -> Instant,
+    ) -> Result<(), WriteError> {
         self.replica.process_ready(now, clock, &mut self.bus)?;
         let committed = self.replica.raft().log().committed();
         let has_leader = self.replica.leader().is_some();
         let high_water_mark = self.replica.take_high_water_marks();
-        self.bus.set_peer_status(self.replica.durable_index(), committed, has_leader, high_water_mark);
+        self.bus.set_peer_status(
+            self.replica.durable_index(),
+            committed,
+            has_leader,
+            high_water_mark,
+        );
         self.follow_membership();
         self.respond_to_logins();
         self.update_viewers(now);
@@ -198,7 +220,12 @@ impl<D: Disk, S: Socket> Node<D, S> {
         let is_admitted = is_admitted(&self.replica, &visitor);
         let response = match page {
             HttpRoute::View(Some(login)) if !is_admitted => {
-                return self.replica.log_in_viewer(now, ClientConnection(id.to_u64()), visitor.caller, login);
+                return self.replica.log_in_viewer(
+                    now,
+                    ClientConnection(id.to_u64()),
+                    visitor.caller,
+                    login,
+                );
             }
             HttpRoute::View(None) if !is_admitted => HttpResponse::AskForLogin,
             HttpRoute::Events(_) if !is_admitted => {
@@ -224,10 +251,11 @@ impl<D: Disk, S: Socket> Node<D, S> {
         }
     }
 
-    /// Records this turn's election and snapshot events, and sends updates to the HTTP clients of the event
-    /// stream.
+    /// Records this turn's election and snapshot events, and sends updates to the HTTP clients of
+    /// the event stream.
     fn update_viewers(&mut self, now: Instant) {
-        // Use the bus's time for the events: it is later than `now` if this turn has synced the log.
+        // Use the bus's time for the events: it is later than `now` if this turn has synced the
+        // log.
         let at = self.bus.now();
         let steps = &mut self.bus.steps;
         for event in self.replica.events() {
@@ -260,14 +288,16 @@ impl<D: Disk, S: Socket> Node<D, S> {
         self.replica.begin_leadership_transfer(now);
     }
 
-    /// Returns the log index of the configuration that removed this node, if it was removed. In that case the
-    /// removal has been recorded in the data directory, all clients have their responses, and the process
-    /// must exit.
+    /// Returns the log index of the configuration that removed this node, if it was removed. In
+    /// that case the removal has been recorded in the data directory, all clients have their
+    /// responses, and the process must exit.
     ///
     /// # Errors
     /// Fails if the removal cannot be written to disk.
     pub fn take_removal(&mut self) -> Result<Option<LogIndex>, WriteError> {
-        let Some(index) = self.removed_at.take_if(|_| !self.replica.has_unsynced()) else { return Ok(None) };
+        let Some(index) = self.removed_at.take_if(|_| !self.replica.has_unsynced()) else {
+            return Ok(None);
+        };
         let removal = self.replica.on_removed(index)?;
         if removal.is_some() {
             self.replica.dismiss_clients(&mut self.bus);
@@ -275,8 +305,8 @@ impl<D: Disk, S: Socket> Node<D, S> {
         Ok(removal)
     }
 
-    /// Takes the message to exit with if this node does not support the cluster version or runs on a cloned
-    /// data directory.
+    /// Takes the message to exit with if this node does not support the cluster version or runs on
+    /// a cloned data directory.
     pub fn take_unfit(&mut self) -> Option<String> {
         self.unfit.take()
     }
@@ -288,7 +318,8 @@ impl<D: Disk, S: Socket> Node<D, S> {
 
     /// Returns the metrics and the health that the node reports to its handle.
     pub(super) fn report(&self, now: Instant) -> Report {
-        let metrics = Some(prometheus::collect(&view(&self.replica, &self.bus, &self.turns)).into());
+        let metrics =
+            Some(prometheus::collect(&view(&self.replica, &self.bus, &self.turns)).into());
         Report { metrics, restart_reason: self.replica.restart_reason(now) }
     }
 
@@ -318,17 +349,21 @@ impl<D: Disk, S: Socket> Node<D, S> {
                 Inbound::LinkUp(node, boot, address, versions) => {
                     self.replica.on_link_up(now, node, boot, &address, versions);
                 }
-                Inbound::UnrecordedKeys(keys, secret) => self.replica.set_unrecorded_keys(now, keys, secret),
+                Inbound::UnrecordedKeys(keys, secret) => {
+                    self.replica.set_unrecorded_keys(now, keys, secret)
+                }
                 Inbound::LinkDown(node) => self.replica.on_link_down(now, node),
                 Inbound::PeerDead(node) => self.replica.on_peer_dead(now, node),
-                Inbound::JoinRequest(join_request) => self.replica.on_join_request(now, join_request),
+                Inbound::JoinRequest(join_request) => {
+                    self.replica.on_join_request(now, join_request)
+                }
                 Inbound::Removed(index) => self.removed_at = self.removed_at.max(Some(index)),
                 Inbound::Unfit(hint) => self.unfit = Some(hint),
                 Inbound::Bootstrap(configuration) => {
                     if self.replica.join_record().is_none() {
                         self.replica.bootstrap(now, configuration);
-                        // The other nodes must receive the configuration before they are asked for their
-                        // votes.
+                        // The other nodes must receive the configuration before they are asked for
+                        // their votes.
                         self.follow_membership();
                     }
                 }
@@ -351,19 +386,23 @@ fn view<'a, D: Disk, S: Socket>(
     NodeRef { replica, network: bus, turn_durations: &turns.durations, long_turns: turns.long }
 }
 
-/// Builds a [`MembershipView`] from a replica's log. The `peers` module uses it to decide which nodes may
-/// connect.
+/// Builds a [`MembershipView`] from a replica's log. The `peers` module uses it to decide which
+/// nodes may connect.
 pub fn membership<D: Disk>(replica: &Replica<D>) -> MembershipView {
     let log = replica.raft().log();
     MembershipView {
-        // Report no cluster while the log is empty, because the node may then still join a different one.
+        // Report no cluster while the log is empty, because the node may then still join a
+        // different one.
         join_record: replica.join_record().filter(|_| log.last_index() > LogIndex::ZERO),
         configurations: replica.configurations(),
         committed: log.committed(),
         since: log.configured_by(log.committed()),
         voter_history: log
             .indexed_configurations()
-            .map(|(index, configuration)| VotersAt { index, voters: configuration.voters().collect() })
+            .map(|(index, configuration)| VotersAt {
+                index,
+                voters: configuration.voters().collect(),
+            })
             .collect(),
         vouched: replica.vouched(),
         removed: replica.removed_members().clone(),

@@ -15,8 +15,8 @@ use crate::replica::Transport;
 /// More clients than 1,024, a common limit on the number of events per poll.
 const CLIENTS: usize = 1_100;
 
-/// Starts a server on the first free port, in a new temporary directory. Returns it with its address and
-/// directory.
+/// Starts a server on the first free port, in a new temporary directory. Returns it with its
+/// address and directory.
 fn open() -> (Server, String, TempDir) {
     let first = 15_000 + u16::try_from(std::process::id() % 10_000).unwrap();
     let flags = |port| Flags {
@@ -99,7 +99,10 @@ fn turn_reads_at_most_the_shared_client_byte_budget() {
     let begun = begun.into_bytes();
     clients.iter_mut().for_each(|client| client.write_all(&begun[..BYTES]).unwrap());
     let arrived = |server: &mut Server| {
-        server.reactor.poll(&mut server.node, &server.clock, Some(Duration::from_millis(10))).unwrap();
+        server
+            .reactor
+            .poll(&mut server.node, &server.clock, Some(Duration::from_millis(10)))
+            .unwrap();
         server.node.bus().ready_clients() == CLIENTS
     };
     assert!((0..1_000).any(|_| arrived(&mut server)));
@@ -112,11 +115,12 @@ fn turn_reads_at_most_the_shared_client_byte_budget() {
     }));
 }
 
-/// Starts a server with `CLIENTS` connected clients. Skips the test if the limit on open files is too low.
+/// Starts a server with `CLIENTS` connected clients. Skips the test if the limit on open files is
+/// too low.
 fn crowded() -> (Server, Vec<TcpStream>, TempDir) {
     let (mut server, address, directory) = open();
-    // Both ends of each connection are in this process. The server has already raised the limit as far as it
-    // can.
+    // Both ends of each connection are in this process. The server has already raised the limit as
+    // far as it can.
     let most = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     if most.is_some_and(|most| most < 2 * CLIENTS as u64 + 300) {
         testkit::skip(&format!("the limit on open files is too low: {most:?}"));
@@ -130,7 +134,10 @@ fn one_byte_reads_count_against_the_shared_client_frame_budget() {
     let (mut server, mut clients, _directory) = crowded();
     clients.iter_mut().for_each(|client| client.write_all(b"K").unwrap());
     assert!((0..1_000).any(|_| {
-        server.reactor.poll(&mut server.node, &server.clock, Some(Duration::from_millis(10))).unwrap();
+        server
+            .reactor
+            .poll(&mut server.node, &server.clock, Some(Duration::from_millis(10)))
+            .unwrap();
         server.node.bus().ready_clients() == CLIENTS
     }));
     server.step();
@@ -147,7 +154,8 @@ fn one_poll_reports_every_ready_connection() {
     let get = Request { id: 1, time_left_ms: 1_000, unresponsive_leader: None, body };
     frame::encode(FrameKind::Request, &mut request, |out| get.encode(out));
     let request = request.into_bytes();
-    // The kernel may deliver some requests slightly later, so retry until one poll reports them all.
+    // The kernel may deliver some requests slightly later, so retry until one poll reports them
+    // all.
     let has_sent_all = (0..100).any(|_| {
         clients.iter_mut().for_each(|client| client.write_all(&request).unwrap());
         server.step() == CLIENTS

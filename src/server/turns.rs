@@ -29,25 +29,27 @@ impl Turns {
         Self { heartbeat, began: now, wake: Instant::MAX, ..Self::default() }
     }
 
-    /// Records that a poll was interrupted by a signal, or because the process was stopped and resumed.
+    /// Records that a poll was interrupted by a signal, or because the process was stopped and
+    /// resumed.
     pub(super) fn on_interrupted(&mut self) {
         self.is_stalled = true;
     }
 
-    /// Starts a turn at `now`. Returns whether the loop has stalled, in which case more input may have
-    /// arrived than the poll reported.
+    /// Starts a turn at `now`. Returns whether the loop has stalled, in which case more input may
+    /// have arrived than the poll reported.
     pub(super) fn is_late(&mut self, now: Instant) -> bool {
         self.began = now;
         std::mem::take(&mut self.is_stalled) || self.paused_since(now).is_some()
     }
 
-    /// Returns the deadline of the last poll if a turn that starts at `now` misses it by more than a heartbeat interval.
+    /// Returns the deadline of the last poll if a turn that starts at `now` misses it by more than
+    /// a heartbeat interval.
     pub(super) fn paused_since(&self, now: Instant) -> Option<Instant> {
         (now.since(self.wake) > self.heartbeat).then_some(self.wake)
     }
 
-    /// Ends the current turn, and counts and logs it if it was long. `wake` is the deadline of the next poll.
-    /// Returns when the turn began, if it was long.
+    /// Ends the current turn, and counts and logs it if it was long. `wake` is the deadline of the
+    /// next poll. Returns when the turn began, if it was long.
     pub(super) fn end(&mut self, now: Instant, wake: Option<Instant>) -> Option<Instant> {
         self.wake = wake.map_or(Instant::MAX, |wake| wake.max(now));
         let took = now.since(self.began);
@@ -60,8 +62,8 @@ impl Turns {
         if self.last_line.is_none_or(|then| now.since(then) >= LINE_PERIOD) {
             self.last_line = Some(now);
             warn!(
-                "an event loop turn took {} ms, longer than the heartbeat interval of {} ms ({} long \
-                 turns so far); check for a paused or overloaded machine",
+                "an event loop turn took {} ms, longer than the heartbeat interval of {} ms ({} \
+                 long turns so far); check for a paused or overloaded machine",
                 took.as_millis(),
                 self.heartbeat.as_millis(),
                 self.long
@@ -92,7 +94,10 @@ mod tests {
         assert!(!is_late(0, Some(at(100)), 100));
         assert!(!is_late(100, Some(at(200)), 230));
         assert!(is_late(230, Some(at(300)), 331));
-        assert!(is_late(400, Some(at(350)), 431), "a deadline in the past counts from the end of the turn");
+        assert!(
+            is_late(400, Some(at(350)), 431),
+            "a deadline in the past counts from the end of the turn"
+        );
         assert!(!is_late(431, None, 900), "a poll without a deadline is never late");
     }
 

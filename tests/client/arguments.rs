@@ -20,17 +20,25 @@ fn arguments_outside_the_protocol_are_rejected_before_sending() {
         client.range(Range::new(too_long())).err(),
         client.delete_range(too_long()).err(),
         client.watch(too_long(), WatchOptions::default()).err(),
-        client.txn(Txn::default().then(Put::new("a", half())).otherwise(Put::new("b", half()))).err(),
+        client
+            .txn(Txn::default().then(Put::new("a", half())).otherwise(Put::new("b", half())))
+            .err(),
     ];
     assert!(
-        errors.iter().all(|error| matches!(error, Some(Error::Rejected { reason: Rejection::TooLarge, .. }))),
+        errors.iter().all(|error| matches!(
+            error,
+            Some(Error::Rejected { reason: Rejection::TooLarge, .. })
+        )),
         "{errors:?}"
     );
     let deep = (0..100).fold(Txn::default(), |nested, _| Txn::default().then(nested));
     assert_eq!(client.txn(deep), Err(Error::Store(StoreError::TooDeep)));
     for address in ["db1:9001\n".to_owned(), format!("{}:9001", "x".repeat(1_000))] {
         let moved = client.change_members(&MemberChange::Move { id: NodeId(1), address });
-        assert!(matches!(moved, Err(Error::Rejected { reason: Rejection::Invalid, .. })), "{moved:?}");
+        assert!(
+            matches!(moved, Err(Error::Rejected { reason: Rejection::Invalid, .. })),
+            "{moved:?}"
+        );
     }
     assert_eq!(node.requests.try_iter().count(), 0);
 }

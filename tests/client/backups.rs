@@ -12,10 +12,14 @@ use crate::fake_node::{FakeNode, Reaction};
 
 fn chunk(bytes: usize, remaining_bytes: u64) -> Reaction {
     let export = ExportId { node: NodeId(1), index: LogIndex(7), number: 0 };
-    Reaction::Respond(7, ResponseBody::ExportChunk { export, remaining_bytes, chunk: vec![0; bytes].into() })
+    Reaction::Respond(
+        7,
+        ResponseBody::ExportChunk { export, remaining_bytes, chunk: vec![0; bytes].into() },
+    )
 }
 
-/// Returns a node that sends the first 9 of a backup's 41 bytes, and reacts to a request for the rest with `rest`.
+/// Returns a node that sends the first 9 of a backup's 41 bytes, and reacts to a request for the
+/// rest with `rest`.
 fn node_with(rest: impl Fn() -> Reaction + Send + 'static) -> FakeNode {
     FakeNode::alone(Box::new(move |request| match request.body {
         RequestBody::Export(ExportStep::Begin) => chunk(9, 32),
@@ -33,15 +37,17 @@ fn send(signal: Signal, child: &Child) {
     kill_process(Pid::from_child(child), signal).unwrap();
 }
 
-/// Returns whether this process, and therefore its children, ignores `signal`. Background jobs of a shell
-/// ignore SIGINT.
+/// Returns whether this process, and therefore its children, ignores `signal`. Background jobs of a
+/// shell ignore SIGINT.
 fn is_ignored(signal: Signal) -> bool {
     kvstore_process::resources::ignores_signal(signal.as_raw())
 }
 
 #[test]
 fn backup_that_is_interrupted_leaves_nothing() {
-    for signal in [Signal::HUP, Signal::INT, Signal::TERM].into_iter().filter(|signal| !is_ignored(*signal)) {
+    for signal in
+        [Signal::HUP, Signal::INT, Signal::TERM].into_iter().filter(|signal| !is_ignored(*signal))
+    {
         let node = slow_node();
         let place = tempfile::tempdir().unwrap();
         let mut backup = command(&node.address);
@@ -60,8 +66,15 @@ fn backup_over_the_file_size_limit_fails_and_leaves_no_file() {
     let node = slow_node();
     let place = tempfile::tempdir().unwrap();
     let mut backup = Command::new("sh");
-    backup.args(["-c", "ulimit -f 0; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_kv_client"), "--endpoints"]);
-    let ended = backup.arg(&node.address).arg("backup").arg(place.path().join("all")).output().unwrap();
+    backup.args([
+        "-c",
+        "ulimit -f 0; exec \"$@\"",
+        "sh",
+        env!("CARGO_BIN_EXE_kv_client"),
+        "--endpoints",
+    ]);
+    let ended =
+        backup.arg(&node.address).arg("backup").arg(place.path().join("all")).output().unwrap();
     let stderr = String::from_utf8(ended.stderr).unwrap();
     assert!(
         ended.status.code() == Some(4) && stderr.contains("File too large"),
@@ -91,7 +104,8 @@ fn backup_with_a_wrong_checksum_or_size_replaces_no_file_and_gets_no_checksum() 
         let place = tempfile::tempdir().unwrap();
         let file = place.path().join("all");
         std::fs::write(&file, "the one before").unwrap();
-        let (status, _, stderr) = line(&node.address, &format!("backup --force {}", file.display()));
+        let (status, _, stderr) =
+            line(&node.address, &format!("backup --force {}", file.display()));
         assert!(status == 4 && stderr.contains("node 1 sent a damaged snapshot"), "{stderr}");
         assert_eq!(std::fs::read(&file).unwrap(), b"the one before");
         assert_eq!(place.path().read_dir().unwrap().count(), 1);
@@ -109,10 +123,14 @@ fn removed_retention_names_its_replacement() {
 #[test]
 fn cancelled_backup_starts_again_a_limited_number_of_times_unless_it_goes_to_stdout() {
     let cancelling = node_with(|| {
-        Reaction::Respond(7, ResponseBody::Error(RequestError::Malformed("no such download".into())))
+        Reaction::Respond(
+            7,
+            ResponseBody::Error(RequestError::Malformed("no such download".into())),
+        )
     });
     let place = tempfile::tempdir().unwrap();
-    let (_, _, stderr) = line(&cancelling.address, &format!("backup {}/all", place.path().display()));
+    let (_, _, stderr) =
+        line(&cancelling.address, &format!("backup {}/all", place.path().display()));
     assert!(
         stderr.contains("restarting the backup") && stderr.contains("cancelled every download"),
         "{stderr}"

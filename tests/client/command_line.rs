@@ -76,7 +76,8 @@ fn commands_have_the_documented_output_and_exit_codes() {
 #[test]
 fn snapshot_reports_each_node_even_if_others_fail() {
     let id = SnapshotId { index: LogIndex(7), term: Term(1), bytes: 5_000, checksum: 7 };
-    let node = FakeNode::alone(Box::new(move |_| Reaction::Respond(7, ResponseBody::SnapshotSaved(id))));
+    let node =
+        FakeNode::alone(Box::new(move |_| Reaction::Respond(7, ResponseBody::SnapshotSaved(id))));
     let dead = unused_address();
     let full = Store::node();
     let endpoints = format!("{dead},{},{}", full.address, node.address);
@@ -88,7 +89,10 @@ fn snapshot_reports_each_node_even_if_others_fail() {
     assert!(said.len() == 2 && said[0].starts_with(&rejected) && said[1] == busy, "{stderr}");
 
     let names = format!("{},{}", node.address, node.address.replace("127.0.0.1", "localhost"));
-    assert_eq!(line(&names, "snapshot"), (0, "OK node=1 index=7 bytes=5000\n".into(), String::new()));
+    assert_eq!(
+        line(&names, "snapshot"),
+        (0, "OK node=1 index=7 bytes=5000\n".into(), String::new())
+    );
 }
 
 #[test]
@@ -109,9 +113,14 @@ fn cas_reads_its_new_value_from_stdin() {
 #[test]
 fn scan_reads_later_pages_at_the_revision_of_the_first() {
     let node = Store::node();
-    check(&node.address, "put a 1 => 0 OK$\nput b 2 => 0 OK$\nput c 3 => 0 OK$\nscan => 0 a^1$b^2$c^3$");
+    check(
+        &node.address,
+        "put a 1 => 0 OK$\nput b 2 => 0 OK$\nput c 3 => 0 OK$\nscan => 0 a^1$b^2$c^3$",
+    );
     let revisions = node.requests.try_iter().filter_map(|request| match request.body {
-        RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. } => Some(range.revision.0),
+        RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. } => {
+            Some(range.revision.0)
+        }
         _ => None,
     });
     assert_eq!(revisions.collect::<Vec<_>>(), [0, 14]);
@@ -192,7 +201,8 @@ fn scan_prints_any_key_and_value_as_one_line_with_two_fields() {
 fn put_of_a_dash_reads_standard_input() {
     let node = Store::node();
     let mut put = command(&node.address);
-    let mut put = put.args(["put", "k", "-"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut put =
+        put.args(["put", "k", "-"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     put.stdin.take().unwrap().write_all(b"two\nlines").unwrap();
     assert_eq!(put.wait_with_output().unwrap().stdout, b"OK\n");
     assert_eq!(run(&node.address, &["get", "--raw", "k"]).stdout, b"two\nlines");
@@ -243,18 +253,35 @@ fn endpoints_come_from_the_environment_unless_an_option_overrides_them() {
     assert_eq!(status(&node.address, &["scan"]).0, Some(0));
     assert_eq!(status("no address", &["scan", "--endpoints", &node.address]).0, Some(0));
     let (code, stderr) = status("db1", &["scan"]);
-    assert!(code == Some(2) && stderr.starts_with("kv_client: KVSTORE_ENDPOINTS: \"db1\""), "{stderr}");
+    assert!(
+        code == Some(2) && stderr.starts_with("kv_client: KVSTORE_ENDPOINTS: \"db1\""),
+        "{stderr}"
+    );
 }
 
 #[test]
 fn wrong_usage_exits_2_with_one_line() {
-    let commands =
-        ["put k", "cas k v", "--seq 1 put k v", "--client-id c --seq 1 get k", "session", "frobnicate"];
-    let loads =
-        ["bench --clients 0", "bench --seconds 1 --count 1", "bench --op frobnicate", "bench --rate 0"];
+    let commands = [
+        "put k",
+        "cas k v",
+        "--seq 1 put k v",
+        "--client-id c --seq 1 get k",
+        "session",
+        "frobnicate",
+    ];
+    let loads = [
+        "bench --clients 0",
+        "bench --seconds 1 --count 1",
+        "bench --op frobnicate",
+        "bench --rate 0",
+    ];
     for words in commands.into_iter().chain(loads) {
         let (status, stdout, stderr) = line("127.0.0.1:15000", words);
-        assert_eq!((status, stdout.as_str(), stderr.lines().count()), (2, "", 1), "{words}: {stderr}");
+        assert_eq!(
+            (status, stdout.as_str(), stderr.lines().count()),
+            (2, "", 1),
+            "{words}: {stderr}"
+        );
         assert!(stderr.starts_with("kv_client: "), "{stderr}");
     }
     let (_, _, hinted) = line("127.0.0.1:15000", "put -k v");
@@ -294,8 +321,9 @@ fn definite_errors_exit_4_with_one_line() {
     let (status, _, stderr) = line(&store.address, "--client-id c --seq 1 put a 2");
     assert!(status == 4 && stderr.contains("seq reused"), "{stderr}");
     assert_eq!(line(&store.address, "transfer 7").0, 4);
-    let busy =
-        FakeNode::alone(Box::new(|_| reject(RequestError::Busy("too many sessions: close some".into()))));
+    let busy = FakeNode::alone(Box::new(|_| {
+        reject(RequestError::Busy("too many sessions: close some".into()))
+    }));
     let (status, _, stderr) = line(&busy.address, "--timeout-ms 3000 put k v");
     assert_eq!((status, stderr.as_str()), (4, "kv_client: busy: too many sessions: close some\n"));
     let dead = unused_address();
@@ -303,7 +331,10 @@ fn definite_errors_exit_4_with_one_line() {
     assert!(status == 4 && stdout.contains(r#""error":"unreachable""#), "{stdout}");
     assert_eq!(stderr.lines().count(), 1);
     let (status, stdout, stderr) = line(&dead, "--timeout-ms 300 --json status");
-    assert!(status == 1 && stdout.contains(r#""error":"unreachable""#), "no leader is known: {stdout}");
+    assert!(
+        status == 1 && stdout.contains(r#""error":"unreachable""#),
+        "no leader is known: {stdout}"
+    );
     assert_eq!(stderr.lines().count(), 1);
 }
 
@@ -311,7 +342,8 @@ fn definite_errors_exit_4_with_one_line() {
 fn oversized_value_from_stdin_is_rejected_not_truncated() {
     let store = Store::node();
     let mut put = command(&store.address);
-    let mut put = put.args(["put", "k", "-"]).stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let mut put =
+        put.args(["put", "k", "-"]).stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     // The command may exit before it has read all of the input.
     let _ = put.stdin.take().unwrap().write_all(&vec![b'v'; kvstore::client::MAX_VALUE_BYTES + 1]);
     assert_eq!(put.wait().unwrap().code(), Some(4));
@@ -322,7 +354,10 @@ fn oversized_value_from_stdin_is_rejected_not_truncated() {
 fn mismatch_reports_a_truncated_value() {
     let store = Store::node();
     line(&store.address, "put k a\x07b");
-    assert_eq!(line(&store.address, "cas k other new").1, "mismatch: current value is $'a\\x07b'\n");
+    assert_eq!(
+        line(&store.address, "cas k other new").1,
+        "mismatch: current value is $'a\\x07b'\n"
+    );
     let value = "v".repeat(1_025);
     line(&store.address, &format!("put k {value}"));
     let (status, stdout, stderr) = line(&store.address, "cas k other new");
@@ -334,8 +369,8 @@ fn mismatch_reports_a_truncated_value() {
 fn unknown_outcome_exits_3_and_the_suggested_retry_works() {
     let mut responses = 0;
     let mut store = Store::default();
-    // This node applies the first write but never responds to it. The timeout of 900 ms is long enough to
-    // send the write, but too short for the client to retry on a new connection.
+    // This node applies the first write but never responds to it. The timeout of 900 ms is long
+    // enough to send the write, but too short for the client to retry on a new connection.
     let node = FakeNode::alone(Box::new(move |request| {
         responses += 1;
         let reaction = store.react(&request.body);
@@ -343,7 +378,8 @@ fn unknown_outcome_exits_3_and_the_suggested_retry_works() {
     }));
     let (status, _, stderr) = line(&node.address, "--timeout-ms 900 put k v");
     assert_eq!((status, stderr.lines().count()), (3, 1), "{stderr}");
-    let (_, again) = stderr.trim().split_once("same command with ").expect("it says how to ask again");
+    let (_, again) =
+        stderr.trim().split_once("same command with ").expect("it says how to ask again");
     assert!(again.starts_with("--client-id library:"), "{again}");
     assert_eq!(line(&node.address, &format!("{again} put k v")).1, "OK (cached)\n");
 }
@@ -360,7 +396,8 @@ fn retried_session_close_returns_its_original_result() {
     assert_eq!(line(&node.address, "--client-id shop --seq 1 put k v").1, "OK\n");
     let (status, _, stderr) = line(&node.address, "--timeout-ms 900 session close shop");
     assert_eq!(status, 3, "{stderr}");
-    let (_, again) = stderr.trim().split_once("same command with ").expect("it says how to ask again");
+    let (_, again) =
+        stderr.trim().split_once("same command with ").expect("it says how to ask again");
     assert_eq!(line(&node.address, &format!("{again} session close shop")).1, "OK (cached)\n");
     assert_eq!(line(&node.address, "session close shop").1, "OK (no such session)\n");
 }
@@ -371,7 +408,10 @@ fn bench_prints_its_summary_on_stdout_and_its_progress_on_stderr() {
     let (status, stdout, stderr) = line(&node.address, "bench --count 20 --keys 5 --clients 2");
     let lines: Vec<&str> = stdout.lines().collect();
     assert_eq!((status, lines.len()), (0, 5), "{stdout}{stderr}");
-    assert!(lines[0].starts_with("put, 2 clients with 1 in flight each, closed loop, 5 keys"), "{stdout}");
+    assert!(
+        lines[0].starts_with("put, 2 clients with 1 in flight each, closed loop, 5 keys"),
+        "{stdout}"
+    );
     assert!(lines[1].starts_with("  20 responses in "), "{stdout}");
     let columns = ["p50 ", "p90 ", "p99 ", "p99.9 ", "max "];
     assert!(columns.iter().all(|column| lines[2].contains(column)), "{stdout}");
@@ -388,12 +428,23 @@ fn bench_counts_errors_and_exits_1_and_without_a_node_exits_4() {
     let node = FakeNode::alone(Box::new(move |request| {
         responses += 1;
         let rejected = responses % 2 == 0;
-        if rejected { reject(RequestError::TooLarge("no".into())) } else { store.react(&request.body) }
+        if rejected {
+            reject(RequestError::TooLarge("no".into()))
+        } else {
+            store.react(&request.body)
+        }
     }));
     let (status, stdout, stderr) = line(&node.address, "--json bench --count 10");
     let summary: serde_json::Value = serde_json::from_str(&stdout).unwrap();
-    assert_eq!((status, &summary["answers"], &summary["errors"]), (1, &5.into(), &5.into()), "{stderr}");
-    assert_eq!((&summary["ok"], &summary["errors_by_word"]["too_large"]), (&false.into(), &5.into()));
+    assert_eq!(
+        (status, &summary["answers"], &summary["errors"]),
+        (1, &5.into(), &5.into()),
+        "{stderr}"
+    );
+    assert_eq!(
+        (&summary["ok"], &summary["errors_by_word"]["too_large"]),
+        (&false.into(), &5.into())
+    );
     let dead = unused_address();
     let (status, stdout, stderr) = line(&dead, "--timeout-ms 300 bench --count 10");
     assert_eq!((status, stdout.as_str(), stderr.lines().count()), (4, "", 1), "{stderr}");
@@ -405,7 +456,11 @@ fn bench_stops_early_when_requests_keep_failing() {
     let mut is_first = true;
     let node = FakeNode::alone(Box::new(move |request| {
         let is_answered = std::mem::take(&mut is_first);
-        if is_answered { store.react(&request.body) } else { reject(RequestError::TooLarge("no".into())) }
+        if is_answered {
+            store.react(&request.body)
+        } else {
+            reject(RequestError::TooLarge("no".into()))
+        }
     }));
     let (status, stdout, stderr) =
         line(&node.address, "--json --timeout-ms 100 bench --interval-ms 50 --count 1000000000000");
@@ -443,13 +498,15 @@ fn lack_of_descriptors_is_not_blamed_on_the_nodes() {
     let node = Store::node();
     for words in ["put k v", "status"] {
         let run_with_limit = |limit| {
-            let script = format!("ulimit -n {limit}; exec \"$0\" --endpoints $1 --timeout-ms 1000 {words}");
+            let script =
+                format!("ulimit -n {limit}; exec \"$0\" --endpoints $1 --timeout-ms 1000 {words}");
             let program = env!("CARGO_BIN_EXE_kv_client");
             Command::new("sh").args(["-c", &script, program, &node.address]).output().unwrap()
         };
         // Each limit lets the client open one more descriptor before it fails.
         let failures = (4..32).map(run_with_limit).take_while(|output| !output.status.success());
-        let errors: String = failures.map(|output| String::from_utf8(output.stderr).unwrap()).collect();
+        let errors: String =
+            failures.map(|output| String::from_utf8(output.stderr).unwrap()).collect();
         assert!(errors.contains("out of resources: cannot open a socket"), "{errors}");
         assert!(errors.contains("out of resources: cannot open a connection"), "{errors}");
         assert!(!errors.contains("no node reachable"), "{errors}");

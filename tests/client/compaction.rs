@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use kvstore::client::{Client, Deadline, Error, KeyValue, LeaseId, Options, Rejection, Revision};
 use kvstore_protocol::client::{
-    OpResult, Operation, Outcome, RangeResult, RequestBody, RequestError, ResponseBody, StoreError, TxnResult,
+    OpResult, Operation, Outcome, RangeResult, RequestBody, RequestError, ResponseBody, StoreError,
+    TxnResult,
 };
 
 use crate::fake_node::{FakeNode, Reaction, reject, written};
@@ -29,8 +30,12 @@ fn range_of(pairs: Vec<KeyValue>) -> RangeResult {
 /// Grants the lease and the lock at revision 11.
 fn grant(operation: &Operation) -> Reaction {
     let outcome = match operation {
-        Operation::GrantLease { ttl_ms, .. } => Outcome::LeaseGranted { id: LeaseId(7), ttl_ms: *ttl_ms },
-        Operation::Txn(_) => Outcome::Txn(TxnResult::new(true, vec![OpResult::Range(range_of(Vec::new()))])),
+        Operation::GrantLease { ttl_ms, .. } => {
+            Outcome::LeaseGranted { id: LeaseId(7), ttl_ms: *ttl_ms }
+        }
+        Operation::Txn(_) => {
+            Outcome::Txn(TxnResult::new(true, vec![OpResult::Range(range_of(Vec::new()))]))
+        }
         _ => return written(50),
     };
     Reaction::Respond(11, ResponseBody::Written { outcome, cached: false })
@@ -59,7 +64,8 @@ fn holder_reads_its_key_after_each_compaction_even_from_a_slow_node() {
             watched_from = *from;
             compacted()
         }
-        // The key exists at revision 20, and is gone when the watch after that revision has failed too.
+        // The key exists at revision 20, and is gone when the watch after that revision has failed
+        // too.
         RequestBody::Read { .. } => {
             thread::sleep(Duration::from_millis(100));
             reads += 1;

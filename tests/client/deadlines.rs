@@ -17,8 +17,8 @@ use crate::options::free_lock;
 
 const TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// Runs `call`, and checks that it overruns `timeout` by at most 10 %, plus any time that the machine
-/// stalled.
+/// Runs `call`, and checks that it overruns `timeout` by at most 10 %, plus any time that the
+/// machine stalled.
 fn in_time<T>(timeout: Duration, call: impl FnOnce() -> T) -> T {
     let stalls = StallWatch::start();
     let began = Instant::now();
@@ -42,8 +42,8 @@ fn error_in_time(endpoints: &[String]) -> Error {
     result.expect_err("no node responds")
 }
 
-/// Returns an address at which connection attempts hang because the accept queue is full. This lasts until
-/// the returned sockets are dropped.
+/// Returns an address at which connection attempts hang because the accept queue is full. This
+/// lasts until the returned sockets are dropped.
 fn black_hole() -> (Socket, Vec<Socket>, String) {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     let address = unused_address();
@@ -101,13 +101,14 @@ fn write_without_a_response_is_unknown_at_its_deadline() {
 #[test]
 fn write_meets_its_deadline_when_the_socket_is_full() {
     let node = FakeNode::alone(Box::new(|_| Reaction::StopReading));
-    // The timeout is too short for the client to reconnect, so all five writes use one connection. The first
-    // fills its window, so the others are never sent.
+    // The timeout is too short for the client to reconnect, so all five writes use one connection.
+    // The first fills its window, so the others are never sent.
     let timeout = Duration::from_millis(700);
     let client = Client::connect(Options::new([node.address]).with_timeout(timeout)).unwrap();
     let largest = vec![0; 1 << 20];
     for write in 0..5 {
-        let error = in_time(timeout, || client.compare_and_set("k", Some(&largest), &largest).unwrap_err());
+        let error =
+            in_time(timeout, || client.compare_and_set("k", Some(&largest), &largest).unwrap_err());
         assert_eq!(error.is_definite(), write > 0, "{error}");
     }
 }
@@ -132,7 +133,11 @@ fn unsolicited_responses_neither_fill_memory_nor_delay_calls() {
     let began = Instant::now();
     let mut before = usize::MAX;
     while taken() != before {
-        assert!(began.elapsed() < Duration::from_secs(20) && taken() < 256 << 20, "{} bytes", taken());
+        assert!(
+            began.elapsed() < Duration::from_secs(20) && taken() < 256 << 20,
+            "{} bytes",
+            taken()
+        );
         before = taken();
         thread::sleep(Duration::from_millis(200));
     }
@@ -151,12 +156,16 @@ fn try_lock_times_out_and_leaves_the_queue_if_its_lease_cannot_be_renewed() {
     let (finished, result) = mpsc::channel();
     thread::spawn(move || {
         let error = client.try_lock("job", ttl).err();
-        // A revocation that arrives later could leave the key in the way of the caller's next attempt.
+        // A revocation that arrives later could leave the key in the way of the caller's next
+        // attempt.
         finished.send((error, Vec::from_iter(node.requests.try_iter()))).unwrap();
     });
     let (error, requests) = in_time(TIMEOUT, || result.recv_timeout(10 * TIMEOUT)).unwrap();
     assert_eq!(error, Some(Error::TimedOut));
     assert!(requests.iter().any(|request| {
-        matches!(request.body, RequestBody::Write(Write { operation: Operation::RevokeLease { .. }, .. }))
+        matches!(
+            request.body,
+            RequestBody::Write(Write { operation: Operation::RevokeLease { .. }, .. })
+        )
     }));
 }

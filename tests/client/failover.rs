@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use kvstore::client::{Client, Error, Options, Rejection};
 use kvstore_core::types::{ClientId, NodeId, Sequence, Term};
-use kvstore_protocol::client::{Operation, Request, RequestBody, RequestError, UnresponsiveLeader, Write};
+use kvstore_protocol::client::{
+    Operation, Request, RequestBody, RequestError, UnresponsiveLeader, Write,
+};
 use kvstore_protocol::hello::MemberAddress;
 use testkit::stalls::StallWatch;
 
@@ -28,7 +30,8 @@ fn write_is_retried_with_the_same_id_when_the_leader_dies() {
         Box::new(|_| written(11)),
         Box::new(|_| Reaction::Ignore),
     ]);
-    let client = Client::connect(Options::new([nodes[2].address.clone()]).with_timeout(PATIENT)).unwrap();
+    let client =
+        Client::connect(Options::new([nodes[2].address.clone()]).with_timeout(PATIENT)).unwrap();
     let reply = client.put("k", "v").unwrap();
     assert_eq!(reply.node, NodeId(2), "the client learns of node 2 from node 3's server hello");
     assert!(2 <= reply.attempts);
@@ -92,7 +95,8 @@ fn dropped_client_closes_its_session_and_its_connection() {
 #[test]
 fn client_dropped_after_an_unknown_outcome_leaves_its_session_open() {
     let node = FakeNode::alone(Box::new(|_| Reaction::Ignore));
-    // The timeout is long enough to connect and send the write, but too short to retry on a new connection.
+    // The timeout is long enough to connect and send the write, but too short to retry on a new
+    // connection.
     let options = Options::new([node.address.clone()]).with_timeout(Duration::from_millis(900));
     let client = Client::connect(options).unwrap();
     let error = client.put("k", "v").unwrap_err();
@@ -126,7 +130,9 @@ fn largest_value_reaches_a_slow_node_and_larger_ones_are_not_sent() {
         client.compare_and_set("k", None, &larger).unwrap_err(),
     ];
     assert!(
-        errors.iter().all(|error| matches!(error, Error::Rejected { reason: Rejection::TooLarge, .. })),
+        errors
+            .iter()
+            .all(|error| matches!(error, Error::Rejected { reason: Rejection::TooLarge, .. })),
         "{errors:?}"
     );
     // While the large write is on its way, the client may also ask for the node's status.
@@ -137,7 +143,8 @@ fn largest_value_reaches_a_slow_node_and_larger_ones_are_not_sent() {
 #[test]
 fn clones_share_one_session_and_the_last_one_closes_it() {
     let node = FakeNode::alone(Box::new(|_| written(11)));
-    let client = Client::connect(Options::new([node.address.clone()]).with_timeout(PATIENT)).unwrap();
+    let client =
+        Client::connect(Options::new([node.address.clone()]).with_timeout(PATIENT)).unwrap();
     let clone = client.clone();
     thread::spawn(move || clone.put("k", "v").unwrap()).join().unwrap();
     client.put("k", "w").unwrap();
@@ -156,7 +163,8 @@ fn call_without_a_response_does_not_block_other_threads() {
         true => Reaction::Ignore,
         false => written(11),
     }));
-    let client = Client::connect(Options::new([node.address.clone()]).with_timeout(PATIENT)).unwrap();
+    let client =
+        Client::connect(Options::new([node.address.clone()]).with_timeout(PATIENT)).unwrap();
     thread::scope(|scope| {
         let ignored = scope.spawn(|| client.with_timeout(Duration::from_millis(900)).delete("k"));
         node.requests.recv().unwrap();
@@ -172,9 +180,11 @@ fn call_without_a_response_does_not_block_other_threads() {
 fn dial_that_outlasts_its_call_is_completed_in_the_background() {
     let mute = listener();
     let client =
-        Client::connect(Options::new([address(&mute)]).with_timeout(Duration::from_millis(100))).unwrap();
+        Client::connect(Options::new([address(&mute)]).with_timeout(Duration::from_millis(100)))
+            .unwrap();
     client.get("k").unwrap_err();
-    // No call is in progress, so only the background thread can close the connection when its dial times out.
+    // No call is in progress, so only the background thread can close the connection when its dial
+    // times out.
     let (mut connection, _) = mute.accept().unwrap();
     connection.set_read_timeout(Some(PATIENT)).unwrap();
     let mut received = Vec::new();

@@ -9,14 +9,16 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 
 use bytes::{Bytes, BytesMut};
-use kvstore_core::types::{ClientId, ClusterId, ClusterTime, LogIndex, NodeId, Revision, Sequence, Term};
+use kvstore_core::types::{
+    ClientId, ClusterId, ClusterTime, LogIndex, NodeId, Revision, Sequence, Term,
+};
 use kvstore_core::wire::frame::{self, Frame, FrameKind};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
 use kvstore_local_cluster::free_ports;
 use kvstore_protocol::client::{
-    DiskStatus, KeyValue, MAX_MISMATCH_BYTES, NodeStatus, Operation, Outcome, QuotaStatus, Range, RangeEnd,
-    RangeResult, Request, RequestBody, RequestError, Response, ResponseBody, RoleName, SecurityStatus,
-    SessionInfo, Write,
+    DiskStatus, KeyValue, MAX_MISMATCH_BYTES, NodeStatus, Operation, Outcome, QuotaStatus, Range,
+    RangeEnd, RangeResult, Request, RequestBody, RequestError, Response, ResponseBody, RoleName,
+    SecurityStatus, SessionInfo, Write,
 };
 use kvstore_protocol::hello::{MemberAddress, ServerHello};
 
@@ -47,12 +49,14 @@ pub(crate) fn written(revision: u64) -> Reaction {
     Reaction::Respond(revision, ResponseBody::Written { outcome: Outcome::Done, cached: false })
 }
 
-/// Returns the `host:port` address of a free port between 15000 and 30000, which refuses connections.
+/// Returns the `host:port` address of a free port between 15000 and 30000, which refuses
+/// connections.
 pub(crate) fn unused_address() -> String {
     kvstore_net::raise_descriptor_limit();
     let port = free_ports(1).unwrap().remove(0);
     let address = format!("127.0.0.1:{}", port.number());
-    // The port stays reserved until the process exits, so that a client of a closed node never reaches another test.
+    // The port stays reserved until the process exits, so that a client of a closed node never
+    // reaches another test.
     std::mem::forget(port);
     address
 }
@@ -122,8 +126,12 @@ impl FakeNode {
         let (log, requests) = mpsc::channel();
         let (ended, ends) = mpsc::channel();
         let babbled = Arc::new(AtomicUsize::new(0));
-        let behavior =
-            Behavior { script: Mutex::new(script), more, is_dead: false.into(), babbled: babbled.clone() };
+        let behavior = Behavior {
+            script: Mutex::new(script),
+            more,
+            is_dead: false.into(),
+            babbled: babbled.clone(),
+        };
         let behavior = Arc::new(behavior);
         let server_hello = ServerHello {
             cluster: Some(ClusterId(7)),
@@ -162,7 +170,12 @@ struct Behavior {
 }
 
 /// Serves one connection until either side closes it.
-fn serve(mut stream: TcpStream, server_hello: &ServerHello, behavior: &Behavior, log: &Sender<Request>) {
+fn serve(
+    mut stream: TcpStream,
+    server_hello: &ServerHello,
+    behavior: &Behavior,
+    log: &Sender<Request>,
+) {
     let Behavior { script, more, is_dead, babbled } = behavior;
     let mut received = BytesMut::new();
     while let Some(frame) = next_frame(&mut stream, &mut received) {
@@ -176,12 +189,15 @@ fn serve(mut stream: TcpStream, server_hello: &ServerHello, behavior: &Behavior,
                 out.put(more);
             }
             FrameKind::Request => {
-                let request = Request::decode(frame.payload).expect("the client sends sound requests");
+                let request =
+                    Request::decode(frame.payload).expect("the client sends sound requests");
                 let reaction = (script.lock().unwrap())(&request);
                 let id = request.id;
                 let _ = log.send(request);
                 match reaction {
-                    Reaction::Respond(revision, body) => out.put(&response_frame(id, revision, body)),
+                    Reaction::Respond(revision, body) => {
+                        out.put(&response_frame(id, revision, body))
+                    }
                     Reaction::Ignore => continue,
                     Reaction::StopReading => loop {
                         thread::park();
@@ -213,8 +229,13 @@ fn serve(mut stream: TcpStream, server_hello: &ServerHello, behavior: &Behavior,
 
 fn response_frame(id: u64, revision: u64, body: ResponseBody) -> Bytes {
     let mut out = Writer::new();
-    let response =
-        Response { id, revision: Revision(revision), index: LogIndex(revision), term: Term(5), body };
+    let response = Response {
+        id,
+        revision: Revision(revision),
+        index: LogIndex(revision),
+        term: Term(5),
+        body,
+    };
     frame::encode(FrameKind::Response, &mut out, |out| response.encode(out));
     out.into_bytes()
 }
@@ -244,8 +265,8 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// Starts a node that serves a new store. Scans return two pairs per page, and each page has a new
-    /// revision.
+    /// Starts a node that serves a new store. Scans return two pairs per page, and each page has a
+    /// new revision.
     pub(crate) fn node() -> FakeNode {
         let mut store = Store { revision: 10, ..Store::default() };
         FakeNode::alone(Box::new(move |request| store.react(&request.body)))
@@ -254,13 +275,15 @@ impl Store {
     /// Executes a request and returns the response.
     pub(crate) fn react(&mut self, body: &RequestBody) -> Reaction {
         let body = match body {
-            // A client closes its own session in the background, so this must not change the revision that
-            // tests expect.
+            // A client closes its own session in the background, so this must not change the
+            // revision that tests expect.
             RequestBody::Write(Write {
                 client,
                 operation: Operation::CloseSession { client: closed },
                 ..
-            }) if client == closed => ResponseBody::Written { outcome: Outcome::Done, cached: false },
+            }) if client == closed => {
+                ResponseBody::Written { outcome: Outcome::Done, cached: false }
+            }
             RequestBody::Write(write) => {
                 let identity = (write.client.clone(), write.sequence);
                 if let Some((revision, operation, outcome)) = self.results.get(&identity) {
@@ -277,12 +300,18 @@ impl Store {
                 ResponseBody::Written { outcome, cached: false }
             }
             RequestBody::Get { key, .. } => ResponseBody::Value(self.pairs.get(key).cloned()),
-            RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. } => self.range(range),
+            RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. } => {
+                self.range(range)
+            }
             RequestBody::Status => ResponseBody::Status(Box::new(self.status())),
             // This is how version 0.1.0 responds.
-            RequestBody::Warnings => return reject(RequestError::Malformed("unknown request type".into())),
+            RequestBody::Warnings => {
+                return reject(RequestError::Malformed("unknown request type".into()));
+            }
             RequestBody::Members | RequestBody::ChangeMembers { .. } => {
-                return reject(RequestError::Members("this node has no cluster to change".to_owned()));
+                return reject(RequestError::Members(
+                    "this node has no cluster to change".to_owned(),
+                ));
             }
             RequestBody::Transfer { to: NodeId(1) } => ResponseBody::Transferred,
             RequestBody::Transfer { to } => {
@@ -327,7 +356,8 @@ impl Store {
         }
     }
 
-    /// Returns at most two pairs. Each page of a scan advances the revision, as concurrent writes would.
+    /// Returns at most two pairs. Each page of a scan advances the revision, as concurrent writes
+    /// would.
     fn range(&mut self, range: &Range) -> ResponseBody {
         self.revision += u64::from(range.keys.end != RangeEnd::Single);
         let mut pairs = self.pairs.iter().filter(|(key, _)| range.keys.contains(key));
@@ -338,16 +368,18 @@ impl Store {
     }
 
     fn sessions(&self) -> Vec<SessionInfo> {
-        let named = |((client, sequence), (revision, ..)): (&(ClientId, Sequence), &(u64, _, _))| match client
-        {
-            ClientId::Named(name) => Some(SessionInfo {
-                name: name.clone(),
-                last_sequence: *sequence,
-                kept_results: 1,
-                last_write: Revision(*revision),
-            }),
-            _ => None,
-        };
+        let named =
+            |((client, sequence), (revision, ..)): (&(ClientId, Sequence), &(u64, _, _))| {
+                match client {
+                    ClientId::Named(name) => Some(SessionInfo {
+                        name: name.clone(),
+                        last_sequence: *sequence,
+                        kept_results: 1,
+                        last_write: Revision(*revision),
+                    }),
+                    _ => None,
+                }
+            };
         self.results.iter().filter_map(named).collect()
     }
 

@@ -1,4 +1,5 @@
-//! Tests `kv_client` when its output cannot be written, because the reader has exited or writes fail.
+//! Tests `kv_client` when its output cannot be written, because the reader has exited or writes
+//! fail.
 
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -13,13 +14,14 @@ use socket2::{Domain, Socket, Type};
 use crate::command_line::{command, run};
 use crate::fake_node::{Store, unused_address};
 
-/// Returns an output on which every write fails: a socket without a destination. Only Linux has `/dev/full`.
+/// Returns an output on which every write fails: a socket without a destination. Only Linux has
+/// `/dev/full`.
 fn failing_output() -> OwnedFd {
     Socket::new(Domain::IPV4, Type::DGRAM, None).unwrap().into()
 }
 
-/// Each command that prints, with its normal exit code. Snapshot commands are missing because the fake node
-/// has no snapshots.
+/// Each command that prints, with its normal exit code. Snapshot commands are missing because the
+/// fake node has no snapshots.
 const PRINTING: [(&str, i32); 16] = [
     ("put colour blue", 0),
     ("--json put colour blue", 0),
@@ -47,7 +49,10 @@ fn closed_stdout_pipe_does_not_change_the_exit_code() {
         drop(reader);
         let ended = command(&node.address).args(words.split(' ')).stdout(writer).output().unwrap();
         assert_eq!(ended.status.code(), Some(expected), "{words}");
-        assert!(words.starts_with("bench") || expected == 1 || ended.stderr.is_empty(), "{words}: {ended:?}");
+        assert!(
+            words.starts_with("bench") || expected == 1 || ended.stderr.is_empty(),
+            "{words}: {ended:?}"
+        );
     }
 }
 
@@ -56,7 +61,11 @@ fn closed_stdout_pipe_does_not_change_the_exit_code() {
 fn result_that_cannot_be_printed_exits_3() {
     let node = Store::node();
     for (words, _) in PRINTING {
-        let ended = command(&node.address).args(words.split(' ')).stdout(failing_output()).output().unwrap();
+        let ended = command(&node.address)
+            .args(words.split(' '))
+            .stdout(failing_output())
+            .output()
+            .unwrap();
         let stderr = String::from_utf8(ended.stderr).unwrap();
         assert_eq!(ended.status.code(), Some(3), "{words}: {stderr}");
         assert!(
@@ -89,7 +98,8 @@ fn reader_may_take_longer_than_the_timeout() {
         assert!(run(&node.address, &["put", key, &value]).status.success());
     }
     let mut scan = command(&node.address);
-    let mut scan = scan.args(["scan", "--timeout-ms", "300"]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut scan =
+        scan.args(["scan", "--timeout-ms", "300"]).stdout(Stdio::piped()).spawn().unwrap();
     while !matches!(node.requests.recv().unwrap().body, RequestBody::Range { .. }) {}
     // The first page is larger than a pipe's buffer, so the command blocks past its timeout.
     thread::sleep(Duration::from_millis(400));
@@ -107,7 +117,8 @@ fn never_block(pipe: impl AsFd) {
 fn non_blocking_stdin_and_stdout_transfer_a_whole_value() {
     let node = Store::node();
     let value = vec![b'v'; 1 << 20];
-    // The value is larger than a pipe's buffer, so the command repeatedly finds the pipe empty or full.
+    // The value is larger than a pipe's buffer, so the command repeatedly finds the pipe empty or
+    // full.
     let (input, mut feed) = std::io::pipe().unwrap();
     never_block(&input);
     let mut put = command(&node.address).args(["put", "k", "-"]).stdin(input).spawn().unwrap();
@@ -116,7 +127,8 @@ fn non_blocking_stdin_and_stdout_transfer_a_whole_value() {
     assert!(put.wait().unwrap().success());
     let (mut reported, output) = std::io::pipe().unwrap();
     never_block(&output);
-    let mut get = command(&node.address).args(["get", "k", "--raw"]).stdout(output).spawn().unwrap();
+    let mut get =
+        command(&node.address).args(["get", "k", "--raw"]).stdout(output).spawn().unwrap();
     let mut read = Vec::new();
     reported.read_to_end(&mut read).unwrap();
     assert!(get.wait().unwrap().success() && read == value, "{} bytes", read.len());
@@ -133,7 +145,8 @@ fn closed_stderr_pipe_does_not_change_the_exit_code() {
         (unused.as_str(), &["put", "key", "value", "--timeout-ms", "1"], 4),
     ];
     for (address, words, expected) in cases {
-        let status = command(address).args(words).stdout(Stdio::null()).stderr(unread()).status().unwrap();
+        let status =
+            command(address).args(words).stdout(Stdio::null()).stderr(unread()).status().unwrap();
         assert_eq!(status.code(), Some(expected), "{words:?}");
     }
     let kvstore = || Command::new(env!("CARGO_BIN_EXE_kvstore"));
@@ -151,6 +164,10 @@ fn closed_stdin_or_stdout_is_a_usage_error() {
         shell.args(["-c", &format!("exec \"$@\" {words}"), "sh", env!("CARGO_BIN_EXE_kv_client")]);
         let ended = shell.args(["--endpoints", &node.address]).output().unwrap();
         let says_so = String::from_utf8_lossy(&ended.stderr).contains("is closed");
-        assert_eq!((ended.status.code(), says_so), (Some(expected), expected != 0), "{words}: {ended:?}");
+        assert_eq!(
+            (ended.status.code(), says_so),
+            (Some(expected), expected != 0),
+            "{words}: {ended:?}"
+        );
     }
 }

@@ -7,7 +7,8 @@ use kvstore::client::{Client, Error, Options, Rejection, UnknownReason};
 use kvstore_core::types::{Incarnation, LogIndex, NodeId, Term};
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
 use kvstore_protocol::client::{
-    MemberChange, MemberInfo, MemberList, Request, RequestBody, RequestError, ResponseBody, SeenMembers,
+    MemberChange, MemberInfo, MemberList, Request, RequestBody, RequestError, ResponseBody,
+    SeenMembers,
 };
 
 use crate::command_line::line;
@@ -20,7 +21,8 @@ fn list(seen: u64, members: &[(u64, u64)]) -> Reaction {
         cluster_version: 1,
         ..MemberRecord::invited(NodeId(*id), MemberRole::Voter, String::new())
     };
-    let member = |record| MemberInfo { record, state: String::new(), lag: None, version: String::new() };
+    let member =
+        |record| MemberInfo { record, state: String::new(), lag: None, version: String::new() };
     let members = members.iter().map(record).map(member).collect();
     let summary = String::new();
     let upgrade = String::new();
@@ -31,8 +33,8 @@ fn list(seen: u64, members: &[(u64, u64)]) -> Reaction {
     )
 }
 
-/// Returns the result of `change` when the leader dies after receiving the first attempt. The other node has
-/// a later configuration whose only member is `left`, and rejects the retry.
+/// Returns the result of `change` when the leader dies after receiving the first attempt. The other
+/// node has a later configuration whose only member is `left`, and rejects the retry.
 fn after_a_lost_response(change: &MemberChange, left: (u64, u64)) -> Result<String, Error> {
     let leader = |request: &Request| match request.body {
         RequestBody::Members => list(5, &[(3, 1)]),
@@ -56,14 +58,19 @@ fn membership_change_that_may_have_applied_is_reported_as_unknown() {
     let remove = MemberChange::Remove { ids: vec![NodeId(3)], force: false };
     let result = after_a_lost_response(&remove, (3, 1));
     let Err(Error::Unknown { identity: None, reason, .. }) = result else { panic!("{result:?}") };
-    assert_eq!(reason, UnknownReason::LaterRejection(Box::new(Rejection::Members.error("node 3 answers"))));
+    assert_eq!(
+        reason,
+        UnknownReason::LaterRejection(Box::new(Rejection::Members.error("node 3 answers")))
+    );
 }
 
 #[test]
 fn retried_membership_change_spares_a_node_that_joined_since() {
-    let replaced = after_a_lost_response(&MemberChange::Replace { old: NodeId(3), new: None }, (3, 2));
+    let replaced =
+        after_a_lost_response(&MemberChange::Replace { old: NodeId(3), new: None }, (3, 2));
     assert_eq!(replaced, Ok("nothing to change".to_owned()));
-    let removed = after_a_lost_response(&MemberChange::Remove { ids: vec![NodeId(3)], force: false }, (3, 2));
+    let removed =
+        after_a_lost_response(&MemberChange::Remove { ids: vec![NodeId(3)], force: false }, (3, 2));
     let Err(Error::Unknown { reason: UnknownReason::LaterRejection(why), .. }) = removed else {
         panic!("{removed:?}")
     };
@@ -84,11 +91,14 @@ fn forced_removal_that_races_another_removal_is_rejected() {
         _ => reject(RequestError::MembersMoved),
     }));
     let (status, _, stderr) = line(&node.address, "member remove 3 --force");
-    assert!(status == 4 && stderr.contains("node 1 has started leaving or has left"), "{status}: {stderr}");
+    assert!(
+        status == 4 && stderr.contains("node 1 has started leaving or has left"),
+        "{status}: {stderr}"
+    );
 }
 
-/// Returns a leader that accepts every change. After a change, `later` handles each member list request,
-/// numbered from 1.
+/// Returns a leader that accepts every change. After a change, `later` handles each member list
+/// request, numbered from 1.
 fn noting(mut later: impl FnMut(usize) -> Reaction + Send + 'static) -> FakeNode {
     let mut looks = None;
     FakeNode::alone(Box::new(move |request| match (&request.body, &mut looks) {
@@ -110,7 +120,10 @@ fn wait_for_a_committed_change_survives_a_failed_poll() {
         1 => reject(RequestError::Forbidden("for a moment".to_owned())),
         _ => list(5, &[(2, 1)]),
     });
-    assert_eq!(line(&node.address, "member remove 3 --wait"), (0, "OK\n".to_owned(), String::new()));
+    assert_eq!(
+        line(&node.address, "member remove 3 --wait"),
+        (0, "OK\n".to_owned(), String::new())
+    );
 }
 
 #[test]

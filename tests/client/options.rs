@@ -5,8 +5,8 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use kvstore::client::{
-    Client, ClientId, ClientName, Consistency, Error, KeyRange, LeaseId, OpResult, Options, Put, Range,
-    RangeResult, Revision, Sequence, StoreError, Txn, TxnResult, WriteId,
+    Client, ClientId, ClientName, Consistency, Error, KeyRange, LeaseId, OpResult, Options, Put,
+    Range, RangeResult, Revision, Sequence, StoreError, Txn, TxnResult, WriteId,
 };
 use kvstore_protocol::client::{
     KeyValue, Operation, Outcome, Request, RequestBody, RequestError, ResponseBody, Write,
@@ -37,7 +37,8 @@ fn request_of(call: impl FnOnce(&Client) -> Option<Error>) -> RequestBody {
     node.requests.try_recv().unwrap().body
 }
 
-/// Serves the writes that take and release a free lock. Responds to all other requests as if there were no leader.
+/// Serves the writes that take and release a free lock. Responds to all other requests as if there
+/// were no leader.
 pub(crate) fn free_lock(request: &Request) -> Reaction {
     let RequestBody::Write(write) = &request.body else { return reject(RequestError::NoLeader) };
     let empty_queue = OpResult::Range(RangeResult::new(Vec::new(), false, 0));
@@ -52,7 +53,8 @@ pub(crate) fn free_lock(request: &Request) -> Reaction {
 #[test]
 fn write_with_an_unknown_outcome_returns_its_original_result_under_its_id() {
     let mut store = Store::default();
-    let mut losses = [RequestError::LeadershipLost, RequestError::NoSpace(String::new())].into_iter();
+    let mut losses =
+        [RequestError::LeadershipLost, RequestError::NoSpace(String::new())].into_iter();
     let node = FakeNode::alone(Box::new(move |request| {
         let response = store.react(&request.body);
         match request.body {
@@ -91,7 +93,9 @@ fn every_write_uses_the_given_id() {
     ];
     for write in writes {
         let sent = request_of(|client| write(&client.with_write_id(write_id())));
-        let RequestBody::Write(Write { client, sequence, operation, .. }) = sent else { panic!("{sent:?}") };
+        let RequestBody::Write(Write { client, sequence, operation, .. }) = sent else {
+            panic!("{sent:?}")
+        };
         assert_eq!(WriteId { client, sequence }, write_id(), "{operation:?}");
     }
 }
@@ -128,13 +132,17 @@ fn consistency_applies_to_every_read_of_keys_but_not_to_elections() {
         assert!(!is_stale(request_of(read)));
         assert!(is_stale(request_of(|client| read(&client.with_consistency(Consistency::Stale)))));
     }
-    assert!(!is_stale(request_of(|client| client.with_consistency(Consistency::Stale).observe("job").err())));
+    assert!(!is_stale(request_of(|client| client
+        .with_consistency(Consistency::Stale)
+        .observe("job")
+        .err())));
 }
 
 #[test]
 fn stale_scan_reports_a_future_revision_only_if_the_caller_chose_it() {
     const FUTURE: StoreError = StoreError::FutureRevision { current: Revision(10) };
-    // The first page is at revision 20. All other responses are those of a lagging node, as after a failover.
+    // The first page is at revision 20. All other responses are those of a lagging node, as after a
+    // failover.
     let node = FakeNode::alone(Box::new(|request| match &request.body {
         RequestBody::Range { range, .. } if range.revision == Revision(0) => {
             let pairs = vec![KeyValue::new("k1".into(), "v".into())];

@@ -12,8 +12,8 @@ use testkit::stalls::StallWatch;
 use crate::command_line::line;
 use crate::fake_node::{FakeNode, Reaction, Store, reject, unused_address};
 
-/// Returns a node that reports a leader's status as modified by `change`. It responds to member list requests
-/// with `NoLeader`.
+/// Returns a node that reports a leader's status as modified by `change`. It responds to member
+/// list requests with `NoLeader`.
 fn node(change: impl Fn(&mut NodeStatus) + Send + 'static) -> FakeNode {
     let mut store = Store::default();
     FakeNode::alone(Box::new(move |request| match store.react(&request.body) {
@@ -27,7 +27,8 @@ fn node(change: impl Fn(&mut NodeStatus) + Send + 'static) -> FakeNode {
 }
 
 fn members(members: &[(u64, &str)]) -> Vec<MemberAddress> {
-    let member = |(id, address): &(u64, &str)| MemberAddress { id: NodeId(*id), address: (*address).into() };
+    let member =
+        |(id, address): &(u64, &str)| MemberAddress { id: NodeId(*id), address: (*address).into() };
     members.iter().map(member).collect()
 }
 
@@ -48,16 +49,22 @@ fn status_is_a_table_that_lines_up() {
 fn status_asks_a_member_whose_address_only_another_node_knows() {
     let with = |id, members: Vec<MemberAddress>| {
         let role = if id == 1 { RoleName::Leader } else { RoleName::Follower };
-        node(move |status| (status.id, status.role, status.members) = (NodeId(id), role, members.clone()))
+        node(move |status| {
+            (status.id, status.role, status.members) = (NodeId(id), role, members.clone())
+        })
     };
     let gone = unused_address();
     let fourth = with(4, Vec::new());
     let second = with(2, members(&[(1, ""), (3, &gone), (4, &fourth.address)]));
     let first = with(1, members(&[(1, ""), (2, &second.address), (3, ""), (4, "")]));
     let (status, stdout, stderr) = line(&first.address, "status");
-    let rows: Vec<Vec<&str>> = stdout.lines().map(|row| row.split_whitespace().take(3).collect()).collect();
+    let rows: Vec<Vec<&str>> =
+        stdout.lines().map(|row| row.split_whitespace().take(3).collect()).collect();
     assert_eq!((status, stdout.lines().count()), (0, 6), "{stdout}{stderr}");
-    assert_eq!(stdout.lines().next(), Some("node 1 leads; node 3 is unreachable (connection refused)"));
+    assert_eq!(
+        stdout.lines().next(),
+        Some("node 1 leads; node 3 is unreachable (connection refused)")
+    );
     assert_eq!(rows[4], ["3", &gone, "unreachable"]);
     assert_eq!(rows[5], ["4", &fourth.address, "follower"]);
 }
@@ -71,7 +78,10 @@ fn status_does_not_wait_for_a_node_that_refuses_the_connection() {
     let (status, stdout, _) = line(&first.address, "status");
     let took = began.elapsed();
     let stalled = stalls.stop();
-    assert!(status == 0 && stdout.contains("node 2 is unreachable (connection refused)"), "{stdout}");
+    assert!(
+        status == 0 && stdout.contains("node 2 is unreachable (connection refused)"),
+        "{stdout}"
+    );
     assert!(took < Duration::from_millis(500) + stalled, "it took {took:?}");
 }
 
@@ -127,8 +137,8 @@ fn status_reports_a_reachable_node_with_a_wrong_advertised_address() {
     let (status, stdout, _) = line(&forwarded.address, "status");
     assert!(status == 0 && !stdout.contains("unreachable"), "{stdout}");
     let sentence = format!(
-        "node 1 leads; node 1 responds at {}, but cannot be reached at its advertised address {reported} \
-         (connection refused): correct that address\n",
+        "node 1 leads; node 1 responds at {}, but cannot be reached at its advertised address \
+         {reported} (connection refused): correct that address\n",
         forwarded.address
     );
     assert!(stdout.starts_with(&sentence), "{stdout}");
@@ -147,12 +157,16 @@ fn status_reports_a_member_address_used_by_another_cluster() {
 #[test]
 fn status_of_two_clusters_names_the_leader_of_each_and_counts_lag_within_each() {
     let alone = node(|status| {
-        (status.cluster, status.commit, status.applied) = (Ok(ClusterId(8)), LogIndex(2), LogIndex(2))
+        (status.cluster, status.commit, status.applied) =
+            (Ok(ClusterId(8)), LogIndex(2), LogIndex(2))
     });
     let other = node(|status| (status.id, status.leader) = (NodeId(2), Some(NodeId(2))));
     let (status, stdout, stderr) = line(&format!("{},{}", alone.address, other.address), "status");
     for (node, leader) in [(&alone, 1), (&other, 2)] {
-        assert!(stderr.contains(&format!("one at {} (node {leader} leads)", node.address)), "{stderr}");
+        assert!(
+            stderr.contains(&format!("one at {} (node {leader} leads)", node.address)),
+            "{stderr}"
+        );
     }
     let lags: Vec<_> = stdout.lines().filter_map(|row| row.split_whitespace().nth(8)).collect();
     assert_eq!((status, lags), (1, vec!["LAG", "0", "1"]), "{stdout}");
@@ -161,7 +175,8 @@ fn status_of_two_clusters_names_the_leader_of_each_and_counts_lag_within_each() 
 #[test]
 fn missing_majority_error_names_only_members() {
     let survivor = node(|status| status.members = members(&[(1, ""), (2, ""), (3, "")]));
-    let outsider = node(|status| (status.id, status.cluster) = (NodeId(9), Err("not invited".into())));
+    let outsider =
+        node(|status| (status.id, status.cluster) = (NodeId(9), Err("not invited".into())));
     let both = format!("{},{}", survivor.address, outsider.address);
     let (status, _, stderr) = line(&both, "member list --timeout-ms 1000");
     let reported = "no majority of the members responds: nodes 2 and 3 cannot be reached. Start";
@@ -179,15 +194,20 @@ fn status_of_a_node_that_does_not_sync_warns() {
 
 #[test]
 fn status_shows_warnings_and_still_succeeds() {
-    let warning = Warning { kind: WarningKind::Slow, member: NodeId(2), message: "node 2\nis slow".into() };
+    let warning =
+        Warning { kind: WarningKind::Slow, member: NodeId(2), message: "node 2\nis slow".into() };
     let mut store = Store::default();
     let node = FakeNode::alone(Box::new(move |request| match &request.body {
-        RequestBody::Warnings => Reaction::Respond(1, ResponseBody::Warnings(vec![warning.clone()])),
+        RequestBody::Warnings => {
+            Reaction::Respond(1, ResponseBody::Warnings(vec![warning.clone()]))
+        }
         other => store.react(other),
     }));
     let (status, stdout, _) = line(&node.address, "status");
     assert_eq!((status, stdout.lines().last()), (0, Some("WARNING: node 2 is slow")));
-    let json: serde_json::Value = serde_json::from_str(&line(&node.address, "--json status").1).unwrap();
-    let expected = serde_json::json!([{ "kind": "slow", "member": 2, "message": "node 2\nis slow" }]);
+    let json: serde_json::Value =
+        serde_json::from_str(&line(&node.address, "--json status").1).unwrap();
+    let expected =
+        serde_json::json!([{ "kind": "slow", "member": 2, "message": "node 2\nis slow" }]);
     assert_eq!(json["nodes"][0]["warnings"], expected);
 }

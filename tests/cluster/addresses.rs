@@ -1,4 +1,5 @@
-//! Tests for nodes that change their address, take over another node's address, or advertise a wrong one.
+//! Tests for nodes that change their address, take over another node's address, or advertise a
+//! wrong one.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -9,10 +10,12 @@ use anyhow::{Result, ensure};
 use kvstore_local_cluster::Cluster;
 use rustix::process::Signal;
 use socket2::{Domain, Socket, Type};
-use testkit::setup::{bootstrapped, bootstrapped_with, eventually, kv, prepared_with, program, voters};
+use testkit::setup::{
+    bootstrapped, bootstrapped_with, eventually, kv, prepared_with, program, voters,
+};
 
-/// Short election timeouts, so that failover is quick even when no refused redial proves that the leader is
-/// dead.
+/// Short election timeouts, so that failover is quick even when no refused redial proves that the
+/// leader is dead.
 const SOON: [&str; 4] = ["--heartbeat-ms", "100", "--election-ms", "1000-2000"];
 
 fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
@@ -20,15 +23,27 @@ fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
     cluster.wait_for_exit(node).map(drop)
 }
 
-/// Returns the command that starts `node` on the port with index `place`. Its `--peers` lists the first
-/// `places` ports with their original ids. A new node gets the list without ids, so that its own port is not
-/// listed under another id.
+/// Returns the command that starts `node` on the port with index `place`. Its `--peers` lists the
+/// first `places` ports with their original ids. A new node gets the list without ids, so that its
+/// own port is not listed under another id.
 fn at_place(cluster: &Cluster, node: usize, place: usize, places: usize) -> Command {
     let mut command = Command::new(program());
-    command.args(["--id", &(node + 1).to_string(), "--port", &cluster.port(place).to_string(), "--peers"]);
+    command.args([
+        "--id",
+        &(node + 1).to_string(),
+        "--port",
+        &cluster.port(place).to_string(),
+        "--peers",
+    ]);
     let id = |place| if node < places { format!("{}=", place + 1) } else { String::new() };
-    let list: Vec<String> = (0..places).map(|place| id(place) + &cluster.port(place).to_string()).collect();
-    command.arg(list.join(",")).args(SOON).arg("--data-dir").arg(cluster.data(node)).env("RUST_LOG", "info");
+    let list: Vec<String> =
+        (0..places).map(|place| id(place) + &cluster.port(place).to_string()).collect();
+    command
+        .arg(list.join(","))
+        .args(SOON)
+        .arg("--data-dir")
+        .arg(cluster.data(node))
+        .env("RUST_LOG", "info");
     command
 }
 
@@ -41,10 +56,13 @@ fn change(cluster: &Cluster, place: usize, words: &str) -> Result<()> {
 /// Waits until `member list` shows each `(node, port index)` pair in `places`.
 fn wait_until_listed(cluster: &Cluster, ask: usize, places: &[(usize, usize)]) -> Result<()> {
     eventually("a list with the new addresses", || {
-        let list = kv(cluster, ask, "--json member list").ok().filter(|list| list.status == 0)?.json();
+        let list =
+            kv(cluster, ask, "--json member list").ok().filter(|list| list.status == 0)?.json();
         let is_listed = |(node, place): &(usize, usize)| {
             let mut members = list["members"].as_array()?.iter();
-            members.find(|member| member["id"] == node + 1 && member["addr"] == cluster.endpoint(*place))
+            members.find(|member| {
+                member["id"] == node + 1 && member["addr"] == cluster.endpoint(*place)
+            })
         };
         places.iter().all(|at| is_listed(at).is_some()).then_some(())
     })
@@ -81,7 +99,8 @@ fn nodes_that_switch_to_host_names_are_listed_by_name() -> Result<()> {
         cluster.start_as(node, command)?;
     }
     eventually("a list with the names", || {
-        let list = kv(&cluster, 0, "--json member list").ok().filter(|list| list.status == 0)?.json();
+        let list =
+            kv(&cluster, 0, "--json member list").ok().filter(|list| list.status == 0)?.json();
         (0..3).all(|node| list["members"][node]["addr"] == names[node]).then_some(())
     })
 }
@@ -126,8 +145,9 @@ fn new_node_advertising_a_members_address_logs_it_and_breaks_no_link() -> Result
     wrong.args(["--advertise", &cluster.endpoint(2)]);
     cluster.start_as(0, wrong)?;
     let reported = format!("both advertise {}", cluster.endpoint(2));
-    cluster
-        .wait_for_line(0, since, |line| line.contains(&reported) && line.contains("advertised address"))?;
+    cluster.wait_for_line(0, since, |line| {
+        line.contains(&reported) && line.contains("advertised address")
+    })?;
     // Restart node 3, so that the other two members have to reconnect.
     kill(&mut cluster, 2)?;
     cluster.start(2)?;
@@ -139,8 +159,8 @@ fn new_node_advertising_a_members_address_logs_it_and_breaks_no_link() -> Result
     wait_until_listed(&cluster, 1, &[(0, 0), (1, 1), (2, 2)])
 }
 
-/// Makes connection attempts to `address` hang, as if the machine were gone, by filling a listener's accept
-/// queue. This lasts until the returned sockets are dropped.
+/// Makes connection attempts to `address` hang, as if the machine were gone, by filling a
+/// listener's accept queue. This lasts until the returned sockets are dropped.
 fn silenced(address: &str) -> Result<Vec<Socket>> {
     let address = address.parse::<SocketAddr>()?.into();
     let socket = || Socket::new(Domain::IPV4, Type::STREAM, None);
@@ -159,7 +179,8 @@ fn silenced(address: &str) -> Result<Vec<Socket>> {
 }
 
 #[test]
-fn node_that_was_away_while_the_leader_moved_learns_its_address_from_another_member() -> Result<()> {
+fn node_that_was_away_while_the_leader_moved_learns_its_address_from_another_member() -> Result<()>
+{
     let mut cluster = prepared_with(4, &SOON)?;
     for node in 0..3 {
         let command = at_place(&cluster, node, node, 3);

@@ -14,7 +14,9 @@ use testkit::setup::{ChildGuard, eventually};
 /// Returns the command for `kv_client` against one node, with a timeout that suits a busy machine.
 pub(crate) fn kv_command(cluster: &Cluster, node: usize, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
-    command.args(["--port", &cluster.port(node).to_string(), "--timeout-ms", "20000"]).args(arguments);
+    command
+        .args(["--port", &cluster.port(node).to_string(), "--timeout-ms", "20000"])
+        .args(arguments);
     command
 }
 
@@ -32,11 +34,17 @@ impl Background {
 
     /// Starts `command` in a new process group, with pipes as its standard streams.
     pub(crate) fn start(mut command: Command) -> Result<Self> {
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .process_group(0);
         let mut process = ChildGuard(command.spawn()?);
         let stdout = BufReader::new(process.0.stdout.take().context("no stdout")?);
         let (sender, lines) = mpsc::channel();
-        thread::spawn(move || stdout.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
+        thread::spawn(move || {
+            stdout.lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+        });
         Ok(Self { process, lines })
     }
 
@@ -95,7 +103,10 @@ impl Background {
     /// Waits for the process to exit with `code`, and returns what it printed on stderr.
     pub(crate) fn expect_exit(&mut self, code: i32) -> Result<String> {
         let (status, stderr) = self.end()?;
-        ensure!(status.code() == Some(code), "expected exit code {code}, but got {status}: {stderr}");
+        ensure!(
+            status.code() == Some(code),
+            "expected exit code {code}, but got {status}: {stderr}"
+        );
         Ok(stderr)
     }
 }

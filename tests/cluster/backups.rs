@@ -18,9 +18,17 @@ use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;
 
 /// Runs `kv_client backup` against `node`.
-pub(crate) fn backup(cluster: &Cluster, node: usize, file: &Path, options: &[&str]) -> Result<ProcessOutput> {
+pub(crate) fn backup(
+    cluster: &Cluster,
+    node: usize,
+    file: &Path,
+    options: &[&str],
+) -> Result<ProcessOutput> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
-    command.args(["--port", &cluster.port(node).to_string(), "--json", "backup"]).arg(file).args(options);
+    command
+        .args(["--port", &cluster.port(node).to_string(), "--json", "backup"])
+        .arg(file)
+        .args(options);
     run(command, b"")
 }
 
@@ -42,7 +50,9 @@ fn snapshot_on_demand_is_durable_on_each_named_node() -> Result<()> {
     command.args(["--port", &ports, "snapshot"]);
     let taken = run(command, b"")?;
     ensure!(taken.status == 0 && taken.text().lines().count() == 2, "{taken:?}");
-    ensure!(taken.text().lines().all(|line| line.starts_with("OK node=") && line.contains(" bytes=")));
+    ensure!(
+        taken.text().lines().all(|line| line.starts_with("OK node=") && line.contains(" bytes="))
+    );
     for node in 0..3 {
         cluster.signal(node, Signal::KILL)?;
         cluster.wait_for_exit(node)?;
@@ -63,7 +73,10 @@ fn repeated_snapshot_request_returns_the_existing_snapshot() -> Result<()> {
         (taken["index"].as_u64() == Some(status.applied.0)).then_some(taken)
     })?;
     let again = kv(&cluster, 0, "snapshot --json")?.json();
-    ensure!(first["index"] == again["index"] && first["bytes"] == again["bytes"], "{first} {again}");
+    ensure!(
+        first["index"] == again["index"] && first["bytes"] == again["bytes"],
+        "{first} {again}"
+    );
     Ok(())
 }
 
@@ -104,7 +117,10 @@ fn backup_from_a_follower_under_load_has_all_earlier_writes() -> Result<()> {
     ensure!(fs::metadata(&file)?.len() == made.json()["bytes"].as_u64().context("a size")?);
     let found = inspect(&file, &["--json"])?;
     ensure!(found.status == 0 && found.json()["format"] == "etcd", "{found:?}");
-    ensure!(found.json()["revision"].as_u64() > Some(before["revision"].as_u64().context("a revision")?));
+    ensure!(
+        found.json()["revision"].as_u64()
+            > Some(before["revision"].as_u64().context("a revision")?)
+    );
     ensure!(found.json()["keys"].as_u64() >= Some(101), "{found:?}");
     ensure!(!cluster.directory().join("all.backup.kvstore.part").exists());
     Ok(())
@@ -126,7 +142,10 @@ fn backup_overwrites_a_file_only_with_force() -> Result<()> {
     ensure!(directory.path().is_dir());
     ensure!(inspect(&file, &[])?.status == 0);
     let nowhere = backup(&cluster, 0, &cluster.directory().join("no/where"), &[])?;
-    ensure!(nowhere.status == 2 && nowhere.stderr.contains("a file in an existing directory"), "{nowhere:?}");
+    ensure!(
+        nowhere.status == 2 && nowhere.stderr.contains("a file in an existing directory"),
+        "{nowhere:?}"
+    );
     Ok(())
 }
 
@@ -153,7 +172,9 @@ fn backup_is_not_held_in_memory() -> Result<()> {
     fill(&cluster, 320, 100_000)?;
     let mut command = Command::new("sh");
     command.args(["-c", "ulimit -d 30000; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_kv_client")]);
-    command.args(["--port", &cluster.port(0).to_string(), "backup"]).arg(cluster.directory().join("all.db"));
+    command
+        .args(["--port", &cluster.port(0).to_string(), "backup"])
+        .arg(cluster.directory().join("all.db"));
     let output = run(command, b"")?;
     ensure!(output.status == 0, "{output:?}");
     Ok(())
@@ -165,14 +186,18 @@ fn flipped_bit_in_a_backup_is_detected() -> Result<()> {
     fill(&cluster, 20, 100)?;
     let file = cluster.directory().join("all.backup");
     ensure!(backup(&cluster, 0, &file, &[])?.status == 0);
-    let of_release_0_1 = fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/0.1.0/backup"))?;
+    let of_release_0_1 =
+        fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/0.1.0/backup"))?;
     for whole in [&fs::read(&file)?, &of_release_0_1] {
         for at in [0, 9, 30, 4094, 4100, whole.len() / 2, whole.len() - 1] {
             let mut content = whole.clone();
             content[at] ^= 4;
             fs::write(&file, content)?;
             let found = inspect(&file, &[])?;
-            ensure!(found.status == 1 && found.text().contains("it is damaged"), "byte {at}: {found:?}");
+            ensure!(
+                found.status == 1 && found.text().contains("it is damaged"),
+                "byte {at}: {found:?}"
+            );
         }
         for missing_bytes in [8, 32] {
             fs::write(&file, &whole[..whole.len() - missing_bytes])?;
@@ -187,7 +212,10 @@ fn flipped_bit_in_a_backup_is_detected() -> Result<()> {
     older[4092..4096].copy_from_slice(&checksum.to_le_bytes());
     fs::write(&file, older)?;
     let found = inspect(&file, &[])?;
-    ensure!(found.status == 1 && found.text().contains("written by another version of kvstore"), "{found:?}");
+    ensure!(
+        found.status == 1 && found.text().contains("written by another version of kvstore"),
+        "{found:?}"
+    );
     Ok(())
 }
 
@@ -206,8 +234,12 @@ fn backup_over_the_limit_is_busy_until_another_ends() -> Result<()> {
         client.export(None)?;
     }
     let rejected = client.with_timeout(Duration::from_millis(500)).export(None);
-    ensure!(matches!(rejected, Err(Error::Rejected { reason: Rejection::Busy, .. })), "{rejected:?}");
-    // A backup that has already started can continue on any connection, even after a newer snapshot is taken.
+    ensure!(
+        matches!(rejected, Err(Error::Rejected { reason: Rejection::Busy, .. })),
+        "{rejected:?}"
+    );
+    // A backup that has already started can continue on any connection, even after a newer snapshot
+    // is taken.
     kv(&cluster, 0, "put newer yes")?;
     ensure!(kv(&cluster, 0, "snapshot")?.status == 0);
     let other = connect()?;
@@ -217,7 +249,10 @@ fn backup_over_the_limit_is_busy_until_another_ends() -> Result<()> {
     ensure!(next.remaining_bytes + next.chunk.len() as u64 == first.remaining_bytes);
     // The node keeps only the latest chunk, so it cannot continue at another offset.
     let rejected = client.export(Some((first.export, 1000)));
-    ensure!(matches!(rejected, Err(Error::Rejected { reason: Rejection::Malformed, .. })), "{rejected:?}");
+    ensure!(
+        matches!(rejected, Err(Error::Rejected { reason: Rejection::Malformed, .. })),
+        "{rejected:?}"
+    );
     client.end_export(first.export)?;
     ensure!(client.export(None)?.value.export.index > first.export.index);
     Ok(())

@@ -1,5 +1,5 @@
-//! Tests for misconfigured nodes and nodes from outside the cluster. Each must get one line that names the
-//! cause and the fix, and the rest of the cluster must be unaffected.
+//! Tests for misconfigured nodes and nodes from outside the cluster. Each must get one line that
+//! names the cause and the fix, and the rest of the cluster must be unaffected.
 
 use std::fs;
 use std::net::TcpListener;
@@ -14,8 +14,8 @@ use testkit::setup::{
     CALM, ProcessOutput, bootstrapped, kv, prepared, prepared_with, program, run, with_options,
 };
 
-/// Runs `command`, and checks that it exits with `status` and prints exactly one line, which contains all of
-/// `words`.
+/// Runs `command`, and checks that it exits with `status` and prints exactly one line, which
+/// contains all of `words`.
 fn rejected(command: Command, status: i32, words: &[&str]) -> Result<ProcessOutput> {
     let ended = run(command, b"")?;
     ensure!(ended.status == status, "exit {status} was expected: {ended:?}");
@@ -48,7 +48,10 @@ fn all_ports(cluster: &Cluster) -> String {
 
 /// Checks that the leader and the term have not changed, and that a write succeeds.
 fn check_unharmed(cluster: &Cluster) -> Result<()> {
-    ensure!(cluster.wait_until_whole()? == 0 && cluster.status(1)?.term.0 == 1, "leadership has moved");
+    ensure!(
+        cluster.wait_until_whole()? == 0 && cluster.status(1)?.term.0 == 1,
+        "leadership has moved"
+    );
     let put = kv(cluster, 1, "put unharmed yes")?;
     ensure!(put.status == 0, "{put:?}");
     Ok(())
@@ -63,7 +66,10 @@ fn wrong_usage_is_one_line_and_exit_2() -> Result<()> {
         (&["--heartbeat-ms", "100"], ["must fit", "(150)"]),
         (&["--heartbeat-ms", "0"], ["must be at least 1", "--heartbeat-ms 0"]),
         (&["--host", "0.0.0.0"], ["--advertise", "0.0.0.0"]),
-        (&["--host", "10.0.0.1"], ["--host 10.0.0.1 would let the whole network", "with --insecure"]),
+        (
+            &["--host", "10.0.0.1"],
+            ["--host 10.0.0.1 would let the whole network", "with --insecure"],
+        ),
         (&["--advertise", "9001"], ["--advertise", "HOST:PORT"]),
         (&["--nonsense"], ["--nonsense", "--help"]),
     ] {
@@ -121,13 +127,17 @@ fn node_does_not_start_on_a_port_in_use() -> Result<()> {
     Ok(())
 }
 
-/// Without this check at startup, the node would run out of file descriptors later, while it is serving.
+/// Without this check at startup, the node would run out of file descriptors later, while it is
+/// serving.
 #[test]
 fn node_does_not_start_with_a_low_open_file_limit() -> Result<()> {
     let cluster = prepared(3)?;
     let own = cluster.command(0);
     let mut limited = Command::new("sh");
-    limited.args(["-c", "ulimit -n 30; exec \"$@\"", "sh"]).arg(own.get_program()).args(own.get_args());
+    limited
+        .args(["-c", "ulimit -n 30; exec \"$@\"", "sh"])
+        .arg(own.get_program())
+        .args(own.get_args());
     rejected(limited, 1, &["open files is 30", "needs 50", "ulimit -n"])?;
     ensure!(!cluster.data(0).exists(), "a start that failed left a directory behind");
     Ok(())
@@ -138,7 +148,10 @@ fn node_does_not_start_with_a_low_file_size_limit() -> Result<()> {
     let cluster = prepared(1)?;
     let own = cluster.command(0);
     let mut limited = Command::new("sh");
-    limited.args(["-c", "ulimit -f 64; exec \"$@\"", "sh"]).arg(own.get_program()).args(own.get_args());
+    limited
+        .args(["-c", "ulimit -f 64; exec \"$@\"", "sh"])
+        .arg(own.get_program())
+        .args(own.get_args());
     rejected(limited, 1, &["large.tmp", "File too large", "ulimit -f"])?;
     Ok(())
 }
@@ -148,7 +161,8 @@ fn node_waits_for_an_unresolvable_peer_and_logs_a_hint() -> Result<()> {
     let mut cluster = prepared(1)?;
     let port = &free_ports(1)?[0];
     let data = cluster.directory().join("new");
-    // The name is too long to be valid, so the lookup fails without a DNS query, which could take minutes.
+    // The name is too long to be valid, so the lookup fails without a DNS query, which could take
+    // minutes.
     let nowhere = format!("{}.invalid:9002", "nowhere".repeat(10));
     let since = Instant::now();
     cluster.start_as(0, another("1", port, &nowhere, data))?;
@@ -180,11 +194,15 @@ fn peers_list_that_contradicts_the_log_is_logged_and_harmless() -> Result<()> {
     let peers = format!("9={}", cluster.endpoint(0));
     let port = cluster.port(2).to_string();
     let mut command = Command::new(program());
-    command.args(["--id", "3", "--port", &port, "--peers", &peers]).arg("--data-dir").arg(cluster.data(2));
+    command
+        .args(["--id", "3", "--port", &port, "--peers", &peers])
+        .arg("--data-dir")
+        .arg(cluster.data(2));
     let since = Instant::now();
     cluster.start_as(2, command)?;
     cluster.wait_for_line(2, since, |line| {
-        line.contains("the peer list names node 9") && line.contains("members of this cluster are 1, 2, 3")
+        line.contains("the peer list names node 9")
+            && line.contains("members of this cluster are 1, 2, 3")
     })?;
     check_unharmed(&cluster)
 }
@@ -199,13 +217,18 @@ fn damaged_log_is_reported_with_file_and_offset_and_left_unchanged() -> Result<(
     cluster.signal(2, Signal::KILL)?;
     cluster.wait_for_exit(2)?;
 
-    let (file, offset) = find(&cluster.data(2), b"value-to-damage-7-").context("the value in some file")?;
+    let (file, offset) =
+        find(&cluster.data(2), b"value-to-damage-7-").context("the value in some file")?;
     let whole = fs::read(&file)?;
     let mut damaged = whole.clone();
     damaged[offset] ^= 1;
     fs::write(&file, &damaged)?;
     let name = file.display().to_string();
-    rejected(cluster.command(2), 1, &[&name, "damaged at offset", "must not start", "Keep the directory"])?;
+    rejected(
+        cluster.command(2),
+        1,
+        &[&name, "damaged at offset", "must not start", "Keep the directory"],
+    )?;
     ensure!(fs::read(&file)? == damaged, "the damaged file was changed");
     check_unharmed(&cluster)?;
 
@@ -225,9 +248,14 @@ fn find(directory: &PathBuf, wanted: &[u8]) -> Option<(PathBuf, usize)> {
         .next()
 }
 
-/// Starts `intruder`, and checks that its log has the words `theirs`, that a member's log has the words
-/// `ours`, and that the cluster is unaffected.
-fn check_intruder(cluster: &mut Cluster, intruder: Command, theirs: &[&str], ours: &[&str]) -> Result<()> {
+/// Starts `intruder`, and checks that its log has the words `theirs`, that a member's log has the
+/// words `ours`, and that the cluster is unaffected.
+fn check_intruder(
+    cluster: &mut Cluster,
+    intruder: Command,
+    theirs: &[&str],
+    ours: &[&str],
+) -> Result<()> {
     let since = Instant::now();
     // The intruder runs in the fourth slot, which the three members do not know about.
     cluster.start_as(3, intruder)?;
@@ -241,8 +269,9 @@ fn check_intruder(cluster: &mut Cluster, intruder: Command, theirs: &[&str], our
 
 /// Bootstraps a cluster of three nodes, and leaves a fourth slot free for an intruder.
 fn three_and_a_place() -> Result<Cluster> {
-    let mut cluster =
-        Cluster::new(program(), 4, |node, ports| with_options(list_of_others(node, &ports[..3]), &CALM))?;
+    let mut cluster = Cluster::new(program(), 4, |node, ports| {
+        with_options(list_of_others(node, &ports[..3]), &CALM)
+    })?;
     for node in 0..3 {
         cluster.start(node)?;
     }
@@ -286,7 +315,9 @@ fn emptied_directory_under_its_old_id_is_rejected() -> Result<()> {
     cluster.start(2)?;
     cluster.wait_for_line(2, since, |line| line.contains("rejected this node"))?;
     cluster.wait_for(since, |line| {
-        line.node != 2 && line.text.contains("rejected") && line.text.contains("id 3 belongs to another")
+        line.node != 2
+            && line.text.contains("rejected")
+            && line.text.contains("id 3 belongs to another")
     })?;
     cluster.signal(2, Signal::KILL)?;
     cluster.wait_for_exit(2)?;
@@ -304,7 +335,12 @@ fn directory_of_another_cluster_is_rejected_and_both_sides_log_it() -> Result<()
     other.wait_for_exit(2)?;
     let port = &free_ports(1)?[0];
     let foreign = another("3", port, &all_ports(&cluster), other.data(2));
-    check_intruder(&mut cluster, foreign, &["in cluster", "--data-dir"], &["rejected", "in cluster"])?;
+    check_intruder(
+        &mut cluster,
+        foreign,
+        &["in cluster", "--data-dir"],
+        &["rejected", "in cluster"],
+    )?;
     other.start(2)?;
     check_unharmed(&other)
 }

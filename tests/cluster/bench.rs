@@ -18,12 +18,14 @@ struct Running {
 }
 
 impl Running {
-    /// Starts the benchmark against all nodes, and waits for its first progress line, which shows that it is
-    /// at full speed.
+    /// Starts the benchmark against all nodes, and waits for its first progress line, which shows
+    /// that it is at full speed.
     fn start(cluster: &Cluster, words: &str) -> Result<Self> {
         let ports = [0, 1, 2].map(|node| cluster.port(node).to_string()).join(",");
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
-        command.args(["--timeout-ms", "20000", "--json", "--port", &ports, "bench"]).args(words.split(' '));
+        command
+            .args(["--timeout-ms", "20000", "--json", "--port", &ports, "bench"])
+            .args(words.split(' '));
         let mut process = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
         let mut progress = BufReader::new(process.stderr.take().context("no stderr")?);
         for _ in ["what it does", "heading", "first interval"] {
@@ -36,8 +38,8 @@ impl Running {
     fn end(mut self) -> Result<(i32, Value)> {
         let mut summary = self.process.stdout.take().context("no stdout")?;
         let mut stdout = String::new();
-        // Drain stdout and stderr concurrently. The process blocks if either pipe fills up, and a slow
-        // machine produces more progress lines.
+        // Drain stdout and stderr concurrently. The process blocks if either pipe fills up, and a
+        // slow machine produces more progress lines.
         thread::scope(|scope| {
             scope.spawn(|| io::copy(&mut self.progress, &mut io::sink()));
             summary.read_to_string(&mut stdout)
@@ -70,12 +72,15 @@ fn bench_counts_as_many_writes_as_the_log_has() -> Result<()> {
     let words = "--count 500 --clients 4 --pipeline 5 --idle 30 --keys 400 --distribution latest";
     let (status, summary) = Running::start(&cluster, &format!("{words} --interval-ms 1"))?.end()?;
     ensure!(status == 0 && summary["ok"] == true && summary["idle_connections"] == 30, "{summary}");
-    ensure!(summary["answers"] == 500 && summary["errors"] == 0 && summary["unknown"] == 0, "{summary}");
+    ensure!(
+        summary["answers"] == 500 && summary["errors"] == 0 && summary["unknown"] == 0,
+        "{summary}"
+    );
     ensure!(number(&summary, "p50_us")? > 0.0, "{summary}");
     ensure!(number(&summary, "p50_us")? <= number(&summary, "p99_us")?, "{summary}");
     ensure!(number(&summary, "p99_us")? <= number(&summary, "max_us")?, "{summary}");
-    // Besides the 500 puts, the log has the first write and the close of each of the 20 sessions, the put in
-    // this `applied_index` call, and the session close of the previous call.
+    // Besides the 500 puts, the log has the first write and the close of each of the 20 sessions,
+    // the put in this `applied_index` call, and the session close of the previous call.
     let entries = applied_index(&cluster)? - before;
     ensure!((521..=542).contains(&entries), "{entries} entries: {summary}");
     let keys = kv(&cluster, 1, "scan bench/")?.text().lines().count();
@@ -87,13 +92,17 @@ fn bench_counts_as_many_writes_as_the_log_has() -> Result<()> {
 fn bench_finds_its_prefilled_keys_with_every_operation() -> Result<()> {
     let cluster = bootstrapped(3)?;
     for operation in ["get", "stale-get", "mixed", "cas"] {
-        let words = format!("--op {operation} --fill --keys 50 --count 300 --clients 3 --interval-ms 1");
+        let words =
+            format!("--op {operation} --fill --keys 50 --count 300 --clients 3 --interval-ms 1");
         let (status, summary) = Running::start(&cluster, &words)?.end()?;
-        ensure!(status == 0 && summary["answers"] == 300 && summary["op"] == operation, "{summary}");
+        ensure!(
+            status == 0 && summary["answers"] == 300 && summary["op"] == operation,
+            "{summary}"
+        );
         // A stale read may reach a follower before the write does.
         ensure!(summary["not_found"] == 0 || operation == "stale-get", "{summary}");
-        // A compare-and-set fails at most once per key because the value is not known yet. Races between the
-        // three clients add a few more.
+        // A compare-and-set fails at most once per key because the value is not known yet. Races
+        // between the three clients add a few more.
         ensure!(number(&summary, "mismatches")? < 150.0, "{summary}");
     }
     Ok(())
@@ -114,7 +123,8 @@ fn bench_counts_transactions_events_and_lock_acquisitions_exactly() -> Result<()
     ensure!(second["version"] == 41 && second["revision"] == 42, "{second}");
     let watch = bench("--op watch --watchers 5 --clients 2")?;
     ensure!(watch["events"] == 200 && number(&watch, "event_p50_us")? > 0.0, "{watch}");
-    let revision = || cluster.client()?.get("any").map(|reply| reply.revision.0).map_err(anyhow::Error::from);
+    let revision =
+        || cluster.client()?.get("any").map(|reply| reply.revision.0).map_err(anyhow::Error::from);
     let before = revision()?;
     bench("--op lock --clients 3")?;
     // Each acquisition, including that of the warm-up, creates and deletes a key.
@@ -131,7 +141,8 @@ fn bench_across_a_failover_shows_a_gap_and_no_error() -> Result<()> {
     cluster.wait_for_exit(0)?;
     let (status, summary) = load.end()?;
     ensure!(status == 0 && summary["errors"] == 0 && summary["unknown"] == 0, "{summary}");
-    // The requests that were in flight at the dead leader were retried and had to wait for the new leader.
+    // The requests that were in flight at the dead leader were retried and had to wait for the new
+    // leader.
     ensure!(number(&summary, "sent_again")? >= 1.0, "{summary}");
     ensure!(number(&summary, "longest_gap_ms")? > 0.0, "{summary}");
     ensure!(cluster.wait_until_whole()? != 0, "another node leads");
@@ -145,7 +156,10 @@ fn interrupted_bench_prints_its_summary() -> Result<()> {
     kill_process(Pid::from_child(&load.process), Signal::INT)?;
     let (status, summary) = load.end()?;
     ensure!(status == 0 && summary["ok"] == true, "{summary}");
-    ensure!(number(&summary, "answers")? >= 1.0 && number(&summary, "seconds")? < 3_600.0, "{summary}");
+    ensure!(
+        number(&summary, "answers")? >= 1.0 && number(&summary, "seconds")? < 3_600.0,
+        "{summary}"
+    );
     Ok(())
 }
 
@@ -153,18 +167,19 @@ fn interrupted_bench_prints_its_summary() -> Result<()> {
 fn bench_in_an_open_loop_counts_the_wait_for_a_stopped_leader() -> Result<()> {
     const STALL: Duration = Duration::from_secs(1);
     let cluster = bootstrapped(3)?;
-    // With a single client, every request that is due during the stall queues up behind the stalled one.
+    // With a single client, every request that is due during the stall queues up behind the stalled
+    // one.
     let load = Running::start(&cluster, "--rate 200 --seconds 3 --interval-ms 100")?;
     stop(&cluster, 0)?;
-    // This is the stall that the benchmark must report. Earlier responses may be read late and shorten the
-    // measured gap.
+    // This is the stall that the benchmark must report. Earlier responses may be read late and
+    // shorten the measured gap.
     thread::sleep(STALL);
     cluster.signal(0, Signal::CONT)?;
     let (status, summary) = load.end()?;
     ensure!(status == 0, "{summary}");
     ensure!(number(&summary, "longest_gap_ms")? >= 500.0, "{summary}");
-    // 200 of the 600 requests were due during the stall. A closed loop would have recorded only one slow
-    // response.
+    // 200 of the 600 requests were due during the stall. A closed loop would have recorded only one
+    // slow response.
     ensure!(number(&summary, "p99_us")? >= 500_000.0, "{summary}");
     Ok(())
 }

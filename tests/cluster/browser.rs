@@ -40,7 +40,8 @@ fn command(port: u16, method: &str, path: &str, body: &Value) -> Result<Value> {
     let length = body.len();
     write!(
         stream,
-        "{method} {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nContent-Length: {length}\r\n\r\n{body}"
+        "{method} {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nContent-Length: \
+         {length}\r\n\r\n{body}"
     )?;
     let mut response: Value = serde_json::from_slice(&read_response(&mut BufReader::new(stream))?)?;
     ensure!(response["value"]["error"].is_null(), "{path}: {response}");
@@ -53,8 +54,10 @@ impl Browser {
         require_program("chromedriver");
         let claimed = free_ports(1)?;
         let port = claimed[0].number();
-        let driver =
-            Command::new("chromedriver").arg(format!("--port={port}")).stdout(Stdio::null()).spawn()?;
+        let driver = Command::new("chromedriver")
+            .arg(format!("--port={port}"))
+            .stdout(Stdio::null())
+            .spawn()?;
         let driver = ChildGuard(driver);
         eventually("a driver that listens", || command(port, "GET", "/status", &Value::Null).ok())?;
         // Chrome does not start as root unless its sandbox is disabled.
@@ -82,16 +85,19 @@ impl Browser {
     /// Emulates a screen with this colour scheme and width, tall enough to show the whole page.
     fn imitate(&self, scheme: &str, width: u32) -> Result<()> {
         let colours = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
-        let metrics = json!({ "width": width, "height": 16_000, "deviceScaleFactor": 1, "mobile": false });
-        for (command, params) in
-            [("Emulation.setEmulatedMedia", colours), ("Emulation.setDeviceMetricsOverride", metrics)]
-        {
+        let metrics =
+            json!({ "width": width, "height": 16_000, "deviceScaleFactor": 1, "mobile": false });
+        for (command, params) in [
+            ("Emulation.setEmulatedMedia", colours),
+            ("Emulation.setDeviceMetricsOverride", metrics),
+        ] {
             self.post("goog/cdp/execute", &json!({ "cmd": command, "params": params }))?;
         }
         Ok(())
     }
 
-    /// Fails if any text is illegible on a wide or narrow screen, in the light or dark colour scheme.
+    /// Fails if any text is illegible on a wide or narrow screen, in the light or dark colour
+    /// scheme.
     fn ensure_legible(&self) -> Result<()> {
         for (scheme, width) in [("light", 1280), ("light", 400), ("dark", 1280), ("dark", 400)] {
             self.imitate(scheme, width)?;
@@ -143,7 +149,9 @@ fn view_outlives_the_node_that_served_it_and_shows_an_election() -> Result<()> {
         format!("votes for node {leader}."),
         format!("Node {leader} wins a majority and leads term 2."),
     ] {
-        eventually(&reported, || browser.run(steps).ok()?.as_str()?.contains(&reported).then_some(()))?;
+        eventually(&reported, || {
+            browser.run(steps).ok()?.as_str()?.contains(&reported).then_some(())
+        })?;
     }
     browser.ensure_legible()?;
     browser.run("document.querySelector('button.play').click()")?;
@@ -184,8 +192,9 @@ fn view_is_legible_with_one_to_five_nodes() -> Result<()> {
     browser.ensure_legible()?;
     browser.run("for (const feed of feeds.values()) feed.source.close()")?;
     for count in 1..5 {
-        browser
-            .run(&format!("members = [1, 2, 3, 4].slice(0, {count}).map((id) => ({{ id }})); drawRing()"))?;
+        browser.run(&format!(
+            "members = [1, 2, 3, 4].slice(0, {count}).map((id) => ({{ id }})); drawRing()"
+        ))?;
         browser.ensure_legible().with_context(|| format!("{count} nodes"))?;
     }
     Ok(())
@@ -202,7 +211,8 @@ fn view_proxy_gets_events_from_every_node_of_a_tls_cluster() -> Result<()> {
     eventually("news of all three", || (browser.run(heard).ok()? == 3).then_some(()))?;
     // Open the event streams of three more windows. A browser allows only six connections per port.
     browser.run(
-        "window.more = [1, 2, 3].flatMap(() => [...feeds.values()].map((feed) => new EventSource(feed.url)))",
+        "window.more = [1, 2, 3].flatMap(() => [...feeds.values()].map((feed) => new \
+         EventSource(feed.url)))",
     )?;
     let open = "return more.filter((source) => source.readyState === EventSource.OPEN).length";
     eventually("news in four windows", || (browser.run(open).ok()? == 9).then_some(()))
@@ -215,7 +225,9 @@ fn view_behind_the_documented_nginx_proxy_gets_events_from_every_node() -> Resul
     let (_nginx, port) = start_nginx(&cluster, files.path())?;
     browser.visit(&format!("http://127.0.0.1:{}/kvstore/", port.number()))?;
     browser.wait_for("Node 1 leads term 1. 3 of 3 nodes are connected; one may fail.")?;
-    let heard =
-        "return [...feeds.values()].filter((feed) => feed.isFresh).map((feed) => feed.state.node).sort()";
-    eventually("events from all three nodes", || (browser.run(heard).ok()? == json!([1, 2, 3])).then_some(()))
+    let heard = "return [...feeds.values()].filter((feed) => feed.isFresh).map((feed) => \
+         feed.state.node).sort()";
+    eventually("events from all three nodes", || {
+        (browser.run(heard).ok()? == json!([1, 2, 3])).then_some(())
+    })
 }

@@ -10,13 +10,15 @@ use testkit::setup::{bootstrapped, eventually, kv, run};
 
 const VALUE_BYTES: usize = 256 << 10;
 
-/// Returns the bytes that have arrived on the open TCP connections of `node`, as counted by the kernel.
+/// Returns the bytes that have arrived on the open TCP connections of `node`, as counted by the
+/// kernel.
 fn received_bytes(cluster: &Cluster, node: usize) -> Result<u64> {
     let mut command = Command::new("ss");
     command.args(["--tcp", "--info", "--numeric", "--processes", "--oneline"]);
     let sockets = run(command, b"")?;
     let owner = format!("pid={},", cluster.pid(node)?.as_raw_nonzero());
-    let fields = sockets.text().lines().filter(|line| line.contains(&owner)).flat_map(str::split_whitespace);
+    let fields =
+        sockets.text().lines().filter(|line| line.contains(&owner)).flat_map(str::split_whitespace);
     fields
         .filter_map(|field| field.strip_prefix("bytes_received:"))
         .map(|bytes| Ok(bytes.parse::<u64>()?))
@@ -49,6 +51,9 @@ fn node_that_missed_some_writes_and_a_snapshot_is_sent_only_those_writes() -> Re
     wait_for_log(&cluster, away)?;
     let missed = 24 * VALUE_BYTES as u64;
     let received = received_bytes(&cluster, away)?;
-    ensure!((missed..2 * missed).contains(&received), "{received} bytes arrived for {missed} missed ones");
+    ensure!(
+        (missed..2 * missed).contains(&received),
+        "{received} bytes arrived for {missed} missed ones"
+    );
     Ok(())
 }

@@ -24,9 +24,14 @@ fn certs(directory: &Path, words: &str) -> Result<ProcessOutput> {
 
 /// Returns the first shell script after `heading` in the guide.
 fn script(heading: &str) -> Result<&'static str> {
-    let (_, text) =
-        include_str!("../../docs/operating/tls.md").split_once(heading).context("no such heading")?;
-    Ok(text.split_once("```sh\n").and_then(|(_, text)| text.split_once("```")).context("no script")?.0)
+    let (_, text) = include_str!("../../docs/operating/tls.md")
+        .split_once(heading)
+        .context("no such heading")?;
+    Ok(text
+        .split_once("```sh\n")
+        .and_then(|(_, text)| text.split_once("```"))
+        .context("no script")?
+        .0)
 }
 
 fn shell(directory: &Path, script: &str) -> Result<()> {
@@ -41,14 +46,19 @@ fn keys_are_private_and_certificates_are_valid_only_for_their_purpose() -> Resul
     let directory = TempDir::new()?;
     let first = certs(directory.path(), "certs db 10.0.0.1, db2.example.com [::1] *.kv.example")?;
     ensure!(
-        first.text() == "wrote certs/ca.key\nwrote certs/ca.crt\nwrote certs/db.key\nwrote certs/db.crt\n",
+        first.text()
+            == "wrote certs/ca.key\nwrote certs/ca.crt\nwrote certs/db.key\nwrote certs/db.crt\n",
         "{first:?}"
     );
     let directory = directory.path().join("certs");
     issue(&directory, "alice")?;
     for file in fs::read_dir(&directory)? {
         let path = file?.path();
-        let mode = if path.extension().is_some_and(|extension| extension == "key") { 0o600 } else { 0o644 };
+        let mode = if path.extension().is_some_and(|extension| extension == "key") {
+            0o600
+        } else {
+            0o644
+        };
         assert_eq!(fs::metadata(&path)?.permissions().mode() & 0o777, mode, "{path:?}");
     }
     for (name, purpose, is_fit) in [
@@ -61,7 +71,8 @@ fn keys_are_private_and_certificates_are_valid_only_for_their_purpose() -> Resul
         ("alice", "sslclient", true),
         ("alice", "sslserver", false),
     ] {
-        let command = format!("openssl verify -x509_strict -CAfile ca.crt -purpose {purpose} {name}.crt");
+        let command =
+            format!("openssl verify -x509_strict -CAfile ca.crt -purpose {purpose} {name}.crt");
         assert_eq!(shell(&directory, &command).is_ok(), is_fit, "{command}");
     }
     Ok(())
@@ -110,7 +121,8 @@ fn expired_ca_signs_nothing() -> Result<()> {
 }
 
 #[test]
-fn documented_certificate_from_an_existing_ca_is_accepted_unless_a_curve_is_unsupported() -> Result<()> {
+fn documented_certificate_from_an_existing_ca_is_accepted_unless_a_curve_is_unsupported()
+-> Result<()> {
     require_program("openssl");
     let directory = TempDir::new()?;
     for (curve, node_curve, why) in [
@@ -119,14 +131,18 @@ fn documented_certificate_from_an_existing_ca_is_accepted_unless_a_curve_is_unsu
         ("P-256", "P-521", "its type is not supported"),
     ] {
         let ca = format!(
-            "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:{curve} -nodes -keyout ca.key -out ca.crt -subj /CN=ca"
+            "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:{curve} -nodes -keyout ca.key \
+             -out ca.crt -subj /CN=ca"
         );
         shell(directory.path(), &ca)?;
         shell(directory.path(), &script("## Use an existing CA")?.replace("P-256", node_curve))?;
         let policy = Policy { role: Role::Node, ..Policy::default() };
         let error = Credential::open(&files(directory.path(), "node-1"), policy).err();
         let error = error.map(|error| error.to_string()).unwrap_or_default();
-        ensure!(error.contains(why) && error.is_empty() == why.is_empty(), "{curve} {node_curve}: {error}");
+        ensure!(
+            error.contains(why) && error.is_empty() == why.is_empty(),
+            "{curve} {node_curve}: {error}"
+        );
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Runs every `kv_client` command against a real cluster, and checks its output, JSON fields and exit code.
+//! Runs every `kv_client` command against a real cluster, and checks its output, JSON fields and
+//! exit code.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -9,12 +10,12 @@ use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::{Cluster, free_ports};
 use rustix::process::Signal;
 use testkit::setup::{
-    PATIENT, ProcessOutput, answered_by, bootstrapped, bootstrapped_with, eventually, kv, kv_client, run,
-    stop,
+    PATIENT, ProcessOutput, answered_by, bootstrapped, bootstrapped_with, eventually, kv,
+    kv_client, run, stop,
 };
 
-/// Runs a script with lines of the form `arguments => status stdout`, where `$` stands for a newline and `^`
-/// for a tab. The lines are sent to the three nodes in turn.
+/// Runs a script with lines of the form `arguments => status stdout`, where `$` stands for a
+/// newline and `^` for a tab. The lines are sent to the three nodes in turn.
 pub(crate) fn check(cluster: &Cluster, script: &str) -> Result<()> {
     let steps = script.lines().map(str::trim).filter(|step| !step.is_empty());
     for (place, step) in steps.enumerate() {
@@ -36,7 +37,12 @@ fn words(words: &[&str], last: &[u8]) -> Vec<OsString> {
     words.chain([bytes(last)]).collect()
 }
 
-fn with_input(cluster: &Cluster, node: usize, arguments: &str, stdin: &[u8]) -> Result<ProcessOutput> {
+fn with_input(
+    cluster: &Cluster,
+    node: usize,
+    arguments: &str,
+    stdin: &[u8],
+) -> Result<ProcessOutput> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
     command.args(["--port", &cluster.port(node).to_string()]).args(arguments.split(' '));
     run(command, stdin)
@@ -102,7 +108,10 @@ fn json_has_the_documented_fields() -> Result<()> {
         ensure!(get["revision"].as_u64() >= put["revision"].as_u64(), "{get}, {put}");
     }
     let no = kv(&cluster, 0, "--json get nothing")?;
-    ensure!(no.status == 1 && no.json()["ok"] == false && no.json()["error"] == "not_found", "{no:?}");
+    ensure!(
+        no.status == 1 && no.json()["ok"] == false && no.json()["error"] == "not_found",
+        "{no:?}"
+    );
     let mismatch = kv(&cluster, 0, "--json cas k x y")?;
     ensure!(mismatch.status == 1 && mismatch.json()["error"] == "mismatch", "{mismatch:?}");
     ensure!(mismatch.json()["value"] == "v", "{mismatch:?}");
@@ -114,12 +123,18 @@ fn json_has_the_documented_fields() -> Result<()> {
     for node in 0..3 {
         let view = &status["nodes"][node];
         let role = if node == 0 { "leader" } else { "follower" };
-        ensure!(view["id"] == node + 1 && view["role"] == role && view["reachable"] == true, "{view}");
+        ensure!(
+            view["id"] == node + 1 && view["role"] == role && view["reachable"] == true,
+            "{view}"
+        );
         ensure!(view["addr"] == cluster.endpoint(node) && view["leader"] == 1, "{view}");
         for index in ["term", "commit", "applied", "last_index", "first_index"] {
             ensure!(view[index].is_u64(), "{index}: {view}");
         }
-        ensure!(view["version"] == env!("CARGO_PKG_VERSION") && view["bounds"].is_object(), "{view}");
+        ensure!(
+            view["version"] == env!("CARGO_PKG_VERSION") && view["bounds"].is_object(),
+            "{view}"
+        );
     }
     Ok(())
 }
@@ -140,15 +155,20 @@ fn status_table_shows_every_node_and_marks_unreachable_ones() -> Result<()> {
     ensure!(table.status == 0 && table.text().contains(&gone), "{table:?}");
 
     let view = &kv(&cluster, 1, "--json status")?.json()["nodes"][2];
-    ensure!(view["reachable"] == false && view.get("role").is_some_and(|role| role.is_null()), "{view}");
+    ensure!(
+        view["reachable"] == false && view.get("role").is_some_and(|role| role.is_null()),
+        "{view}"
+    );
 
     cluster.signal(1, Signal::KILL)?;
     cluster.wait_for_exit(1)?;
     cluster.start(1)?;
-    // The restarted node has connected to node 1 but not to node 3, and must still report node 3's address.
-    let table = eventually("the restarted node reports the address of the unreachable node", || {
-        kv(&cluster, 1, "status").ok().filter(|table| table.text().contains(&gone))
-    })?;
+    // The restarted node has connected to node 1 but not to node 3, and must still report node 3's
+    // address.
+    let table =
+        eventually("the restarted node reports the address of the unreachable node", || {
+            kv(&cluster, 1, "status").ok().filter(|table| table.text().contains(&gone))
+        })?;
     ensure!(table.status == 0, "{table:?}");
     cluster.signal(0, Signal::KILL)?;
     cluster.wait_for_exit(0)?;
@@ -157,7 +177,8 @@ fn status_table_shows_every_node_and_marks_unreachable_ones() -> Result<()> {
     cluster.start(1)?;
     let table = kv(&cluster, 1, "status")?;
     ensure!(
-        table.status == 1 && table.text().contains(&format!("1   {}  unreachable", cluster.endpoint(0))),
+        table.status == 1
+            && table.text().contains(&format!("1   {}  unreachable", cluster.endpoint(0))),
         "{table:?}"
     );
     Ok(())
@@ -243,8 +264,8 @@ fn node_without_a_leader_serves_only_stale_reads() -> Result<()> {
     ensure!(stale["value"] == "v" && stale["node"] == 3, "{stale}");
     let short = |line: &str| kv(&cluster, 2, &format!("--timeout-ms 300 {line}"));
     ensure!(short("get k")?.status == 4);
-    // The write cannot be in any log. But on a busy machine the responses may miss the deadline, which makes
-    // the outcome unknown, so retry.
+    // The write cannot be in any log. But on a busy machine the responses may miss the deadline,
+    // which makes the outcome unknown, so retry.
     eventually("a definite no", || (short("put k w").ok()?.status == 4).then_some(()))?;
     ensure!(short("status")?.status == 1);
     Ok(())
@@ -252,7 +273,8 @@ fn node_without_a_leader_serves_only_stale_reads() -> Result<()> {
 
 #[test]
 fn outcome_is_unknown_only_if_a_log_may_have_taken_the_write() -> Result<()> {
-    // With long timeouts the leader stays in office for a while, and appends writes that it cannot commit.
+    // With long timeouts the leader stays in office for a while, and appends writes that it cannot
+    // commit.
     let cluster = bootstrapped_with(3, &PATIENT)?;
     for node in [1, 2] {
         stop(&cluster, node)?;
@@ -277,7 +299,8 @@ fn outcome_is_unknown_only_if_a_log_may_have_taken_the_write() -> Result<()> {
     Ok(())
 }
 
-/// Returns each limit in the table of docs/reference/bounds.md, with its value if that is a plain number.
+/// Returns each limit in the table of docs/reference/bounds.md, with its value if that is a plain
+/// number.
 fn documented_limits() -> BTreeMap<&'static str, Option<u64>> {
     let page = include_str!("../../docs/reference/bounds.md");
     let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));

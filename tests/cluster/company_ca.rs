@@ -1,4 +1,5 @@
-//! A node and its clients with certificates that `openssl` issued from a root CA and several intermediates.
+//! A node and its clients with certificates that `openssl` issued from a root CA and several
+//! intermediates.
 
 use std::fs;
 use std::process::Command;
@@ -13,7 +14,8 @@ use testkit::certificates::{credential, dial_options, listen_options, revoke};
 use testkit::require_program;
 use testkit::setup::{CALM, ProcessOutput, eventually, program, run};
 
-/// Creates the CAs and one directory per identity. The keys are SEC 1 after `EC PARAMETERS`, PKCS #1 and PKCS
+/// Creates the CAs and one directory per identity. The keys are SEC 1 after `EC PARAMETERS`, PKCS
+/// #1 and PKCS
 /// #8, and each certificate follows openssl's description of it. Only `ours` is in the node's `ca.crt`,
 /// without a final newline.
 const SCRIPT: &str = r#"
@@ -70,12 +72,16 @@ fn sibling_intermediate_is_trusted_only_once_it_is_appended_to_ca_crt() -> Resul
     require_program("openssl");
     let since = Instant::now();
     let (mut cluster, files) = start()?;
-    cluster.wait_for_line(0, since, |line| line.contains("trusting certificates from the CA \"CN=ours\""))?;
+    cluster.wait_for_line(0, since, |line| {
+        line.contains("trusting certificates from the CA \"CN=ours\"")
+    })?;
     let put = kv_as(&cluster, &files, "alice", "put key alice")?;
     ensure!(put.status == 0, "{put:?}");
     let put = kv_as(&cluster, &files, "bob", "put key bob")?;
     ensure!(put.status == 4 && put.stderr.contains("issued by \"CN=sibling\""), "{put:?}");
-    cluster.wait_for_line(0, since, |line| line.contains("CN=bob") && line.contains("an untrusted CA"))?;
+    cluster.wait_for_line(0, since, |line| {
+        line.contains("CN=bob") && line.contains("an untrusted CA")
+    })?;
 
     let append = "openssl x509 -in sibling.crt >>node/ca.crt";
     ensure!(Command::new("sh").args(["-ec", append]).current_dir(files.path()).status()?.success());
@@ -94,7 +100,8 @@ fn intermediate_that_expires_soon_is_named_in_the_log_the_status_and_the_client(
     let since = Instant::now();
     let (mut cluster, files) = start()?;
     let name = "the CA \"CN=ours\"";
-    cluster.wait_for_line(0, since, |line| line.contains(name) && line.contains("is valid until"))?;
+    cluster
+        .wait_for_line(0, since, |line| line.contains(name) && line.contains("is valid until"))?;
     let status = kv_as(&cluster, &files, "alice", "status")?;
     ensure!(status.text().contains(&format!("WARNING: {name}")), "{status:?}");
     ensure!(status.stderr.contains(&format!("note: {name}")), "{status:?}");

@@ -1,5 +1,5 @@
-//! Runs the configuration examples in `docs/operating/operations.md` with the real tools. Only addresses and paths are
-//! replaced.
+//! Runs the configuration examples in `docs/operating/operations.md` with the real tools. Only
+//! addresses and paths are replaced.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -21,7 +21,8 @@ const GUIDE: &str = include_str!("../../docs/operating/operations.md");
 /// Returns the guide's first code block that contains `marker`.
 fn example(marker: &str) -> Result<&'static str> {
     let block = GUIDE.split("```").skip(1).step_by(2).find(|block| block.contains(marker));
-    let (_language, text) = block.and_then(|block| block.split_once('\n')).context("no such example")?;
+    let (_language, text) =
+        block.and_then(|block| block.split_once('\n')).context("no such example")?;
     Ok(text)
 }
 
@@ -33,11 +34,13 @@ fn adapted(marker: &str, cluster: &Cluster, files: &Path) -> Result<String> {
             concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/monitoring/alerts.yml"),
         )
         .replace("/etc/kvstore", &files.display().to_string());
-    Ok((0..3)
-        .fold(text, |text, node| text.replace(&format!("10.0.0.{}:9001", node + 1), &cluster.endpoint(node))))
+    Ok((0..3).fold(text, |text, node| {
+        text.replace(&format!("10.0.0.{}:9001", node + 1), &cluster.endpoint(node))
+    }))
 }
 
-/// Writes `config` to a file in `directory`, and starts `tool` there with that file as its last argument.
+/// Writes `config` to a file in `directory`, and starts `tool` there with that file as its last
+/// argument.
 fn start(tool: &str, arguments: &[&str], directory: &Path, config: &str) -> Result<ChildGuard> {
     let file = directory.join(format!("{tool}.conf"));
     fs::write(&file, config)?;
@@ -56,16 +59,19 @@ pub(crate) fn start_nginx(cluster: &Cluster, files: &Path) -> Result<(ChildGuard
     let port = claim_port()?;
     let listen = format!("listen 127.0.0.1:{};", port.number());
     let server = adapted("proxy_pass", cluster, files)?.replace("listen 8080;", &listen);
-    let temporary =
-        ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path {kind};"));
+    let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+        .map(|kind| format!("{kind}_temp_path {kind};"));
     // The default buffer of 4 KiB fills within seconds, which would hide buffering from a test.
     let buffers = "proxy_buffer_size 1m; proxy_buffers 4 1m;";
     let config = format!(
-        "daemon off; master_process off; pid nginx.pid; events {{}} http {{ access_log off; {buffers} {} {server} }}",
+        "daemon off; master_process off; pid nginx.pid; events {{}} http {{ access_log off; \
+         {buffers} {} {server} }}",
         temporary.concat()
     );
     let nginx = start("nginx", &["-e", "stderr", "-p", ".", "-c"], files, &config)?;
-    eventually("nginx serves the view", || (page(port.number(), "/kvstore/").ok()?.0 == 200).then_some(()))?;
+    eventually("nginx serves the view", || {
+        (page(port.number(), "/kvstore/").ok()?.0 == 200).then_some(())
+    })?;
     Ok((nginx, port))
 }
 
@@ -84,8 +90,8 @@ fn nginx_passes_on_the_events_of_each_node_without_buffering_them() -> Result<()
     Ok(())
 }
 
-/// Starts HAProxy with `proxy`, and waits until its health checks pass on node 1 and get 503 from the other
-/// nodes.
+/// Starts HAProxy with `proxy`, and waits until its health checks pass on node 1 and get 503 from
+/// the other nodes.
 fn check_haproxy_finds_the_leader(proxy: &str, directory: &Path) -> Result<()> {
     let port = claim_port()?;
     let socket = directory.join("stats");
@@ -99,7 +105,8 @@ fn check_haproxy_finds_the_leader(proxy: &str, directory: &Path) -> Result<()> {
         stats.clear();
         stream.read_to_string(&mut stats).ok()?;
         let servers = stats.lines().filter(|line| line.starts_with("kvstore,node"));
-        let results = servers.map(|line| (line.contains(",L7OK,200,"), line.contains(",L7STS,503,")));
+        let results =
+            servers.map(|line| (line.contains(",L7OK,200,"), line.contains(",L7STS,503,")));
         results.eq([(true, false), (false, true), (false, true)]).then_some(())
     })
     .context(stats)
@@ -112,7 +119,8 @@ fn haproxy_finds_the_leader_with_and_without_tls() -> Result<()> {
     check_haproxy_finds_the_leader(&adapted("httpchk", &cluster, files.path())?, files.path())?;
     let cluster = bootstrapped(3)?;
     let proxy = adapted("httpchk", &cluster, files.path())?;
-    let plain: String = proxy.split_inclusive('\n').filter(|line| !line.contains("check-ssl")).collect();
+    let plain: String =
+        proxy.split_inclusive('\n').filter(|line| !line.contains("check-ssl")).collect();
     check_haproxy_finds_the_leader(&plain, cluster.directory())
 }
 
@@ -121,8 +129,10 @@ fn prometheus_scrapes_every_node_and_loads_the_alerts() -> Result<()> {
     require_program("prometheus");
     let (cluster, files) = secured(3)?;
     let port = claim_port()?;
-    let config =
-        format!("global: {{ scrape_interval: 2s }}\n{}", adapted("scrape_configs", &cluster, files.path())?);
+    let config = format!(
+        "global: {{ scrape_interval: 2s }}\n{}",
+        adapted("scrape_configs", &cluster, files.path())?
+    );
     let listen = format!("--web.listen-address=127.0.0.1:{}", port.number());
     let arguments = [&listen, "--storage.tsdb.path=tsdb", "--log.level=error", "--config.file"];
     let _prometheus = start("prometheus", &arguments, files.path(), &config)?;

@@ -1,4 +1,5 @@
-//! Ranges, transactions, leases, watches and locks through the Rust client, with and without node failures.
+//! Ranges, transactions, leases, watches and locks through the Rust client, with and without node
+//! failures.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -7,8 +8,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use kvstore::client::unstable::Admin;
 use kvstore::client::{
-    Changes, Client, ClientId, ClientName, Compare, Deadline, Error, EventKind, KeyRange, KeyValue, NodeId,
-    Put, Range, Relation, Revision, Sequence, SortTarget, StoreError, Txn, WatchOptions, Watcher, WriteId,
+    Changes, Client, ClientId, ClientName, Compare, Deadline, Error, EventKind, KeyRange, KeyValue,
+    NodeId, Put, Range, Relation, Revision, Sequence, SortTarget, StoreError, Txn, WatchOptions,
+    Watcher, WriteId,
 };
 use kvstore_local_cluster::{Cluster, TIMEOUT};
 use kvstore_protocol::client::{MemberChange, RoleName};
@@ -47,16 +49,21 @@ fn queue_of(client: &Client, count: usize) -> Result<Vec<KeyValue>> {
     eventually(&format!("{count} contenders"), || read().filter(|pairs| pairs.len() == count))
 }
 
-/// Calls each of `steps` in a loop on its own thread, while the leader is killed or frozen four times. Every
-/// step must complete several times during each failure. The argument of a step counts its earlier calls.
-fn run_through_failures(cluster: &mut Cluster, steps: &[&(dyn Fn(u64) -> Result<()> + Sync)]) -> Result<()> {
+/// Calls each of `steps` in a loop on its own thread, while the leader is killed or frozen four
+/// times. Every step must complete several times during each failure. The argument of a step counts
+/// its earlier calls.
+fn run_through_failures(
+    cluster: &mut Cluster,
+    steps: &[&(dyn Fn(u64) -> Result<()> + Sync)],
+) -> Result<()> {
     let is_done = &AtomicBool::new(false);
     let has_failed = &AtomicBool::new(false);
     let counts: Vec<AtomicU64> = steps.iter().map(|_| AtomicU64::new(0)).collect();
     let wait_for_steps = || {
         counts.iter().try_for_each(|count| {
             let goal = count.load(Ordering::SeqCst) + 5;
-            let is_over = || count.load(Ordering::SeqCst) >= goal || has_failed.load(Ordering::SeqCst);
+            let is_over =
+                || count.load(Ordering::SeqCst) >= goal || has_failed.load(Ordering::SeqCst);
             eventually("five more steps", || is_over().then_some(()))
         })
     };
@@ -73,11 +80,13 @@ fn run_through_failures(cluster: &mut Cluster, steps: &[&(dyn Fn(u64) -> Result<
             })
         };
         let threads: Vec<_> = steps.iter().zip(&counts).map(spawn).collect();
-        let failures =
-            [Signal::KILL, Signal::STOP, Signal::KILL, Signal::STOP].into_iter().try_for_each(|signal| {
+        let failures = [Signal::KILL, Signal::STOP, Signal::KILL, Signal::STOP]
+            .into_iter()
+            .try_for_each(|signal| {
                 wait_for_steps()?;
-                let leads =
-                    |node: &usize| cluster.status(*node).is_ok_and(|status| status.role == RoleName::Leader);
+                let leads = |node: &usize| {
+                    cluster.status(*node).is_ok_and(|status| status.role == RoleName::Leader)
+                };
                 let leader = eventually("a leader", || (0..3).find(leads))?;
                 if signal == Signal::KILL {
                     kill(cluster, leader)?;
@@ -88,7 +97,10 @@ fn run_through_failures(cluster: &mut Cluster, steps: &[&(dyn Fn(u64) -> Result<
                 }
             });
         is_done.store(true, Ordering::SeqCst);
-        threads.into_iter().try_for_each(|thread| thread.join().expect("a step does not panic")).and(failures)
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().expect("a step does not panic"))
+            .and(failures)
     })
 }
 
@@ -101,7 +113,10 @@ fn pages_of_a_range_come_from_one_revision_in_any_order() -> Result<()> {
     }
     let read = |range| client.range(range).map(|reply| reply.value);
     let newest = read(all("k/").with_sort(SortTarget::Create).with_descending(true).with_limit(4))?;
-    assert_eq!((keys(&newest.pairs), newest.more, newest.count), (vec!["k/d", "k/b", "k/e", "k/a"], true, 5));
+    assert_eq!(
+        (keys(&newest.pairs), newest.more, newest.count),
+        (vec!["k/d", "k/b", "k/e", "k/a"], true, 5)
+    );
     let last = read(all("k/").with_descending(true).with_limit(4))?;
     assert_eq!((keys(&last.pairs), last.more), (vec!["k/e", "k/d", "k/c", "k/b"], true));
 
@@ -144,19 +159,26 @@ fn transaction_returns_results_that_exceed_a_response() -> Result<()> {
 }
 
 /// Waits until `nodes` have applied all committed entries, and retain no compacted changes.
-pub(crate) fn wait_until_compacted_changes_are_freed(cluster: &Cluster, nodes: &[usize]) -> Result<()> {
+pub(crate) fn wait_until_compacted_changes_are_freed(
+    cluster: &Cluster,
+    nodes: &[usize],
+) -> Result<()> {
     nodes.iter().try_for_each(|node| {
         // A linearizable read brings the node up to date.
         cluster.client_of(*node)?.history()?;
         eventually("no compacted changes", || {
             let resources = cluster.status(*node).ok()?.resources;
-            resources.iter().any(|used| used.name == "retained_history_bytes" && used.used == 0).then_some(())
+            resources
+                .iter()
+                .any(|used| used.name == "retained_history_bytes" && used.used == 0)
+                .then_some(())
         })
     })
 }
 
 #[test]
-fn transaction_retried_at_a_new_leader_returns_its_original_results_until_they_are_compacted() -> Result<()> {
+fn transaction_retried_at_a_new_leader_returns_its_original_results_until_they_are_compacted()
+-> Result<()> {
     let mut cluster = bootstrapped(3)?;
     let client = cluster.client()?;
     client.put("stock", "10")?;
@@ -201,9 +223,15 @@ fn renewed_lease_outlives_a_failover_and_an_abandoned_one_expires_but_not_early(
     kill(&mut cluster, leader)?;
     assert_eq!(next(&mut watcher)?.events[0].pair.key, "abandoned");
     ensure!(granted_at.elapsed() >= 2 * SHORT_TTL, "the lease expired early");
-    assert_eq!(client.renew_lease(abandoned), Err(Error::Store(StoreError::LeaseNotFound(abandoned))));
+    assert_eq!(
+        client.renew_lease(abandoned),
+        Err(Error::Store(StoreError::LeaseNotFound(abandoned)))
+    );
     assert_eq!(client.leases()?.value, [kept.id()]);
-    assert_eq!(client.lease_info(kept.id(), true)?.value.context("the lease is gone")?.keys, ["kept"]);
+    assert_eq!(
+        client.lease_info(kept.id(), true)?.value.context("the lease is gone")?.keys,
+        ["kept"]
+    );
 
     kept.revoke()?;
     assert_eq!(client.get("kept")?.value, None);
@@ -223,7 +251,10 @@ fn lease_deadline_counts_from_the_request_and_not_from_a_late_response() -> Resu
         let resumed_at = Instant::now();
         cluster.signal(0, Signal::CONT)?;
         let lease = grant.join().expect("no panic")?;
-        ensure!(lease.deadline() < resumed_at + LONG_TTL * 19 / 20, "the TTL was counted from the response");
+        ensure!(
+            lease.deadline() < resumed_at + LONG_TTL * 19 / 20,
+            "the TTL was counted from the response"
+        );
         Ok(())
     })
 }
@@ -242,16 +273,24 @@ fn watch_delivers_every_revision_once_through_kills_and_freezes() -> Result<()> 
     let step = |count: u64| {
         let value = count.to_string();
         let written = client.txn(
-            Txn::default().then(Put::new("pair/a", value.clone())).then(Put::new("pair/b", value.clone())),
+            Txn::default()
+                .then(Put::new("pair/a", value.clone()))
+                .then(Put::new("pair/b", value.clone())),
         )?;
         client.put("unwatched", &value)?;
         for watcher in &watchers {
             let changes = next(&mut watcher.lock().unwrap())?;
-            let values =
-                changes.events.iter().map(|event| (number(&event.pair), event.previous.as_ref().map(number)));
-            let is_right =
-                values.eq([(count, count.checked_sub(1)); 2]) && changes.revision == written.revision;
-            ensure!(is_right, "expected write {count} at revision {}, got {changes:?}", written.revision);
+            let values = changes
+                .events
+                .iter()
+                .map(|event| (number(&event.pair), event.previous.as_ref().map(number)));
+            let is_right = values.eq([(count, count.checked_sub(1)); 2])
+                && changes.revision == written.revision;
+            ensure!(
+                is_right,
+                "expected write {count} at revision {}, got {changes:?}",
+                written.revision
+            );
         }
         Ok(())
     };
@@ -279,7 +318,8 @@ fn watch_survives_a_restart_of_all_nodes_and_the_removal_of_its_node() -> Result
 fn slow_watcher_delays_no_other_and_fails_only_once_it_is_behind_the_history() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let client = cluster.client()?;
-    let watch = |key, from| client.watch(KeyRange::key(key), WatchOptions::default().with_from(from));
+    let watch =
+        |key, from| client.watch(KeyRange::key(key), WatchOptions::default().with_from(from));
     let mut slow = watch("big", Revision(0))?;
     let mut fast = watch("big", Revision(0))?;
     let mut idle = watch("idle", Revision(0))?;
@@ -327,7 +367,11 @@ fn bank_transfers_never_change_the_total_through_kills_and_freezes() -> Result<(
     let accounts = client.range(all("bank/"))?.value.pairs;
     assert_eq!(accounts.iter().map(number).sum::<u64>(), 500);
     let puts = accounts.iter().map(|account| account.version).sum::<u64>();
-    assert_eq!(puts, 5 + 2 * transfers.into_inner(), "a transfer was applied but not reported, or twice");
+    assert_eq!(
+        puts,
+        5 + 2 * transfers.into_inner(),
+        "a transfer was applied but not reported, or twice"
+    );
     Ok(())
 }
 
@@ -341,7 +385,10 @@ fn counter_under_a_lock_loses_no_increment_through_kills_and_freezes() -> Result
     // The put has no condition, so only the lock keeps increments from being lost.
     let increment = |client: &Client| {
         let lock = client.lock("job", LONG_TTL, &Deadline::never())?;
-        ensure!(last_token.swap(lock.token().0, Ordering::SeqCst) < lock.token().0, "the token went back");
+        ensure!(
+            last_token.swap(lock.token().0, Ordering::SeqCst) < lock.token().0,
+            "the token went back"
+        );
         let counter = client.get_pair("counter")?.value.context("no counter")?;
         client.put("counter", (number(&counter) + 1).to_string())?;
         increments.fetch_add(1, Ordering::SeqCst);
@@ -350,13 +397,17 @@ fn counter_under_a_lock_loses_no_increment_through_kills_and_freezes() -> Result
     };
     let [a, b, c] = &clients;
     run_through_failures(&mut cluster, &[&|_| increment(a), &|_| increment(b), &|_| increment(c)])?;
-    assert_eq!(number(&a.get_pair("counter")?.value.context("no counter")?), increments.into_inner());
+    assert_eq!(
+        number(&a.get_pair("counter")?.value.context("no counter")?),
+        increments.into_inner()
+    );
     Ok(())
 }
 
 /// Jepsen found that etcd 3.4.3 granted the lock to a waiter whose lease had expired.
 #[test]
-fn waiter_whose_lease_has_ended_does_not_get_the_lock_and_its_successor_still_waits() -> Result<()> {
+fn waiter_whose_lease_has_ended_does_not_get_the_lock_and_its_successor_still_waits() -> Result<()>
+{
     let cluster = bootstrapped(1)?;
     let client = cluster.client()?;
     let wait = || {
@@ -372,7 +423,10 @@ fn waiter_whose_lease_has_ended_does_not_get_the_lock_and_its_successor_still_wa
 
     client.revoke_lease(queue[1].lease)?;
     ensure!(client.try_lock("job", LONG_TTL)?.is_none(), "the lock was granted twice");
-    ensure!(!successor.is_finished() && !holder.is_lost(), "the lock moved with its holder still there");
+    ensure!(
+        !successor.is_finished() && !holder.is_lost(),
+        "the lock moved with its holder still there"
+    );
     drop(holder);
     assert_eq!(revoked.join().unwrap().err(), Some(Error::LockLost));
     let successor = successor.join().unwrap()?;
@@ -413,7 +467,10 @@ fn holder_learns_that_its_key_was_deleted_or_that_it_cannot_renew() -> Result<()
     let is_lost = lock.wait_lost(TIMEOUT);
     let deadline = lock.deadline();
     cluster.signal(0, Signal::CONT)?;
-    ensure!(is_lost && deadline < stopped_at + SHORT_TTL, "the holder relied on the lease for too long");
+    ensure!(
+        is_lost && deadline < stopped_at + SHORT_TTL,
+        "the holder relied on the lease for too long"
+    );
     queue_of(&client, 0)?;
     ensure!(lock.is_lost(), "a lost lock came back");
     Ok(())
@@ -429,7 +486,9 @@ fn observer_sees_the_candidates_lead_in_the_order_in_which_they_asked() -> Resul
     for candidate in 1..4 {
         let campaigning = client.clone();
         candidates.push(thread::spawn(move || {
-            campaigning.campaign("job", candidate.to_string(), LONG_TTL, &Deadline::never())?.release()
+            campaigning
+                .campaign("job", candidate.to_string(), LONG_TTL, &Deadline::never())?
+                .release()
         }));
         queue_of(&client, candidate + 1)?;
     }

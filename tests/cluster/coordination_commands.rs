@@ -1,4 +1,5 @@
-//! Runs the `kv_client` commands for revisions, transactions, watches and leases against a real cluster.
+//! Runs the `kv_client` commands for revisions, transactions, watches and leases against a real
+//! cluster.
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::Cluster;
@@ -65,13 +66,30 @@ fn get_and_scan_read_past_revisions_until_they_are_compacted() -> Result<()> {
     ensure!(get["index"].as_u64() > Some(6), "{get}");
     expect(&cluster, "scan|a/1|--revision|4", 0, &pair)?;
     expect(&cluster, "get|b|--stale", 0, &json!({ "mod_revision": 5 }))?;
-    ensure!(expect(&cluster, "scan|--keys-only", 0, &json!({ "key": "b" }))?.get("value").is_none());
+    ensure!(
+        expect(&cluster, "scan|--keys-only", 0, &json!({ "key": "b" }))?.get("value").is_none()
+    );
     expect(&cluster, "scan|--count", 0, &json!({ "count": 1 }))?;
     for command in ["get|b|--revision", "scan|--revision", "compact"] {
-        expect(&cluster, &format!("{command}|3"), 4, &json!({ "error": "compacted", "oldest_revision": 4 }))?;
-        expect(&cluster, &format!("{command}|7"), 4, &json!({ "error": "future_revision", "revision": 6 }))?;
+        expect(
+            &cluster,
+            &format!("{command}|3"),
+            4,
+            &json!({ "error": "compacted", "oldest_revision": 4 }),
+        )?;
+        expect(
+            &cluster,
+            &format!("{command}|7"),
+            4,
+            &json!({ "error": "future_revision", "revision": 6 }),
+        )?;
     }
-    expect(&cluster, "watch|b|--from|3", 4, &json!({ "error": "compacted", "oldest_revision": 4 }))?;
+    expect(
+        &cluster,
+        "watch|b|--from|3",
+        4,
+        &json!({ "error": "compacted", "oldest_revision": 4 }),
+    )?;
     expect(&cluster, "history", 0, &json!({ "oldest_revision": 4, "max_age_ms": 600_000 }))?;
     expect(&cluster, "history|--max-age|1h", 0, &json!({ "max_age_ms": 3_600_000 }))?;
     expect(&cluster, "history|--max-bytes|2000000", 0, &json!({ "max_bytes": 2_000_000 }))?;
@@ -82,18 +100,21 @@ fn get_and_scan_read_past_revisions_until_they_are_compacted() -> Result<()> {
 #[test]
 fn txn_runs_one_branch_at_one_revision_and_only_once() -> Result<()> {
     let cluster = bootstrapped(3)?;
-    let claim =
-        "txn|--if|version('a b') = 0|--then|put 'a b' \"x y\"|--then|put c 1|--else|get 'a b'|--else|get z";
+    let claim = "txn|--if|version('a b') = 0|--then|put 'a b' \"x y\"|--then|put c 1|--else|get 'a \
+         b'|--else|get z";
     let once = format!("--client-id|shop|--seq|1|{claim}");
     let puts = json!({ "succeeded": true, "revision": 2, "results": [{ "type": "put" }, { "type": "put" }] });
     has_fields(&expect(&cluster, &once, 0, &puts)?, &json!({ "cached": false }))?;
     has_fields(&expect(&cluster, &once, 0, &puts)?, &json!({ "cached": true }))?;
     let failed = expect(&cluster, claim, 1, &json!({ "succeeded": false, "revision": 2 }))?;
-    has_fields(&failed["results"][0], &json!({ "found": true, "value": "x y", "mod_revision": 2 }))?;
+    has_fields(
+        &failed["results"][0],
+        &json!({ "found": true, "value": "x y", "mod_revision": 2 }),
+    )?;
     has_fields(&failed["results"][1], &json!({ "found": false }))?;
 
-    let swap =
-        "txn|--if|value(c) < 2|--if|create(c) > 1|--if|mod(c) != 0|--then|get c|--then|delete c|--then|get c";
+    let swap = "txn|--if|value(c) < 2|--if|create(c) > 1|--if|mod(c) != 0|--then|get \
+         c|--then|delete c|--then|get c";
     let text = kv_client(&cluster, 1, &swap.split('|').collect::<Vec<_>>())?;
     ensure!((text.status, text.text()) == (0, "OK\nget\tc\t1\ndelete\t1\nget\n"), "{text:?}");
     expect(&cluster, "--hex|txn|--if|value(612062) = 'x y'", 0, &json!({ "succeeded": true }))?;
@@ -108,7 +129,12 @@ fn retried_txn_whose_history_is_gone_reports_that_it_was_applied() -> Result<()>
         expect(&cluster, arguments, 0, &json!({}))?;
     }
     wait_until_compacted_changes_are_freed(&cluster, &[0])?;
-    expect(&cluster, once, 3, &json!({ "error": "results_lost", "succeeded": true, "revision": 3 }))?;
+    expect(
+        &cluster,
+        once,
+        3,
+        &json!({ "error": "results_lost", "succeeded": true, "revision": 3 }),
+    )?;
     Ok(())
 }
 
@@ -137,12 +163,22 @@ fn each_bad_input_gets_a_specific_error_and_changes_nothing() -> Result<()> {
         ("txn|--then|put b 1|--else|put a 1|--else|delete a", 4, "duplicate_key", "twice"),
         (&too_many, 4, "too_many_operations", "12288"),
         (&too_large, 4, "too_large", "too large"),
-        ("txn|--if|version(a) >= 1|--then|put a 1", 2, "usage", "--if 'version(a) >= 1': the operator"),
+        (
+            "txn|--if|version(a) >= 1|--then|put a 1",
+            2,
+            "usage",
+            "--if 'version(a) >= 1': the operator",
+        ),
         ("txn|--then|put a 1|--else|put a", 2, "usage", "--else 'put a': put takes"),
     ] {
         let ended = kv_json(&cluster, arguments)?;
         let is_specific = ended.json()["error"] == error && ended.stderr.contains(words);
-        ensure!(ended.status == status && is_specific, "{arguments:.80}: {}: {}", ended.status, ended.text());
+        ensure!(
+            ended.status == status && is_specific,
+            "{arguments:.80}: {}: {}",
+            ended.status,
+            ended.text()
+        );
         ensure!(ended.stderr.lines().count() == 1, "{ended:?}");
     }
     expect(&cluster, "scan|--count", 0, &json!({ "count": 0, "revision": 1 }))?;
@@ -160,11 +196,21 @@ fn lease_commands_grant_inspect_renew_and_revoke() -> Result<()> {
     ";
     check(&cluster, &script.replace("ID", &id))?;
     expect(&cluster, "get|k", 0, &json!({ "lease": id }))?;
-    let info = expect(&cluster, &format!("lease|ttl|{id}"), 0, &json!({ "lease": id, "ttl_ms": 300_000 }))?;
+    let info = expect(
+        &cluster,
+        &format!("lease|ttl|{id}"),
+        0,
+        &json!({ "lease": id, "ttl_ms": 300_000 }),
+    )?;
     ensure!(info["remaining_ms"].as_u64() > Some(200_000), "{info}");
     check(&cluster, &format!("lease revoke {id} => 0 OK$\nget k => 1\nlease list => 0"))?;
     for command in ["ttl", "revoke", "keep-alive", "keep-alive|--once"] {
-        expect(&cluster, &format!("lease|{command}|{id}"), 1, &json!({ "error": "lease_not_found" }))?;
+        expect(
+            &cluster,
+            &format!("lease|{command}|{id}"),
+            1,
+            &json!({ "error": "lease_not_found" }),
+        )?;
     }
     let once = "--client-id|shop|--seq|1|lease|grant|--ttl|1h";
     let first = expect(&cluster, once, 0, &json!({}))?;
@@ -194,7 +240,12 @@ fn repeated_put_with_ttl_is_applied_once_and_leaves_one_lease() -> Result<()> {
     let first = expect(&cluster, once, 0, &json!({ "cached": false, "revision": 2 }))?;
     let again = json!({ "cached": true, "revision": 2, "lease": first["lease"] });
     expect(&cluster, once, 0, &again)?;
-    expect(&cluster, "--client-id|shop|--seq|1|put|k|other|--ttl|1h", 4, &json!({ "error": "seq_reused" }))?;
+    expect(
+        &cluster,
+        "--client-id|shop|--seq|1|put|k|other|--ttl|1h",
+        4,
+        &json!({ "error": "seq_reused" }),
+    )?;
     expect(&cluster, "lease|list", 0, &json!({ "lease": first["lease"] }))?;
     expect(
         &cluster,
@@ -203,7 +254,8 @@ fn repeated_put_with_ttl_is_applied_once_and_leaves_one_lease() -> Result<()> {
         &json!({}),
     )?;
     expect(&cluster, once, 0, &again)?;
-    // That run granted the lease again, and cannot know whether an overlapping run has attached the key to it.
+    // That run granted the lease again, and cannot know whether an overlapping run has attached the
+    // key to it.
     expect(&cluster, "lease|list", 0, &json!({ "lease": first["lease"] }))?;
     check(&cluster, "get k => 1")
 }
@@ -226,8 +278,14 @@ fn watch_prints_each_event_as_text_or_json() -> Result<()> {
     let cluster = bootstrapped(3)?;
     let mut watch = Background::kv(&cluster, 1, "--json watch a/ --prefix --from 2 --count 3")?;
     for (words, expected) in [
-        ("put a/1 x", json!({ "type": "put", "key": "a/1", "value": "x", "revision": 2, "version": 1 })),
-        ("put a/1 y", json!({ "type": "put", "value": "y", "previous": "x", "revision": 3, "version": 2 })),
+        (
+            "put a/1 x",
+            json!({ "type": "put", "key": "a/1", "value": "x", "revision": 2, "version": 1 }),
+        ),
+        (
+            "put a/1 y",
+            json!({ "type": "put", "value": "y", "previous": "x", "revision": 3, "version": 2 }),
+        ),
         ("delete a/1", json!({ "type": "delete", "key": "a/1", "previous": "y", "revision": 4 })),
     ] {
         kv(&cluster, 0, words)?;

@@ -1,5 +1,5 @@
-//! Flips bits in the files of real nodes. The node must detect the damage and name the file, and the other
-//! nodes must be unaffected.
+//! Flips bits in the files of real nodes. The node must detect the damage and name the file, and
+//! the other nodes must be unaffected.
 
 use std::fs;
 use std::path::PathBuf;
@@ -41,8 +41,8 @@ fn flipped_bit_in_snapshot_or_log_stops_only_that_node() -> Result<()> {
     for ending in [".snap", ".wal"] {
         let path = file_of(&cluster, 2, ending)?;
         let sound = fs::read(&path)?;
-        // In the log, damage only the bytes that hold records, because the rest is not checked. Skip the last
-        // page of records too, where only the sync marker can reveal damage.
+        // In the log, damage only the bytes that hold records, because the rest is not checked.
+        // Skip the last page of records too, where only the sync marker can reveal damage.
         let used = sound.iter().rposition(|byte| *byte != 0).context("an empty file")? + 1;
         let used = if ending == ".wal" { used.saturating_sub(2 * 4096).max(4200) } else { used };
         for place in 0..PLACES {
@@ -54,8 +54,12 @@ fn flipped_bit_in_snapshot_or_log_stops_only_that_node() -> Result<()> {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             let words = [&*name, " at offset ", "Keep the directory"];
             let is_reported = words.iter().all(|word| rejected.stderr.contains(word));
-            let is_version = (8..12).contains(&at) && rejected.stderr.contains("has format version");
-            ensure!(rejected.status == 1 && (is_reported || is_version), "byte {at} of {name}: {rejected:?}");
+            let is_version =
+                (8..12).contains(&at) && rejected.stderr.contains("has format version");
+            ensure!(
+                rejected.status == 1 && (is_reported || is_version),
+                "byte {at} of {name}: {rejected:?}"
+            );
             ensure!(fs::read(&path)? == damaged, "what is refused is left as it is");
         }
         fs::write(&path, &sound)?;

@@ -15,7 +15,8 @@ use crate::http::page;
 
 const VALUE: &str = "0-is-the-first-byte-of-a-value-that-is-long-enough-for-a-separate-allocation";
 
-/// The alignment of an allocation, which selects the stored value and leaves most copies in buffers alone.
+/// The alignment of an allocation, which selects the stored value and leaves most copies in buffers
+/// alone.
 const ALLOCATED: usize = 16;
 
 fn flip_value(cluster: &Cluster, node: usize, alignment: usize) -> Result<()> {
@@ -51,7 +52,8 @@ fn leader_with_a_flipped_bit_is_repaired_without_a_failed_call() -> Result<()> {
         let count = format!("\nkvstore_quarantines_total {}\n", u8::from(node == leader));
         eventually("the alarm ends", || {
             let (_, metrics) = page(cluster.port(node), "/metrics").ok()?;
-            (metrics.contains(&count) && metrics.contains("\nkvstore_corruption_alarm 0\n")).then_some(())
+            (metrics.contains(&count) && metrics.contains("\nkvstore_corruption_alarm 0\n"))
+                .then_some(())
         })?;
     }
     let evidence = tempfile::tempdir()?;
@@ -84,7 +86,8 @@ fn only_node_with_a_flipped_bit_is_not_ready_and_raises_the_alarm() -> Result<()
 fn flipped_bit_does_not_reach_the_records_that_are_already_on_disk() -> Result<()> {
     let (mut cluster, _) = running(1)?;
     let client = cluster.client()?;
-    // A failed transaction leaves its value only in the log, so the node is not quarantined and keeps writing.
+    // A failed transaction leaves its value only in the log, so the node is not quarantined and
+    // keeps writing.
     let compare = Compare::value("key", Relation::Equal, "absent");
     client.txn(Txn::default().when(compare).then(Put::new("key", VALUE)))?;
     flip_value(&cluster, 0, 1)?;

@@ -1,5 +1,5 @@
-//! Tests `kvstore demo` under bad conditions. However it exits, it must stop its nodes and remove its
-//! directory.
+//! Tests `kvstore demo` under bad conditions. However it exits, it must stop its nodes and remove
+//! its directory.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -16,32 +16,39 @@ use testkit::setup::{ChildGuard, ProcessOutput, eventually, program, run};
 use crate::full_disk::SmallDisk;
 use crate::http::page;
 
-/// Returns the command for a demo that creates its directory in `place` and runs until its stdin is closed.
+/// Returns the command for a demo that creates its directory in `place` and runs until its stdin is
+/// closed.
 fn demo(place: &Path) -> Command {
     let mut demo = Command::new(program());
     demo.args(["demo", "--view"]).env("TMPDIR", place).stdin(Stdio::piped());
     demo
 }
 
-/// Starts a demo and waits until its nodes are running. Returns the process, its directory and the pid of
-/// node 1.
+/// Starts a demo and waits until its nodes are running. Returns the process, its directory and the
+/// pid of node 1.
 fn running(place: &Path) -> Result<(Child, PathBuf, Pid)> {
     let mut demo = demo(place).stdout(Stdio::piped()).spawn()?;
     // Keep the pipe open, because the demo exits when its stdout is closed.
-    let mut reported = BufReader::new(demo.stdout.as_mut().context("a demo without stdout")?).lines();
+    let mut reported =
+        BufReader::new(demo.stdout.as_mut().context("a demo without stdout")?).lines();
     reported.next().context("the demo says nothing")??;
     let directory = fs::read_dir(place)?.next().context("no directory")??.path();
-    let pid = fs::read_to_string(directory.join("node-1/lock"))?.parse().ok().and_then(Pid::from_raw);
+    let pid =
+        fs::read_to_string(directory.join("node-1/lock"))?.parse().ok().and_then(Pid::from_raw);
     Ok((demo, directory, pid.context("no process in the lock")?))
 }
 
-/// The cleanup must not depend on the nodes' cooperation, so this test stops one with SIGSTOP first.
+/// The cleanup must not depend on the nodes' cooperation, so this test stops one with SIGSTOP
+/// first.
 #[test]
 fn killed_demo_cleans_up_only_its_nodes_and_directory() -> Result<()> {
     let place = TempDir::new()?;
     let (mut demo, directory, node) = running(place.path())?;
-    let mut reader =
-        Command::new("tail").arg("-f").arg(directory.join("node-1/lock")).stdout(Stdio::piped()).spawn()?;
+    let mut reader = Command::new("tail")
+        .arg("-f")
+        .arg(directory.join("node-1/lock"))
+        .stdout(Stdio::piped())
+        .spawn()?;
     // Once `tail` prints something, it has the file open.
     let mut printed = reader.stdout.take().context("a reader without stdout")?;
     printed.read_exact(&mut [0])?;
@@ -57,7 +64,8 @@ fn killed_demo_cleans_up_only_its_nodes_and_directory() -> Result<()> {
     Ok(())
 }
 
-/// Checks that the demo exits with code 1, prints one line that contains `words`, and leaves no files behind.
+/// Checks that the demo exits with code 1, prints one line that contains `words`, and leaves no
+/// files behind.
 fn rejected(demo: Command, place: &Path, words: &[&str]) -> Result<ProcessOutput> {
     let ended = run(demo, b"")?;
     ensure!(ended.status == 1 && ended.stderr.lines().count() == 1, "{ended:?}");
@@ -70,9 +78,11 @@ fn rejected(demo: Command, place: &Path, words: &[&str]) -> Result<ProcessOutput
 fn demo_with_closed_stdout_exits_quietly_and_cleans_up() -> Result<()> {
     let place = TempDir::new()?;
     let mut demo = Command::new(program());
-    let demo = demo.arg("demo").env("TMPDIR", place.path()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let demo =
+        demo.arg("demo").env("TMPDIR", place.path()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut demo = demo.spawn()?;
-    BufReader::new(demo.stdout.take().context("a demo without stdout")?).read_line(&mut String::new())?;
+    BufReader::new(demo.stdout.take().context("a demo without stdout")?)
+        .read_line(&mut String::new())?;
     let ended = demo.wait_with_output()?;
     // The demo did not finish its checks, so it must not report success.
     ensure!(ended.status.code() == Some(1) && ended.stderr.is_empty(), "{ended:?}");
@@ -97,7 +107,11 @@ fn demo_reports_a_failed_write_to_stdout_and_cleans_up() -> Result<()> {
 #[test]
 fn demo_reports_an_unusable_temporary_directory() -> Result<()> {
     let place = TempDir::new()?;
-    rejected(demo(&place.path().join("nowhere")), place.path(), &["TMPDIR", "No such file or directory"])?;
+    rejected(
+        demo(&place.path().join("nowhere")),
+        place.path(),
+        &["TMPDIR", "No such file or directory"],
+    )?;
     let disk = SmallDisk::mount(place.path(), "size=1m")?;
     rejected(
         demo(place.path()),
@@ -114,7 +128,8 @@ fn interactive_demo_executes_commands_and_serves_http() -> Result<()> {
     let mut demo = Command::new(program());
     demo.args(["demo", "--view", "--slow", "2"]).env("TMPDIR", place.path());
     let mut demo = ChildGuard(demo.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
-    let mut reported = BufReader::new(demo.0.stdout.take().context("a demo without stdout")?).lines();
+    let mut reported =
+        BufReader::new(demo.0.stdout.take().context("a demo without stdout")?).lines();
     let mut orders = demo.0.stdin.take().context("a demo without stdin")?;
     let mut wait_for = |expected: &str| -> Result<String> {
         reported
@@ -123,7 +138,8 @@ fn interactive_demo_executes_commands_and_serves_http() -> Result<()> {
             .map_err(Into::into)
     };
     let address = wait_for("http://127.0.0.1:")?;
-    let port = address.trim().trim_end_matches('/').rsplit(':').next().context("no port")?.parse()?;
+    let port =
+        address.trim().trim_end_matches('/').rsplit(':').next().context("no port")?.parse()?;
     let is_leader = || Ok::<_, anyhow::Error>(page(port, "/readyz?leader")?.0 == 200);
     eventually("node 1 leads", || is_leader().ok()?.then_some(()))?;
     for (order, response) in [
@@ -143,7 +159,9 @@ fn interactive_demo_executes_commands_and_serves_http() -> Result<()> {
         writeln!(orders, "{order}")?;
         wait_for(&format!("done: {order}"))?;
     }
-    eventually("node 1 is back among the others", || (page(port, "/readyz").ok()?.0 == 200).then_some(()))?;
+    eventually("node 1 is back among the others", || {
+        (page(port, "/readyz").ok()?.0 == 200).then_some(())
+    })?;
     writeln!(orders, "quit")?;
     ensure!(eventually("its end", || demo.0.try_wait().ok().flatten())?.success());
     ensure!(fs::read_dir(place.path())?.next().is_none(), "it left something behind");

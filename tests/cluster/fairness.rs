@@ -10,7 +10,9 @@ use kvstore_core::types::{ClientId, ClientName, ClusterTime, Sequence};
 use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
 use kvstore_core::wire::frame::{self, Frame};
 use kvstore_local_cluster::{Cluster, TIMEOUT};
-use kvstore_protocol::client::{Operation, RequestBody, RequestError, Response, ResponseBody, Write};
+use kvstore_protocol::client::{
+    Operation, RequestBody, RequestError, Response, ResponseBody, Write,
+};
 use kvstore_tls::BlockingTls;
 use rustix::process::Signal;
 use testkit::certificates::credential;
@@ -28,7 +30,8 @@ impl Attacker {
     fn connect(cluster: &Cluster, files: &Path) -> Result<Self> {
         let socket = TcpStream::connect(("127.0.0.1", cluster.port(0)))?;
         socket.set_read_timeout(Some(TIMEOUT))?;
-        let stream = BlockingTls::new(socket, credential(files, "writer")?.dial(&cluster.endpoint(0))?)?;
+        let stream =
+            BlockingTls::new(socket, credential(files, "writer")?.dial(&cluster.endpoint(0))?)?;
         let mut this = Self { stream, received: BytesMut::new() };
         this.stream.write_all(&raw::client_hello())?;
         this.next_frame()?;
@@ -47,15 +50,22 @@ impl Attacker {
         }
     }
 
-    /// Sends a failing compare-and-set under one new id after another until it is rejected as busy. Returns
-    /// how many were applied.
+    /// Sends a failing compare-and-set under one new id after another until it is rejected as busy.
+    /// Returns how many were applied.
     fn flood(&mut self, client: impl Fn(u64) -> ClientId) -> Result<u64> {
         const BATCH: u64 = 256;
         let request = |id| {
-            let operation =
-                Operation::CompareAndSet { key: "app/large".into(), expected: None, new: "".into() };
-            let write =
-                Write { client: client(id), sequence: Sequence(1), acknowledged: Sequence(0), operation };
+            let operation = Operation::CompareAndSet {
+                key: "app/large".into(),
+                expected: None,
+                new: "".into(),
+            };
+            let write = Write {
+                client: client(id),
+                sequence: Sequence(1),
+                acknowledged: Sequence(0),
+                operation,
+            };
             raw::request(id, RequestBody::Write(write))
         };
         let mut sent = 0;
@@ -76,13 +86,20 @@ impl Attacker {
 }
 
 #[test]
-fn user_who_floods_the_session_tables_does_not_block_an_admin_before_or_after_a_restart() -> Result<()> {
+fn user_who_floods_the_session_tables_does_not_block_an_admin_before_or_after_a_restart()
+-> Result<()> {
     let (mut cluster, files) = secured(1)?;
     let files = files.path();
-    ensure!(kv_as(&cluster, files, "writer", &format!("put app/large {}", "x".repeat(1024)))?.status == 0);
-    let name = |number| ClientId::Named(ClientName::new(format!("app/{number}").as_bytes()).expect("short"));
+    ensure!(
+        kv_as(&cluster, files, "writer", &format!("put app/large {}", "x".repeat(1024)))?.status
+            == 0
+    );
+    let name = |number| {
+        ClientId::Named(ClientName::new(format!("app/{number}").as_bytes()).expect("short"))
+    };
     let mut attacker = Attacker::connect(&cluster, files)?;
-    let postdated = attacker.flood(|nonce| ClientId::Ephemeral { born: ClusterTime(590_000), nonce })?;
+    let postdated =
+        attacker.flood(|nonce| ClientId::Ephemeral { born: ClusterTime(590_000), nonce })?;
     ensure!(postdated == (32 << 20) / (1024 + 64), "{postdated} postdated ids");
     let named = attacker.flood(name)?;
     ensure!(named == 16_384 * 15 / 16, "{named} named sessions");

@@ -1,5 +1,5 @@
-//! Tests for full disks, using small dedicated file systems. The tests are skipped if mounting is not
-//! permitted.
+//! Tests for full disks, using small dedicated file systems. The tests are skipped if mounting is
+//! not permitted.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,8 @@ const SIZE: &str = "size=72m";
 /// Enough space for three nodes that each have four more log segments than [`SIZE`] allows for.
 const SIZE_FOR_ALL: &str = "size=480m";
 
-/// A small file system mounted on one node's data directory, or on the directory of the whole cluster.
+/// A small file system mounted on one node's data directory, or on the directory of the whole
+/// cluster.
 pub(crate) struct SmallDisk(PathBuf);
 
 impl SmallDisk {
@@ -35,8 +36,8 @@ impl SmallDisk {
         }
     }
 
-    /// Mounts an ext4 file system backed by `file`, so that a test can make it read-only or simulate a power
-    /// cut. Skips the test if that is not possible on this machine.
+    /// Mounts an ext4 file system backed by `file`, so that a test can make it read-only or
+    /// simulate a power cut. Skips the test if that is not possible on this machine.
     pub(crate) fn mount_file(file: &Path, size_bytes: u64, path: &Path) -> Result<Self> {
         fs::create_dir_all(path)?;
         fs::File::create(file)?.set_len(size_bytes)?;
@@ -53,8 +54,8 @@ impl SmallDisk {
         Ok(disk)
     }
 
-    /// Mounts the image `file`. The long commit interval means that the journal is almost only written on a
-    /// sync.
+    /// Mounts the image `file`. The long commit interval means that the journal is almost only
+    /// written on a sync.
     pub(crate) fn mount_again(&self, file: &Path) -> Result<()> {
         let mut command = Command::new("mount");
         command.args(["-o", "loop,commit=300"]).arg(file).arg(&self.0);
@@ -102,8 +103,8 @@ impl SmallDisk {
 }
 
 impl Drop for SmallDisk {
-    /// Unmounts the disk and removes the cluster's directory, which the cluster could not do while a disk was
-    /// mounted in it.
+    /// Unmounts the disk and removes the cluster's directory, which the cluster could not do while
+    /// a disk was mounted in it.
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("-l").arg(&self.0).status();
         let is_of_a_cluster = |place: &&Path| place.to_string_lossy().contains(DIRECTORY_PREFIX);
@@ -113,8 +114,8 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Starts three nodes, and gives those in `nodes` a small disk. Skips the test if mounting is not permitted.
-/// Drop the cluster before the disks.
+/// Starts three nodes, and gives those in `nodes` a small disk. Skips the test if mounting is not
+/// permitted. Drop the cluster before the disks.
 fn with_small_disks(nodes: &[usize]) -> Result<(Cluster, Vec<SmallDisk>)> {
     let mut cluster = prepared_with(3, &CALM)?;
     let mut disks = Vec::new();
@@ -126,7 +127,9 @@ fn with_small_disks(nodes: &[usize]) -> Result<(Cluster, Vec<SmallDisk>)> {
     cluster.wait_until_whole()?;
     // Grow the log until the node preallocates its next segment, which uses disk space.
     cluster.client()?.put("ballast", vec![7; 200 << 10])?;
-    eventually("a spare", || disks.iter().all(|disk| disk.0.join("spare.wal").exists()).then_some(()))?;
+    eventually("a spare", || {
+        disks.iter().all(|disk| disk.0.join("spare.wal").exists()).then_some(())
+    })?;
     Ok((cluster, disks))
 }
 
@@ -140,8 +143,8 @@ fn nodes_with_full_disks_reject_writes_and_recover_automatically() -> Result<()>
         cluster.wait_for_line(node, since, |line| line.contains("the disk is nearly full"))?;
     }
     let rejected = eventually("writes are refused", || {
-        // If the leader was briefly unresponsive, it may have appended an earlier attempt. The outcome is
-        // then unknown, so retry.
+        // If the leader was briefly unresponsive, it may have appended an earlier attempt. The
+        // outcome is then unknown, so retry.
         let ended = kv(&cluster, 2, "put key new").ok()?;
         (ended.status == 4).then_some(ended)
     })?;
@@ -156,8 +159,11 @@ fn nodes_with_full_disks_reject_writes_and_recover_automatically() -> Result<()>
 
     let since = Instant::now();
     disks.iter().try_for_each(SmallDisk::clear)?;
-    cluster.wait_for_line(0, since, |line| line.contains("the disk has enough free space again"))?;
-    eventually("writes are taken", || (kv(&cluster, 2, "put key newer").ok()?.status == 0).then_some(()))?;
+    cluster
+        .wait_for_line(0, since, |line| line.contains("the disk has enough free space again"))?;
+    eventually("writes are taken", || {
+        (kv(&cluster, 2, "put key newer").ok()?.status == 0).then_some(())
+    })?;
     drop(cluster);
     Ok(())
 }
@@ -175,13 +181,17 @@ fn follower_exits_when_its_disk_is_full_and_catches_up_after_a_restart() -> Resu
     }
     let status = cluster.wait_for_exit(2)?;
     ensure!(status.code() == Some(1), "{status}");
-    cluster
-        .wait_for_line(2, since, |line| line.contains("No space left") && line.contains("free some space"))?;
+    cluster.wait_for_line(2, since, |line| {
+        line.contains("No space left") && line.contains("free some space")
+    })?;
 
     disk.clear()?;
     cluster.start(2)?;
     cluster.wait_until_whole()?;
-    ensure!(cluster.client_of(2)?.get(47_u32.to_be_bytes())?.value == Some(value.into()), "it has caught up");
+    ensure!(
+        cluster.client_of(2)?.get(47_u32.to_be_bytes())?.value == Some(value.into()),
+        "it has caught up"
+    );
     cluster.signal(2, Signal::TERM)?;
     ensure!(cluster.wait_for_exit(2)?.success());
     drop(cluster);
@@ -192,8 +202,8 @@ fn is_low(line: &str) -> bool {
     line.contains("the disk is nearly full")
 }
 
-/// The disk has space for only one node's snapshot. Depending on timing, the other nodes abort their
-/// snapshots or never start them. No node may exit.
+/// The disk has space for only one node's snapshot. Depending on timing, the other nodes abort
+/// their snapshots or never start them. No node may exit.
 #[test]
 fn nodes_sharing_a_full_disk_survive_and_accept_writes_again() -> Result<()> {
     let mut cluster = prepared_with(3, &CALM)?;
@@ -209,27 +219,34 @@ fn nodes_sharing_a_full_disk_survive_and_accept_writes_again() -> Result<()> {
     for number in 0..60_u32 {
         client.put((number % 20).to_be_bytes(), &value).with_context(|| format!("put {number}"))?;
     }
-    // A follower that lags would use up its spare, and create another from the space that is meant for the snapshot.
+    // A follower that lags would use up its spare, and create another from the space that is meant
+    // for the snapshot.
     eventually("the whole log on all disks", || {
         let members = client.members().ok()?.value.members;
         members.iter().all(|member| member.lag == Some(0)).then_some(())
     })?;
-    eventually("spares", || (0..3).all(|node| cluster.data(node).join("spare.wal").exists()).then_some(()))?;
+    eventually("spares", || {
+        (0..3).all(|node| cluster.data(node).join("spare.wal").exists()).then_some(())
+    })?;
     let since = Instant::now();
     disk.fill(34 << 20)?;
-    // Wait for any one node: a node that checks the disk after another has freed space never sees it low.
+    // Wait for any one node: a node that checks the disk after another has freed space never sees
+    // it low.
     cluster.wait_for(since, |line| is_low(&line.text))?;
     cluster.wait_for(since, |line| line.text.contains("snapshot saved"))?;
     ensure!(kv(&cluster, 0, "get absent")?.status == 1, "reads go on");
-    // Each snapshot frees log segments, which leaves space for the next node's snapshot. No operator is
-    // needed.
+    // Each snapshot frees log segments, which leaves space for the next node's snapshot. No
+    // operator is needed.
     eventually("free space on all nodes", || {
-        let said = cluster
-            .lines_since(since, |line| is_low(line) || line.contains("the disk has enough free space again"));
+        let said = cluster.lines_since(since, |line| {
+            is_low(line) || line.contains("the disk has enough free space again")
+        });
         let last_of = |node| said.iter().rfind(|line| line.node == node);
         (0..3).all(|node| last_of(node).is_none_or(|line| !is_low(&line.text))).then_some(())
     })?;
-    eventually("writes are taken", || (kv(&cluster, 2, "put key new").ok()?.status == 0).then_some(()))?;
+    eventually("writes are taken", || {
+        (kv(&cluster, 2, "put key new").ok()?.status == 0).then_some(())
+    })?;
     // The test never restarts a node, so a response proves that the node did not exit.
     (0..3).try_for_each(|node| cluster.status(node).map(drop)).context("no process ended")?;
     drop(cluster);

@@ -1,4 +1,5 @@
-//! Checks this build against the files that each release wrote. `tests/golden/README.md` describes them.
+//! Checks this build against the files that each release wrote. `tests/golden/README.md` describes
+//! them.
 
 use std::fs;
 use std::mem::discriminant;
@@ -13,8 +14,12 @@ use kvstore::replica::whole_state;
 use kvstore_core::wire::frame::{self, Frame, FrameKind};
 use kvstore_core::wire::{MAX_PEER_FRAME_BYTES, Reader, Writer};
 use kvstore_local_cluster::{Cluster, TIMEOUT};
-use kvstore_protocol::client::{FollowStage, FollowStep, Operation, Request, Response, ResponseBody};
-use kvstore_protocol::hello::{ClientHello, Confirmation, DialBack, PeerHello, Proof, Reject, ServerHello};
+use kvstore_protocol::client::{
+    FollowStage, FollowStep, Operation, Request, Response, ResponseBody,
+};
+use kvstore_protocol::hello::{
+    ClientHello, Confirmation, DialBack, PeerHello, Proof, Reject, ServerHello,
+};
 use kvstore_protocol::peer::PeerMessage;
 use kvstore_storage::{FileDisk, inspect};
 use kvstore_store::SessionLimits;
@@ -26,7 +31,8 @@ use crate::raw::Raw;
 /// Runs `check` on the folder of each release.
 fn for_each_release(check: impl Fn(&Path) -> Result<()>) -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    let paths = fs::read_dir(root)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<PathBuf>>>()?;
+    let paths =
+        fs::read_dir(root)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<PathBuf>>>()?;
     ensure!(paths.iter().any(|path| path.ends_with("0.1.0")), "the first release is missing");
     let mut releases = paths.iter().filter(|path| path.is_dir() && **path != live_move());
     releases.try_for_each(|release| check(release).with_context(|| release.display().to_string()))
@@ -58,7 +64,8 @@ fn started_on_a_copy(directory: &Path) -> Result<Cluster> {
     })
 }
 
-/// Splits a file at its `$ ARGUMENTS` lines, and returns the arguments with the lines that follow them.
+/// Splits a file at its `$ ARGUMENTS` lines, and returns the arguments with the lines that follow
+/// them.
 fn commands(text: &str) -> Vec<(&str, &str)> {
     let text = text.strip_prefix("$ ").expect("the file starts with a command");
     text.split("\n$ ").map(|part| part.split_once('\n').expect("a command has output")).collect()
@@ -66,9 +73,11 @@ fn commands(text: &str) -> Vec<(&str, &str)> {
 
 /// Runs the commands in `transcript`. The output may have more JSON fields than were recorded.
 fn assert_transcript(cluster: &Cluster, transcript: &Path) -> Result<()> {
-    let objects = |text: &str| text.lines().map(serde_json::from_str::<Value>).collect::<Result<Value, _>>();
+    let objects =
+        |text: &str| text.lines().map(serde_json::from_str::<Value>).collect::<Result<Value, _>>();
     for (arguments, recorded) in commands(&fs::read_to_string(transcript)?) {
-        let script = format!("exec \"$0\" --port {} --timeout-ms 20000 --json {arguments}", cluster.port(0));
+        let script =
+            format!("exec \"$0\" --port {} --timeout-ms 20000 --json {arguments}", cluster.port(0));
         let mut shell = Command::new("sh");
         shell.args(["-c", &script]).arg(program().with_file_name("kv_client"));
         let output = run(shell, b"")?;
@@ -86,7 +95,9 @@ fn remove_new_fields(printed: &mut Value, recorded: &Value) {
         Value::Object(fields) => fields.retain(|name, field| {
             recorded.get(name).inspect(|recorded| remove_new_fields(field, recorded)).is_some()
         }),
-        Value::Array(items) => (0..).zip(items).for_each(|(at, item)| remove_new_fields(item, &recorded[at])),
+        Value::Array(items) => {
+            (0..).zip(items).for_each(|(at, item)| remove_new_fields(item, &recorded[at]))
+        }
         _ => {}
     }
 }
@@ -117,7 +128,8 @@ fn recorded_frames(text: &str) -> Result<Vec<Recorded<'_>>> {
     Ok(frames)
 }
 
-/// Decodes a frame. Returns its message in the format of `Debug`, and the payload that this build would send.
+/// Decodes a frame. Returns its message in the format of `Debug`, and the payload that this build
+/// would send.
 fn decode_and_encode(frame: &Frame) -> Result<(String, Writer)> {
     let mut out = Writer::new();
     macro_rules! describe {
@@ -132,7 +144,9 @@ fn decode_and_encode(frame: &Frame) -> Result<(String, Writer)> {
     let message = match frame.kind {
         FrameKind::ClientHello => format!("{:?}", ClientHello::decode(reader)?),
         FrameKind::ServerHello => describe!(ServerHello::decode(reader)?),
-        FrameKind::Request => describe!(Request::decode(payload).map_err(|rejected| rejected.error)?),
+        FrameKind::Request => {
+            describe!(Request::decode(payload).map_err(|rejected| rejected.error)?)
+        }
         FrameKind::Response => describe!(Response::decode(payload)?),
         FrameKind::PeerHello => describe!(PeerHello::decode(reader)?),
         FrameKind::Proof => describe!(Proof::decode(reader)?),
@@ -189,7 +203,11 @@ fn backup_of_each_release_restores_its_keys_and_leases() -> Result<()> {
     for_each_release(|release| {
         let cluster = started(|cluster| {
             let mut restore = Command::new(program());
-            restore.arg("restore").arg(release.join("backup")).arg("--data-dir").arg(cluster.data(0));
+            restore
+                .arg("restore")
+                .arg(release.join("backup"))
+                .arg("--data-dir")
+                .arg(cluster.data(0));
             restore.args(["--id", "1", "--port", &cluster.port(0).to_string()]);
             // By default, the first revision would depend on the date.
             restore.args(["--revision", "1000000"]);
@@ -209,14 +227,20 @@ fn frames_of_each_release_decode_to_their_messages_and_encode_back() -> Result<(
             for recorded in recorded_frames(&fs::read_to_string(release.join(file))?)? {
                 let (message, encoded) = decode_and_encode(&recorded.frame).context(file)?;
                 if message != recorded.message {
-                    differences.push(format!("{file}\nrecorded: {}\n decoded: {message}", recorded.message));
+                    differences.push(format!(
+                        "{file}\nrecorded: {}\n decoded: {message}",
+                        recorded.message
+                    ));
                 }
                 let encoded = encoded.as_slice();
                 let payload = &recorded.frame.payload[..];
                 // A later release may append fields to a server hello.
                 let is_extended =
                     recorded.frame.kind == FrameKind::ServerHello && encoded.starts_with(payload);
-                ensure!(encoded == payload || is_extended, "{file}: {message} is now encoded differently");
+                ensure!(
+                    encoded == payload || is_extended,
+                    "{file}: {message} is now encoded differently"
+                );
             }
         }
         ensure!(differences.is_empty(), "{}", differences.join("\n"));
@@ -256,14 +280,16 @@ fn directory_of_a_completed_live_move_keeps_its_data_and_accepts_writes() -> Res
     Ok(())
 }
 
-/// Otherwise, a member that replays the log would be quarantined by members that have loaded a snapshot.
+/// Otherwise, a member that replays the log would be quarantined by members that have loaded a
+/// snapshot.
 #[test]
 fn log_of_a_live_move_replays_to_the_digest_that_the_old_build_saved() -> Result<()> {
     let digest = |directory| -> Result<u64> {
-        let found =
-            inspect(&mut FileDisk::read_only(&live_move().join(directory))?).recovered.context("no data")?;
-        let (_, state) =
-            whole_state(found.snapshot, found.entries, SessionLimits::STANDARD)?.context("no state")?;
+        let found = inspect(&mut FileDisk::read_only(&live_move().join(directory))?)
+            .recovered
+            .context("no data")?;
+        let (_, state) = whole_state(found.snapshot, found.entries, SessionLimits::STANDARD)?
+            .context("no state")?;
         Ok(state.digest())
     };
     assert_eq!(digest("in-log")?, digest("in-snapshot")?);
@@ -284,7 +310,11 @@ fn directory_of_an_unfinished_live_move_serves_no_keys_and_says_why() -> Result<
 fn old_gateway_cannot_begin_a_live_move() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let client = client_of(&cluster, &[0], TIMEOUT)?;
-    let step = FollowStep::Claim { source: 1, addresses: Vec::new(), unless_after: FollowStage::Following };
+    let step = FollowStep::Claim {
+        source: 1,
+        addresses: Vec::new(),
+        unless_after: FollowStage::Following,
+    };
     assert_eq!(
         client.write(Operation::Follow { owner: 1, step }).err(),
         Some(Error::Store(StoreError::OutOfStep))

@@ -1,4 +1,5 @@
-//! Tests the HTTP endpoints: probes, metrics, status and events, and the rejection of cross-origin requests.
+//! Tests the HTTP endpoints: probes, metrics, status and events, and the rejection of cross-origin
+//! requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -29,7 +30,8 @@ pub(crate) fn read_response(stream: &mut impl BufRead) -> Result<Vec<u8>> {
     let mut line = String::new();
     let mut length = None;
     while stream.read_line(&mut line)? > 2 {
-        length = line.strip_prefix("Content-Length:").map(|length| length.trim().parse()).or(length);
+        length =
+            line.strip_prefix("Content-Length:").map(|length| length.trim().parse()).or(length);
         line.clear();
     }
     let mut body = vec![0; length.context("no length")??];
@@ -40,7 +42,8 @@ pub(crate) fn read_response(stream: &mut impl BufRead) -> Result<Vec<u8>> {
 /// Gets `path`, and returns the status code and the body.
 pub(crate) fn page(port: u16, path: &str) -> Result<(u16, String)> {
     let response = exchange(port, &format!("GET {path} HTTP/1.0\r\n\r\n"))?;
-    let (head, body) = response.split_once("\r\n\r\n").with_context(|| format!("no head: {response:?}"))?;
+    let (head, body) =
+        response.split_once("\r\n\r\n").with_context(|| format!("no head: {response:?}"))?;
     let status = head.split(' ').nth(1).context("no status")?.parse()?;
     Ok((status, body.trim_end().to_owned()))
 }
@@ -49,7 +52,9 @@ fn wait_for(cluster: &Cluster, node: usize, path: &str, expected: (u16, &str)) -
     let mut seen = None;
     eventually(&format!("{path} of node {} is {expected:?}", node + 1), || {
         seen = page(cluster.port(node), path).ok();
-        seen.as_ref().is_some_and(|(status, body)| (*status, body.as_str()) == expected).then_some(())
+        seen.as_ref()
+            .is_some_and(|(status, body)| (*status, body.as_str()) == expected)
+            .then_some(())
     })
     .with_context(|| format!("it is {seen:?}"))
 }
@@ -80,7 +85,8 @@ fn node_is_ready_while_it_has_a_leader_and_alive_all_the_time() -> Result<()> {
 
 #[test]
 fn leader_that_is_shutting_down_without_a_majority_is_not_ready() -> Result<()> {
-    // With its followers stopped, the node stays leader for a few seconds while it waits for a successor.
+    // With its followers stopped, the node stays leader for a few seconds while it waits for a
+    // successor.
     let cluster = bootstrapped(3)?;
     wait_for(&cluster, 0, "/readyz?leader", (200, "ok"))?;
     stop(&cluster, 1)?;
@@ -131,14 +137,19 @@ impl Scrape {
         Ok(Self { text: text + "\n", types, samples })
     }
 
-    /// Returns the name, label and type of each metric family, in the format of the table in the docs.
+    /// Returns the name, label and type of each metric family, in the format of the table in the
+    /// docs.
     fn families(&self) -> BTreeSet<(String, String)> {
         let family = |(name, kind): (&String, &String)| {
             let suffix = if kind == "histogram" { "_sum" } else { "" };
             let begin = format!("{name}{suffix}");
-            let sample = self.samples.keys().find(|sample| sample.split('{').next() == Some(&begin));
+            let sample =
+                self.samples.keys().find(|sample| sample.split('{').next() == Some(&begin));
             let label = sample.and_then(|sample| sample.split_once('{')?.1.split('=').next());
-            (name.clone() + &label.map(|label| format!("{{{label}}}")).unwrap_or_default(), kind.clone())
+            (
+                name.clone() + &label.map(|label| format!("{{{label}}}")).unwrap_or_default(),
+                kind.clone(),
+            )
         };
         self.types.iter().map(family).collect()
     }
@@ -164,7 +175,11 @@ fn metrics_match_the_docs_and_counters_never_decrease() -> Result<()> {
     let documented: BTreeSet<(String, String)> = rows
         .map(|(name, rest)| (name.to_owned(), rest.split(" |").next().unwrap_or("").to_owned()))
         .collect();
-    ensure!(first.families() == documented, "shown {:#?}, documented {documented:#?}", first.families());
+    ensure!(
+        first.families() == documented,
+        "shown {:#?}, documented {documented:#?}",
+        first.families()
+    );
     promtool(&["check", "metrics"], &first.text)?;
 
     kv(&cluster, 0, "put k w")?;
@@ -202,7 +217,9 @@ fn only_a_backup_that_was_stored_is_reported() -> Result<()> {
     let unix_now = || SystemTime::UNIX_EPOCH.elapsed().map(|since| since.as_secs_f64());
     // The node sends this backup's first chunk, which the client then cannot write.
     let mut aborted = Command::new(env!("CARGO_BIN_EXE_kv_client"));
-    aborted.args(["--port", &cluster.port(0).to_string(), "backup", "-"]).stdout(File::create("/dev/full")?);
+    aborted
+        .args(["--port", &cluster.port(0).to_string(), "backup", "-"])
+        .stdout(File::create("/dev/full")?);
     let error = String::from_utf8(aborted.output()?.stderr)?;
     ensure!(error.contains("No space left"), "{error}");
     ensure!(last_backup()?.is_none());
@@ -210,7 +227,10 @@ fn only_a_backup_that_was_stored_is_reported() -> Result<()> {
     let began = unix_now()?;
     kv(&cluster, 0, &format!("backup {}", cluster.directory().join("all.backup").display()))?;
     let reported = eventually("the time of the backup", || last_backup().ok()?)?;
-    ensure!((began - 2.0..unix_now()? + 1.0).contains(&reported), "{reported}, but it began at {began}");
+    ensure!(
+        (began - 2.0..unix_now()? + 1.0).contains(&reported),
+        "{reported}, but it began at {began}"
+    );
     Ok(())
 }
 
@@ -235,7 +255,10 @@ fn metrics_count_voters_and_the_failures_that_the_cluster_tolerates() -> Result<
     }
     let samples = Scrape::of(&cluster, 0)?.samples;
     let resident = samples["process_resident_memory_bytes"];
-    ensure!(samples["kvstore_memory_limit_bytes"] > resident, "the node uses more memory than it may");
+    ensure!(
+        samples["kvstore_memory_limit_bytes"] > resident,
+        "the node uses more memory than it may"
+    );
     ensure!((1e6..1e9).contains(&resident), "{resident} bytes are resident");
     Ok(())
 }
@@ -246,8 +269,8 @@ fn status_page_matches_the_nodes_entry_in_json_status() -> Result<()> {
     let (status, body) = page(cluster.port(0), "/status")?;
     let shown: serde_json::Value = serde_json::from_str(&body)?;
     let mut reported = kv(&cluster, 0, "--json status")?.json()["nodes"][0].clone();
-    // These fields differ between the two requests: they use different kinds of connection, and other tests
-    // share the disk.
+    // These fields differ between the two requests: they use different kinds of connection, and
+    // other tests share the disk.
     for changing in ["bounds", "free_bytes"] {
         reported[changing] = shown[changing].clone();
     }
@@ -267,8 +290,8 @@ fn http_port_serves_only_probes_and_metrics() -> Result<()> {
         line.contains(&format!("--http: any client that can reach {address} "))
     })?;
     wait_for(&cluster, 0, "/readyz", (200, "ok"))?;
-    let statuses =
-        ["/livez", "/readyz", "/metrics", "/status"].map(|path| page(port, path).map(|page| page.0));
+    let statuses = ["/livez", "/readyz", "/metrics", "/status"]
+        .map(|path| page(port, path).map(|page| page.0));
     ensure!(matches!(statuses, [Ok(200), Ok(200), Ok(200), Ok(404)]), "{statuses:?}");
     // The second port does not speak the client protocol.
     let response = exchange(port, "KV\u{1}\u{1}\0\0\0\0\r\n\r\n")?;
@@ -276,7 +299,8 @@ fn http_port_serves_only_probes_and_metrics() -> Result<()> {
     Ok(())
 }
 
-/// Returns a node's recorded election steps and its current state, which it sends to every new viewer.
+/// Returns a node's recorded election steps and its current state, which it sends to every new
+/// viewer.
 fn watch(cluster: &Cluster, node: usize) -> Result<(Vec<serde_json::Value>, serde_json::Value)> {
     let stream = TcpStream::connect(("127.0.0.1", cluster.port(node)))?;
     stream.set_read_timeout(Some(TIMEOUT))?;
@@ -309,10 +333,13 @@ fn link_to_a_stopped_node_is_reported_as_down() -> Result<()> {
     for node in [1, 2] {
         eventually("the leader's silence", || hears_node_1(node).filter(|hears| !hears))?;
     }
-    let leads = |node: &usize| page(cluster.port(*node), "/readyz?leader").is_ok_and(|page| page.0 == 200);
+    let leads =
+        |node: &usize| page(cluster.port(*node), "/readyz?leader").is_ok_and(|page| page.0 == 200);
     let leader = eventually("a new leader", || (1..3).find(leads))?;
     ensure!(hears_node_1(leader) == Some(false), "the new leader hears the old one");
-    ensure!(page(cluster.port(leader), "/metrics")?.1.contains("\nkvstore_link_up{member=\"1\"} 0\n"));
+    ensure!(
+        page(cluster.port(leader), "/metrics")?.1.contains("\nkvstore_link_up{member=\"1\"} 0\n")
+    );
     Ok(())
 }
 
@@ -328,13 +355,18 @@ fn view_is_small_self_contained_and_uses_only_existing_state_fields() -> Result<
     }
     let (_, state) = watch(&cluster, 0)?;
     let is_part = |sign: char| sign.is_ascii_lowercase() || sign == '_';
-    let fields =
-        view.split(" state.").skip(1).map(|rest| rest.split(|sign| !is_part(sign)).next().unwrap_or(""));
+    let fields = view
+        .split(" state.")
+        .skip(1)
+        .map(|rest| rest.split(|sign| !is_part(sign)).next().unwrap_or(""));
     // A comment that ends in " state." names no field.
     let fields: BTreeSet<&str> = fields.filter(|field| !field.is_empty()).collect();
     ensure!(fields.len() > 5, "{fields:?}");
     for field in fields {
-        ensure!(state.get(field).is_some(), "the view reads {field}, which the state lacks: {state}");
+        ensure!(
+            state.get(field).is_some(),
+            "the view reads {field}, which the state lacks: {state}"
+        );
     }
     Ok(())
 }
@@ -351,13 +383,14 @@ fn surviving_nodes_report_the_election_steps_in_order() -> Result<()> {
         for step in watch(&cluster, node)?.0 {
             let what = step["what"].as_str().context("no name")?;
             let way = step["way"].as_str().map(|way| format!(" {way}")).unwrap_or_default();
-            reported.push((step["at_us"].as_u64().context("no time")?, format!("{by}: {what}{way}")));
+            reported
+                .push((step["at_us"].as_u64().context("no time")?, format!("{by}: {what}{way}")));
         }
     }
     reported.sort_by_key(|(at, _)| *at); // a stable sort keeps each node's steps in order
     let reported: Vec<&str> = reported.iter().map(|(_, step)| step.as_str()).collect();
-    // Search in order, skipping the bootstrap election. The timestamps are comparable because both nodes run
-    // on one machine.
+    // Search in order, skipping the bootstrap election. The timestamps are comparable because both
+    // nodes run on one machine.
     let mut rest = reported.iter();
     for expected in [
         "winner: known dead",
@@ -380,7 +413,10 @@ fn surviving_nodes_report_the_election_steps_in_order() -> Result<()> {
 fn events_reject_a_foreign_origin_and_a_seventeenth_viewer() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let request = |origin: &str| {
-        format!("GET /events HTTP/1.1\r\nHost: localhost\r\nOrigin: {origin}\r\nConnection: close\r\n\r\n")
+        format!(
+            "GET /events HTTP/1.1\r\nHost: localhost\r\nOrigin: {origin}\r\nConnection: \
+             close\r\n\r\n"
+        )
     };
     let response = exchange(cluster.port(0), &request("http://evil.example"))?;
     ensure!(response.starts_with("HTTP/1.1 403 "), "{response}");
@@ -403,7 +439,8 @@ fn events_reject_a_foreign_origin_and_a_seventeenth_viewer() -> Result<()> {
 #[test]
 fn probes_fail_while_the_disk_hangs() -> Result<()> {
     let mut cluster = prepared(1)?;
-    let disks = SlowDisks::new(cluster.directory()).unwrap_or_else(|error| skip(&format!("{error:#}")));
+    let disks =
+        SlowDisks::new(cluster.directory()).unwrap_or_else(|error| skip(&format!("{error:#}")));
     cluster.start_as(0, disks.wrap(0, &cluster.command(0)))?;
     wait_for(&cluster, 0, "/readyz", (200, "ok"))?;
     disks.set_delay(0, TIMEOUT * 2)?;

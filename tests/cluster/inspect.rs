@@ -1,5 +1,5 @@
-//! Checks that `kvstore inspect` predicts what a node does when it starts from a directory, and never
-//! modifies the directory.
+//! Checks that `kvstore inspect` predicts what a node does when it starts from a directory, and
+//! never modifies the directory.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -15,7 +15,9 @@ use kvstore_core::wire::entry::{Configuration, Entry, Member, Payload, Snapshot}
 use kvstore_local_cluster::Cluster;
 use kvstore_storage::{Batch, FileDisk, Storage, StorageEvent, StorageOptions};
 use rustix::process::Signal;
-use testkit::setup::{ProcessOutput, as_another, bootstrapped, eventually, kv, prepared, program, run};
+use testkit::setup::{
+    ProcessOutput, as_another, bootstrapped, eventually, kv, prepared, program, run,
+};
 
 const SEGMENT: &str = "0000000001.wal";
 
@@ -29,7 +31,11 @@ pub(crate) fn inspect(directory: &Path, options: &[&str]) -> Result<ProcessOutpu
 fn killed() -> Result<Cluster> {
     let mut cluster = bootstrapped(1)?;
     for number in 1..=9 {
-        let put = kv(&cluster, 0, &format!("put key{number} value{number} --client-id job --seq {number}"))?;
+        let put = kv(
+            &cluster,
+            0,
+            &format!("put key{number} value{number} --client-id job --seq {number}"),
+        )?;
         ensure!(put.status == 0, "{put:?}");
     }
     cluster.signal(0, Signal::KILL)?;
@@ -109,7 +115,8 @@ fn inspect_predicts_startup_from_a_damaged_directory_and_changes_nothing() -> Re
             0 => {
                 ensure!(verdict.starts_with("would start"), "{damage}: {verdict}");
                 ensure!(
-                    (damage == "a torn tail") == verdict.contains("dropping a torn tail of 3 bytes"),
+                    (damage == "a torn tail")
+                        == verdict.contains("dropping a torn tail of 3 bytes"),
                     "{verdict}"
                 );
                 cluster.start(0)?;
@@ -125,7 +132,10 @@ fn inspect_predicts_startup_from_a_damaged_directory_and_changes_nothing() -> Re
                     start.status == 1 && start.stderr.contains(rejection),
                     "{damage}: {verdict}: {start:?}"
                 );
-                ensure!(content(&data)?.len() == before.len(), "{damage}: what is refused is left alone");
+                ensure!(
+                    content(&data)?.len() == before.len(),
+                    "{damage}: what is refused is left alone"
+                );
             }
             _ => anyhow::bail!("{damage}: {said:?}"),
         }
@@ -149,10 +159,14 @@ fn inspect_shows_entries_sessions_and_where_the_log_ends() -> Result<()> {
     }
     ensure!(!tables.text().contains("key3"), "entries that were not asked for:\n{}", tables.text());
     let beyond = inspect(&cluster.data(0), &["--entries", "900.."])?;
-    ensure!(beyond.text().contains("none of these entries is in the log, which has 1 to"), "{beyond:?}");
+    ensure!(
+        beyond.text().contains("none of these entries is in the log, which has 1 to"),
+        "{beyond:?}"
+    );
     let json = inspect(&cluster.data(0), &["--json", "--entries", "..3"])?.json();
     ensure!(json["would_start"] == true && json["node"] == 1, "{json}");
-    let texts = json.as_object().context("one object")?.iter().filter(|(_, value)| value.is_string());
+    let texts =
+        json.as_object().context("one object")?.iter().filter(|(_, value)| value.is_string());
     let texts: Vec<&str> = texts.map(|(name, _)| name.as_str()).collect();
     ensure!(
         texts == ["cluster", "directory", "incarnation", "verdict"],
@@ -171,7 +185,10 @@ fn inspect_rejects_the_directory_of_a_running_node() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let rejected = inspect(&cluster.data(0), &[])?;
     let pid = cluster.pid(0)?.as_raw_nonzero().to_string();
-    ensure!(rejected.status == 1 && rejected.stderr.contains(&format!("process {pid}")), "{rejected:?}");
+    ensure!(
+        rejected.status == 1 && rejected.stderr.contains(&format!("process {pid}")),
+        "{rejected:?}"
+    );
     ensure!(kv(&cluster, 0, "put k v")?.status == 0, "the node goes on");
     Ok(())
 }
@@ -199,22 +216,29 @@ fn inspect_and_startup_give_the_same_error_for_unwritable_files() -> Result<()> 
         let said = as_another(cluster.directory(), &inspect)?;
         let started = as_another(cluster.directory(), &start)?;
         fs::set_permissions(&data, fs::Permissions::from_mode(0o755))?;
-        let rejection = said.text().lines().last().and_then(|line| line.strip_prefix("would refuse: "));
-        let rejection = rejection.with_context(|| format!("inspect reported no error: {said:?}"))?;
+        let rejection =
+            said.text().lines().last().and_then(|line| line.strip_prefix("would refuse: "));
+        let rejection =
+            rejection.with_context(|| format!("inspect reported no error: {said:?}"))?;
         ensure!(said.status == 1 && rejection.contains(words), "{said:?}");
-        ensure!(started.status == 1 && started.stderr.contains(rejection), "{rejection}: {started:?}");
+        ensure!(
+            started.status == 1 && started.stderr.contains(rejection),
+            "{rejection}: {started:?}"
+        );
     }
     Ok(())
 }
 
-/// Creates the directory of a single-node cluster with `entry` at index 2. If `state` is given, also writes
-/// it as a snapshot at that index.
+/// Creates the directory of a single-node cluster with `entry` at index 2. If `state` is given,
+/// also writes it as a snapshot at that index.
 fn written(directory: &Path, entry: Payload, state: Option<&[u8]>) -> Result<()> {
     let disk = FileDisk::open(directory)?;
-    let (mut storage, found) = Storage::open(disk, NodeId(1), StorageOptions::default(), Incarnation(5))?;
+    let (mut storage, found) =
+        Storage::open(disk, NodeId(1), StorageOptions::default(), Incarnation(5))?;
     let member = Member { id: NodeId(1), incarnation: found.incarnation };
-    let configuration = Configuration::bootstrap(ClusterId(1), 1, [(member, "127.0.0.1:9001".to_owned())])
-        .context("a member")?;
+    let configuration =
+        Configuration::bootstrap(ClusterId(1), 1, [(member, "127.0.0.1:9001".to_owned())])
+            .context("a member")?;
     let payloads = [Payload::Configuration(configuration.clone()), entry];
     let entry = |(index, payload)| Entry::new(LogIndex(index), Term(0), ClusterTime(0), payload);
     let entries: Vec<Entry> = (1..).zip(payloads).map(entry).collect();
@@ -232,8 +256,8 @@ fn written(directory: &Path, entry: Payload, state: Option<&[u8]>) -> Result<()>
     Ok(())
 }
 
-/// These directories have valid checksums, but contain a format version or command that this program does not
-/// know.
+/// These directories have valid checksums, but contain a format version or command that this
+/// program does not know.
 #[test]
 fn inspect_and_startup_give_the_same_error_for_unknown_formats() -> Result<()> {
     let no_op = Payload::NoOp { leader: NodeId(1) };
@@ -247,13 +271,15 @@ fn inspect_and_startup_give_the_same_error_for_unknown_formats() -> Result<()> {
     for (words, make) in cases {
         let cluster = prepared(1)?;
         make(&cluster.data(0))?;
-        // This process held the directory lock, and a child that another test has just forked may briefly
-        // still hold it.
+        // This process held the directory lock, and a child that another test has just forked may
+        // briefly still hold it.
         let said = eventually("an unlocked directory", || {
             inspect(&cluster.data(0), &[]).ok().filter(|said| !said.stderr.contains("is in use"))
         })?;
-        let rejection = said.text().lines().last().and_then(|line| line.strip_prefix("would refuse: "));
-        let rejection = rejection.with_context(|| format!("inspect reported no error: {said:?}"))?;
+        let rejection =
+            said.text().lines().last().and_then(|line| line.strip_prefix("would refuse: "));
+        let rejection =
+            rejection.with_context(|| format!("inspect reported no error: {said:?}"))?;
         ensure!(said.status == 1 && rejection.contains(words), "{said:?}");
         let start = run(cluster.command(0), b"")?;
         ensure!(start.status == 1 && start.stderr.contains(rejection), "{rejection}: {start:?}");
@@ -279,6 +305,9 @@ fn inspect_with_wrong_usage_is_exit_2() -> Result<()> {
     );
     let missing = inspect(&cluster.directory().join("nowhere"), &[])?;
     let words = ["No such file or directory", "correct the path"];
-    ensure!(missing.status == 1 && words.iter().all(|word| missing.stderr.contains(word)), "{missing:?}");
+    ensure!(
+        missing.status == 1 && words.iter().all(|word| missing.stderr.contains(word)),
+        "{missing:?}"
+    );
     Ok(())
 }

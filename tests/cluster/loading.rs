@@ -32,8 +32,12 @@ impl LoadingNode {
     /// Lets the node finish loading, by killing its tracer.
     fn resume(&self) -> Result<()> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.0.0.id()))?;
-        let tracer = status.lines().find_map(|line| line.strip_prefix("TracerPid:")?.trim().parse().ok());
-        Ok(kill_process(tracer.and_then(Pid::from_raw).context("the node has no tracer")?, Signal::KILL)?)
+        let tracer =
+            status.lines().find_map(|line| line.strip_prefix("TracerPid:")?.trim().parse().ok());
+        Ok(kill_process(
+            tracer.and_then(Pid::from_raw).context("the node has no tracer")?,
+            Signal::KILL,
+        )?)
     }
 }
 
@@ -44,9 +48,13 @@ impl Drop for LoadingNode {
     }
 }
 
-/// Kills the leader, node 1, and restarts it as a loading node. The followers are paused meanwhile, so that
-/// their redials reach the new process. Returns once they have elected a leader on that evidence.
-fn replace_leader_with_loading_node(cluster: &mut Cluster, options: &[&str]) -> Result<LoadingNode> {
+/// Kills the leader, node 1, and restarts it as a loading node. The followers are paused meanwhile,
+/// so that their redials reach the new process. Returns once they have elected a leader on that
+/// evidence.
+fn replace_leader_with_loading_node(
+    cluster: &mut Cluster,
+    options: &[&str],
+) -> Result<LoadingNode> {
     (1..3).try_for_each(|node| stop(cluster, node))?;
     cluster.signal(0, Signal::KILL)?;
     cluster.wait_for_exit(0)?;
@@ -92,7 +100,9 @@ fn loading_node_with_tls_responds_to_probes_on_both_ports() -> Result<()> {
     let (mut cluster, _files) = secured(3)?;
     let main = [0, 1, 2].map(|node| format!("https://{}", cluster.endpoint(node)));
     let wait_until_ready = |base: &String| {
-        eventually("a ready node", || (curl(&format!("{base}/readyz")).ok()? == "ok\n200").then_some(()))
+        eventually("a ready node", || {
+            (curl(&format!("{base}/readyz")).ok()? == "ok\n200").then_some(())
+        })
     };
     main.iter().try_for_each(wait_until_ready)?;
     let ports = free_ports(1)?;

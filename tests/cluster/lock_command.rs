@@ -14,7 +14,8 @@ use testkit::setup::{bootstrapped, eventually, kv, run, running, stop};
 
 use crate::background::{Background, kv_command};
 
-/// A script that survives SIGTERM, and has a child that ignores it. It prints the child's process id.
+/// A script that survives SIGTERM, and has a child that ignores it. It prints the child's process
+/// id.
 const STUBBORN: &str =
     "(trap '' TERM; exec sleep 100) & trap 'echo TERM' TERM; echo $!; until wait; do :; done";
 
@@ -32,33 +33,45 @@ fn stubborn_holder(cluster: &Cluster, ttl: &str) -> Result<(Background, Pid)> {
     let holder = Background::start(locked(cluster, 0, ttl, STUBBORN))?;
     let child = pid_from(&holder.line()?)?;
     let name = format!("/proc/{}/comm", child.as_raw_nonzero());
-    eventually("the child ignores SIGTERM", || (fs::read_to_string(&name).ok()? == "sleep\n").then_some(()))?;
+    eventually("the child ignores SIGTERM", || {
+        (fs::read_to_string(&name).ok()? == "sleep\n").then_some(())
+    })?;
     Ok((holder, child))
 }
 
 fn wait_for_contenders(cluster: &Cluster, count: usize) -> Result<()> {
-    let has_count =
-        || kv(cluster, 0, "scan job/ --count").is_ok_and(|scan| scan.text() == format!("{count}\n"));
+    let has_count = || {
+        kv(cluster, 0, "scan job/ --count").is_ok_and(|scan| scan.text() == format!("{count}\n"))
+    };
     eventually(&format!("{count} contenders"), || has_count().then_some(()))
 }
 
 /// Checks that `child` has exited by the time that the next contender gets the lock.
 fn expect_end_before_next_holder(cluster: &Cluster, child: Pid) -> Result<()> {
     let _lock = cluster.client()?.lock("job", TIMEOUT, &Deadline::never())?;
-    ensure!(has_ended(child, Duration::ZERO)?, "the command still runs although another client has the lock");
+    ensure!(
+        has_ended(child, Duration::ZERO)?,
+        "the command still runs although another client has the lock"
+    );
     Ok(())
 }
 
 #[test]
 fn lock_passes_on_the_token_the_streams_and_the_exit_status() -> Result<()> {
     let cluster = bootstrapped(1)?;
-    let ended =
-        run(locked(&cluster, 0, "1h", "cat; echo $KVSTORE_LOCK_TOKEN; echo oops >&2; exit 42"), b"in ")?;
-    ensure!((ended.status, ended.text(), ended.stderr.as_str()) == (42, "in 2\n", "oops\n"), "{ended:?}");
+    let ended = run(
+        locked(&cluster, 0, "1h", "cat; echo $KVSTORE_LOCK_TOKEN; echo oops >&2; exit 42"),
+        b"in ",
+    )?;
+    ensure!(
+        (ended.status, ended.text(), ended.stderr.as_str()) == (42, "in 2\n", "oops\n"),
+        "{ended:?}"
+    );
     // With a TTL of an hour, each of these gets the lock only if the previous one has released it.
     ensure!(run(locked(&cluster, 0, "1h", "kill -9 $$"), b"")?.status == 137);
     for (program, status) in [("no-such-program", 127), ("/dev/null", 126)] {
-        let ended = run(kv_command(&cluster, 0, &["lock", "job", "--ttl", "1h", "--", program]), b"")?;
+        let ended =
+            run(kv_command(&cluster, 0, &["lock", "job", "--ttl", "1h", "--", program]), b"")?;
         ensure!(ended.status == status && ended.stderr.contains(program), "{ended:?}");
     }
     ensure!(kv(&cluster, 0, "lease list")?.stdout.is_empty());
@@ -70,12 +83,19 @@ fn lock_serves_waiters_in_order_and_an_interrupted_waiter_leaves_the_queue() -> 
     let cluster = bootstrapped(1)?;
     let mut contenders = Vec::new();
     for count in 1..=3 {
-        contenders.push(Background::start(locked(&cluster, 0, "1h", "echo $KVSTORE_LOCK_TOKEN; read line"))?);
+        contenders.push(Background::start(locked(
+            &cluster,
+            0,
+            "1h",
+            "echo $KVSTORE_LOCK_TOKEN; read line",
+        ))?);
         wait_for_contenders(&cluster, count)?;
     }
     contenders[0].expect("2")?;
-    let held =
-        run(kv_command(&cluster, 0, &["--json", "lock", "job", "--no-wait", "--", "echo", "ran"]), b"")?;
+    let held = run(
+        kv_command(&cluster, 0, &["--json", "lock", "job", "--no-wait", "--", "echo", "ran"]),
+        b"",
+    )?;
     ensure!(held.status == 1 && held.json()["error"] == "lock_held", "{held:?}");
     contenders[1].signal(Signal::INT)?;
     contenders[1].expect_exit(130)?;
@@ -107,10 +127,14 @@ fn waiter_whose_lease_ended_joins_the_queue_again() -> Result<()> {
     let lock = client.lock("job", TIMEOUT, &Deadline::never())?;
     let mut waiter = Background::start(locked(&cluster, 0, "1h", "echo $KVSTORE_LOCK_TOKEN"))?;
     wait_for_contenders(&cluster, 2)?;
-    let lease = client.leases()?.value.into_iter().find(|id| *id != lock.lease()).context("no lease")?;
+    let lease =
+        client.leases()?.value.into_iter().find(|id| *id != lock.lease()).context("no lease")?;
     let revoked = client.revoke_lease(lease)?.revision;
     lock.release()?;
-    ensure!(waiter.line()?.parse::<u64>()? > revoked.0, "the command ran with the token of a deleted key");
+    ensure!(
+        waiter.line()?.parse::<u64>()? > revoked.0,
+        "the command ran with the token of a deleted key"
+    );
     ensure!(waiter.expect_exit(0)?.contains("joining the queue again"));
     Ok(())
 }
@@ -118,8 +142,8 @@ fn waiter_whose_lease_ended_joins_the_queue_again() -> Result<()> {
 #[test]
 fn signals_reach_the_locked_command() -> Result<()> {
     let cluster = bootstrapped(1)?;
-    let script = "for name in HUP INT QUIT USR1 USR2; do trap \"echo $name\" $name; done; trap 'exit 7' TERM; \
-                  echo ready; while :; do read line; done";
+    let script = "for name in HUP INT QUIT USR1 USR2; do trap \"echo $name\" $name; done; trap \
+         'exit 7' TERM; echo ready; while :; do read line; done";
     // `env` undoes any signals that the test runner ignores.
     let lock = locked(&cluster, 0, "1h", script);
     let mut command = Command::new("env");
@@ -192,7 +216,8 @@ fn watchdog_of(command: &str) -> Result<Pid> {
     let is_watchdog = |process: &fs::DirEntry| {
         fs::read(process.path().join("cmdline")).is_ok_and(|line| line == arguments.as_bytes())
     };
-    let watchdog = eventually("a watchdog", || fs::read_dir("/proc").ok()?.flatten().find(is_watchdog))?;
+    let watchdog =
+        eventually("a watchdog", || fs::read_dir("/proc").ok()?.flatten().find(is_watchdog))?;
     pid_from(&watchdog.file_name().to_string_lossy())
 }
 
@@ -275,7 +300,11 @@ impl Shell {
         self.0.write(input)?;
         let mut lines = Vec::new();
         while !lines.last().is_some_and(|line: &String| line.contains(expected)) {
-            lines.push(self.0.line().with_context(|| format!("no {expected:?} after {input:?}: {lines:?}"))?);
+            lines.push(
+                self.0
+                    .line()
+                    .with_context(|| format!("no {expected:?} after {input:?}: {lines:?}"))?,
+            );
         }
         Ok(())
     }
@@ -285,12 +314,26 @@ impl Shell {
 fn locked_command_can_use_the_terminal_and_job_control() -> Result<()> {
     require_program("script");
     let cluster = bootstrapped(1)?;
-    let lock = format!("{} --port {} lock job --ttl 1h --", env!("CARGO_BIN_EXE_kv_client"), cluster.port(0));
+    let lock = format!(
+        "{} --port {} lock job --ttl 1h --",
+        env!("CARGO_BIN_EXE_kv_client"),
+        cluster.port(0)
+    );
     let mut terminal = Command::new("env");
-    terminal.args(["--default-signal", "SHELL=/bin/sh", "HISTFILE=", "TERM=dumb", "script", "--quiet"]);
-    terminal.args(["--command", "exec bash --norc --noediting -b -i", "/dev/null"]).env("LOCK", lock);
+    terminal.args([
+        "--default-signal",
+        "SHELL=/bin/sh",
+        "HISTFILE=",
+        "TERM=dumb",
+        "script",
+        "--quiet",
+    ]);
+    terminal
+        .args(["--command", "exec bash --norc --noediting -b -i", "/dev/null"])
+        .env("LOCK", lock);
     let mut shell = Shell(Background::start(terminal)?);
-    // The terminal echoes what is typed, so each expected text is one that only a command can produce.
+    // The terminal echoes what is typed, so each expected text is one that only a command can
+    // produce.
     shell.enter("$LOCK sh -c 'echo $((6 * 7)); exec tr a-z A-Z'\n", "42")?;
     shell.enter("first\n", "FIRST")?;
     shell.enter("\x1a", "Stopped")?;

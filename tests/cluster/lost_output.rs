@@ -1,4 +1,5 @@
-//! `kvstore` with output that cannot be written: the reader has gone, the disk is full, or the pipe is full.
+//! `kvstore` with output that cannot be written: the reader has gone, the disk is full, or the pipe
+//! is full.
 
 use std::fs::{self, OpenOptions};
 use std::io::{PipeReader, PipeWriter, Write};
@@ -47,7 +48,10 @@ fn closed_stdout_pipe_is_ignored_and_a_full_disk_is_an_error() -> Result<()> {
         let expected = "kvstore: cannot write to standard output: No space left";
         // The result of a restore is its directory, not its output.
         let status = i32::from(words[0] != "restore");
-        ensure!(ended.status.code() == Some(status) && stderr.contains(expected), "{words:?}: {stderr}");
+        ensure!(
+            ended.status.code() == Some(status) && stderr.contains(expected),
+            "{words:?}: {stderr}"
+        );
         _ = fs::remove_dir_all(&new);
     }
     Ok(())
@@ -69,13 +73,17 @@ fn node_starts_fails_and_exits_although_its_output_is_a_full_pipe() -> Result<()
     let start = |options: &[&str]| -> Result<ChildGuard> {
         let mut command = cluster.command(0);
         command.env("RUST_LOG", "kvstore=malformed");
-        Ok(ChildGuard(command.args(options).stdout(pipe.try_clone()?).stderr(pipe.try_clone()?).spawn()?))
+        Ok(ChildGuard(
+            command.args(options).stdout(pipe.try_clone()?).stderr(pipe.try_clone()?).spawn()?,
+        ))
     };
     let exit_code = |mut node: ChildGuard| -> Result<Option<i32>> {
         Ok(eventually("the node exits", || node.0.try_wait().ok().flatten())?.code())
     };
     let node = start(&[])?;
-    eventually("the node serves", || kv(&cluster, 0, "put key value").ok().filter(|put| put.status == 0))?;
+    eventually("the node serves", || {
+        kv(&cluster, 0, "put key value").ok().filter(|put| put.status == 0)
+    })?;
     ensure!(exit_code(start(&[])?)? == Some(1), "the port is in use");
     ensure!(exit_code(start(&["--no-such-option"])?)? == Some(2));
     kill_process(Pid::from_child(&node.0), Signal::TERM)?;

@@ -1,8 +1,8 @@
 //! Integration tests of whole clusters, with real processes, sockets, disks and signals.
 //!
-//! Each test starts its own nodes on reserved ports and in a temporary directory. Tests wait for log lines or
-//! responses instead of sleeping. Timeouts are generous: these tests check that things happen, and `kvstore
-//! demo` shows how fast.
+//! Each test starts its own nodes on reserved ports and in a temporary directory. Tests wait for
+//! log lines or responses instead of sleeping. Timeouts are generous: these tests check that things
+//! happen, and `kvstore demo` shows how fast.
 
 mod addresses;
 mod background;

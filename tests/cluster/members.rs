@@ -10,15 +10,17 @@ use kvstore::client::{KeyRange, WatchOptions};
 use kvstore_local_cluster::{Cluster, free_ports, list_of_others};
 use kvstore_protocol::client::RoleName;
 use rustix::process::Signal;
-use testkit::setup::{CALM, ProcessOutput, eventually, kv, program, run, stop, voters, with_options};
+use testkit::setup::{
+    CALM, ProcessOutput, eventually, kv, program, run, stop, voters, with_options,
+};
 use testkit::writers::{Writers, check_nothing_is_lost};
 
 use crate::full_disk::SmallDisk;
 use crate::http::page;
 use crate::inspect::inspect;
 
-/// Prepares `places` nodes and bootstraps a cluster from the first `initial_members`. The other nodes list
-/// only node 1 as a peer.
+/// Prepares `places` nodes and bootstraps a cluster from the first `initial_members`. The other
+/// nodes list only node 1 as a peer.
 fn bootstrapped_of(initial_members: usize, places: usize) -> Result<Cluster> {
     bootstrapped_with(initial_members, places, &[])
 }
@@ -64,12 +66,16 @@ fn node_that_waits_for_its_invitation_gets_all_data_and_its_vote_under_load() ->
     load.wait_for(50)?;
     let since = Instant::now();
     cluster.start(3)?;
-    let reported = cluster.wait_for_line(3, since, |line| line.contains("node 4 is not invited"))?;
+    let reported =
+        cluster.wait_for_line(3, since, |line| line.contains("node 4 is not invited"))?;
     ensure!(reported.text.contains("add it as a member"), "{}", reported.text);
     change(&cluster, 1, "add 4 --wait")?;
     ensure!(voters(&cluster, 2)? == [1, 2, 3, 4]);
     let written = load.stop();
-    ensure!(cluster.wait_until_whole()? == 0 && cluster.status(3)?.term.0 == 1, "leadership has moved");
+    ensure!(
+        cluster.wait_until_whole()? == 0 && cluster.status(3)?.term.0 == 1,
+        "leadership has moved"
+    );
     check_nothing_is_lost(&cluster, 3, &written)?;
     let again = change(&cluster, 0, "add 4")?;
     ensure!(again.text().contains("nothing to change"), "{again:?}");
@@ -99,21 +105,27 @@ fn lost_machine_is_replaced_by_one_command_and_one_start_line() -> Result<()> {
     let responses = kv(&cluster, 0, "member replace 3")?;
     ensure!(
         responses.status == 4
-            && responses.stderr.contains("node 3 is responding, so it may already have been replaced"),
+            && responses
+                .stderr
+                .contains("node 3 is responding, so it may already have been replaced"),
         "{responses:?}"
     );
     kill(&mut cluster, 2)?;
     fs::remove_dir_all(cluster.data(2))?;
-    // A node with an empty directory needs the operator's approval too, because its disk may just not be
-    // mounted.
+    // A node with an empty directory needs the operator's approval too, because its disk may just
+    // not be mounted.
     let since = Instant::now();
     cluster.start(2)?;
-    cluster.wait_for_line(2, since, |line| line.contains("id 3 belongs to another data directory"))?;
+    cluster
+        .wait_for_line(2, since, |line| line.contains("id 3 belongs to another data directory"))?;
     change(&cluster, 0, "replace 3 --wait")?;
     let repeated = change(&cluster, 0, "replace 3 --wait")?;
     ensure!(repeated.text().contains("Node 3 responds from its new directory"), "{repeated:?}");
     let written = load.stop();
-    ensure!(cluster.wait_until_whole()? == 0 && cluster.status(2)?.term.0 == 1, "leadership has moved");
+    ensure!(
+        cluster.wait_until_whole()? == 0 && cluster.status(2)?.term.0 == 1,
+        "leadership has moved"
+    );
     check_nothing_is_lost(&cluster, 2, &written)?;
     ensure!(voters(&cluster, 2)? == [1, 2, 3]);
     Ok(())
@@ -128,7 +140,9 @@ fn replacement_with_a_new_id_votes_and_the_old_member_cannot_restart() -> Result
     let line = cluster.wait_for_line(1, since, |line| line.contains("its data remains in"))?;
     ensure!(line.text.contains("removed from the cluster at log index"), "{}", line.text);
     ensure!(cluster.wait_for_exit(1)?.code() == Some(0));
-    eventually("a cluster of the others", || voters(&cluster, 0).ok().filter(|voters| *voters == [1, 3, 4]))?;
+    eventually("a cluster of the others", || {
+        voters(&cluster, 0).ok().filter(|voters| *voters == [1, 3, 4])
+    })?;
     let again = run(cluster.command(1), b"")?;
     ensure!(again.status == 1 && again.stderr.contains("member add 2"), "{again:?}");
     let said = inspect(&cluster.data(1), &["--json"])?;
@@ -156,7 +170,8 @@ fn idle_and_watching_clients_follow_a_cluster_whose_members_were_all_replaced() 
     change(&cluster, 0, "add 2 --wait")?;
     for client in [&idle, &watching] {
         client.set_member_refresh(Duration::from_millis(20));
-        let knows_it = || client.known_nodes().iter().any(|node| node.address == cluster.endpoint(1));
+        let knows_it =
+            || client.known_nodes().iter().any(|node| node.address == cluster.endpoint(1));
         eventually("the client learns the new member", || knows_it().then_some(()))?;
     }
     change(&cluster, 1, "remove 1 --force --wait")?;
@@ -177,7 +192,8 @@ fn member_removed_while_down_learns_of_it_from_a_follower() -> Result<()> {
     kill(&mut cluster, 0)?;
     let since = Instant::now();
     cluster.start(2)?;
-    cluster.wait_for_line(2, since, |line| line.contains("removed from the cluster at log index"))?;
+    cluster
+        .wait_for_line(2, since, |line| line.contains("removed from the cluster at log index"))?;
     ensure!(cluster.wait_for_exit(2)?.code() == Some(0));
     cluster.start(0)?;
     cluster.wait_until_whole()?;
@@ -199,7 +215,10 @@ fn cluster_grows_from_one_to_three_and_shrinks_to_one_without_its_first_leader()
     change(&cluster, 0, &format!("add 3 --address {} --wait", cluster.endpoint(2)))?;
     eventually("three voters", || voters(&cluster, 0).ok().filter(|voters| *voters == [1, 2, 3]))?;
     let none_may_fail = kv(&cluster, 0, "member remove 1 2")?;
-    ensure!(none_may_fail.status == 4 && none_may_fail.stderr.contains("--force"), "{none_may_fail:?}");
+    ensure!(
+        none_may_fail.status == 4 && none_may_fail.stderr.contains("--force"),
+        "{none_may_fail:?}"
+    );
     change(&cluster, 0, "remove 1 2 --force")?;
     for node in [0, 1] {
         ensure!(cluster.wait_for_exit(node)?.code() == Some(0), "node {} was removed", node + 1);
@@ -207,7 +226,10 @@ fn cluster_grows_from_one_to_three_and_shrinks_to_one_without_its_first_leader()
     eventually("a cluster of one", || voters(&cluster, 2).ok().filter(|voters| *voters == [3]))?;
     ensure!(kv(&cluster, 2, "get key")?.text() == "value\n");
     let last = kv(&cluster, 2, "member remove 3 --force")?;
-    ensure!(last.status == 4 && last.stderr.contains("the last voter cannot be removed"), "{last:?}");
+    ensure!(
+        last.status == 4 && last.stderr.contains("the last voter cannot be removed"),
+        "{last:?}"
+    );
     Ok(())
 }
 
@@ -231,12 +253,18 @@ fn member_that_comes_back_at_another_address_is_found_and_listed_there() -> Resu
     let mut cluster = bootstrapped_of(3, 3)?;
     kill(&mut cluster, 2)?;
     let port = &free_ports(1)?[0];
-    let place = cluster.command(2).get_args().position(|argument| argument == "--port").context("a port")?;
+    let place = cluster
+        .command(2)
+        .get_args()
+        .position(|argument| argument == "--port")
+        .context("a port")?;
     let mut moved = Command::new(program());
     let number = port.number().to_string();
     let own = cluster.command(2);
     let arguments = own.get_args().enumerate();
-    moved.args(arguments.map(|(at, argument)| if at == place + 1 { number.as_ref() } else { argument }));
+    moved.args(
+        arguments.map(|(at, argument)| if at == place + 1 { number.as_ref() } else { argument }),
+    );
     moved.env("RUST_LOG", "info");
     cluster.start_as(2, moved)?;
     let at = format!("127.0.0.1:{number}");
@@ -345,7 +373,8 @@ fn wait_until_listed(cluster: &Cluster, what: &str) -> Result<String> {
 
 #[test]
 fn new_node_without_disk_space_is_reported_and_votes_once_it_has_space() -> Result<()> {
-    // Small log segments make the leader discard its first entries early, so the new node needs a snapshot.
+    // Small log segments make the leader discard its first entries early, so the new node needs a
+    // snapshot.
     let mut cluster = bootstrapped_with(1, 2, &["--snapshot-log-kib", "64"])?;
     let disk = SmallDisk::mount(&cluster.data(1), "size=1m")?;
     let value = "v".repeat(100_000);
@@ -356,12 +385,16 @@ fn new_node_without_disk_space_is_reported_and_votes_once_it_has_space() -> Resu
     change(&cluster, 0, "add 2")?;
     cluster.start(1)?;
     wait_until_listed(&cluster, "node 2 does not have enough disk space for the data")?;
-    ensure!(kv(&cluster, 0, "put other writes")?.status == 0, "a learner's disk counts for nothing");
+    ensure!(
+        kv(&cluster, 0, "put other writes")?.status == 0,
+        "a learner's disk counts for nothing"
+    );
     // The removed node has no cluster data yet, so it keeps running and logs how to add it again.
     let since = Instant::now();
     change(&cluster, 0, "remove 2 --wait")?;
-    cluster
-        .wait_for_line(1, since, |line| line.contains("no cluster yet") && line.contains("as a member"))?;
+    cluster.wait_for_line(1, since, |line| {
+        line.contains("no cluster yet") && line.contains("as a member")
+    })?;
     disk.remount("size=72m")?;
     change(&cluster, 0, "add 2 --wait")?;
     ensure!(voters(&cluster, 0)? == [1, 2]);
@@ -380,7 +413,9 @@ fn new_node_with_a_wrong_address_is_reported_and_votes_once_corrected() -> Resul
     let since = Instant::now();
     cluster.start_as(1, lost)?;
     for node in 0..2 {
-        cluster.wait_for_line(node, since, |line| line.contains(&format!("cannot reach it at {wrong}")))?;
+        cluster.wait_for_line(node, since, |line| {
+            line.contains(&format!("cannot reach it at {wrong}"))
+        })?;
     }
     wait_until_listed(&cluster, "node 2 is expected to join")?;
     kill(&mut cluster, 1)?;
@@ -420,12 +455,16 @@ fn removal_fails_and_stays_undone_if_another_voter_has_just_frozen() -> Result<(
     change(&cluster, 0, "add 4")?;
     change(&cluster, 0, "remove 4 --wait")?;
     stop(&cluster, 2)?;
-    // The leader accepts the removal and then cancels it, unless it already considers node 3 unresponsive.
+    // The leader accepts the removal and then cancels it, unless it already considers node 3
+    // unresponsive.
     let removal = kv(&cluster, 0, "member remove 2 --force")?;
     let reason = if removal.status == 1 { "was cancelled" } else { "3 is unresponsive" };
     ensure!(removal.status != 0 && removal.stderr.contains(reason), "{removal:?}");
     let listed = wait_until_listed(&cluster, "node 3 is unresponsive")?;
-    ensure!(listed.contains("3 voters") && kv(&cluster, 0, "put still serves")?.status == 0, "{listed}");
+    ensure!(
+        listed.contains("3 voters") && kv(&cluster, 0, "put still serves")?.status == 0,
+        "{listed}"
+    );
     ensure!(!listed.contains("leaving"), "{listed}");
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! Tests for nodes that address each other by host names, which may appear late, disappear or change their
-//! address.
+//! Tests for nodes that address each other by host names, which may appear late, disappear or
+//! change their address.
 //!
-//! Each cluster gets its own `/etc/hosts` in a mount namespace. The tests are skipped if no namespace can be
-//! created.
+//! Each cluster gets its own `/etc/hosts` in a mount namespace. The tests are skipped if no
+//! namespace can be created.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -75,7 +75,9 @@ fn named() -> Result<Cluster> {
     Cluster::new(program(), 3, |node, ports| {
         let list = ports.iter().enumerate().map(|(node, port)| endpoint(node, *port));
         let list = list.collect::<Vec<_>>().join(",");
-        ["--insecure", "--host", &format!("db{}", node + 1), "--peers", &list].map(str::to_owned).to_vec()
+        ["--insecure", "--host", &format!("db{}", node + 1), "--peers", &list]
+            .map(str::to_owned)
+            .to_vec()
     })
 }
 
@@ -120,8 +122,9 @@ fn names_that_come_go_and_move_are_found_without_a_restart_of_the_others() -> Re
 
 #[test]
 fn load_follows_a_node_to_its_new_address() -> Result<()> {
-    let mut cluster =
-        Cluster::new(program(), 1, |_, _| ["--insecure", "--host", "db1"].map(str::to_owned).to_vec())?;
+    let mut cluster = Cluster::new(program(), 1, |_, _| {
+        ["--insecure", "--host", "db1"].map(str::to_owned).to_vec()
+    })?;
     let mut hosts = Hosts::of(&cluster)?;
     hosts.set("db1", &["127.0.5.1"])?;
     hosts.start(&mut cluster, 0)?;
@@ -135,7 +138,8 @@ fn load_follows_a_node_to_its_new_address() -> Result<()> {
         "--seconds",
         "3",
     ]);
-    let mut load = ChildGuard(hosts.shown_to(&command).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?);
+    let mut load =
+        ChildGuard(hosts.shown_to(&command).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?);
     // Read the description, the table header and the first progress line.
     let progress = BufReader::new(load.0.stderr.take().context("no stderr")?).lines();
     ensure!(progress.take(3).collect::<Result<Vec<_>, _>>()?.len() == 3);
@@ -150,11 +154,15 @@ fn load_follows_a_node_to_its_new_address() -> Result<()> {
 #[test]
 fn node_at_any_address_of_its_name_is_found() -> Result<()> {
     let mut cluster = Cluster::new(program(), 2, |node, ports| match node {
-        0 => ["--insecure", "--host", "db1", "--peers", &endpoint(1, ports[1])].map(str::to_owned).to_vec(),
+        0 => ["--insecure", "--host", "db1", "--peers", &endpoint(1, ports[1])]
+            .map(str::to_owned)
+            .to_vec(),
         _ => {
             let own = endpoint(1, ports[1]);
             let list = endpoint(0, ports[0]);
-            ["--host", "127.0.3.3", "--advertise", &own, "--peers", &list].map(str::to_owned).to_vec()
+            ["--host", "127.0.3.3", "--advertise", &own, "--peers", &list]
+                .map(str::to_owned)
+                .to_vec()
         }
     })?;
     let mut hosts = Hosts::of(&cluster)?;
@@ -233,7 +241,15 @@ fn cluster_of_one_that_is_given_peers_says_that_it_serves_alone() -> Result<()> 
     let since = Instant::now();
     let port = cluster.port(0).to_string();
     let mut command = Command::new(program());
-    command.args(["--id", "1", "--port", &port, "--peers", "localhost:1,localhost:2", "--data-dir"]);
+    command.args([
+        "--id",
+        "1",
+        "--port",
+        &port,
+        "--peers",
+        "localhost:1,localhost:2",
+        "--data-dir",
+    ]);
     command.arg(cluster.data(0));
     cluster.start_as(0, command)?;
     cluster.wait_for_line(0, since, |line| {
@@ -259,6 +275,8 @@ fn node_that_is_in_no_cluster_says_in_its_status_what_it_waits_for() -> Result<(
     cluster.start(2)?;
     testkit::setup::eventually("a node that is kept out and says so", || {
         let waiting_for = cluster.status(2).ok()?.cluster.err()?;
-        waiting_for.contains("rejected this node: id 3 belongs to another data directory").then_some(())
+        waiting_for
+            .contains("rejected this node: id 3 belongs to another data directory")
+            .then_some(())
     })
 }

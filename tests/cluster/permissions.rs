@@ -1,4 +1,5 @@
-//! Tests what a client may do without a certificate, or with a revoked one. `users.rs` tests the user that it names.
+//! Tests what a client may do without a certificate, or with a revoked one. `users.rs` tests the
+//! user that it names.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -26,8 +27,8 @@ use testkit::setup::{CALM, ChildGuard, ProcessOutput, eventually, program, run};
 use crate::http::{exchange, page};
 use crate::raw;
 
-/// Starts `nodes` nodes with TLS. Returns the cluster and the directory that holds all certificates, among them those
-/// of the clients `root`, `observer` and `writer`.
+/// Starts `nodes` nodes with TLS. Returns the cluster and the directory that holds all
+/// certificates, among them those of the clients `root`, `observer` and `writer`.
 pub(crate) fn secured(nodes: usize) -> Result<(Cluster, TempDir)> {
     let files = TempDir::new()?;
     certify(files.path())?;
@@ -43,10 +44,13 @@ pub(crate) fn secured(nodes: usize) -> Result<(Cluster, TempDir)> {
     Ok((cluster, files))
 }
 
-/// Starts `kv_client view` with the observer's certificate. Returns the process and the port for browsers.
+/// Starts `kv_client view` with the observer's certificate. Returns the process and the port for
+/// browsers.
 pub(crate) fn view_proxy(cluster: &Cluster, files: &Path) -> Result<(ChildGuard, u16)> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
-    command.args(["view", "--port", &cluster.port(0).to_string()]).args(dial_options(files, "observer"));
+    command
+        .args(["view", "--port", &cluster.port(0).to_string()])
+        .args(dial_options(files, "observer"));
     let mut view = ChildGuard(command.stdout(Stdio::piped()).spawn()?);
     let mut line = String::new();
     BufReader::new(view.0.stdout.take().context("no stdout")?).read_line(&mut line)?;
@@ -56,7 +60,12 @@ pub(crate) fn view_proxy(cluster: &Cluster, files: &Path) -> Result<(ChildGuard,
 }
 
 /// Runs `kv_client` with the certificate of `user`.
-pub(crate) fn kv_as(cluster: &Cluster, files: &Path, user: &str, words: &str) -> Result<ProcessOutput> {
+pub(crate) fn kv_as(
+    cluster: &Cluster,
+    files: &Path,
+    user: &str,
+    words: &str,
+) -> Result<ProcessOutput> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
     command.args(["--port", &cluster.port(0).to_string(), "--timeout-ms", "20000"]);
     command.args(dial_options(files, user)).args(words.split(' '));
@@ -70,7 +79,9 @@ fn revocation_and_renewal_take_effect_without_a_restart() -> Result<()> {
     let since = Instant::now();
     issue(files.path(), "node-1 127.0.0.1")?;
     revoke(files.path(), &["writer"])?;
-    cluster.wait_for_line(0, since, |line| line.contains("reloaded ") && line.ends_with("node-1.key"))?;
+    cluster.wait_for_line(0, since, |line| {
+        line.contains("reloaded ") && line.ends_with("node-1.key")
+    })?;
     // The node may have reloaded its certificate before the revocation list was written, so retry.
     eventually("a rejection", || {
         kv_as(&cluster, files.path(), "writer", "get app/a").ok().filter(|get| get.status != 0)
@@ -111,8 +122,8 @@ fn client_with_a_revoked_certificate_continues_with_a_new_one() -> Result<()> {
     let client = Client::connect(options.with_tls(credential(files.path(), "writer")?))?;
     client.put("app/a", "1")?;
     revoke(files.path(), &["writer"])?;
-    // Poll with reads, because a write that is in flight when the node closes the connection has an unknown
-    // outcome.
+    // Poll with reads, because a write that is in flight when the node closes the connection has an
+    // unknown outcome.
     eventually("a rejection", || client.get("app/a").err())?;
     let rejected = client.put("app/a", "2");
     ensure!(matches!(rejected, Err(Error::Unauthenticated(_))), "{rejected:?}");
@@ -126,13 +137,20 @@ fn client_with_a_revoked_certificate_continues_with_a_new_one() -> Result<()> {
 fn view_proxy_serves_a_browser_without_a_certificate() -> Result<()> {
     let (cluster, files) = secured(1)?;
     let (_view, port) = view_proxy(&cluster, files.path())?;
-    let ask = |path: &str| exchange(port, &format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n\r\n"));
+    let ask = |path: &str| {
+        exchange(port, &format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n\r\n"))
+    };
     let text = ask("/?proxy")?;
     ensure!(text.starts_with("HTTP/1.1 200 ") && text.contains("/events?of="), "{text}");
-    ensure!(ask("/metrics")?.starts_with("HTTP/1.1 404 "), "only what the view needs is let through");
+    ensure!(
+        ask("/metrics")?.starts_with("HTTP/1.1 404 "),
+        "only what the view needs is let through"
+    );
 
     let text = ask(&format!("/events?of={}", cluster.endpoint(0)))?;
-    let place = text.lines().find_map(|line| line.strip_prefix("Location: http://")?.strip_suffix("/events"));
+    let place = text
+        .lines()
+        .find_map(|line| line.strip_prefix("Location: http://")?.strip_suffix("/events"));
     let place = place.with_context(|| format!("no redirect to the event stream: {text}"))?;
     let mut browser = TcpStream::connect(place)?;
     browser.set_read_timeout(Some(TIMEOUT))?;
@@ -143,7 +161,8 @@ fn view_proxy_serves_a_browser_without_a_certificate() -> Result<()> {
         lines.any(|line| line.is_ok_and(|line| line == reader)),
         "the event stream is not restricted to the view's origin"
     );
-    let state = lines.find(|line| line.as_ref().is_ok_and(|line| line.contains("\"role\":\"leader\"")));
+    let state =
+        lines.find(|line| line.as_ref().is_ok_and(|line| line.contains("\"role\":\"leader\"")));
     ensure!(state.is_some(), "no state came");
     let mut responses = (1..100).flat_map(|other| ask(&format!("/events?of=127.0.0.1:{other}")));
     ensure!(
@@ -163,7 +182,8 @@ fn http_port_of_a_tls_node_serves_metrics_without_a_certificate() -> Result<()> 
     let mut command = cluster.command(0);
     command.args(["--http", &format!("127.0.0.1:{port}")]);
     cluster.start_as(0, command)?;
-    let statuses = ["/livez", "/metrics", "/status", "/"].map(|path| page(port, path).map(|page| page.0));
+    let statuses =
+        ["/livez", "/metrics", "/status", "/"].map(|path| page(port, path).map(|page| page.0));
     ensure!(matches!(statuses, [Ok(200), Ok(200), Ok(404), Ok(404)]), "{statuses:?}");
     let (status, reported) = page(cluster.port(0), "/metrics")?;
     ensure!(status == 400 && reported.contains("https"), "{status} {reported}");
@@ -198,14 +218,19 @@ fn only_probes_work_without_a_certificate() -> Result<()> {
     }
     let unused = ClientId::Ephemeral { born: ClusterTime(0), nonce: 1 };
     let all = RequestBody::Range { range: Range::new(KeyRange::prefix(Bytes::new())), stale: true };
-    for asked in
-        [raw::request(1, all), raw::put(1, unused, "secret", b"stolen"), raw::request(1, RequestBody::Status)]
-    {
+    for asked in [
+        raw::request(1, all),
+        raw::put(1, unused, "secret", b"stolen"),
+        raw::request(1, RequestBody::Status),
+    ] {
         let response = anonymous(port, &[raw::client_hello(), asked].concat())?;
         let mut response = BytesMut::from(&response[..]);
         let frame = frame::cut(&mut response, MAX_CLIENT_FRAME_BYTES)?.context("an answer")?;
         ensure!(frame.kind == FrameKind::Reject && response.is_empty(), "{frame:?}, {response:?}");
-        ensure!(frame.payload.windows(23).any(|words| words == b"certificate is required"), "{frame:?}");
+        ensure!(
+            frame.payload.windows(23).any(|words| words == b"certificate is required"),
+            "{frame:?}"
+        );
     }
     let get = kv_as(&cluster, files.path(), "root", "get secret")?;
     ensure!(get.text() == "1234\n", "{get:?}");

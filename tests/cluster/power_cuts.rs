@@ -1,7 +1,8 @@
 //! Simulates power cuts under real nodes.
 //!
-//! Each node's file system is backed by an image file. A copy of that file holds what a disk would have kept,
-//! without the data that was only in the page cache. The test is skipped if mounting is not permitted.
+//! Each node's file system is backed by an image file. A copy of that file holds what a disk would
+//! have kept, without the data that was only in the page cache. The test is skipped if mounting is
+//! not permitted.
 
 use std::fs;
 use std::path::PathBuf;
@@ -14,7 +15,8 @@ use testkit::writers::{Writers, check_nothing_is_lost};
 
 use crate::full_disk::SmallDisk;
 
-/// Causes a snapshot and a new segment every few dozen writes, so that power cuts also interrupt those.
+/// Causes a snapshot and a new segment every few dozen writes, so that power cuts also interrupt
+/// those.
 const SMALL_LOG: [&str; 2] = ["--snapshot-log-kib", "64"];
 const DISK_BYTES: u64 = 24 << 20;
 

@@ -1,7 +1,9 @@
-//! Tests that a writer that never stops kills no node, and that deleting everything lets writes resume.
+//! Tests that a writer that never stops kills no node, and that deleting everything lets writes
+//! resume.
 //!
-//! Each node runs in a cgroup of its own. Where none can be created, the test compares each node's peak memory with
-//! the limit instead. `QUOTA_MEMORY_MIB=512` sets another limit, and also runs each kind of write on its own.
+//! Each node runs in a cgroup of its own. Where none can be created, the test compares each node's
+//! peak memory with the limit instead. `QUOTA_MEMORY_MIB=512` sets another limit, and also runs
+//! each kind of write on its own.
 
 use std::time::{Duration, Instant};
 use std::{env, thread};
@@ -16,7 +18,8 @@ use testkit::setup::{CALM, client_of, kv, kv_client, prepared_with};
 const DEFAULT_MEMORY_MIB: u64 = 160;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const LARGE_BYTES: usize = 1 << 20;
-/// The number of rejections after which a writer stops, once it has also sent its share of the bytes.
+/// The number of rejections after which a writer stops, once it has also sent its share of the
+/// bytes.
 const REJECTIONS: u64 = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +31,8 @@ enum Writer {
     Leases,
 }
 
-const WRITERS: [Writer; 4] = [Writer::LargeValues, Writer::TinyKeys, Writer::Overwrites, Writer::Leases];
+const WRITERS: [Writer; 4] =
+    [Writer::LargeValues, Writer::TinyKeys, Writer::Overwrites, Writer::Leases];
 
 /// Writes until the quota has rejected many writes and, for large values, `bytes` have been sent.
 fn write_without_pause(client: &Client, writer: Writer, bytes: usize) -> Result<()> {
@@ -63,7 +67,9 @@ fn write_without_pause(client: &Client, writer: Writer, bytes: usize) -> Result<
                 }
             }
             // A node is low on memory, which must pass.
-            Err(Error::Rejected { reason: Rejection::NoSpace, .. }) if accepted_at.elapsed() < TIMEOUT => {
+            Err(Error::Rejected { reason: Rejection::NoSpace, .. })
+                if accepted_at.elapsed() < TIMEOUT =>
+            {
                 continue;
             }
             Err(error) => return Err(error).context(format!("{writer:?}")),
@@ -103,11 +109,13 @@ fn fill_and_recover(cluster: &mut Cluster, writers: &[Writer], memory_bytes: u64
 }
 
 #[test]
-fn writer_that_never_stops_kills_no_node_and_deleting_everything_lets_writes_resume() -> Result<()> {
+fn writer_that_never_stops_kills_no_node_and_deleting_everything_lets_writes_resume() -> Result<()>
+{
     let chosen_mib = env::var("QUOTA_MEMORY_MIB").ok().map(|mib| mib.parse()).transpose()?;
     let memory_bytes = chosen_mib.unwrap_or(DEFAULT_MEMORY_MIB) << 20;
     // The cgroups are declared first, so that they are removed after the nodes have exited.
-    let cgroups: Option<Vec<Cgroup>> = (0..3).map(|node| Cgroup::create(node, memory_bytes)).collect();
+    let cgroups: Option<Vec<Cgroup>> =
+        (0..3).map(|node| Cgroup::create(node, memory_bytes)).collect();
     let mut cluster = prepared_with(3, &CALM)?;
     for node in 0..3 {
         let mut command = cluster.command(node);
@@ -118,12 +126,16 @@ fn writer_that_never_stops_kills_no_node_and_deleting_everything_lets_writes_res
         cluster.start_as(node, command)?;
     }
     cluster.wait_until_whole()?;
-    ensure!(cluster.status(0)?.quota.quota_bytes < memory_bytes / 3, "the node has not found its limit");
+    ensure!(
+        cluster.status(0)?.quota.quota_bytes < memory_bytes / 3,
+        "the node has not found its limit"
+    );
 
     let alone = WRITERS.chunks(1).filter(|_| chosen_mib.is_some());
     for writers in alone.chain([&WRITERS[..]]) {
         fill_and_recover(&mut cluster, writers, memory_bytes)?;
-        let peaks_mib: Vec<u64> = Footprint::of_each(&cluster, 3)?.iter().map(Footprint::peak_mib).collect();
+        let peaks_mib: Vec<u64> =
+            Footprint::of_each(&cluster, 3)?.iter().map(Footprint::peak_mib).collect();
         println!("{writers:?}: peaks of {peaks_mib:?} MiB, in cgroups: {}", cgroups.is_some());
         ensure!(cgroups.is_some() || peaks_mib.iter().all(|peak| peak << 20 < memory_bytes));
     }

@@ -34,8 +34,10 @@ pub(super) fn request(id: u64, body: RequestBody) -> Vec<u8> {
 
 /// Encodes a put with sequence number 1 in the session of `client`.
 pub(super) fn put(id: u64, client: ClientId, key: &str, value: &[u8]) -> Vec<u8> {
-    let operation =
-        Operation::Put { key: Bytes::copy_from_slice(key.as_bytes()), value: Bytes::copy_from_slice(value) };
+    let operation = Operation::Put {
+        key: Bytes::copy_from_slice(key.as_bytes()),
+        value: Bytes::copy_from_slice(value),
+    };
     let write = ClientWrite { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
     request(id, RequestBody::Write(write))
 }
@@ -85,7 +87,9 @@ impl Raw {
     /// Sends `bytes`. A closed connection is not an error here; the next read reports it.
     pub(super) fn send(&mut self, bytes: &[u8]) -> Result<()> {
         match self.stream.write_all(bytes) {
-            Err(error) if !matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) => {
+            Err(error)
+                if !matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) =>
+            {
                 Err(error).context("sending")
             }
             _ => Ok(()),
@@ -140,8 +144,8 @@ impl Raw {
         Ok(frames)
     }
 
-    /// Returns whether the node has closed the connection, without blocking. Discards any bytes that it
-    /// reads.
+    /// Returns whether the node has closed the connection, without blocking. Discards any bytes
+    /// that it reads.
     pub(super) fn is_closed(&mut self) -> Result<bool> {
         self.stream.set_nonblocking(true)?;
         let read = self.stream.read(&mut [0; 4096]);

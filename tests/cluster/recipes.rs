@@ -1,4 +1,5 @@
-//! Runs the scripts of `docs/learning/recipes.md`, and compares their output with what the page shows.
+//! Runs the scripts of `docs/learning/recipes.md`, and compares their output with what the page
+//! shows.
 
 use std::env;
 use std::path::Path;
@@ -28,7 +29,8 @@ fn recipes_run_and_print_what_the_guide_shows() -> Result<()> {
             panic!("not a script and its output: {pair:?}")
         };
         let directory = TempDir::new()?;
-        // `timeout` kills the script's whole process group if it hangs, including the background jobs.
+        // `timeout` kills the script's whole process group if it hangs, including the background
+        // jobs.
         let mut shell = Command::new("timeout");
         shell.args(["--signal=KILL", "50", "bash", "-uc", script]).current_dir(&directory);
         shell.env("PATH", &path).env("KVSTORE_ENDPOINTS", &endpoints);

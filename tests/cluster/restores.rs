@@ -9,7 +9,9 @@ use anyhow::{Context, Result, ensure};
 use kvstore_core::types::ClusterId;
 use kvstore_local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
-use testkit::setup::{ProcessOutput, bootstrapped, client_of, kv, kv_client, prepared, program, run};
+use testkit::setup::{
+    ProcessOutput, bootstrapped, client_of, kv, kv_client, prepared, program, run,
+};
 use testkit::writers::{Writers, Written, check_nothing_is_lost};
 
 use crate::background::Background;
@@ -22,15 +24,20 @@ pub(crate) fn restore(cluster: &Cluster, node: usize, file: &Path) -> Result<Pro
     restore_with_input(cluster, node, file, b"")
 }
 
-fn restore_with_input(cluster: &Cluster, node: usize, file: &Path, stdin: &[u8]) -> Result<ProcessOutput> {
+fn restore_with_input(
+    cluster: &Cluster,
+    node: usize,
+    file: &Path,
+    stdin: &[u8],
+) -> Result<ProcessOutput> {
     let start = cluster.command(node);
     let mut command = Command::new(program());
     command.arg("restore").arg(file).args(start.get_args());
     run(command, stdin)
 }
 
-/// Takes a backup from a follower during writes, and then destroys the cluster. Returns the backup file, the
-/// writes acknowledged before the backup started, and the file's directory.
+/// Takes a backup from a follower during writes, and then destroys the cluster. Returns the backup
+/// file, the writes acknowledged before the backup started, and the file's directory.
 fn backup_of_a_lost_cluster(bytes: usize) -> Result<(PathBuf, Written, tempfile::TempDir)> {
     let cluster = bootstrapped(3)?;
     fill(&cluster, 40, bytes)?;
@@ -123,7 +130,8 @@ fn directory_of_a_survivor_is_restored_with_its_whole_log() -> Result<()> {
     let named = "put named once --client-id job --seq 7";
     ensure!(kv(&cluster, 0, named)?.status == 0);
     cluster.wait_until_whole()?;
-    // The survivor dies first, because a failover between two kills would add another term to its log.
+    // The survivor dies first, because a failover between two kills would add another term to its
+    // log.
     (0..3).rev().try_for_each(|node| kill(&mut cluster, node))?;
     let mut fresh = prepared(1)?;
     let restored = restore(&fresh, 0, &cluster.data(2))?;
@@ -134,15 +142,20 @@ fn directory_of_a_survivor_is_restored_with_its_whole_log() -> Result<()> {
     ensure!(inspect(&cluster.data(2), &[])?.status == 0, "the old directory is as it was");
     fs::write(cluster.data(1).join("0000000001.wal"), [7; 8192])?;
     let damaged = restore(&prepared(1)?, 0, &cluster.data(1))?;
-    ensure!(damaged.status == 1 && damaged.stderr.contains("directory of another node"), "{damaged:?}");
+    ensure!(
+        damaged.status == 1 && damaged.stderr.contains("directory of another node"),
+        "{damaged:?}"
+    );
     Ok(())
 }
 
 /// Changes one byte of the first occurrence of `text` in a file. Returns the new content.
 fn damage(file: &Path, text: &str) -> Result<Vec<u8>> {
     let mut content = fs::read(file)?;
-    let offset =
-        content.windows(text.len()).position(|bytes| bytes == text.as_bytes()).context("the text")?;
+    let offset = content
+        .windows(text.len())
+        .position(|bytes| bytes == text.as_bytes())
+        .context("the text")?;
     content[offset] ^= 1;
     fs::write(file, &content)?;
     Ok(content)
@@ -151,7 +164,8 @@ fn damage(file: &Path, text: &str) -> Result<Vec<u8>> {
 #[test]
 fn damaged_log_is_restored_fully_if_possible_and_otherwise_only_with_up_to_damage() -> Result<()> {
     let mut old = bootstrapped(1)?;
-    for command in ["put a covered", "put b two", "snapshot", "put c three", "put d uncovered", "put e five"]
+    for command in
+        ["put a covered", "put b two", "snapshot", "put c three", "put d uncovered", "put e five"]
     {
         ensure!(kv(&old, 0, command)?.status == 0);
     }
@@ -165,7 +179,8 @@ fn damaged_log_is_restored_fully_if_possible_and_otherwise_only_with_up_to_damag
     ensure!(restored.status == 0 && restored.text().contains("no data is lost"), "{restored:?}");
     complete.start(0)?;
     ensure!(
-        kv(&complete, 0, "get a")?.text() == "covered\n" && kv(&complete, 0, "get e")?.text() == "five\n"
+        kv(&complete, 0, "get a")?.text() == "covered\n"
+            && kv(&complete, 0, "get e")?.text() == "five\n"
     );
 
     let damaged = damage(&log, "uncovered")?;
@@ -174,9 +189,15 @@ fn damaged_log_is_restored_fully_if_possible_and_otherwise_only_with_up_to_damag
     ensure!(rejected.status == 1 && rejected.stderr.contains("add --up-to-damage"), "{rejected:?}");
     ensure!(!partial.data(0).exists());
     let mut command = Command::new(program());
-    command.args(["restore", "--up-to-damage"]).arg(old.data(0)).args(partial.command(0).get_args());
+    command
+        .args(["restore", "--up-to-damage"])
+        .arg(old.data(0))
+        .args(partial.command(0).get_args());
     let restored = run(command, b"")?;
-    ensure!(restored.status == 0 && restored.text().contains("all writes after log index"), "{restored:?}");
+    ensure!(
+        restored.status == 0 && restored.text().contains("all writes after log index"),
+        "{restored:?}"
+    );
     ensure!(fs::read(&log)? == damaged, "the source is not modified");
     partial.start(0)?;
     ensure!(kv(&partial, 0, "get c")?.text() == "three\n");
@@ -215,7 +236,10 @@ fn only_etcds_format_needs_a_temporary_directory_on_standard_input() -> Result<(
         command.args(["inspect", "-"]).env("TMPDIR", "/nonexistent");
         run(command, input)
     };
-    let old = inspect_input(&fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/0.1.0/backup"))?)?;
+    let old = inspect_input(&fs::read(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/golden/0.1.0/backup"
+    ))?)?;
     ensure!(old.status == 0, "{old:?}");
     let new = inspect_input(&kv(&bootstrapped(1)?, 0, "backup -")?.stdout)?;
     ensure!(new.status == 1 && new.text().contains("set TMPDIR"), "{new:?}");
@@ -243,7 +267,8 @@ fn restored_cluster_keeps_its_leases_and_repeats_no_revision() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let file = directory.path().join("leases.backup");
     ensure!(backup(&old, 0, &file, &[])?.status == 0);
-    let mut revision = inspect(&file, &["--json"])?.json()["revision"].as_u64().context("a revision")?;
+    let mut revision =
+        inspect(&file, &["--json"])?.json()["revision"].as_u64().context("a revision")?;
     let second = directory.path().join("restored.backup");
     let mut granted = vec![lease.clone()];
     // The first backup twice, and then a backup of a restored cluster twice.
@@ -259,7 +284,10 @@ fn restored_cluster_keeps_its_leases_and_repeats_no_revision() -> Result<()> {
         ensure!(!granted.contains(&new_lease), "{new_lease} is in {granted:?}");
         granted.push(new_lease);
         let past = kv(&cluster, 0, "get leased --revision 2 --json")?.json();
-        ensure!(past["error"] == "compacted" && past["oldest_revision"] == read["revision"], "{past}");
+        ensure!(
+            past["error"] == "compacted" && past["oldest_revision"] == read["revision"],
+            "{past}"
+        );
         ensure!(kv(&cluster, 0, &format!("lease keep-alive {lease} --once"))?.status == 0);
         ensure!(kv(&cluster, 0, &format!("lease revoke {lease}"))?.status == 0);
         let gone = kv(&cluster, 0, "get leased")?;
@@ -289,7 +317,10 @@ fn restore_starts_at_a_given_revision_and_never_below_the_backup() -> Result<()>
     let cluster = prepared(1)?;
     // A backup ends with an empty revision.
     for rejected in [restore(&cluster, 0, &file)?, restore_at(&cluster, (1 << 60) + 1)?] {
-        ensure!(rejected.status == 1 && rejected.stderr.contains("pass --revision"), "{rejected:?}");
+        ensure!(
+            rejected.status == 1 && rejected.stderr.contains("pass --revision"),
+            "{rejected:?}"
+        );
     }
     ensure!(restore_at(&cluster, (1 << 60) + 2)?.status == 0);
     Ok(())
@@ -297,7 +328,8 @@ fn restore_starts_at_a_given_revision_and_never_below_the_backup() -> Result<()>
 
 #[test]
 fn recreated_cluster_grants_other_lease_ids() -> Result<()> {
-    let first_id = || Ok::<_, anyhow::Error>(bootstrapped(1)?.client()?.grant_lease(TIMEOUT)?.value);
+    let first_id =
+        || Ok::<_, anyhow::Error>(bootstrapped(1)?.client()?.grant_lease(TIMEOUT)?.value);
     ensure!(first_id()? != first_id()?);
     Ok(())
 }
@@ -308,8 +340,12 @@ fn snapshot_out_of_a_lost_nodes_directory_is_restored_like_a_backup() -> Result<
     fill(&cluster, 40, 100)?;
     ensure!(kv(&cluster, 0, "snapshot")?.status == 0);
     kill(&mut cluster, 0)?;
-    let files = fs::read_dir(cluster.data(0))?.map(|file| Ok(file?.path())).collect::<Result<Vec<_>>>()?;
-    let file = files.iter().find(|file| file.extension().is_some_and(|end| end == "snap")).context("one")?;
+    let files =
+        fs::read_dir(cluster.data(0))?.map(|file| Ok(file?.path())).collect::<Result<Vec<_>>>()?;
+    let file = files
+        .iter()
+        .find(|file| file.extension().is_some_and(|end| end == "snap"))
+        .context("one")?;
     let mut fresh = prepared(1)?;
     ensure!(restore(&fresh, 0, file)?.status == 0);
     fresh.start(0)?;
@@ -344,9 +380,13 @@ fn backup_passes_through_pipes_on_its_way_to_a_new_cluster() -> Result<()> {
     ensure!(made.status == 0 && made.stderr.starts_with("OK node=1 index="), "{}", made.stderr);
     ensure!(!Path::new("-").exists());
     let mut new = prepared(1)?;
-    let restore = |cluster: &Cluster, bytes: &[u8]| restore_with_input(cluster, 0, Path::new("-"), bytes);
+    let restore =
+        |cluster: &Cluster, bytes: &[u8]| restore_with_input(cluster, 0, Path::new("-"), bytes);
     let torn = restore(&new, &made.stdout[..made.stdout.len() - 1])?;
-    ensure!(torn.status == 1 && torn.stderr.contains("standard input: it is truncated"), "{torn:?}");
+    ensure!(
+        torn.status == 1 && torn.stderr.contains("standard input: it is truncated"),
+        "{torn:?}"
+    );
     let whole = restore(&new, &made.stdout)?;
     ensure!(whole.status == 0, "{whole:?}");
     new.start(0)?;
@@ -396,7 +436,9 @@ fn interrupted_restore_blocks_startup_and_can_be_repeated() -> Result<()> {
     ensure!(!cluster.data(0).join("restore.part").exists());
     // A node with another id cannot start from the restored directory.
     let mut other = Command::new(program());
-    other.args(["--id", "2", "--port", &cluster.port(0).to_string(), "--data-dir"]).arg(cluster.data(0));
+    other
+        .args(["--id", "2", "--port", &cluster.port(0).to_string(), "--data-dir"])
+        .arg(cluster.data(0));
     let rejected = run(other, b"")?;
     ensure!(rejected.status == 1 && rejected.stderr.contains("belongs to node 1"), "{rejected:?}");
     cluster.start(0)?;
@@ -435,7 +477,9 @@ fn watch_and_keep_alive_report_an_outage_and_fail_once_the_cluster_is_replaced()
 
     cluster.signal(0, Signal::KILL)?;
     cluster.wait_for_exit(0)?;
-    commands.iter_mut().try_for_each(|command| command.expect_on_stderr("no contact with the cluster"))?;
+    commands
+        .iter_mut()
+        .try_for_each(|command| command.expect_on_stderr("no contact with the cluster"))?;
     cluster.start(0)?;
     commands
         .iter_mut()

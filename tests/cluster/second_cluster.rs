@@ -10,8 +10,8 @@ use kvstore_local_cluster::{Cluster, list_of_others};
 use rustix::process::Signal;
 use testkit::setup::{CALM, ProcessOutput, kv, program, run, stop, with_options};
 
-/// Bootstraps a cluster of the first `initial` nodes, writes `key`, and grows it to `nodes`. The first nodes
-/// list only each other in `--peers`.
+/// Bootstraps a cluster of the first `initial` nodes, writes `key`, and grows it to `nodes`. The
+/// first nodes list only each other in `--peers`.
 fn grown(initial: usize, nodes: usize) -> Result<Cluster> {
     let mut cluster = Cluster::new(program(), nodes, |node, ports| {
         let join = if node < initial { &[][..] } else { &["--join"] };
@@ -40,8 +40,8 @@ fn unmount(cluster: &mut Cluster, node: usize) -> Result<()> {
     Ok(fs::rename(cluster.data(node), cluster.data(node).with_extension("aside"))?)
 }
 
-/// Checks that a node logs this reason to wait instead of bootstrapping. That line comes long after the
-/// bootstrap delay.
+/// Checks that a node logs this reason to wait instead of bootstrapping. That line comes long after
+/// the bootstrap delay.
 fn check_waits(cluster: &mut Cluster, node: usize, since: Instant, reason: &str) -> Result<()> {
     let is_outcome = |line: &str| line.contains("no cluster yet") || line.contains("cluster=");
     let line = cluster.wait_for_line(node, since, is_outcome)?;
@@ -67,13 +67,15 @@ fn first_node_of_a_grown_cluster_does_not_bootstrap_while_its_disk_is_missing() 
     cluster.start(0)?;
     cluster.wait_until_whole()?;
     ensure!(
-        cluster.client_of(0)?.with_consistency(Consistency::Stale).get("key")?.value == Some("new".into())
+        cluster.client_of(0)?.with_consistency(Consistency::Stale).get("key")?.value
+            == Some("new".into())
     );
     Ok(())
 }
 
 #[test]
-fn two_emptied_nodes_that_list_only_each_other_do_not_bootstrap_beside_their_cluster() -> Result<()> {
+fn two_emptied_nodes_that_list_only_each_other_do_not_bootstrap_beside_their_cluster() -> Result<()>
+{
     let mut cluster = grown(2, 5)?;
     (0..2).try_for_each(|node| unmount(&mut cluster, node))?;
     let since = Instant::now();
@@ -113,14 +115,24 @@ fn client_names_both_clusters_after_a_node_has_bootstrapped_during_a_partition()
     ensure!(put.status == 0, "{put:?}");
     (1..3).try_for_each(|node| cluster.signal(node, Signal::CONT))?;
 
-    let id_at = |node| anyhow::Ok(cluster.status(node)?.cluster.map_err(anyhow::Error::msg)?.to_string());
+    let id_at =
+        |node| anyhow::Ok(cluster.status(node)?.cluster.map_err(anyhow::Error::msg)?.to_string());
     let ids = [id_at(0)?, id_at(1)?];
     let names_both = |ended: &ProcessOutput| ids.iter().all(|id| ended.stderr.contains(id));
-    let commands =
-        ["put key lost", "get key", "get key --stale", "member list", "snapshot", "bench --seconds 1"];
+    let commands = [
+        "put key lost",
+        "get key",
+        "get key --stale",
+        "member list",
+        "snapshot",
+        "bench --seconds 1",
+    ];
     for words in commands {
         let ended = kv_with_all_endpoints(&cluster, words)?;
-        ensure!(ended.status == 4 && ended.stdout.is_empty() && names_both(&ended), "{words}: {ended:?}");
+        ensure!(
+            ended.status == 4 && ended.stdout.is_empty() && names_both(&ended),
+            "{words}: {ended:?}"
+        );
     }
     let status = kv_with_all_endpoints(&cluster, "status")?;
     ensure!(status.status == 1 && names_both(&status), "{status:?}");
@@ -129,8 +141,8 @@ fn client_names_both_clusters_after_a_node_has_bootstrapped_during_a_partition()
     Ok(())
 }
 
-/// After containers have swapped IP addresses, a stale DNS record for another node can lead to the local one.
-/// Here `localhost` plays that record.
+/// After containers have swapped IP addresses, a stale DNS record for another node can lead to the
+/// local one. Here `localhost` plays that record.
 #[test]
 fn node_does_not_bootstrap_without_a_listed_node_whose_name_leads_back_to_it() -> Result<()> {
     let mut cluster = Cluster::new(program(), 2, |node, ports| {
@@ -139,7 +151,8 @@ fn node_does_not_bootstrap_without_a_listed_node_whose_name_leads_back_to_it() -
     })?;
     let since = Instant::now();
     (0..2).try_for_each(|node| cluster.start(node))?;
-    let is_outcome = |line: &str| line.contains("no cluster yet: rejected") || line.contains("cluster=");
+    let is_outcome =
+        |line: &str| line.contains("no cluster yet: rejected") || line.contains("cluster=");
     let line = cluster.wait_for_line(0, since, is_outcome)?;
     ensure!(line.text.contains("but node 1 responds at that address"), "{}", line.text);
     ensure!(cluster.status(0)?.cluster.is_err());

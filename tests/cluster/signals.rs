@@ -11,7 +11,8 @@ use kvstore_local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
 use testkit::setup::{
-    CALM, PATIENT, bootstrapped, bootstrapped_with, client_of, eventually, kv, prepared_with, running, stop,
+    CALM, PATIENT, bootstrapped, bootstrapped_with, client_of, eventually, kv, prepared_with,
+    running, stop,
 };
 use testkit::writers::{Writers, check_nothing_is_lost};
 
@@ -26,7 +27,11 @@ fn rolling_restart_under_load_loses_no_write_and_shows_clients_no_error() -> Res
             writers.wait_for(10)?;
             cluster.signal(node, signal)?;
             let status = cluster.wait_for_exit(node)?;
-            ensure!(signal == Signal::KILL || status.success(), "node {} left with {status}", node + 1);
+            ensure!(
+                signal == Signal::KILL || status.success(),
+                "node {} left with {status}",
+                node + 1
+            );
             writers.wait_for(10)?;
             cluster.start(node)?;
             wait_until_caught_up(&cluster, node)?;
@@ -48,8 +53,8 @@ fn wait_until_caught_up(cluster: &Cluster, node: usize) -> Result<()> {
 
 #[test]
 fn sigterm_under_load_transfers_leadership_without_client_errors() -> Result<()> {
-    // The leader gives its successor one heartbeat interval to catch up. A long interval allows for slow
-    // disks.
+    // The leader gives its successor one heartbeat interval to catch up. A long interval allows for
+    // slow disks.
     let mut cluster = bootstrapped_with(3, &PATIENT)?;
     let writers = Writers::start(&cluster, 3, 4, "leaving", TIMEOUT);
     writers.wait_for(20)?;
@@ -65,8 +70,8 @@ fn sigterm_under_load_transfers_leadership_without_client_errors() -> Result<()>
     [1, 2].into_iter().try_for_each(|node| check_nothing_is_lost(&cluster, node, &written))
 }
 
-/// Peers detect a dead node by a refused redial. If a dying node accepted or dropped the redial, it would
-/// prove nothing.
+/// Peers detect a dead node by a refused redial. If a dying node accepted or dropped the redial, it
+/// would prove nothing.
 #[test]
 fn killed_node_refuses_new_connections_as_soon_as_old_ones_break() -> Result<()> {
     let mut cluster = bootstrapped(1)?;
@@ -104,8 +109,8 @@ fn stopped_leader_is_replaced_and_follows_when_it_resumes() -> Result<()> {
 /// Timeouts short enough to detect a stopped node soon, and long enough to tolerate a slow machine.
 const BRISK: [&str; 4] = ["--heartbeat-ms", "100", "--election-ms", "1500-2000"];
 
-/// Four seconds is far longer than the election timeout. When the follower resumes, it must read the
-/// heartbeats queued in its sockets before it acts on its election timer.
+/// Four seconds is far longer than the election timeout. When the follower resumes, it must read
+/// the heartbeats queued in its sockets before it acts on its election timer.
 #[test]
 fn follower_stopped_for_longer_than_a_timeout_causes_no_election() -> Result<()> {
     let cluster = bootstrapped_with(3, &BRISK)?;
@@ -121,14 +126,18 @@ fn follower_stopped_for_longer_than_a_timeout_causes_no_election() -> Result<()>
     ensure!(written.errors.is_empty(), "{:?}", written.errors);
     cluster.wait_until_whole()?;
     let after = cluster.status(0)?;
-    ensure!((after.term, after.leader) == (before.term, before.leader), "{after:?}, before {before:?}");
+    ensure!(
+        (after.term, after.leader) == (before.term, before.leader),
+        "{after:?}, before {before:?}"
+    );
     Ok(())
 }
 
 #[test]
 fn second_signal_aborts_the_leadership_transfer() -> Result<()> {
     let mut cluster = bootstrapped_with(3, &PATIENT)?;
-    // With no follower to transfer leadership to, the leader would wait for the maximum election timeout.
+    // With no follower to transfer leadership to, the leader would wait for the maximum election
+    // timeout.
     stop(&cluster, 1)?;
     stop(&cluster, 2)?;
     let reported = Instant::now();
@@ -149,7 +158,10 @@ fn leader_ignores_log_rotation_signals() -> Result<()> {
         cluster.signal(0, signal)?;
         ensure!(kv(&cluster, 0, "put key value")?.status == 0, "after {signal:?}");
     }
-    ensure!(cluster.wait_until_whole()? == 0 && cluster.status(0)?.term == term, "leadership has moved");
+    ensure!(
+        cluster.wait_until_whole()? == 0 && cluster.status(0)?.term == term,
+        "leadership has moved"
+    );
     Ok(())
 }
 
@@ -161,7 +173,10 @@ fn leader_transfers_leadership_and_exits_when_its_terminal_closes() -> Result<()
     unlockpt(&terminal)?;
     let own = cluster.command(0);
     let mut on_terminal = Command::new("sh");
-    on_terminal.args(["-c", "exec \"$@\" 2>$TERMINAL", "sh"]).arg(own.get_program()).args(own.get_args());
+    on_terminal
+        .args(["-c", "exec \"$@\" 2>$TERMINAL", "sh"])
+        .arg(own.get_program())
+        .args(own.get_args());
     on_terminal.env("TERMINAL", ptsname(&terminal, Vec::new())?.to_str()?);
     cluster.start_as(0, on_terminal)?;
     cluster.start(1)?;

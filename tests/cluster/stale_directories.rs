@@ -1,5 +1,5 @@
-//! Tests for data directories that were restored from an old copy. Such a directory looks valid locally, so
-//! only the other nodes can detect it.
+//! Tests for data directories that were restored from an old copy. Such a directory looks valid
+//! locally, so only the other nodes can detect it.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -12,7 +12,8 @@ use kvstore::client::{Client, Options};
 use kvstore_local_cluster::{Cluster, TIMEOUT, free_ports, list_of_others};
 use rustix::process::Signal;
 use testkit::setup::{
-    CALM, ChildGuard, bootstrapped, bootstrapped_with, client_of, eventually, kv, program, run, with_options,
+    CALM, ChildGuard, bootstrapped, bootstrapped_with, client_of, eventually, kv, program, run,
+    with_options,
 };
 
 /// The heartbeat interval of [`CALM`].
@@ -42,8 +43,8 @@ pub(crate) fn exchange(cluster: &Cluster, node: usize, copy: &Path) -> Result<()
     Ok(())
 }
 
-/// Copies the directory of `node` while it is down, lets the node store one more write, and then puts the old
-/// copy back.
+/// Copies the directory of `node` while it is down, lets the node store one more write, and then
+/// puts the old copy back.
 fn put_back(cluster: &mut Cluster, node: usize) -> Result<()> {
     let old = cluster.directory().join("old");
     kill(cluster, node)?;
@@ -57,12 +58,12 @@ fn put_back(cluster: &mut Cluster, node: usize) -> Result<()> {
     exchange(cluster, node, &old)
 }
 
-/// Waits until the other nodes know how far the log of `gone` had reached, so that they will reject an old
-/// copy.
+/// Waits until the other nodes know how far the log of `gone` had reached, so that they will reject
+/// an old copy.
 ///
-/// The leader knows this from acknowledgements, and forwards it to the followers once per heartbeat. A
-/// follower that does not know it yet would accept the copy, and later reject the original because of the
-/// copy's boot number.
+/// The leader knows this from acknowledgements, and forwards it to the followers once per
+/// heartbeat. A follower that does not know it yet would accept the copy, and later reject the
+/// original because of the copy's boot number.
 fn wait_until_rejected(cluster: &Cluster, gone: usize) -> Result<()> {
     let until = Instant::now() + 2 * HEARTBEAT;
     let mut is_over = false;
@@ -84,15 +85,19 @@ fn stale_directory_is_rejected_and_does_not_count_toward_a_majority() -> Result<
         cluster.start(node)?;
         let it = format!("is an old copy. If node {} also runs elsewhere, stop the copy", node + 1);
         for other in (0..3).filter(|other| *other != node) {
-            cluster.wait_for_line(other, since, |line| line.contains("rejected") && line.contains(&it))?;
+            cluster.wait_for_line(other, since, |line| {
+                line.contains("rejected") && line.contains(&it)
+            })?;
         }
-        cluster
-            .wait_for_line(node, since, |line| line.contains("rejected this node") && line.contains(&it))?;
+        cluster.wait_for_line(node, since, |line| {
+            line.contains("rejected this node") && line.contains(&it)
+        })?;
 
         // The remaining node would have a majority only if it counted the copy.
         kill(&mut cluster, 1)?;
         let left = 2 - node;
-        let rejected = client_of(&cluster, &[left], Duration::from_millis(1500))?.put(b"key", b"lost");
+        let rejected =
+            client_of(&cluster, &[left], Duration::from_millis(1500))?.put(b"key", b"lost");
         ensure!(rejected.is_err(), "an old copy made a majority: {rejected:?}");
         ensure!(cluster.lines_since(since, |line| line.contains("elected leader")).len() <= 1);
 
@@ -141,8 +146,16 @@ fn clone_of_a_running_node_is_rejected_and_both_sides_log_it() -> Result<()> {
     let since = Instant::now();
     let port = free_ports(1)?;
     let mut command = Command::new(program());
-    command.args(["--id", "2", "--port", &port[0].number().to_string(), "--peers", &cluster.endpoint(0)]);
-    let mut beside = ChildGuard(command.arg("--data-dir").arg(place).stderr(Stdio::piped()).spawn()?);
+    command.args([
+        "--id",
+        "2",
+        "--port",
+        &port[0].number().to_string(),
+        "--peers",
+        &cluster.endpoint(0),
+    ]);
+    let mut beside =
+        ChildGuard(command.arg("--data-dir").arg(place).stderr(Stdio::piped()).spawn()?);
     let said = "is a clone. Stop the clone";
     cluster.wait_for_line(0, since, |line| line.contains("rejected") && line.contains(said))?;
     let lines = BufReader::new(beside.0.stderr.take().context("no stderr")?).lines();
@@ -168,15 +181,19 @@ fn clone_of_the_only_voter_starts_only_once_the_original_is_gone() -> Result<()>
     let port = free_ports(1)?;
     let elsewhere = || {
         let mut command = Command::new(program());
-        command.args(["--id", "1", "--port", &port[0].number().to_string(), "--data-dir"]).arg(&place);
+        command
+            .args(["--id", "1", "--port", &port[0].number().to_string(), "--data-dir"])
+            .arg(&place);
         command
     };
     for list in [None, Some(cluster.endpoint(0))] {
         let mut beside = elsewhere();
         beside.args(list.iter().flat_map(|list| ["--peers", list]));
         let ended = run(beside, b"")?;
-        let said =
-            format!("node 1 is already running at {} with the same data directory", cluster.endpoint(0));
+        let said = format!(
+            "node 1 is already running at {} with the same data directory",
+            cluster.endpoint(0)
+        );
         ensure!(ended.status == 1 && ended.stderr.contains(&said), "{ended:?}");
     }
     ensure!(kv(&cluster, 0, "get key")?.text() == "original\n");
@@ -206,8 +223,9 @@ fn only_voter_with_a_new_host_name_is_not_mistaken_for_a_clone() -> Result<()> {
 
 #[test]
 fn old_single_voter_copy_is_blocked_by_its_peers_or_reported() -> Result<()> {
-    let mut cluster =
-        Cluster::new(program(), 3, |node, ports| with_options(list_of_others(node, &ports[..1]), &CALM))?;
+    let mut cluster = Cluster::new(program(), 3, |node, ports| {
+        with_options(list_of_others(node, &ports[..1]), &CALM)
+    })?;
     cluster.start(0)?;
     ensure!(kv(&cluster, 0, "put key old")?.status == 0);
     kill(&mut cluster, 0)?;
@@ -244,9 +262,11 @@ fn old_single_voter_copy_is_blocked_by_its_peers_or_reported() -> Result<()> {
 }
 
 #[test]
-fn diverged_copy_of_the_only_voter_neither_overwrites_nor_removes_its_former_learner() -> Result<()> {
+fn diverged_copy_of_the_only_voter_neither_overwrites_nor_removes_its_former_learner() -> Result<()>
+{
     for removes in [false, true] {
-        let mut cluster = Cluster::new(program(), 3, |node, ports| list_of_others(node, &ports[..1]))?;
+        let mut cluster =
+            Cluster::new(program(), 3, |node, ports| list_of_others(node, &ports[..1]))?;
         let succeed = |cluster: &Cluster, words: &str| {
             let ended = kv(cluster, 0, words)?;
             ensure!(ended.status == 0, "{words}: {ended:?}");

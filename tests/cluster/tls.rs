@@ -1,4 +1,5 @@
-//! Tests clusters with TLS: rejection of bad certificates, renewal, CA rotation and handshake floods.
+//! Tests clusters with TLS: rejection of bad certificates, renewal, CA rotation and handshake
+//! floods.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -67,8 +68,8 @@ impl Secured {
         command
     }
 
-    /// Runs `kv_client` with `options`, checks that it is rejected without waiting for its timeout, and returns the
-    /// error message.
+    /// Runs `kv_client` with `options`, checks that it is rejected without waiting for its timeout,
+    /// and returns the error message.
     pub(crate) fn rejected(&self, options: &[String]) -> Result<String> {
         let rejection = |words: &[&str]| {
             let mut command = self.command(0, "3600000", options);
@@ -84,8 +85,9 @@ impl Secured {
     /// Waits until each node has reloaded a file whose name ends with `name`.
     fn wait_for_reload(&mut self, since: Instant, name: &str) -> Result<()> {
         for node in 0..3 {
-            self.cluster
-                .wait_for_line(node, since, |line| line.contains("reloaded ") && line.ends_with(name))?;
+            self.cluster.wait_for_line(node, since, |line| {
+                line.contains("reloaded ") && line.ends_with(name)
+            })?;
         }
         Ok(())
     }
@@ -152,7 +154,11 @@ fn client_takes_urls_and_variables_and_the_cas_of_the_system() -> Result<()> {
     }
     for (endpoint, variable, why) in [
         (url("localhost"), "KVSTORE_CACERT", "is not valid for localhost"),
-        (url("127.0.0.1").replace("https", "http"), "KVSTORE_CACERT", "an http:// URL is plain text"),
+        (
+            url("127.0.0.1").replace("https", "http"),
+            "KVSTORE_CACERT",
+            "an http:// URL is plain text",
+        ),
         (url("127.0.0.1") + ",http://127.0.0.1:1", "KVSTORE_CACERT", "mixes http:// and https://"),
         (url("127.0.0.1"), "KVSTORE_TLS", "KVSTORE_TLS was removed: use --cacert"),
     ] {
@@ -172,7 +178,8 @@ fn redirect_is_verified_against_the_host_that_it_names() -> Result<()> {
     let mut this = Secured::bootstrapped()?;
     let transferred = this.kv(0, "transfer 1")?;
     ensure!(transferred.status == 0, "{transferred:?}");
-    // The links stay open, but the leader's certificate is now only for the host at which the client starts.
+    // The links stay open, but the leader's certificate is now only for the host at which the
+    // client starts.
     let since = Instant::now();
     for words in ["node-1 localhost", "node-2 localhost", "node-3 localhost"] {
         issue(this.files(), words)?;
@@ -180,8 +187,9 @@ fn redirect_is_verified_against_the_host_that_it_names() -> Result<()> {
     this.wait_for_reload(since, ".key")?;
     let client = |node| {
         let options = Options::new([format!("localhost:{}", this.cluster.port(node))]);
-        let options =
-            options.with_timeout(Duration::from_secs(3)).with_tls(credential(this.files(), "root")?);
+        let options = options
+            .with_timeout(Duration::from_secs(3))
+            .with_tls(credential(this.files(), "root")?);
         anyhow::Ok(Client::connect(options)?)
     };
     client(0)?.put("key", "direct")?;
@@ -189,8 +197,9 @@ fn redirect_is_verified_against_the_host_that_it_names() -> Result<()> {
     follower.get("key")?;
     // The follower may relay the write, but the client must not connect to 127.0.0.1.
     _ = follower.put("key", "redirected");
-    this.cluster
-        .wait_for_line(0, since, |line| line.contains("the peer does not accept this certificate"))?;
+    this.cluster.wait_for_line(0, since, |line| {
+        line.contains("the peer does not accept this certificate")
+    })?;
     Ok(())
 }
 
@@ -208,11 +217,17 @@ fn node_with_the_wrong_certificate_file_does_not_start() -> Result<()> {
     ] {
         let mut command = Command::new(program());
         let port = this.cluster.port(0).to_string();
-        command.args(["--id", "1", "--port", &port, "--data-dir"]).arg(this.cluster.data(0)).args(options);
+        command
+            .args(["--id", "1", "--port", &port, "--data-dir"])
+            .arg(this.cluster.data(0))
+            .args(options);
         let ended = run(command, b"")?;
         let last = ended.stderr.lines().last().unwrap_or_default();
         ensure!(ended.status == status && last.contains(why), "{ended:?}");
-        ensure!(!this.cluster.data(0).exists(), "a failed start has left a directory behind: {why}");
+        ensure!(
+            !this.cluster.data(0).exists(),
+            "a failed start has left a directory behind: {why}"
+        );
     }
     Ok(())
 }
@@ -264,8 +279,9 @@ fn certificates_that_are_damaged_and_renewed_under_load_fail_no_request() -> Res
     fs::copy(this.file("node-1.key"), this.file("node-2.key"))?;
     fs::remove_file(this.file("node-3.crt"))?;
     for node in 0..3 {
-        this.cluster
-            .wait_for_line(node, since, |line| line.contains("the previous contents stay in force"))?;
+        this.cluster.wait_for_line(node, since, |line| {
+            line.contains("the previous contents stay in force")
+        })?;
         let put = this.kv(node, "put key meanwhile")?;
         ensure!(put.status == 0, "{put:?}");
     }
@@ -300,7 +316,8 @@ fn ca_rotation_under_load_disconnects_clients_of_the_old_ca() -> Result<()> {
     this.wait_for_reload(since, "ca.crt")?;
     let load = Load::begin(&this.cluster, &new)?;
     let since = Instant::now();
-    for name in ["node-1.key", "node-1.crt", "node-2.key", "node-2.crt", "node-3.key", "node-3.crt"] {
+    for name in ["node-1.key", "node-1.crt", "node-2.key", "node-2.crt", "node-3.key", "node-3.crt"]
+    {
         fs::rename(new.join(name), this.file(name))?;
     }
     this.wait_for_reload(since, ".key")?;
@@ -310,8 +327,10 @@ fn ca_rotation_under_load_disconnects_clients_of_the_old_ca() -> Result<()> {
     this.wait_for_reload(since, "ca.crt")?;
 
     eventually("a closed connection", || thief.get("key").err())?;
-    let rejected =
-        thief.get("key").err().context("a client with a certificate from the old CA is still connected")?;
+    let rejected = thief
+        .get("key")
+        .err()
+        .context("a client with a certificate from the old CA is still connected")?;
     ensure!(matches!(rejected, Error::Unauthenticated(_)), "{rejected:?}");
     load.end()
 }
@@ -320,8 +339,8 @@ fn ca_rotation_under_load_disconnects_clients_of_the_old_ca() -> Result<()> {
 /// the test if `faketime` is not installed.
 pub(crate) fn later(by: &str) -> [(&'static str, String); 3] {
     require_program("faketime");
-    // The loader expands `$LIB`. The program `faketime` knows the path too, but it fails if a killed process with the
-    // same pid has left the library's semaphore behind.
+    // The loader expands `$LIB`. The program `faketime` knows the path too, but it fails if a
+    // killed process with the same pid has left the library's semaphore behind.
     let library = "/usr/$LIB/faketime/libfaketime.so.1";
     [("LD_PRELOAD", library), ("FAKETIME", by), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")]
         .map(|(name, value)| (name, value.to_owned()))
@@ -367,8 +386,11 @@ fn status_warns_a_month_before_a_node_certificate_expires() -> Result<()> {
         let mut command = this.command(0, "20000", &dial_options(this.files(), "root"));
         command.arg("status").envs(later);
         let status = run(command, b"")?;
-        let warnings =
-            status.text().lines().filter(|line| line.starts_with("WARNING: the certificate ")).count();
+        let warnings = status
+            .text()
+            .lines()
+            .filter(|line| line.starts_with("WARNING: the certificate "))
+            .count();
         let names = status.text().contains("the certificate of node 3 expires on");
         ensure!(
             status.status == 0 && warnings == 3 * usize::from(is_reported) && names == is_reported,

@@ -1,5 +1,5 @@
-//! Checks that only a verified current member, or a node's own committed log, can make the node exit or
-//! change its durable state.
+//! Checks that only a verified current member, or a node's own committed log, can make the node
+//! exit or change its durable state.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -22,8 +22,9 @@ use crate::tls::Secured;
 
 #[test]
 fn rolled_back_node_with_a_diverged_log_cannot_remove_the_other_members() -> Result<()> {
-    let mut cluster =
-        Cluster::new(program(), 3, |node, ports| with_options(list_of_others(node, &ports[..1]), &CALM))?;
+    let mut cluster = Cluster::new(program(), 3, |node, ports| {
+        with_options(list_of_others(node, &ports[..1]), &CALM)
+    })?;
     cluster.start(0)?;
     ensure!(kv(&cluster, 0, "put key old")?.status == 0);
     kill(&mut cluster, 0)?;
@@ -56,8 +57,8 @@ fn rolled_back_node_with_a_diverged_log_cannot_remove_the_other_members() -> Res
     Ok(())
 }
 
-/// Reads the first frame of a dial and responds with `reject(hello)`. Returns the hello's node id, or `None`
-/// if the connection was a dial-back or failed.
+/// Reads the first frame of a dial and responds with `reject(hello)`. Returns the hello's node id,
+/// or `None` if the connection was a dial-back or failed.
 fn reject_dial(
     mut stream: TcpStream,
     credential: Option<&Credential>,
@@ -96,8 +97,8 @@ fn send(stream: &mut TcpStream, tls: Option<&mut Tls>, plain: &[u8]) -> Option<(
     stream.write_all(&cipher).ok()
 }
 
-/// Listens at the address of node 3, and sends nodes 1 and 2 each rejection that a node may act on. Each one
-/// is sent until both nodes have dialled three times, which shows that they survived it.
+/// Listens at the address of node 3, and sends nodes 1 and 2 each rejection that a node may act on.
+/// Each one is sent until both nodes have dialled three times, which shows that they survived it.
 fn reject_all_dials(cluster: &Cluster) -> Result<()> {
     let listener = TcpListener::bind(cluster.endpoint(2))?;
     listener.set_nonblocking(true)?;
@@ -111,9 +112,13 @@ fn reject_all_dials(cluster: &Cluster) -> Result<()> {
             };
             let mut dials = [0; 2];
             while dials.iter().any(|count| *count < 3) {
-                let node = eventually("a dial", || reject_dial(listener.accept().ok()?.0, None, reject));
+                let node =
+                    eventually("a dial", || reject_dial(listener.accept().ok()?.0, None, reject));
                 dials[node.with_context(|| format!("{rejection:?}"))?.0 as usize - 1] += 1;
-                ensure!(dials.iter().all(|count| *count < 100), "a node stopped dialling: {rejection:?}");
+                ensure!(
+                    dials.iter().all(|count| *count < 100),
+                    "a node stopped dialling: {rejection:?}"
+                );
             }
         }
     }
@@ -137,7 +142,10 @@ fn empty_node_with_an_older_program_cannot_stop_the_members() -> Result<()> {
     listener.set_nonblocking(true)?;
     let reject = |hello: PeerHello| {
         let error = hello.versions.check(0).expect_err("version 0.0 is not supported");
-        Reject::new(RejectReason::ClusterVersion, format!("node {} cannot take part: {error}", hello.node))
+        Reject::new(
+            RejectReason::ClusterVersion,
+            format!("node {} cannot take part: {error}", hello.node),
+        )
     };
     let since = Instant::now();
     for node in [1, 2, 1, 2] {
@@ -153,8 +161,10 @@ fn empty_node_with_an_older_program_cannot_stop_the_members() -> Result<()> {
 #[test]
 fn key_of_a_removed_node_cannot_stop_members_and_is_no_client_once_it_is_revoked() -> Result<()> {
     let mut this = Secured::bootstrapped()?;
-    let credential =
-        Credential::open(&files(this.files(), "node-3"), Policy { role: Role::Node, ..Policy::default() })?;
+    let credential = Credential::open(
+        &files(this.files(), "node-3"),
+        Policy { role: Role::Node, ..Policy::default() },
+    )?;
     let removed = this.kv(0, "member remove 3 --force --wait")?;
     ensure!(removed.status == 0, "{removed:?}");
     ensure!(this.cluster.wait_for_exit(2)?.success());
@@ -171,9 +181,12 @@ fn key_of_a_removed_node_cannot_stop_members_and_is_no_client_once_it_is_revoked
             ..Reject::of_removal(LogIndex(1 << 60), "forged")
         };
         for _ in 0..3 {
-            eventually("a dial", || reject_dial(listener.accept().ok()?.0, Some(&credential), reject))?;
+            eventually("a dial", || {
+                reject_dial(listener.accept().ok()?.0, Some(&credential), reject)
+            })?;
         }
-        this.cluster.wait_for_line(node, since, |line| line.contains("rejected this node: forged"))?;
+        this.cluster
+            .wait_for_line(node, since, |line| line.contains("rejected this node: forged"))?;
         kill(&mut this.cluster, node)?;
     }
     revoke(this.files(), &["node-3"])?;

@@ -1,5 +1,5 @@
-//! Attacks TLS nodes and clients with external tools: `openssl` forges certificates and connects, and
-//! `strace` eavesdrops.
+//! Attacks TLS nodes and clients with external tools: `openssl` forges certificates and connects,
+//! and `strace` eavesdrops.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
@@ -32,13 +32,16 @@ impl Forger {
             this.0.path().join("own"),
             [fs::read(files.join("ca.key"))?, fs::read(files.join("ca.crt"))?].concat(),
         )?;
-        this.openssl(&format!("req -x509 {NEW_KEY} -days 9 -subj /O=prod -keyout key -out certificate"))?;
+        this.openssl(&format!(
+            "req -x509 {NEW_KEY} -days 9 -subj /O=prod -keyout key -out certificate"
+        ))?;
         this.join(&["key", "certificate"], "other")?;
         Ok(this)
     }
 
     fn openssl(&self, words: &str) -> Result<()> {
-        let made = Command::new("openssl").args(words.split(' ')).current_dir(self.0.path()).output()?;
+        let made =
+            Command::new("openssl").args(words.split(' ')).current_dir(self.0.path()).output()?;
         ensure!(made.status.success(), "{words}: {made:?}");
         Ok(())
     }
@@ -50,14 +53,15 @@ impl Forger {
         Ok(whole)
     }
 
-    /// Returns a file with a key and a certificate for `names` and `uses`. `ca` is `own` for the cluster's
-    /// CA, or `other` for a forged one.
+    /// Returns a file with a key and a certificate for `names` and `uses`. `ca` is `own` for the
+    /// cluster's CA, or `other` for a forged one.
     fn issue(&self, ca: &str, names: &str, uses: &str) -> Result<PathBuf> {
         let extensions = format!("subjectAltName={names}\nextendedKeyUsage={uses}\n");
         fs::write(self.0.path().join("extensions"), extensions)?;
         self.openssl(&format!("req -new {NEW_KEY} -subj /CN=x -keyout key -out request"))?;
         self.openssl(&format!(
-            "x509 -req -in request -CA {ca} -CAkey {ca} -CAcreateserial -days 9 -extfile extensions -out certificate"
+            "x509 -req -in request -CA {ca} -CAkey {ca} -CAcreateserial -days 9 -extfile \
+             extensions -out certificate"
         ))?;
         self.join(&["key", "certificate"], "issued")
     }
@@ -84,8 +88,9 @@ fn node_rejects_forged_client_certificates() -> Result<()> {
         client.args(["s_client", "-quiet", "-connect", &cluster.endpoint(0)]);
         client.arg("-cert").arg(&file).arg("-key").arg(&file);
         run(client, &words)?;
-        cluster
-            .wait_for_line(0, since, |line| line.contains("rejected a connection") && line.contains(why))?;
+        cluster.wait_for_line(0, since, |line| {
+            line.contains("rejected a connection") && line.contains(why)
+        })?;
     }
     let get = kv_as(&cluster, files.path(), "root", "get key")?;
     ensure!(get.text() == "good\n", "{get:?}");
@@ -105,7 +110,12 @@ fn client_sends_no_data_to_a_node_with_a_forged_certificate() -> Result<()> {
         let file = forger.issue(ca, names, uses)?;
         let mut server = Command::new("openssl");
         server.args(["s_server", "-accept", "127.0.0.1:0", "-cert"]).arg(&file);
-        server.arg("-key").arg(&file).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        server
+            .arg("-key")
+            .arg(&file)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null());
         let mut server = ChildGuard(server.spawn()?);
         let mut said = BufReader::new(server.0.stdout.take().context("no stdout")?);
         let mut line = String::new();
@@ -134,8 +144,13 @@ fn client_sends_no_data_to_a_node_with_a_forged_certificate() -> Result<()> {
     Ok(())
 }
 
-/// Returns a trace of the node's socket traffic while `talk` runs, or `None` if `strace` cannot attach.
-fn overheard(cluster: &Cluster, node: usize, talk: impl FnOnce() -> Result<()>) -> Result<Option<String>> {
+/// Returns a trace of the node's socket traffic while `talk` runs, or `None` if `strace` cannot
+/// attach.
+fn overheard(
+    cluster: &Cluster,
+    node: usize,
+    talk: impl FnOnce() -> Result<()>,
+) -> Result<Option<String>> {
     let report = tempfile::NamedTempFile::new()?;
     let tracer = Command::new("strace")
         .args(["-f", "-s", "100000", "-e", "trace=%network", "-p"])
@@ -172,7 +187,9 @@ fn eavesdropper_sees_no_keys_or_values_with_tls() -> Result<()> {
     let Some(heard) = overheard(&open, 0, talk)? else {
         skip("strace is not permitted to trace processes");
     };
-    let times = |heard: &str| heard.matches("key_of_alice").count() + heard.matches("value_of_alice").count();
+    let times = |heard: &str| {
+        heard.matches("key_of_alice").count() + heard.matches("value_of_alice").count()
+    };
     ensure!(times(&heard) >= 6, "without TLS: from the client, and to two nodes: {heard}");
 
     let (cluster, files) = secured(3)?;

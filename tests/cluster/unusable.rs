@@ -1,5 +1,6 @@
-//! Tests for data directories that are intact but inaccessible. The startup error must name the path and the
-//! fix, `inspect` must report the same, and after the fix the node must start with all its data.
+//! Tests for data directories that are intact but inaccessible. The startup error must name the
+//! path and the fix, `inspect` must report the same, and after the fix the node must start with all
+//! its data.
 
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
@@ -10,7 +11,9 @@ use std::{fs, io};
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::Cluster;
 use rustix::process::Signal;
-use testkit::setup::{ProcessOutput, as_another, bootstrapped, kv, kv_client, prepared, program, run};
+use testkit::setup::{
+    ProcessOutput, as_another, bootstrapped, kv, kv_client, prepared, program, run,
+};
 
 use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;
@@ -35,7 +38,10 @@ const OBSTACLES: [(&str, Obstacle); 3] = [
     ("a directory", |path| fs::create_dir(path)),
     ("a broken link", |path| symlink("nowhere", path)),
     ("a special file", |path| {
-        Command::new("mkfifo").arg(path).status().map(|status| assert!(status.success(), "{status}"))
+        Command::new("mkfifo")
+            .arg(path)
+            .status()
+            .map(|status| assert!(status.success(), "{status}"))
     }),
 ];
 
@@ -68,7 +74,8 @@ fn non_file_at_a_data_file_path_is_reported_with_a_hint() -> Result<()> {
             }
             make(&path)?;
             let started = run(cluster.command(0), b"")?;
-            let expected = format!("{} is {what}, but must be a regular file: move it away", path.display());
+            let expected =
+                format!("{} is {what}, but must be a regular file: move it away", path.display());
             ensure!(rejection(&started)?.contains(&expected), "{expected}: {started:?}");
             ensure!(inspect(&data, &[])?.stderr == started.stderr, "{name}: they do not agree");
             let as_json = inspect(&data, &["--json"])?;
@@ -139,7 +146,8 @@ fn unreadable_file_is_reported_with_a_hint() -> Result<()> {
         let start = as_another(cluster.directory(), cluster.command(0).get_args())?;
         let words = format!("cannot use {}: Permission denied", data.join(unreadable).display());
         ensure!(
-            rejection(&start)?.contains(&words) && rejection(&start)?.contains("run as the user who owns it"),
+            rejection(&start)?.contains(&words)
+                && rejection(&start)?.contains("run as the user who owns it"),
             "{start:?}"
         );
         let said = as_another(cluster.directory(), [Path::new("inspect"), &data])?;
@@ -186,7 +194,8 @@ fn read_only_file_system_is_reported_with_a_hint() -> Result<()> {
     drop(cluster);
     let start = start?;
     ensure!(
-        rejection(&start)?.contains("mount it for writing") && rejection(&start)?.contains("node-1"),
+        rejection(&start)?.contains("mount it for writing")
+            && rejection(&start)?.contains("node-1"),
         "{start:?}"
     );
     Ok(())
@@ -204,7 +213,8 @@ fn node_exits_when_its_disk_turns_read_only_and_loses_no_write() -> Result<()> {
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
     let since = Instant::now();
     disk.remount("abort")?;
-    // The write cannot be synced, so it must not be acknowledged. It may or may not exist after the restart.
+    // The write cannot be synced, so it must not be acknowledged. It may or may not exist after the
+    // restart.
     let put = kv_client(&cluster, 0, &["put", "other", "value", "--timeout-ms", "500"])?;
     ensure!(put.status != 0, "{put:?}");
     ensure!(cluster.wait_for_exit(0)?.code() == Some(1));
@@ -212,7 +222,8 @@ fn node_exits_when_its_disk_turns_read_only_and_loses_no_write() -> Result<()> {
         // A write fails with EROFS, but a sync that was already in flight fails with EIO.
         let is_reported =
             line.contains("Read-only file system") && line.contains("mount it for writing first");
-        (is_reported || line.contains("Input/output error")) && line.contains("nothing can be stored safely")
+        (is_reported || line.contains("Input/output error"))
+            && line.contains("nothing can be stored safely")
     })?;
     let start = run(cluster.command(0), b"")?;
     ensure!(rejection(&start)?.contains("mount it for writing"), "{start:?}");

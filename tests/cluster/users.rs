@@ -1,4 +1,5 @@
-//! Tests users with `kvstore`, `kv_client` and the Rust client. The gateway's tests cover etcd's clients.
+//! Tests users with `kvstore`, `kv_client` and the Rust client. The gateway's tests cover etcd's
+//! clients.
 
 use std::fs;
 use std::process::Command;
@@ -43,7 +44,9 @@ fn reset_root_password(cluster: &mut Cluster, node: usize, password: &str) -> Re
     let mut command = with_root_password(cluster, node, password)?;
     command.arg("--reset-root-password");
     cluster.start_as(node, command)?;
-    cluster.wait_for_line(node, since, |line| line.contains("the root password has been reset")).map(drop)
+    cluster
+        .wait_for_line(node, since, |line| line.contains("the root password has been reset"))
+        .map(drop)
 }
 
 /// Starts a cluster with a root password, and adds the user [`APP`]. The node at index 0 leads.
@@ -72,12 +75,17 @@ fn call(cluster: &Cluster, node: usize, body: RequestBody) -> Result<ResponseBod
     Ok(connection.response()?.body)
 }
 
-/// Logs in as root, and makes a change. Only the gateway has an API for that, so this uses the protocol directly.
+/// Logs in as root, and makes a change. Only the gateway has an API for that, so this uses the
+/// protocol directly.
 fn change_users(cluster: &Cluster, leader: usize, change: UserChange) -> Result<()> {
     let password = Secret::new(ROOT_PASSWORD);
     let token = Secret::new(ROOT_TOKEN);
-    let login =
-        RequestBody::LogIn { name: ROOT.into(), password, token: token.clone(), caller: Caller::NONE };
+    let login = RequestBody::LogIn {
+        name: ROOT.into(),
+        password,
+        token: token.clone(),
+        caller: Caller::NONE,
+    };
     let (_, hello) = Raw::client(cluster.port(leader))?;
     let client = ClientId::Ephemeral { born: hello.cluster_time, nonce: hello.index.0 };
     let operation = Operation::ChangeUsers(Box::new(change));
@@ -92,7 +100,9 @@ fn change_users(cluster: &Cluster, leader: usize, change: UserChange) -> Result<
 }
 
 fn client_as(cluster: &Cluster, name: &str, password: &str) -> Result<Client> {
-    Ok(Client::connect(Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT).with_user(name, password))?)
+    Ok(Client::connect(
+        Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT).with_user(name, password),
+    )?)
 }
 
 fn failure(error: AuthError) -> Error {
@@ -122,21 +132,35 @@ fn each_command_runs_as_its_user_and_no_secret_is_logged_or_stored() -> Result<(
     for words in ["status", "member list"] {
         assert_verdict(&kv(&cluster, 0, words)?, None);
     }
-    for words in ["put app/a 1", "get app/a", "get app/a --stale", "scan app/", "lock app/job -- true"] {
+    for words in
+        ["put app/a 1", "get app/a", "get app/a --stale", "scan app/", "lock app/job -- true"]
+    {
         assert_verdict(&kv_with_variable(&cluster, "", words)?, Some(AuthError::NoUser));
         assert_verdict(&kv_with_variable(&cluster, &app, words)?, None);
     }
     let backup = format!("backup {}", cluster.directory().join("backup").display());
-    for words in ["put a 1", "scan", "lock job -- true", "snapshot", &backup, "bench --clients 2 --seconds 1"]
-    {
+    for words in [
+        "put a 1",
+        "scan",
+        "lock job -- true",
+        "snapshot",
+        &backup,
+        "bench --clients 2 --seconds 1",
+    ] {
         assert_verdict(&kv_with_variable(&cluster, &app, words)?, Some(AuthError::Denied));
         // The flag overrides the variable.
         assert_verdict(&kv_with_variable(&cluster, &app, &format!("--user {root} {words}"))?, None);
     }
-    assert_verdict(&kv(&cluster, 0, "--user app:wrong-secret get app/a")?, Some(AuthError::WrongPassword));
+    assert_verdict(
+        &kv(&cluster, 0, "--user app:wrong-secret get app/a")?,
+        Some(AuthError::WrongPassword),
+    );
 
     kill(&mut cluster, 0)?;
-    ensure!(cluster.lines_since(since, |line| line.contains("-secret")).is_empty(), "the log shows a secret");
+    ensure!(
+        cluster.lines_since(since, |line| line.contains("-secret")).is_empty(),
+        "the log shows a secret"
+    );
     let mut search = Command::new("grep");
     search.args(["-r", "-e", "-secret"]).arg(cluster.data(0));
     let found = run(search, b"")?;
@@ -184,7 +208,8 @@ fn idle_client_logs_in_again_after_its_token_has_expired() -> Result<()> {
     cluster.start_as(0, with_root_password(&cluster, 0, ROOT_PASSWORD)?)?;
     let client = client_as(&cluster, ROOT, ROOT_PASSWORD)?;
     let mut last = client.put("a", "1")?;
-    // Each use renews the token, so the client has to idle. A put that is rejected and retried has two attempts.
+    // Each use renews the token, so the client has to idle. A put that is rejected and retried has
+    // two attempts.
     eventually("a put with an expired token", || {
         std::thread::sleep(Duration::from_millis(2500));
         let next = client.put("a", "2").unwrap();
@@ -195,8 +220,8 @@ fn idle_client_logs_in_again_after_its_token_has_expired() -> Result<()> {
     Ok(())
 }
 
-/// Restarts the only node of [`closed`] with TLS. Returns the certificates, among them those of `root`, [`APP`] and
-/// `unknown`, which is no user.
+/// Restarts the only node of [`closed`] with TLS. Returns the certificates, among them those of
+/// `root`, [`APP`] and `unknown`, which is no user.
 fn closed_with_tls(names_users: bool) -> Result<(Cluster, TempDir)> {
     let mut cluster = closed(1)?;
     let files = TempDir::new()?;
@@ -218,7 +243,8 @@ fn each_command_needs_the_permission_of_the_user_in_the_certificate() -> Result<
     let backup = format!("backup {} --force", files.path().join("backup").display());
     // A member's certificate names a user like any other.
     let holders = ["root", APP, "unknown", "node-1"];
-    // Each command, and how many of the holders may run it. Root goes first, so that there is data to leak.
+    // Each command, and how many of the holders may run it. Root goes first, so that there is data
+    // to leak.
     for (words, allowed) in [
         ("put app/a 1", 2),
         ("status", 4),
@@ -241,7 +267,8 @@ fn each_command_needs_the_permission_of_the_user_in_the_certificate() -> Result<
     ] {
         for (place, holder) in holders.iter().enumerate() {
             let ended = kv_as(&cluster, files.path(), holder, words)?;
-            let is_denied = ended.stdout.is_empty() && ended.stderr.contains(&AuthError::Denied.to_string());
+            let is_denied =
+                ended.stdout.is_empty() && ended.stderr.contains(&AuthError::Denied.to_string());
             ensure!(
                 if place < allowed { ended.status == 0 } else { is_denied },
                 "{holder}: {words}: {ended:?}"
@@ -331,7 +358,10 @@ fn cluster_that_is_restored_from_a_backup_or_a_directory_stays_closed() -> Resul
     let mut old = closed(1)?;
     client_as(&old, APP, APP_PASSWORD)?.put("app/a", "1")?;
     let backup = old.directory().join("backup");
-    assert_verdict(&kv(&old, 0, &format!("--user root:{ROOT_PASSWORD} backup {}", backup.display()))?, None);
+    assert_verdict(
+        &kv(&old, 0, &format!("--user root:{ROOT_PASSWORD} backup {}", backup.display()))?,
+        None,
+    );
     kill(&mut old, 0)?;
     for source in [backup, old.data(0)] {
         let mut cluster = prepared(1)?;
@@ -343,7 +373,10 @@ fn cluster_that_is_restored_from_a_backup_or_a_directory_stays_closed() -> Resul
         assert_eq!(app.get("a").err(), Some(failure(AuthError::Denied)));
         let with_old_token =
             Requester::user(Proof::Token(Secret::new(ROOT_TOKEN))).wrap(RequestBody::ListLeases);
-        assert_eq!(call(&cluster, 0, with_old_token)?, ResponseBody::Error(AuthError::InvalidToken.into()));
+        assert_eq!(
+            call(&cluster, 0, with_old_token)?,
+            ResponseBody::Error(AuthError::InvalidToken.into())
+        );
     }
     Ok(())
 }

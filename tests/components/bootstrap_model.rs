@@ -1,13 +1,16 @@
-//! An exhaustive model check of how many of the initial members must meet before they may bootstrap a cluster.
+//! An exhaustive model check of how many of the initial members must meet before they may bootstrap
+//! a cluster.
 //!
-//! This models the rule, not the code. It is as favourable to a majority as possible: a bootstrap is one atomic,
-//! durable step of all its members, so no better protocol could avoid a counterexample. Any group of members may
-//! meet without the others, because a member that is cut off looks like one that has not started. A wiped member
-//! starts again with the same flags, which launchers never change.
+//! This models the rule, not the code. It is as favourable to a majority as possible: a bootstrap
+//! is one atomic, durable step of all its members, so no better protocol could avoid a
+//! counterexample. Any group of members may meet without the others, because a member that is cut
+//! off looks like one that has not started. A wiped member starts again with the same flags, which
+//! launchers never change.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The cluster whose data each member stores. Clusters are numbered in the order of their bootstrap.
+/// The cluster whose data each member stores. Clusters are numbered in the order of their
+/// bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct State {
     stored: Vec<Option<usize>>,
@@ -62,7 +65,8 @@ impl State {
     }
 }
 
-/// Searches all reachable states, and returns a shortest way to two clusters that exist at the same time.
+/// Searches all reachable states, and returns a shortest way to two clusters that exist at the same
+/// time.
 fn two_clusters(members: usize, quorum: usize, wipes: usize) -> Option<Vec<Step>> {
     let start = State { stored: vec![None; members], clusters: 0, wipes_left: wipes };
     let mut paths = BTreeMap::from([(start.clone(), Vec::new())]);
@@ -93,7 +97,10 @@ fn majority_forms_one_cluster_as_long_as_no_member_is_wiped() {
 #[test]
 fn majority_forms_two_clusters_after_one_wipe() {
     use Step::{Bootstrap, Wipe};
-    assert_eq!(two_clusters(3, 2, 1), Some(vec![Bootstrap(vec![0, 1]), Wipe(0), Bootstrap(vec![0, 2])]));
+    assert_eq!(
+        two_clusters(3, 2, 1),
+        Some(vec![Bootstrap(vec![0, 1]), Wipe(0), Bootstrap(vec![0, 2])])
+    );
     // Here the first cluster keeps two of its three voters, so both clusters accept writes.
     assert_eq!(
         two_clusters(5, 3, 1),

@@ -3,11 +3,13 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use kvstore::client::nonblocking::{Completion, Operation, Outcome, Pager, RequestBody, ResponseBody};
+use kvstore::client::nonblocking::{
+    Completion, Operation, Outcome, Pager, RequestBody, ResponseBody,
+};
 use kvstore::client::{
-    ClientId, ClientName, ClusterTime, Compare, DeleteRange, Error, KeyRange, KeyValue, LogIndex, NodeId, Op,
-    OpResult, Put, Range, RangeResult, Rejection, Relation, Reply, Revision, RevisionBounds, Sequence,
-    SortTarget, StoreError, Term, Txn, TxnResult,
+    ClientId, ClientName, ClusterTime, Compare, DeleteRange, Error, KeyRange, KeyValue, LogIndex,
+    NodeId, Op, OpResult, Put, Range, RangeResult, Rejection, Relation, Reply, Revision,
+    RevisionBounds, Sequence, SortTarget, StoreError, Term, Txn, TxnResult,
 };
 use kvstore_protocol::client::{Command, Write};
 use kvstore_store::{Applied, StateBuilder, StateMachine};
@@ -15,7 +17,8 @@ use kvstore_store::{Applied, StateBuilder, StateMachine};
 const SORTS: [SortTarget; 5] =
     [SortTarget::Key, SortTarget::Version, SortTarget::Create, SortTarget::Mod, SortTarget::Value];
 
-/// Returns pair `number` of `count`. Each field has its own order, and all but the mod revision have ties.
+/// Returns pair `number` of `count`. Each field has its own order, and all but the mod revision
+/// have ties.
 fn pair(number: u64, count: u64) -> KeyValue {
     KeyValue::new(format!("k/{number:06}").into(), Bytes::from(vec![(number * 5 % 7) as u8]))
         .with_create_revision(Revision(1 + number % 3))
@@ -37,7 +40,8 @@ fn reply(revision: Revision, value: ResponseBody) -> Completion {
     Reply::new(value, revision, LogIndex(1), Term(1), NodeId(1))
 }
 
-/// Runs `pager` against `node`, which is at `revision`. Returns its response and the most bytes that it held.
+/// Runs `pager` against `node`, which is at `revision`. Returns its response and the most bytes
+/// that it held.
 fn run(
     mut pager: Pager,
     revision: Revision,
@@ -45,7 +49,8 @@ fn run(
 ) -> Result<(ResponseBody, usize), Error> {
     let mut held_bytes = 0;
     loop {
-        let (RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. }) = pager.request(false)
+        let (RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. }) =
+            pager.request(false)
         else {
             panic!("{pager:?}")
         };
@@ -58,7 +63,8 @@ fn run(
     }
 }
 
-/// Reads from `state` as a node with pages of `size` pairs does. If `is_huge`, it neither sorts nor filters.
+/// Reads from `state` as a node with pages of `size` pairs does. If `is_huge`, it neither sorts nor
+/// filters.
 fn small_page(
     state: &StateMachine,
     range: &Range,
@@ -81,8 +87,11 @@ fn ranges() -> Vec<Range> {
     for (sort, limit) in
         SORTS.into_iter().flat_map(|sort| [0, 1, 3, 6, 13, 20, 21].map(|limit| (sort, limit)))
     {
-        for [descending, keys_only, has_filter] in (0..8).map(|bits| [1, 2, 4].map(|bit| bits & bit != 0)) {
-            let create = RevisionBounds { min: Revision(0), max: Revision(if has_filter { 2 } else { 0 }) };
+        for [descending, keys_only, has_filter] in
+            (0..8).map(|bits| [1, 2, 4].map(|bit| bits & bit != 0))
+        {
+            let create =
+                RevisionBounds { min: Revision(0), max: Revision(if has_filter { 2 } else { 0 }) };
             let modified =
                 RevisionBounds { min: Revision(if has_filter { 15 } else { 0 }), max: Revision(0) };
             ranges.push(
@@ -116,7 +125,8 @@ fn pages_add_up_to_the_result_of_one_large_response() {
 fn range_that_is_too_large_for_a_node_to_sort_or_filter_needs_little_memory() {
     const COUNT: u64 = 537_600;
     let state = filled(COUNT);
-    let newest = (0..COUNT).map(|number| pair(number, COUNT)).max_by_key(|pair| pair.mod_revision).unwrap();
+    let newest =
+        (0..COUNT).map(|number| pair(number, COUNT)).max_by_key(|pair| pair.mod_revision).unwrap();
     let modified = RevisionBounds { min: newest.mod_revision, max: Revision(0) };
     for (range, more) in [
         (everything().with_sort(SortTarget::Mod).with_descending(true).with_limit(1), true),
@@ -146,12 +156,17 @@ fn read_starts_again_if_its_revision_is_compacted_but_not_forever() {
     assert!(matches!(read(4), Err(Error::Rejected { reason: Rejection::Busy, .. })));
 }
 
-/// Applies `txn` to a clone of `state`. Returns the clone and the results, or `None` if `txn` writes a key twice.
+/// Applies `txn` to a clone of `state`. Returns the clone and the results, or `None` if `txn`
+/// writes a key twice.
 fn apply(state: &StateMachine, txn: Txn) -> Option<(StateMachine, TxnResult)> {
     let mut state = state.clone();
     let client = ClientId::Named(ClientName::new(b"test").unwrap());
-    let write =
-        Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation: Operation::Txn(txn) };
+    let write = Write {
+        client,
+        sequence: Sequence(1),
+        acknowledged: Sequence(0),
+        operation: Operation::Txn(txn),
+    };
     match state.apply_fully(state.index().next(), ClusterTime(1), Command::Write(write)) {
         Applied::Written { outcome: Outcome::Txn(result), .. } => Some((state, result)),
         Applied::Rejected(_) => None,
@@ -169,8 +184,13 @@ fn outline(result: &TxnResult) -> TxnResult {
     TxnResult::new(result.succeeded, results.collect())
 }
 
-fn after_write(txn: &Txn, result: &TxnResult, revision: Revision) -> ControlFlow<Completion, Pager> {
-    let written = ResponseBody::Written { outcome: Outcome::Outline(outline(result)), cached: false };
+fn after_write(
+    txn: &Txn,
+    result: &TxnResult,
+    revision: Revision,
+) -> ControlFlow<Completion, Pager> {
+    let written =
+        ResponseBody::Written { outcome: Outcome::Outline(outline(result)), cached: false };
     Pager::after_write(&Operation::Txn(txn.clone()), reply(revision, written)).unwrap()
 }
 
@@ -196,8 +216,14 @@ fn each_operation_of_an_outline_sees_earlier_writes_but_not_later_ones() {
         everything().with_count_only(true),
         everything().with_limit(3),
         Range::new(KeyRange::between(key(2), key(5))).with_limit(2).with_descending(true),
-        everything().with_limit(3).with_sort(SortTarget::Value).with_descending(true).with_keys_only(true),
-        everything().with_limit(1).with_modified(RevisionBounds { min: state.revision(), max: Revision(0) }),
+        everything()
+            .with_limit(3)
+            .with_sort(SortTarget::Value)
+            .with_descending(true)
+            .with_keys_only(true),
+        everything()
+            .with_limit(1)
+            .with_modified(RevisionBounds { min: state.revision(), max: Revision(0) }),
         Range::new(KeyRange::key(key(3))),
         Range::new(KeyRange::between(key(5), key(2))),
     ];
@@ -207,10 +233,15 @@ fn each_operation_of_an_outline_sees_earlier_writes_but_not_later_ones() {
         (0..512).map(|number| [1, 8, 64].map(|digit| writes[number / digit % 8].clone()))
     {
         let fails = Txn::default().when(Compare::version(key(0), Relation::Equal, 0));
-        let txn =
-            reads().then(first).then(fails.otherwise(second).otherwise(reads())).then(third).then(reads());
+        let txn = reads()
+            .then(first)
+            .then(fails.otherwise(second).otherwise(reads()))
+            .then(third)
+            .then(reads());
         let Some((after, expected)) = apply(&state, txn.clone()) else { continue };
-        let ControlFlow::Continue(pager) = after_write(&txn, &expected, after.revision()) else { panic!() };
+        let ControlFlow::Continue(pager) = after_write(&txn, &expected, after.revision()) else {
+            panic!()
+        };
         let node = |page: &Range| small_page(&after, page, 2, compared % 2 == 0);
         let (whole, _) = run(pager, after.revision(), node).unwrap();
         assert_eq!(
@@ -229,7 +260,9 @@ fn any_failure_after_a_write_says_that_it_was_applied() {
     let (after, result) = apply(&filled(8), txn.clone()).unwrap();
     let revision = after.revision();
     for error in [Error::NoLeader, Error::Store(StoreError::Compacted { oldest: revision })] {
-        let ControlFlow::Continue(mut pager) = after_write(&txn, &result, revision) else { panic!() };
+        let ControlFlow::Continue(mut pager) = after_write(&txn, &result, revision) else {
+            panic!()
+        };
         let lost = pager.on_result(Err(error));
         assert!(
             matches!(lost, Err(Error::ResultsLost { succeeded: true, revision: at, .. }) if at == revision)

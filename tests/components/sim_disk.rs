@@ -144,7 +144,10 @@ fn disk_fork_lacks_only_what_has_no_name() {
         };
         forks.filter(is_found).count()
     };
-    assert!((1..40).contains(&found_in(&disk)), "until the directory is synced it may come back, or not");
+    assert!(
+        (1..40).contains(&found_in(&disk)),
+        "until the directory is synced it may come back, or not"
+    );
     disk.sync_dir().unwrap();
     assert_eq!(found_in(&disk), 0);
 }

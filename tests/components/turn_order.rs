@@ -1,8 +1,8 @@
-//! Tests the order of a turn's effects: messages that promise nothing are sent before the sync, and those
-//! that promise durability after it.
+//! Tests the order of a turn's effects: messages that promise nothing are sent before the sync, and
+//! those that promise durability after it.
 //!
-//! The test plays the peers of one replica. The replica's disk and transport record their effects in one
-//! journal.
+//! The test plays the peers of one replica. The replica's disk and transport record their effects
+//! in one journal.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -12,12 +12,13 @@ use std::rc::Rc;
 use bytes::Bytes;
 use kvstore::replica::{ClientConnection, Replica, ReplicaOptions, SnapshotOptions, Transport};
 use kvstore_core::raft::{
-    AppendEntries, AppendEntriesResponse, AppendResult, Config, Heartbeat, Message, PreVoteResponse,
-    RequestVote, RequestVoteResponse,
+    AppendEntries, AppendEntriesResponse, AppendResult, Config, Heartbeat, Message,
+    PreVoteResponse, RequestVote, RequestVoteResponse,
 };
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{
-    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Sequence, Term,
+    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId,
+    Sequence, Term,
 };
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Entry, Member, Payload};
@@ -173,9 +174,14 @@ impl Node {
     fn bootstrapped(id: u64) -> Self {
         let directory = TempDir::new().unwrap();
         let journal = Journal::default();
-        let disk = NotedDisk { disk: FileDisk::open(directory.path()).unwrap(), journal: journal.clone() };
-        let small = storage::StorageOptions { segment_bytes: 64 << 10, ..storage::StorageOptions::default() };
-        let (storage, recovered) = Storage::open(disk, NodeId(id), small, Incarnation(id * 11)).unwrap();
+        let disk =
+            NotedDisk { disk: FileDisk::open(directory.path()).unwrap(), journal: journal.clone() };
+        let small = storage::StorageOptions {
+            segment_bytes: 64 << 10,
+            ..storage::StorageOptions::default()
+        };
+        let (storage, recovered) =
+            Storage::open(disk, NodeId(id), small, Incarnation(id * 11)).unwrap();
         let options = ReplicaOptions {
             address: format!("127.0.0.1:{id}"),
             raft: Config::new(Member::default(), id),
@@ -192,12 +198,20 @@ impl Node {
             snapshots: SnapshotOptions::default(),
         };
         let replica = Replica::new(options, storage, recovered, || NOW).unwrap();
-        let mut node = Self { replica, journal, synced_at: NOW, clock_reads: 0, _directory: directory };
+        let mut node =
+            Self { replica, journal, synced_at: NOW, clock_reads: 0, _directory: directory };
         let voters = (1..=3).map(|id| (member(id), String::new()));
         let configuration =
-            Configuration::bootstrap(ClusterId(7), VersionRange::SUPPORTED.highest, voters).unwrap();
+            Configuration::bootstrap(ClusterId(7), VersionRange::SUPPORTED.highest, voters)
+                .unwrap();
         for peer in (1..=3).filter(|peer| *peer != id) {
-            node.replica.on_link_up(NOW, member(peer), BootNumber(1), "127.0.0.1:1", VersionRange::SUPPORTED);
+            node.replica.on_link_up(
+                NOW,
+                member(peer),
+                BootNumber(1),
+                "127.0.0.1:1",
+                VersionRange::SUPPORTED,
+            );
         }
         node.replica.bootstrap(NOW, configuration);
         node
@@ -211,7 +225,10 @@ impl Node {
         let grant = PreVoteResponse { term: Term(1), round, vote_granted: true };
         node.hear(2, Message::PreVoteResponse(grant));
         node.turn();
-        node.hear(2, Message::RequestVoteResponse(RequestVoteResponse { term: Term(1), vote_granted: true }));
+        node.hear(
+            2,
+            Message::RequestVoteResponse(RequestVoteResponse { term: Term(1), vote_granted: true }),
+        );
         node.turn();
         node.hear(2, matched(1));
         node.hear(3, matched(1));
@@ -237,9 +254,11 @@ impl Node {
     }
 
     fn put(&mut self, request: u64) {
-        let operation = Operation::Put { key: Bytes::from_static(b"k"), value: Bytes::from_static(b"v") };
+        let operation =
+            Operation::Put { key: Bytes::from_static(b"k"), value: Bytes::from_static(b"v") };
         let client = ClientId::Named(ClientName::new(b"me").unwrap());
-        let write = Write { client, sequence: Sequence(request), acknowledged: Sequence(0), operation };
+        let write =
+            Write { client, sequence: Sequence(request), acknowledged: Sequence(0), operation };
         let body = RequestBody::Write(write);
         let request = Request { id: request, time_left_ms: 5_000, unresponsive_leader: None, body };
         self.replica.on_request(NOW, ClientConnection(1), request);
@@ -317,7 +336,13 @@ fn heartbeat_is_answered_before_the_disk_and_entries_after_it() {
     // A node requests one read index from its first leader, to find out when it has caught up.
     assert_eq!(
         node.turn(),
-        [Sent("HeartbeatResponse"), Sent("ReadIndex"), Synced, Marked, Sent("AppendEntriesResponse")]
+        [
+            Sent("HeartbeatResponse"),
+            Sent("ReadIndex"),
+            Synced,
+            Marked,
+            Sent("AppendEntriesResponse")
+        ]
     );
 }
 

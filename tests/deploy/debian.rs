@@ -1,4 +1,5 @@
-//! Installs the Debian package on machines that run a real systemd, and follows `docs/operating/deploy/debian.md`.
+//! Installs the Debian package on machines that run a real systemd, and follows
+//! `docs/operating/deploy/debian.md`.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -15,9 +16,10 @@ use crate::guide::blocks;
 use crate::sandbox::{self, output_of, repository_path};
 
 const GUIDE: &str = include_str!("../../docs/operating/deploy/debian.md");
-const UNITS: &str = "kvstore.service kv-gateway.service kvstore-backup.service kvstore-backup.timer";
-/// Runs before each script. A slow machine must not make a request time out, and the machines have no `ssh`, so
-/// `scp` puts the files in a shared directory that is named after its destination.
+const UNITS: &str =
+    "kvstore.service kv-gateway.service kvstore-backup.service kvstore-backup.timer";
+/// Runs before each script. A slow machine must not make a request time out, and the machines have
+/// no `ssh`, so `scp` puts the files in a shared directory that is named after its destination.
 const PRELUDE: &str = r#"cd /root
     export ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s
     scp() { mkdir -p "/mnt/${!#}"; cp "${@:1:$#-1}" "/mnt/${!#}"; }"#;
@@ -33,8 +35,8 @@ fn package() -> Result<PathBuf> {
     Ok(directory)
 }
 
-/// Machines, numbered from 1, that the script `tests/deploy/machines` runs. They share the directory `/mnt`, which
-/// stands for the checkout on the workstation.
+/// Machines, numbered from 1, that the script `tests/deploy/machines` runs. They share the
+/// directory `/mnt`, which stands for the checkout on the workstation.
 struct Machines {
     script: Child,
     cgroup: PathBuf,
@@ -58,9 +60,11 @@ impl Machines {
         let mut command = Command::new(repository_path("tests/deploy/machines"));
         command.arg(count.to_string()).arg(shared.path());
         // In its own process group, the script survives Ctrl-C and can clean up.
-        let mut script = command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let mut script =
+            command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let line = BufReader::new(script.stdout.take().context("no stdout")?).lines().next();
-        let machines = Self { script, cgroup: line.context("cannot boot")??.into(), _shared: shared };
+        let machines =
+            Self { script, cgroup: line.context("cannot boot")??.into(), _shared: shared };
         for machine in 1..=count {
             machines.wait_for_boot(machine)?;
             // The host itself may have the package installed.
@@ -74,8 +78,9 @@ impl Machines {
 
     /// Returns the process id of a machine's systemd.
     fn init(&self, machine: usize) -> Result<String> {
-        let processes =
-            fs::read_to_string(self.cgroup.join(format!("{machine}/payload/init.scope/cgroup.procs")))?;
+        let processes = fs::read_to_string(
+            self.cgroup.join(format!("{machine}/payload/init.scope/cgroup.procs")),
+        )?;
         // The cgroup also holds the children of systemd that have not moved to their own yet.
         let is_init = |pid: &&str| {
             let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
@@ -90,7 +95,8 @@ impl Machines {
 
     fn reboot(&self, machine: usize) -> Result<()> {
         let before = self.init(machine)?;
-        // This signal asks systemd to reboot. Unlike `systemctl reboot`, the sender cannot be killed by the reboot.
+        // This signal asks systemd to reboot. Unlike `systemctl reboot`, the sender cannot be
+        // killed by the reboot.
         output_of(Command::new("bash").args(["-c", r#"kill -RTMIN+5 "$0""#, &before]))?;
         eventually("a new systemd", || self.init(machine).ok().filter(|init| *init != before))?;
         self.wait_for_boot(machine)
@@ -101,7 +107,11 @@ impl Machines {
         let mut command = Command::new("timeout");
         command.args(["300", "nsenter", "--all", "--target", &self.init(machine)?]);
         command.args(["bash", "-e", "-o", "pipefail", "-c", &format!("{PRELUDE}\n{script}")]);
-        Ok(command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").stdin(Stdio::null()).output()?)
+        Ok(command
+            .env_clear()
+            .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
+            .stdin(Stdio::null())
+            .output()?)
     }
 
     /// Like `attempt`, but the script must succeed. Returns its stdout.
@@ -137,8 +147,15 @@ impl Machines {
         self.wait_until(machine, &format!("journalctl -o cat -u {unit} | grep -E -- '{pattern}'"))
     }
 
-    /// Starts `unit`, and checks that it fails, logs `pattern`, and then is in the sub-state `state`.
-    fn check_start_fails(&self, machine: usize, unit: &str, pattern: &str, state: &str) -> Result<()> {
+    /// Starts `unit`, and checks that it fails, logs `pattern`, and then is in the sub-state
+    /// `state`.
+    fn check_start_fails(
+        &self,
+        machine: usize,
+        unit: &str,
+        pattern: &str,
+        state: &str,
+    ) -> Result<()> {
         ensure!(
             !self.attempt(machine, &format!("systemctl start {unit}"))?.status.success(),
             "{unit} started"
@@ -150,7 +167,9 @@ impl Machines {
 
     fn journal(&self, machine: usize) -> String {
         let output = self.attempt(machine, "journalctl --no-pager -n 40");
-        output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
+        output
+            .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
+            .unwrap_or_default()
     }
 }
 
@@ -193,15 +212,16 @@ fn wait_until_ready(machines: &Machines) -> Result<()> {
 /// Checks the greeting through each member.
 fn check_greeting(machines: &Machines, expected: &str) -> Result<()> {
     wait_until_ready(machines)?;
-    let read = "for N in 1 2 3; do ETCDCTL_ENDPOINTS=https://10.0.0.$N:2379 etcdctl get /app/greeting; done";
+    let read = "for N in 1 2 3; do ETCDCTL_ENDPOINTS=https://10.0.0.$N:2379 etcdctl get \
+         /app/greeting; done";
     let printed = machines.workstation(read)?;
     ensure!(printed == format!("/app/greeting\n{expected}\n").repeat(3), printed);
     Ok(())
 }
 
 #[test]
-fn guide_leads_from_an_installation_through_backup_and_restore_to_a_purge_that_keeps_the_data() -> Result<()>
-{
+fn guide_leads_from_an_installation_through_backup_and_restore_to_a_purge_that_keeps_the_data()
+-> Result<()> {
     let machines = installed(3)?;
     start_cluster(&machines)?;
     add_gateway(&machines)?;
@@ -222,37 +242,51 @@ fn start_cluster(machines: &Machines) -> Result<()> {
     let [add_users] = blocks(GUIDE, "Adding users");
     machines.workstation(&format!("{check}{add_users}"))?;
 
-    let status = machines
-        .run(1, "cat /proc/$(systemctl show -P MainPID kvstore)/status | grep -E '^(Name|Sec|CapB)'")?;
+    let status = machines.run(
+        1,
+        "cat /proc/$(systemctl show -P MainPID kvstore)/status | grep -E '^(Name|Sec|CapB)'",
+    )?;
     for line in ["Name:\tkv_etcd", "Seccomp:\t2", "CapBnd:\t0000000000000000"] {
         ensure!(status.contains(line), "{status}");
     }
-    machines.check(1, "test ! -e /run/kvstore-bootstrap; stat -c %U:%a /var/lib/kvstore/data", "kvstore:700")
+    machines.check(
+        1,
+        "test ! -e /run/kvstore-bootstrap; stat -c %U:%a /var/lib/kvstore/data",
+        "kvstore:700",
+    )
 }
 
 /// Adds a gateway beside the second member, at the port that the guide gives for that case.
 fn add_gateway(machines: &Machines) -> Result<()> {
     let [distribute, install, read] = blocks(GUIDE, "Adding a gateway");
     machines.workstation(distribute)?;
-    let install = install
-        .replace("systemctl", "echo KVSTORE_GATEWAY_LISTEN=23790 >>/etc/kvstore/gateway.env; systemctl");
+    let install = install.replace(
+        "systemctl",
+        "echo KVSTORE_GATEWAY_LISTEN=23790 >>/etc/kvstore/gateway.env; systemctl",
+    );
     machines.run(2, &format!("cp /mnt/root@10.0.0.5:/* .\n{install}"))?;
     let read = read.trim().replace("2379", "23790");
     machines.check(2, &read, "hello")?;
-    machines.check(2, &format!("! {} 2>&1", read.replace("/app/", "/other/")), "permission denied")?;
+    machines.check(
+        2,
+        &format!("! {} 2>&1", read.replace("/app/", "/other/")),
+        "permission denied",
+    )?;
     // With a password, only the missing certificate keeps this caller out.
     machines.workstation("etcdctl user add guest:secret")?;
     let login = r#"-d '{"name": "guest", "password": "secret"}'"#;
     for address in ["127.0.0.1:23790", "10.0.0.2:2379"] {
-        let request = format!("curl -fsS --cacert ca.crt https://{address}/v3/auth/authenticate {login}");
+        let request =
+            format!("curl -fsS --cacert ca.crt https://{address}/v3/auth/authenticate {login}");
         machines.check(2, &format!("{request} --cert app.crt --key app.key"), "token")?;
         ensure!(!machines.attempt(2, &request)?.status.success(), "{address} needs no certificate");
     }
 
     let user = machines.run(2, "stat -c %U /proc/$(systemctl show -P MainPID kv-gateway)")?;
     let secrets = "/etc/kvstore/*.key /var/lib/kvstore /var/backups/kvstore";
-    let readable =
-        |user: &str| machines.run(2, &format!("cd /; runuser -u {user} -- find {secrets} -prune -readable"));
+    let readable = |user: &str| {
+        machines.run(2, &format!("cd /; runuser -u {user} -- find {secrets} -prune -readable"))
+    };
     ensure!(readable(user.trim())? == "/etc/kvstore/gateway.key\n");
     ensure!(readable("nobody")?.is_empty());
     Ok(())
@@ -265,7 +299,8 @@ fn upgrade_and_renew(machines: &Machines) -> Result<()> {
     let (install, restart) = upgrade.split_once('\n').context("no second command")?;
     machines.check(2, install, "kvstore.service still runs the previous binary")?;
     machines.workstation("build/kvstore certs certs m2 10.0.0.2")?;
-    machines.run(2, "for type in crt key; do cp /mnt/certs/m2.$type /etc/kvstore/member.$type; done")?;
+    machines
+        .run(2, "for type in crt key; do cp /mnt/certs/m2.$type /etc/kvstore/member.$type; done")?;
     for port in [2379, 2380] {
         let served = format!("<(openssl s_client -connect 10.0.0.2:{port} | openssl x509)");
         machines.wait_until(2, &format!("cmp {served} <(openssl x509 -in /mnt/certs/m2.crt)"))?;
@@ -292,13 +327,17 @@ fn replace_lost_disk(machines: &Machines) -> Result<()> {
 
 fn back_up(machines: &Machines) -> Result<()> {
     let [back_up] = blocks(GUIDE, "Taking backups");
-    // These files of the operator sort before and after the timer's. Neither may be removed or restored.
+    // These files of the operator sort before and after the timer's. Neither may be removed or
+    // restored.
     let foreign = "/var/backups/kvstore/{kvstore-2000-manual,snapshot}.db";
     machines.run(1, &format!("touch {foreign}"))?;
-    machines.run(1, &format!("sed -i s/KEEP=7/KEEP=2/ /etc/kvstore/backup.env\n{back_up}{back_up}"))?;
+    machines
+        .run(1, &format!("sed -i s/KEEP=7/KEEP=2/ /etc/kvstore/backup.env\n{back_up}{back_up}"))?;
     let list = || machines.run(1, "ls -A /var/backups/kvstore | grep -v -e manual -e snapshot");
     let before = list()?;
-    let [oldest, newest] = Vec::from_iter(before.lines())[..] else { bail!("not two backups: {before}") };
+    let [oldest, newest] = Vec::from_iter(before.lines())[..] else {
+        bail!("not two backups: {before}")
+    };
 
     machines.run(1, "mv /etc/kvstore/root.key .")?;
     machines.check_start_fails(1, "kvstore-backup", "root.key", "failed")?;
@@ -338,22 +377,27 @@ fn restore_cluster(machines: &Machines) -> Result<()> {
     }
     check_greeting(machines, "backed-up")?;
     let as_app = "! ETCDCTL_CERT=certs/app.crt ETCDCTL_KEY=certs/app.key etcdctl get other 2>&1";
-    ensure!(machines.workstation(as_app)?.contains("permission denied"), "the restore has lost the users");
+    ensure!(
+        machines.workstation(as_app)?.contains("permission denied"),
+        "the restore has lost the users"
+    );
     Ok(())
 }
 
 fn remove_and_purge(machines: &Machines) -> Result<()> {
     machines.check(1, "dpkg --remove kvstore", "Keeping /var/lib/kvstore")?;
-    let active = machines.run(1, &format!("systemctl list-units --no-legend --state=active {UNITS}"))?;
+    let active =
+        machines.run(1, &format!("systemctl list-units --no-legend --state=active {UNITS}"))?;
     ensure!(active.is_empty(), "{active}");
 
-    let kept = "find /var/lib/kvstore /var/backups/kvstore /etc/kvstore/*.key -type f -printf '%u:%g %m ' -exec cksum {} ';'";
+    let kept = "find /var/lib/kvstore /var/backups/kvstore /etc/kvstore/*.key -type f -printf \
+         '%u:%g %m ' -exec cksum {} ';'";
     let before = machines.run(1, kept)?;
     ensure!(["/data/", ".db", "member.key"].iter().all(|name| before.contains(name)), "{before}");
     machines.check(1, "dpkg --purge kvstore", "Keeping /etc/kvstore/member.key")?;
     ensure!(machines.run(1, kept)? == before);
-    let settings =
-        machines.run(1, "find /etc/kvstore -name '*.env'; find /etc/systemd -type l -name 'kv*'")?;
+    let settings = machines
+        .run(1, "find /etc/kvstore -name '*.env'; find /etc/systemd -type l -name 'kv*'")?;
     ensure!(settings.is_empty(), "{settings}");
 
     // The cluster would reject this member without the data that was kept.
@@ -366,13 +410,17 @@ fn remove_and_purge(machines: &Machines) -> Result<()> {
 fn installing_starts_nothing_and_the_services_need_their_settings() -> Result<()> {
     let machines = Machines::boot(1)?;
     machines.run(1, "dpkg -i kvstore_*.deb")?;
-    let states = machines.run(1, &format!("systemctl show -p ActiveState -p UnitFileState {UNITS}"))?;
+    let states =
+        machines.run(1, &format!("systemctl show -p ActiveState -p UnitFileState {UNITS}"))?;
     ensure!(states.matches("=inactive").count() == 4 && !states.contains("=enabled"), "{states}");
     // This also checks that the man pages in `Documentation=` exist.
     let warnings = machines.run(1, &format!("systemd-analyze verify {UNITS} 2>&1"))?;
     ensure!(warnings.is_empty(), "{warnings}");
     for unit in ["kvstore", "kv-gateway", "kvstore-backup"] {
-        machines.run(1, &format!("systemd-analyze security --threshold=15 {unit}.service | tail -n 1"))?;
+        machines.run(
+            1,
+            &format!("systemd-analyze security --threshold=15 {unit}.service | tail -n 1"),
+        )?;
         machines.check_start_fails(
             1,
             unit,
@@ -386,10 +434,15 @@ fn installing_starts_nothing_and_the_services_need_their_settings() -> Result<()
         machines.run(1, &format!("cd /usr/share; ls man/man1/{binary}.1.gz {completions}"))?;
     }
     machines.run(1, "ls /usr/share/doc/kvstore/debian.md")?;
-    machines.check(1, "zcat /usr/share/doc/kvstore/crate-licences.gz | grep '^==== ring'", "LICENSE")
+    machines.check(
+        1,
+        "zcat /usr/share/doc/kvstore/crate-licences.gz | grep '^==== ring'",
+        "LICENSE",
+    )
 }
 
-/// `tests/machines` runs the whole upgrade with the real package of 0.1.0, which takes minutes to build.
+/// `tests/machines` runs the whole upgrade with the real package of 0.1.0, which takes minutes to
+/// build.
 #[test]
 fn settings_or_data_of_release_0_1_never_lead_to_a_new_or_open_cluster() -> Result<()> {
     let machines = installed_alone()?;
@@ -413,9 +466,14 @@ fn settings_or_data_of_release_0_1_never_lead_to_a_new_or_open_cluster() -> Resu
     machines.check_start_fails(1, "kvstore", "has the files of a kvstore node", "auto-restart")?;
 
     let [_, _, restore, _, _] = blocks(GUIDE, "Restoring the cluster");
-    machines
-        .run(1, &format!("backup=/var/lib/kvstore/data-0.1; mv /var/lib/kvstore/data $backup\n{restore}"))?;
-    ensure!(machines.workstation("ETCDCTL_ENDPOINTS=https://10.0.0.1:2379 etcdctl get key")? == "key\nold\n");
+    machines.run(
+        1,
+        &format!("backup=/var/lib/kvstore/data-0.1; mv /var/lib/kvstore/data $backup\n{restore}"),
+    )?;
+    ensure!(
+        machines.workstation("ETCDCTL_ENDPOINTS=https://10.0.0.1:2379 etcdctl get key")?
+            == "key\nold\n"
+    );
     Ok(())
 }
 
@@ -423,14 +481,44 @@ fn settings_or_data_of_release_0_1_never_lead_to_a_new_or_open_cluster() -> Resu
 fn setting_that_systemd_would_drop_or_that_would_lose_data_prevents_the_start() -> Result<()> {
     let machines = installed_alone()?;
     for (unit, file, line, pattern, state) in [
-        ("kvstore", "member", "export ETCD_ROOT_PASSWORD=a", "member.env, line .* ignores .export", "failed"),
+        (
+            "kvstore",
+            "member",
+            "export ETCD_ROOT_PASSWORD=a",
+            "member.env, line .* ignores .export",
+            "failed",
+        ),
         ("kvstore", "member", "ETCD_NAME: m1", "member.env, line .* ignores .*NAME: m1", "failed"),
         ("kvstore", "member", r"# A comment \", "member.env, line .* backslash", "failed"),
-        ("kvstore", "member", "ETCD_ELECTION_TIMEOUT=soon", "kv_etcd: .*ETCD_ELECTION_TIMEOUT", "failed"),
-        ("kvstore", "member", "ETCD_DATA_DIR=/var/tmp/kv", "/var/tmp/kv.*Read-only", "auto-restart"),
-        ("kv-gateway", "gateway", "export RUST_LOG=debug", "gateway.env, line .* ignores", "failed"),
+        (
+            "kvstore",
+            "member",
+            "ETCD_ELECTION_TIMEOUT=soon",
+            "kv_etcd: .*ETCD_ELECTION_TIMEOUT",
+            "failed",
+        ),
+        (
+            "kvstore",
+            "member",
+            "ETCD_DATA_DIR=/var/tmp/kv",
+            "/var/tmp/kv.*Read-only",
+            "auto-restart",
+        ),
+        (
+            "kv-gateway",
+            "gateway",
+            "export RUST_LOG=debug",
+            "gateway.env, line .* ignores",
+            "failed",
+        ),
         ("kvstore-backup", "backup", "KVSTORE_BACKUP_KEPP=30", "KEPP is not a setting", "failed"),
-        ("kvstore-backup", "backup", "KVSTORE_BACKUP_KEEP=0", "KVSTORE_BACKUP_KEEP=.0. is not", "failed"),
+        (
+            "kvstore-backup",
+            "backup",
+            "KVSTORE_BACKUP_KEEP=0",
+            "KVSTORE_BACKUP_KEEP=.0. is not",
+            "failed",
+        ),
     ] {
         machines.run(1, &format!("echo '{line}' >>/etc/kvstore/{file}.env"))?;
         machines.check_start_fails(1, unit, pattern, state)?;
@@ -445,13 +533,21 @@ fn setting_that_systemd_would_drop_or_that_would_lose_data_prevents_the_start() 
 fn member_fails_clearly_on_a_bad_disk_or_key_and_never_creates_a_second_cluster() -> Result<()> {
     let machines = installed_alone()?;
     machines.run(1, "chown root /var/lib/kvstore")?;
-    machines.check_start_fails(1, "kvstore", "/var/lib/kvstore.*Permission denied", "auto-restart")?;
+    machines.check_start_fails(
+        1,
+        "kvstore",
+        "/var/lib/kvstore.*Permission denied",
+        "auto-restart",
+    )?;
     machines.check(1, "stat -c %U /var/lib/kvstore; chown kvstore /var/lib/kvstore", "root")?;
     machines.run(1, "mv /etc/kvstore/member.key .")?;
     machines.check_start_fails(1, "kvstore", "/etc/kvstore/member.key", "auto-restart")?;
     machines.run(1, "mv member.key /etc/kvstore")?;
 
-    machines.run(1, "echo '/srv/disk /var/lib/kvstore none bind,nofail' >/etc/fstab; mkdir /srv/disk")?;
+    machines.run(
+        1,
+        "echo '/srv/disk /var/lib/kvstore none bind,nofail' >/etc/fstab; mkdir /srv/disk",
+    )?;
     let [mount] = blocks(GUIDE, "Using a separate disk");
     let [_, _, start] = blocks(GUIDE, "Starting a cluster");
     let etcdctl = "ETCDCTL_ENDPOINTS=https://10.0.0.1:2379 etcdctl";
@@ -462,7 +558,11 @@ fn member_fails_clearly_on_a_bad_disk_or_key_and_never_creates_a_second_cluster(
     ensure!(machines.workstation(&format!("{etcdctl} get key"))? == "key\nvalue\n");
 
     // The disk cannot be mounted.
-    machines.run(1, "systemctl stop var-lib-kvstore.mount; sed -i 's/none bind,/ext4 /' /etc/fstab; systemctl daemon-reload")?;
+    machines.run(
+        1,
+        "systemctl stop var-lib-kvstore.mount; sed -i 's/none bind,/ext4 /' /etc/fstab; systemctl \
+         daemon-reload",
+    )?;
     machines.check_start_fails(1, "kvstore", "Dependency failed", "dead")?;
 
     // The disk is missing from /etc/fstab, so the member sees an empty directory.
@@ -470,7 +570,10 @@ fn member_fails_clearly_on_a_bad_disk_or_key_and_never_creates_a_second_cluster(
     machines.check_start_fails(1, "kvstore", "the data directory is empty", "auto-restart")?;
 
     // A member that waits for others does not hold up its machine's boot.
-    machines.run(1, "sed -i '/INITIAL_CLUSTER/s|$|,m2=https://10.0.0.2:2380|' /etc/kvstore/member.env")?;
+    machines.run(
+        1,
+        "sed -i '/INITIAL_CLUSTER/s|$|,m2=https://10.0.0.2:2380|' /etc/kvstore/member.env",
+    )?;
     machines.reboot(1)?;
     machines.wait_for_log(1, "kvstore", "waiting for a member of the existing cluster")
 }

@@ -1,5 +1,5 @@
-//! Checks that a real kube-apiserver accepts the manifests in `deploy/kubernetes`. No pod runs here:
-//! `tests/machines/manifests.py` runs the manifests under a kubelet.
+//! Checks that a real kube-apiserver accepts the manifests in `deploy/kubernetes`. No pod runs
+//! here: `tests/machines/manifests.py` runs the manifests under a kubelet.
 
 use std::fs::{self, File};
 use std::process::Command;
@@ -13,7 +13,8 @@ use testkit::setup::{ChildGuard, eventually, program};
 
 use crate::sandbox::{output_of, repository_path};
 
-/// The label `enforce` would apply only to pods. `warn` also applies to the pod templates in other objects.
+/// The label `enforce` would apply only to pods. `warn` also applies to the pod templates in other
+/// objects.
 const RESTRICTED_NAMESPACE: &str = "
 apiVersion: v1
 kind: Namespace
@@ -29,16 +30,23 @@ fn kube_apiserver_accepts_the_manifests_at_the_restricted_pod_security_level() -
     let server = ApiServer::start()?;
     server.create(RESTRICTED_NAMESPACE, &[])?;
     let read = |name: &str| fs::read_to_string(repository_path("deploy/kubernetes").join(name));
-    for name in ["kvstore.yaml", "examples/sidecar.yaml", "examples/backup.yaml", "examples/restore.yaml"] {
+    for name in
+        ["kvstore.yaml", "examples/sidecar.yaml", "examples/backup.yaml", "examples/restore.yaml"]
+    {
         server.create(&read(name)?, &["--dry-run=server"]).context(name)?;
     }
 
-    // These edits show that the check notices a misspelled field, and a violation of the security level.
-    for (old, new, expected) in
-        [("fsGroup:", "fsGrup:", "unknown field"), ("runAsNonRoot: true", "", "violate PodSecurity")]
-    {
+    // These edits show that the check notices a misspelled field, and a violation of the security
+    // level.
+    for (old, new, expected) in [
+        ("fsGroup:", "fsGrup:", "unknown field"),
+        ("runAsNonRoot: true", "", "violate PodSecurity"),
+    ] {
         let result = server.create(&read("kvstore.yaml")?.replace(old, new), &["--dry-run=server"]);
-        ensure!(result.as_ref().is_err_and(|error| error.to_string().contains(expected)), "{result:?}");
+        ensure!(
+            result.as_ref().is_err_and(|error| error.to_string().contains(expected)),
+            "{result:?}"
+        );
     }
     Ok(())
 }
@@ -54,18 +62,27 @@ struct ApiServer {
 
 impl ApiServer {
     fn start() -> Result<Self> {
-        let mut server = Self { processes: Vec::new(), ports: free_ports(3)?, directory: TempDir::new()? };
+        let mut server =
+            Self { processes: Vec::new(), ports: free_ports(3)?, directory: TempDir::new()? };
         let [port, client_port, peer_port] = [0, 1, 2].map(|index| server.ports[index].number());
 
         let url = format!("http://127.0.0.1:{client_port}");
         let mut member = Command::new(program().with_file_name("kv_etcd"));
-        member.args(["--unsafe-no-fsync", "--listen-client-urls", &url, "--advertise-client-urls", &url]);
+        member.args([
+            "--unsafe-no-fsync",
+            "--listen-client-urls",
+            &url,
+            "--advertise-client-urls",
+            &url,
+        ]);
         member.arg(format!("--listen-peer-urls=http://127.0.0.1:{peer_port}"));
         server.spawn(member, "ready to serve client requests")?;
 
         let apiserver = apiserver_command(server.directory.path(), port, &url)?;
         server.spawn(apiserver, "Serving securely on")?;
-        eventually("a ready API server", || output_of(server.kubectl().args(["get", "--raw=/readyz"])).ok())?;
+        eventually("a ready API server", || {
+            output_of(server.kubectl().args(["get", "--raw=/readyz"])).ok()
+        })?;
         Ok(server)
     }
 
@@ -96,6 +113,7 @@ impl ApiServer {
     /// Runs `kubectl create` with `options` on the objects in `manifest`.
     fn create(&self, manifest: &str, options: &[&str]) -> Result<()> {
         fs::write(self.directory.path().join("manifest.yaml"), manifest)?;
-        output_of(self.kubectl().args(["create", "--filename=manifest.yaml"]).args(options)).map(drop)
+        output_of(self.kubectl().args(["create", "--filename=manifest.yaml"]).args(options))
+            .map(drop)
     }
 }

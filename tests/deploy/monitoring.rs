@@ -1,4 +1,5 @@
-//! Tests the files in `deploy/monitoring` with promtool, and with a real Prometheus that scrapes nodes and a gateway.
+//! Tests the files in `deploy/monitoring` with promtool, and with a real Prometheus that scrapes
+//! nodes and a gateway.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -49,8 +50,11 @@ fn selectors(mut rest: &str) -> Vec<&str> {
             word.len()
         } else {
             // Every matcher ends with a quote, whereas a variable such as `${job}` does not.
-            let length =
-                if next.starts_with('{') { rest.find("\"}").expect("matchers") + 2 } else { word.len() };
+            let length = if next.starts_with('{') {
+                rest.find("\"}").expect("matchers") + 2
+            } else {
+                word.len()
+            };
             found.push(&rest[..length]);
             length
         };
@@ -61,14 +65,18 @@ fn selectors(mut rest: &str) -> Vec<&str> {
 
 #[test]
 fn selectors_are_distinguished_from_functions_labels_and_durations() {
-    let query = r#"sum by (le) (rate(a{b="${c}-d"}[$__rate_interval] offset 5m)) > 0.1 unless on (e) f"#;
+    let query =
+        r#"sum by (le) (rate(a{b="${c}-d"}[$__rate_interval] offset 5m)) > 0.1 unless on (e) f"#;
     assert_eq!(selectors(query), [r#"a{b="${c}-d"}"#, "f"]);
 }
 
 #[test]
 fn each_alert_fires_when_it_should_and_not_otherwise() -> Result<()> {
     for alert in alert_names() {
-        ensure!(CASES.contains(&format!("alertname=\"{alert}\"")), "no case expects {alert} to fire");
+        ensure!(
+            CASES.contains(&format!("alertname=\"{alert}\"")),
+            "no case expects {alert} to fire"
+        );
     }
     require_program("promtool");
     for arguments in [
@@ -76,8 +84,13 @@ fn each_alert_fires_when_it_should_and_not_otherwise() -> Result<()> {
         "test rules tests/deploy/alerts.yml tests/deploy/backup_alert.yml",
     ] {
         let mut command = Command::new("promtool");
-        let output = command.args(arguments.split(' ')).current_dir(env!("CARGO_MANIFEST_DIR")).output()?;
-        ensure!(output.status.success(), "{arguments}: {}", String::from_utf8_lossy(&output.stderr));
+        let output =
+            command.args(arguments.split(' ')).current_dir(env!("CARGO_MANIFEST_DIR")).output()?;
+        ensure!(
+            output.status.success(),
+            "{arguments}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
     Ok(())
 }
@@ -99,8 +112,8 @@ fn panels_fill_the_grid_without_overlapping() {
         let [x, y, width, height] =
             ["x", "y", "w", "h"].map(|key| panel["gridPos"][key].as_u64().expect(key));
         assert!(x + width <= GRID_WIDTH && ids.insert(panel["id"].as_u64()), "{panel}");
-        for cell in
-            (y..y + height).flat_map(|row| (x..x + width).map(move |column| row * GRID_WIDTH + column))
+        for cell in (y..y + height)
+            .flat_map(|row| (x..x + width).map(move |column| row * GRID_WIDTH + column))
         {
             assert!(cells.insert(cell), "{} overlaps another panel", panel["title"]);
         }
@@ -148,7 +161,8 @@ struct Site {
 impl Site {
     fn start() -> Result<Self> {
         let cluster = bootstrapped(3)?;
-        let [gateway, gateway_http, prometheus] = free_ports(3)?.try_into().ok().context("three ports")?;
+        let [gateway, gateway_http, prometheus] =
+            free_ports(3)?.try_into().ok().context("three ports")?;
         let address = |port: &Port| format!("127.0.0.1:{}", port.number());
         let nodes = [0, 1, 2].map(|node| cluster.endpoint(node));
         let gateway_process = Command::new(program().with_file_name("kv_gateway"))
@@ -166,7 +180,8 @@ impl Site {
             .map(ChildGuard)
             .context("cannot start kv_gateway: run `cargo build` first")?;
 
-        let mut config = CONFIG.replace("15s", "1s").replace("10.0.0.5:2381", &address(&gateway_http));
+        let mut config =
+            CONFIG.replace("15s", "1s").replace("10.0.0.5:2381", &address(&gateway_http));
         for (id, endpoint) in (1..).zip(&nodes) {
             config = config.replace(&format!("10.0.0.{id}:2381"), endpoint);
         }
@@ -184,13 +199,16 @@ impl Site {
 
     /// Calls Prometheus's API, and returns the `data` of its response.
     fn api(&self, path: &str) -> Result<Value> {
-        let response = io::read_to_string(send(&self.prometheus, &format!("GET /api/v1/{path}"), "", "")?)?;
-        let mut body: Value = serde_json::from_str(response.split_once("\r\n\r\n").context("no body")?.1)?;
+        let response =
+            io::read_to_string(send(&self.prometheus, &format!("GET /api/v1/{path}"), "", "")?)?;
+        let mut body: Value =
+            serde_json::from_str(response.split_once("\r\n\r\n").context("no body")?.1)?;
         ensure!(body["status"] == "success", "{body}");
         Ok(body["data"].take())
     }
 
-    /// Evaluates a query after replacing Grafana's variables. Returns the series whose value is a number.
+    /// Evaluates a query after replacing Grafana's variables. Returns the series whose value is a
+    /// number.
     fn query(&self, query: &str) -> Result<Vec<Value>> {
         // The rate interval covers the whole test.
         let variables = [
@@ -201,12 +219,17 @@ impl Site {
             ("$gateway", ".*"),
             ("$__rate_interval", "1h"),
         ];
-        let query =
-            variables.iter().fold(query.to_owned(), |query, (name, value)| query.replace(name, value));
+        let query = variables
+            .iter()
+            .fold(query.to_owned(), |query, (name, value)| query.replace(name, value));
         ensure!(!query.contains('$'), "unknown variable in {query}");
         let encoded: String = query.bytes().map(|byte| format!("%{byte:02X}")).collect();
         let data = self.api(&format!("query?query={encoded}"))?;
-        Ok(list(&data["result"]).iter().filter(|series| series["value"][1] != "NaN").cloned().collect())
+        Ok(list(&data["result"])
+            .iter()
+            .filter(|series| series["value"][1] != "NaN")
+            .cloned()
+            .collect())
     }
 
     /// Waits until a query returns data, and returns that.
@@ -224,7 +247,8 @@ impl Site {
         let dashboard = dashboard();
         for (title, condition) in expected {
             let is_wanted = |panel: &&Value| panel["type"] == "stat" && panel["title"] == *title;
-            let panel = list(&dashboard["panels"]).iter().find(is_wanted).context("no such panel")?;
+            let panel =
+                list(&dashboard["panels"]).iter().find(is_wanted).context("no such panel")?;
             self.await_data(&format!("({}) {condition}", text(&panel["targets"][0]["expr"])))?;
         }
         Ok(())
@@ -233,12 +257,18 @@ impl Site {
     /// Returns the rules of the groups whose name begins with `prefix`.
     fn rules(&self, prefix: &str) -> Result<Vec<Value>> {
         let data = self.api("rules")?;
-        let groups = list(&data["groups"]).iter().filter(|group| text(&group["name"]).starts_with(prefix));
+        let groups =
+            list(&data["groups"]).iter().filter(|group| text(&group["name"]).starts_with(prefix));
         Ok(groups.flat_map(|group| list(&group["rules"])).cloned().collect())
     }
 
     fn call_gateway(&self, path: &str, body: &str) -> Result<TcpStream> {
-        send(&self.gateway, &format!("POST /v3/{path}"), &format!("Content-Length: {}\r\n", body.len()), body)
+        send(
+            &self.gateway,
+            &format!("POST /v3/{path}"),
+            &format!("Content-Length: {}\r\n", body.len()),
+            body,
+        )
     }
 
     /// Writes a key through the gateway, and returns the response.
@@ -246,18 +276,21 @@ impl Site {
         Ok(io::read_to_string(self.call_gateway("kv/put", r#"{"key":"YQ==","value":"Yg=="}"#)?)?)
     }
 
-    /// Checks that a selector has matched a series, and that so has each label value that it mentions.
+    /// Checks that a selector has matched a series, and that so has each label value that it
+    /// mentions.
     fn check_selector(&self, selector: &str) -> Result<()> {
         let (name, matchers) = selector.split_once('{').unwrap_or((selector, ""));
         let mut wanted = vec![selector.to_owned()];
-        for matcher in matchers.trim_end_matches("\"}").split("\",").filter(|matcher| !matcher.is_empty()) {
+        for matcher in
+            matchers.trim_end_matches("\"}").split("\",").filter(|matcher| !matcher.is_empty())
+        {
             let (label, values) = matcher.split_once('"').context("no value")?;
             let label = label.trim_start().trim_end_matches(['=', '!', '~']);
             wanted.extend(values.split('|').map(|value| format!("{name}{{{label}=~\"{value}\"}}")));
         }
-        wanted
-            .iter()
-            .try_for_each(|selector| self.await_data(&format!("last_over_time({selector}[1h])")).map(drop))
+        wanted.iter().try_for_each(|selector| {
+            self.await_data(&format!("last_over_time({selector}[1h])")).map(drop)
+        })
     }
 }
 
@@ -285,9 +318,15 @@ fn lose_the_majority(site: &mut Site) -> Result<()> {
 fn run_workload(site: &Site) -> Result<()> {
     let mut watch =
         BufReader::new(site.call_gateway("watch", r#"{"create_request":{"key":"YQ=="}}"#)?).lines();
-    watch.by_ref().map_while(Result::ok).find(|line| line.contains("created")).context("no watch")?;
+    watch
+        .by_ref()
+        .map_while(Result::ok)
+        .find(|line| line.contains("created"))
+        .context("no watch")?;
     site.await_data(r#"kv_gateway_watches{namespace="prod"} == 1"#)?;
-    eventually("a put", || site.put().ok().filter(|response| response.starts_with("HTTP/1.1 200 ")))?;
+    eventually("a put", || {
+        site.put().ok().filter(|response| response.starts_with("HTTP/1.1 200 "))
+    })?;
 
     let client = site.cluster.client()?;
     client.record_backup()?;
@@ -320,8 +359,9 @@ fn check_queries(site: &Site) -> Result<()> {
     for variable in
         list(&dashboard["templating"]["list"]).iter().filter(|variable| variable["type"] == "query")
     {
-        let arguments =
-            text(&variable["query"]).strip_prefix("label_values(").and_then(|rest| rest.strip_suffix(')'));
+        let arguments = text(&variable["query"])
+            .strip_prefix("label_values(")
+            .and_then(|rest| rest.strip_suffix(')'));
         let (selector, label) =
             arguments.and_then(|both| both.rsplit_once(", ")).context("not label_values")?;
         ensure!(site.await_data(selector)?[0]["metric"][label].is_string(), "{variable}");
@@ -361,7 +401,9 @@ fn dashboard_and_alerts_find_their_data_through_an_outage_and_a_failover() -> Re
 
     // The gateway's job alone must report that every node is dead.
     site.await_data("etcd_server_has_leader == 1")?;
-    (0..3).filter(|node| *node != leader).try_for_each(|node| site.cluster.signal(node, Signal::KILL))?;
+    (0..3)
+        .filter(|node| *node != leader)
+        .try_for_each(|node| site.cluster.signal(node, Signal::KILL))?;
     site.await_data(r#"etcd_server_has_leader == 0 and on (job) up{job="kvstore-gateway"} == 1"#)?;
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Tests of what a supervisor needs from the programs: settings from the environment, readiness, health checks
-//! and manuals.
+//! Tests of what a supervisor needs from the programs: settings from the environment, readiness,
+//! health checks and manuals.
 
 use std::fs;
 use std::net::TcpListener;
@@ -29,13 +29,19 @@ fn probe(page: &str) -> Result<ProcessOutput> {
 
 fn probe_with_timeout(page: &str, timeout_ms: u128) -> Result<ProcessOutput> {
     // A health check runs with the environment of its node.
-    run(command("kvstore", &format!("probe {page} --timeout-ms {timeout_ms}"), "KVSTORE_NODE_ID=1"), b"")
+    run(
+        command("kvstore", &format!("probe {page} --timeout-ms {timeout_ms}"), "KVSTORE_NODE_ID=1"),
+        b"",
+    )
 }
 
 /// Checks that a program printed one line that contains all of `words`, and exited with `status`.
 fn check_error(output: &ProcessOutput, status: i32, words: &[&str]) -> Result<()> {
     ensure!(output.status == status && output.stderr.lines().count() == 1, "{output:?}");
-    ensure!(words.iter().all(|word| output.stderr.contains(word)), "{words:?} are not all in {output:?}");
+    ensure!(
+        words.iter().all(|word| output.stderr.contains(word)),
+        "{words:?} are not all in {output:?}"
+    );
     Ok(())
 }
 
@@ -57,7 +63,8 @@ fn help_shows_a_variable_for_every_option() -> Result<()> {
             options.filter_map(|line| line.trim_start().split([' ', '[']).next()).collect();
         ensure!(options.contains(&"--cert-file"), "{help:?}");
         for option in options {
-            let variable = format!("[env: {prefix}{}]", option[1..].to_uppercase().replace('-', "_"));
+            let variable =
+                format!("[env: {prefix}{}]", option[1..].to_uppercase().replace('-', "_"));
             ensure!(help.text().contains(&variable), "{variable} is not in the help of {name}");
         }
     }
@@ -75,7 +82,12 @@ fn wrong_variable_gets_one_line_that_names_it_and_nothing_is_created() -> Result
         ("kvstore", "KVSTORE_NODE_PORT=x", 2, &["KVSTORE_NODE_PORT"]),
         ("kvstore", "KVSTORE_NODE_ID=kv", 2, &["KVSTORE_NODE_ID", "kv-0"]),
         ("kvstore", "KVSTORE_NODE_JOIN=no", 2, &["KVSTORE_NODE_JOIN", "true or false"]),
-        ("kvstore", "KVSTORE_NODE_HOST=0.0.0.0", 2, &["KVSTORE_NODE_HOST", "KVSTORE_NODE_ADVERTISE"]),
+        (
+            "kvstore",
+            "KVSTORE_NODE_HOST=0.0.0.0",
+            2,
+            &["KVSTORE_NODE_HOST", "KVSTORE_NODE_ADVERTISE"],
+        ),
         ("kvstore", "KVSTORE_NODE_TLS=.", 2, &["KVSTORE_NODE_TLS was removed", "--cert-file"]),
         ("kv_gateway", "KVSTORE_GATEWAY_ENDPOINT=1", 2, &["KVSTORE_GATEWAY_ENDPOINTS"]),
         ("kv_gateway", "KVSTORE_GATEWAY_LISTEN=", 2, &["KVSTORE_GATEWAY_LISTEN is empty"]),
@@ -91,7 +103,11 @@ fn wrong_variable_gets_one_line_that_names_it_and_nothing_is_created() -> Result
         command.current_dir(directory.path());
         check_error(&run(command, b"")?, status, words)?;
     }
-    check_error(&run(command("kvstore", "", "KVSTORE_NODE_PORT=1"), b"")?, 2, &["KVSTORE_NODE_ID"])?;
+    check_error(
+        &run(command("kvstore", "", "KVSTORE_NODE_PORT=1"), b"")?,
+        2,
+        &["KVSTORE_NODE_ID"],
+    )?;
     ensure!(fs::read_dir(directory.path())?.next().is_none(), "a rejected start created a file");
     Ok(())
 }
@@ -124,16 +140,19 @@ fn pods_form_a_tls_cluster_from_one_directory_and_notify_before_they_have_a_lead
     let page = |node: usize| format!("127.0.0.1:{}/readyz", http[node].number());
     for (node, http) in http.iter().enumerate() {
         let environment = format!(
-            "KVSTORE_NODE_ID=kv-{node} KVSTORE_NODE_PORT=1 KVSTORE_NODE_PEERS={peers} KVSTORE_NODE_CERT_FILE={0}/node-1.crt \
-             KVSTORE_NODE_KEY_FILE={0}/node-1.key KVSTORE_NODE_TRUSTED_CA_FILE={0}/ca.crt \
-             KVSTORE_NODE_DATA_DIR={1} KVSTORE_NODE_HTTP=127.0.0.1:{2} KVSTORE_CERT=missing NOTIFY_SOCKET={3}",
+            "KVSTORE_NODE_ID=kv-{node} KVSTORE_NODE_PORT=1 KVSTORE_NODE_PEERS={peers} \
+             KVSTORE_NODE_CERT_FILE={0}/node-1.crt KVSTORE_NODE_KEY_FILE={0}/node-1.key \
+             KVSTORE_NODE_TRUSTED_CA_FILE={0}/ca.crt KVSTORE_NODE_DATA_DIR={1} \
+             KVSTORE_NODE_HTTP=127.0.0.1:{2} KVSTORE_CERT=missing NOTIFY_SOCKET={3}",
             secret.display(),
             cluster.data(node).display(),
             http.number(),
             socket.display(),
         );
-        cluster
-            .start_as(node, command("kvstore", &format!("--port {}", cluster.port(node)), &environment))?;
+        cluster.start_as(
+            node,
+            command("kvstore", &format!("--port {}", cluster.port(node)), &environment),
+        )?;
         check_notified(&systemd)?;
         if node < 2 {
             check_error(&probe(&page(node))?, 1, &["status 503: not bootstrapped"])?;
@@ -174,7 +193,11 @@ fn probe_fails_if_the_server_is_absent_or_unresponsive() -> Result<()> {
     let address = format!("127.0.0.1:{}", port[0].number());
     check_error(&probe(&format!("{address}/livez"))?, 1, &["cannot connect"])?;
     let _listener = TcpListener::bind(&address)?;
-    check_error(&probe_with_timeout(&format!("{address}/livez"), 200)?, 1, &["no response within 200ms"])?;
+    check_error(
+        &probe_with_timeout(&format!("{address}/livez"), 200)?,
+        1,
+        &["no response within 200ms"],
+    )?;
     check_error(&probe(&address)?, 2, &["an address and a path"])?;
     check_error(
         &probe_with_timeout(&format!("https://{address}/livez"), 200)?,
@@ -188,7 +211,8 @@ fn every_program_generates_its_man_pages_and_completions() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let read = |file: &str| fs::read_to_string(directory.path().join(Path::new(file)));
     for name in ["kvstore", "kv_client", "kv_gateway"] {
-        let generated = run(command(name, &format!("generate {}", directory.path().display()), ""), b"")?;
+        let generated =
+            run(command(name, &format!("generate {}", directory.path().display()), ""), b"")?;
         ensure!(generated.status == 0, "{generated:?}");
         for file in [
             format!("man/{name}.1"),
@@ -199,10 +223,19 @@ fn every_program_generates_its_man_pages_and_completions() -> Result<()> {
             ensure!(read(&file)?.contains("cert"), "{file} lacks the options for certificates");
         }
     }
-    ensure!(read("man/kvstore.1")?.contains("KVSTORE_NODE_PEERS"), "the man page lacks the variables");
-    ensure!(read("man/kv_client-member-add.1")?.contains("Invite a new node"), "a subcommand lacks its page");
+    ensure!(
+        read("man/kvstore.1")?.contains("KVSTORE_NODE_PEERS"),
+        "the man page lacks the variables"
+    );
+    ensure!(
+        read("man/kv_client-member-add.1")?.contains("Invite a new node"),
+        "a subcommand lacks its page"
+    );
     let page = read("man/kvstore-certs.1")?;
     ensure!(page.starts_with(".nr HY 0\n") && page.contains(env!("CARGO_PKG_VERSION")), "{page}");
-    ensure!(read("bash/kvstore")?.contains("compopt -o filenames"), "bash does not treat paths as files");
+    ensure!(
+        read("bash/kvstore")?.contains("compopt -o filenames"),
+        "bash does not treat paths as files"
+    );
     Ok(())
 }

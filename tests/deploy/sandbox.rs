@@ -1,13 +1,14 @@
 //! Runs containers without a container engine, using the same kernel features as one.
 //!
-//! - An [`Image`] is the file system that the Dockerfile produces, but with the test build's binaries.
+//! - An [`Image`] is the file system that the Dockerfile produces, but with the test build's
+//!   binaries.
 //! - A [`Network`] is a private network with a DNS server whose records the test sets.
 //! - A [`Host`] has an address and a host name on a network.
 //! - A [`Container`] runs on a host as PID 1, on a read-only copy of the image and as its user.
 //!
-//! Everything lives in private namespaces, so tests can run in parallel and the machine is not changed. Each
-//! namespace is held by a process that reads a pipe from the test, so it disappears even if the test is killed.
-//! There are no cgroup limits and no seccomp filter.
+//! Everything lives in private namespaces, so tests can run in parallel and the machine is not
+//! changed. Each namespace is held by a process that reads a pipe from the test, so it disappears
+//! even if the test is killed. There are no cgroup limits and no seccomp filter.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -72,7 +73,8 @@ pub(crate) fn repository_path(path: &str) -> PathBuf {
 
 /// Runs a command to completion and returns its stdout. Fails unless it exits with code 0.
 pub(crate) fn output_of(command: &mut Command) -> Result<String> {
-    let output = command.stdin(Stdio::null()).output().with_context(|| format!("cannot run {command:?}"))?;
+    let output =
+        command.stdin(Stdio::null()).output().with_context(|| format!("cannot run {command:?}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{command:?}: {}: {stderr}", output.status);
     Ok(String::from_utf8(output.stdout)?)
@@ -87,8 +89,8 @@ pub(crate) struct Image {
 }
 
 impl Image {
-    /// Assembles the image with the script that the Dockerfile runs, and with etcd's tools from the `PATH`. Fails on
-    /// an instruction that the sandbox does not implement.
+    /// Assembles the image with the script that the Dockerfile runs, and with etcd's tools from the
+    /// `PATH`. Fails on an instruction that the sandbox does not implement.
     pub(crate) fn build() -> Result<Image> {
         let mut image = Image {
             directory: TempDir::new()?,
@@ -107,7 +109,11 @@ impl Image {
         }
         let etcdutl = testkit::find_program("etcdutl").context("etcdutl is not in PATH")?;
         let mut assemble = Command::new(repository_path("deploy/container/assemble-root"));
-        assemble.args([setup::program().with_file_name(""), etcdutl.with_file_name(""), image.root()]);
+        assemble.args([
+            setup::program().with_file_name(""),
+            etcdutl.with_file_name(""),
+            image.root(),
+        ]);
         output_of(&mut assemble)?;
         Ok(image)
     }
@@ -118,7 +124,8 @@ impl Image {
     }
 }
 
-/// A set of namespaces with its own network devices, host name, `/etc/hosts` and `/etc/resolv.conf`.
+/// A set of namespaces with its own network devices, host name, `/etc/hosts` and
+/// `/etc/resolv.conf`.
 struct Namespaces {
     /// Exits when its stdin is closed.
     holder: Child,
@@ -150,7 +157,8 @@ impl Namespaces {
         Ok(namespaces)
     }
 
-    /// Returns the option that makes `nsenter` enter the namespace in the given file of `/proc/PID/ns`.
+    /// Returns the option that makes `nsenter` enter the namespace in the given file of
+    /// `/proc/PID/ns`.
     fn option(&self, option: &str, file: &str) -> String {
         format!("--{option}=/proc/{}/ns/{file}", self.holder.id())
     }
@@ -176,7 +184,8 @@ impl Drop for Namespaces {
     }
 }
 
-/// A private IPv4 network. Packets to an address whose host was dropped are discarded without an error.
+/// A private IPv4 network. Packets to an address whose host was dropped are discarded without an
+/// error.
 ///
 /// Create it on a thread that outlives it, because the DNS server exits with that thread.
 pub(crate) struct Network {
@@ -199,7 +208,11 @@ impl Network {
             mac_address(ROUTER)
         ))?;
         let dns = Mutex::new(DnsServer::start(&router)?);
-        Ok(Network { dns, router: Arc::new(router), last_address: AtomicU32::new(ROUTER.to_bits()) })
+        Ok(Network {
+            dns,
+            router: Arc::new(router),
+            last_address: AtomicU32::new(ROUTER.to_bits()),
+        })
     }
 
     /// Adds a host with an address that was never used, but no DNS record.
@@ -214,8 +227,8 @@ impl Network {
         let link = link_name(address);
         let mac = mac_address(address);
         let pid = namespaces.holder.id();
-        // All traffic passes through the router, whose permanent neighbour entry outlives the host. Without
-        // it, a failed ARP request would report the host as unreachable.
+        // All traffic passes through the router, whose permanent neighbour entry outlives the host.
+        // Without it, a failed ARP request would report the host as unreachable.
         self.router.shell(&format!(
             "ip link add name {link} up master switch type veth peer name eth0 address {mac} netns {pid}
              ip neighbour replace {address} lladdr {mac} dev switch nud permanent"
@@ -228,14 +241,15 @@ impl Network {
         Ok(Host { name: name.to_owned(), address, namespaces, router: Arc::clone(&self.router) })
     }
 
-    /// Makes the fully qualified `name` resolve to `addresses` from now on, or to NXDOMAIN if there are none.
+    /// Makes the fully qualified `name` resolve to `addresses` from now on, or to NXDOMAIN if there
+    /// are none.
     pub(crate) fn set_dns(&self, name: &str, addresses: &[Ipv4Addr]) -> Result<()> {
         self.dns.lock().expect("no panic while setting a record").set(name, addresses)
     }
 
-    /// Returns a command that runs one of the machine's programs on the router, from where it reaches every
-    /// host. The program starts as root in `/`, with only `PATH` set, and is killed when the thread that
-    /// spawned it exits.
+    /// Returns a command that runs one of the machine's programs on the router, from where it
+    /// reaches every host. The program starts as root in `/`, with only `PATH` set, and is killed
+    /// when the thread that spawned it exits.
     pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
         self.router.command(program)
     }
@@ -263,7 +277,13 @@ impl DnsServer {
         let file = router.etc.path().join("records");
         fs::write(&file, "")?;
         let mut command = router.command("dnsmasq");
-        command.args(["--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--local=/#/"]);
+        command.args([
+            "--no-daemon",
+            "--conf-file=/dev/null",
+            "--no-resolv",
+            "--no-hosts",
+            "--local=/#/",
+        ]);
         command.arg("--log-facility=/dev/null").arg(format!("--addn-hosts={}", file.display()));
         let mut process = ChildGuard(command.stderr(Stdio::piped()).spawn()?);
         let log = BufReader::new(process.0.stderr.take().context("no stderr")?).lines();
@@ -274,10 +294,9 @@ impl DnsServer {
 
     fn set(&mut self, name: &str, addresses: &[Ipv4Addr]) -> Result<()> {
         self.records.insert(name.to_owned(), addresses.to_vec());
-        let lines = self
-            .records
-            .iter()
-            .flat_map(|(name, addresses)| addresses.iter().map(move |address| format!("{address} {name}\n")));
+        let lines = self.records.iter().flat_map(|(name, addresses)| {
+            addresses.iter().map(move |address| format!("{address} {name}\n"))
+        });
         fs::write(&self.file, lines.collect::<String>())?;
         kill_process(Pid::from_child(&self.process.0), Signal::HUP)?;
         self.wait_until_loaded()
@@ -287,14 +306,16 @@ impl DnsServer {
         let loaded = format!("read {}", self.file.display());
         let mut last_line = String::new();
         while !last_line.contains(&loaded) {
-            last_line = self.log.next().with_context(|| format!("dnsmasq exited: {last_line}"))??;
+            last_line =
+                self.log.next().with_context(|| format!("dnsmasq exited: {last_line}"))??;
         }
         Ok(())
     }
 }
 
-/// A network namespace with one address and a host name. Dropping it disconnects it from the network: drop
-/// it after its containers for an orderly shutdown, or before them for a power failure.
+/// A network namespace with one address and a host name. Dropping it disconnects it from the
+/// network: drop it after its containers for an orderly shutdown, or before them for a power
+/// failure.
 pub(crate) struct Host {
     name: String,
     address: Ipv4Addr,
@@ -313,8 +334,9 @@ impl Host {
         self.namespaces.command(program)
     }
 
-    /// Starts a container, and returns once its program has been executed or it has exited. If the files are
-    /// given, the container reads from `stdin`, and writes to `stdout` instead of its log.
+    /// Starts a container, and returns once its program has been executed or it has exited. If the
+    /// files are given, the container reads from `stdin`, and writes to `stdout` instead of its
+    /// log.
     pub(crate) fn start(
         &self,
         image: &Image,
@@ -326,18 +348,24 @@ impl Host {
         let root = directory.path().join("root");
         output_of(Command::new("cp").args(["--archive", "--link"]).arg(image.root()).arg(&root))?;
         let defaults = [("PATH", DEFAULT_PATH), ("HOSTNAME", &self.name)];
-        let mut environment = BTreeMap::from(defaults.map(|(name, value)| (name.into(), value.into())));
+        let mut environment =
+            BTreeMap::from(defaults.map(|(name, value)| (name.into(), value.into())));
         environment.extend(spec.environment.clone());
         let user = spec.user;
 
         let mut command = Command::new("nsenter");
         command.args([self.namespaces.option("net", "net"), self.namespaces.option("uts", "uts")]);
         command.arg(self.router.option("pid", "pid_for_children"));
-        // This shell stays outside the new PID namespace, and turns death by signal N into exit code 128 + N.
+        // This shell stays outside the new PID namespace, and turns death by signal N into exit
+        // code 128 + N.
         command.args(["unshare", "--mount", "--pid", "sh", "-c", r#""$@"; exit"#, "sh"]);
         command.args(["sh", "-c", CONTAINER_INIT, "sh"]).arg(directory.path());
         for mount in self.standard_mounts().iter().chain(&spec.mounts) {
-            command.arg(&mount.source).arg(&mount.target).arg(if mount.read_only { "ro" } else { "rw" });
+            command.arg(&mount.source).arg(&mount.target).arg(if mount.read_only {
+                "ro"
+            } else {
+                "rw"
+            });
         }
         command.args(["--", "setpriv", "--no-new-privs", "env", "--ignore-environment"]);
         command.args(environment.iter().map(|(name, value)| format!("{name}={value}")));
@@ -371,7 +399,8 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        // The kernel would delete the link only some time after the last process has left the namespace.
+        // The kernel would delete the link only some time after the last process has left the
+        // namespace.
         let _ = self.router.shell(&format!("ip link delete {}", link_name(self.address)));
     }
 }
@@ -381,11 +410,13 @@ fn executed_pid(directory: &Path) -> Option<Pid> {
     let pid = fs::read_to_string(directory.join("pid")).ok()?.strip_suffix('\n')?.parse().ok()?;
     let running = fs::metadata(format!("/proc/{pid}/exe")).ok()?;
     let mut programs = fs::read_dir(directory.join("root/usr/local/bin")).ok()?.flatten();
-    let is_running = |file: fs::Metadata| (file.dev(), file.ino()) == (running.dev(), running.ino());
+    let is_running =
+        |file: fs::Metadata| (file.dev(), file.ino()) == (running.dev(), running.ino());
     programs.any(|program| program.metadata().is_ok_and(is_running)).then(|| Pid::from_raw(pid))?
 }
 
-/// A file or directory of the machine that is mounted into a container. It keeps its owner and mode.
+/// A file or directory of the machine that is mounted into a container. It keeps its owner and
+/// mode.
 #[derive(Clone, Debug)]
 pub(crate) struct Mount {
     pub source: PathBuf,
@@ -445,7 +476,8 @@ impl Container {
         })
     }
 
-    /// Returns the exit code, which is 128 + N after signal N, or `None` if the container is running.
+    /// Returns the exit code, which is 128 + N after signal N, or `None` if the container is
+    /// running.
     pub(crate) fn exit_code(&mut self) -> Option<i32> {
         let status = self.process.try_wait().expect("the process is a child")?;
         // The outer shell has no exit code only if the kernel killed it together with the network.
@@ -471,14 +503,16 @@ impl Container {
         self.wait()
     }
 
-    /// Runs one of the image's programs in the container, with its user and environment, like `docker exec`.
-    /// The status is not 0 if the container has exited.
+    /// Runs one of the image's programs in the container, with its user and environment, like
+    /// `docker exec`. The status is not 0 if the container has exited.
     pub(crate) fn exec<A: AsRef<OsStr>>(&self, words: &[A]) -> Result<ProcessOutput> {
         let mut command = Command::new("nsenter");
         command.env_clear().envs(&self.environment);
         command.arg(format!("--target={}", Pid::as_raw(self.pid)));
         command.args(["--net", "--uts", "--mount", "--pid", "--root", "--wd"]);
-        command.args([format!("--setuid={}", self.user), format!("--setgid={}", self.user)]).args(words);
+        command
+            .args([format!("--setuid={}", self.user), format!("--setgid={}", self.user)])
+            .args(words);
         setup::run(command, b"")
     }
 }

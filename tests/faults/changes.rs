@@ -10,12 +10,13 @@ use crate::scenario::{Scenario, ScenarioConfig};
 /// Runs a membership change that must succeed, even if the leader changes.
 fn change(scenario: &Scenario, asked: usize, words: &str) -> Result<()> {
     scenario.note(&format!("member {words}"));
-    // A voter that has just started or is waiting for its disk looks unresponsive. The leader correctly
-    // rejects a removal then, so retry.
+    // A voter that has just started or is waiting for its disk looks unresponsive. The leader
+    // correctly rejects a removal then, so retry.
     let rejections = ["add --force", "the cluster would stop"];
     let done = eventually("a leader that hears all who stay", || {
         let done = kv(&scenario.cluster, asked, &format!("member {words}"));
-        let is_early = done.as_ref().is_ok_and(|done| rejections.iter().any(|why| done.stderr.contains(why)));
+        let is_early =
+            done.as_ref().is_ok_and(|done| rejections.iter().any(|why| done.stderr.contains(why)));
         (!is_early).then_some(done)
     })??;
     ensure!(done.status == 0, "member {words}: {done:?}");
@@ -71,7 +72,8 @@ fn members_that_leave_and_come_back_under_load_and_kills_lose_and_repeat_nothing
         loop {
             let order = scenario.shuffled();
             let (leaving, staying) = order.split_at(2);
-            let ids = leaving.iter().map(|node| (node + 1).to_string()).collect::<Vec<_>>().join(" ");
+            let ids =
+                leaving.iter().map(|node| (node + 1).to_string()).collect::<Vec<_>>().join(" ");
             change(scenario, staying[0], &format!("remove {ids}"))?;
             kill_and_start(scenario, staying[1])?;
             for node in leaving {

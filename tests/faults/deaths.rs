@@ -32,29 +32,31 @@ fn leader_killed_again_and_again_loses_and_repeats_nothing() -> Result<()> {
 
 #[test]
 fn minority_killed_and_then_all_at_once_loses_and_repeats_nothing() -> Result<()> {
-    ScenarioConfig { nodes: 5, ..ScenarioConfig::new("minority-then-all-killed") }.play(|scenario| {
-        while scenario.goes_on() {
-            let victims = scenario.shuffled();
-            for victim in &victims[..2] {
-                scenario.kill(*victim)?;
+    ScenarioConfig { nodes: 5, ..ScenarioConfig::new("minority-then-all-killed") }.play(
+        |scenario| {
+            while scenario.goes_on() {
+                let victims = scenario.shuffled();
+                for victim in &victims[..2] {
+                    scenario.kill(*victim)?;
+                }
+                scenario.load.wait_for(20)?;
+                scenario.prove();
+                scenario.note("SIGKILL to all that are left");
+                for victim in &victims[2..] {
+                    scenario.cluster.signal(*victim, Signal::KILL)?;
+                }
+                for victim in &victims[2..] {
+                    scenario.cluster.wait_for_exit(*victim)?;
+                }
+                for node in scenario.shuffled() {
+                    scenario.start(node)?;
+                }
+                scenario.load.wait_for(20)?;
+                scenario.prove();
             }
-            scenario.load.wait_for(20)?;
-            scenario.prove();
-            scenario.note("SIGKILL to all that are left");
-            for victim in &victims[2..] {
-                scenario.cluster.signal(*victim, Signal::KILL)?;
-            }
-            for victim in &victims[2..] {
-                scenario.cluster.wait_for_exit(*victim)?;
-            }
-            for node in scenario.shuffled() {
-                scenario.start(node)?;
-            }
-            scenario.load.wait_for(20)?;
-            scenario.prove();
-        }
-        Ok(())
-    })
+            Ok(())
+        },
+    )
 }
 
 #[test]
@@ -95,12 +97,12 @@ fn rolling_restart_of_five_loses_and_repeats_nothing() -> Result<()> {
 /// A margin for the log entries that a follower receives between the status request and its death.
 const MARGIN: u64 = 200;
 
-/// A tiny log limit causes a snapshot every few writes, so nodes die while taking, sending and installing
-/// snapshots. Every data directory must remain valid.
+/// A tiny log limit causes a snapshot every few writes, so nodes die while taking, sending and
+/// installing snapshots. Every data directory must remain valid.
 #[test]
 fn nodes_killed_while_they_compact_and_install_lose_and_repeat_nothing() -> Result<()> {
-    ScenarioConfig { options: &["--snapshot-log-kib", "64"], ..ScenarioConfig::new("small-log") }.play(
-        |scenario| {
+    ScenarioConfig { options: &["--snapshot-log-kib", "64"], ..ScenarioConfig::new("small-log") }
+        .play(|scenario| {
             let client = scenario.cluster.client()?;
             // The history is part of the snapshot, and larger snapshots are taken less often.
             client.set_history_limit(256 << 10)?;
@@ -110,10 +112,12 @@ fn nodes_killed_while_they_compact_and_install_lose_and_repeat_nothing() -> Resu
                 let follower = scenario.follower()?;
                 let had = scenario.cluster.status(follower)?.last_index.0;
                 scenario.kill(follower)?;
-                // A log outlives the snapshot that covers it, and the follower would be sent entries from it.
+                // A log outlives the snapshot that covers it, and the follower would be sent
+                // entries from it.
                 for other in (0..scenario.nodes()).filter(|other| *other != follower) {
                     eventually("a log without the entries that the follower needs", || {
-                        (scenario.cluster.status(other).ok()?.first_index.0 > had + MARGIN).then_some(())
+                        (scenario.cluster.status(other).ok()?.first_index.0 > had + MARGIN)
+                            .then_some(())
                     })?;
                 }
                 let started = Instant::now();
@@ -132,8 +136,7 @@ fn nodes_killed_while_they_compact_and_install_lose_and_repeat_nothing() -> Resu
             }
             filler.stop()?;
             kill_and_inspect_all(scenario)
-        },
-    )
+        })
 }
 
 /// Kills all nodes, checks each directory with `kvstore inspect`, and restarts them.
@@ -190,9 +193,9 @@ pub(crate) fn leave(scenario: &mut Scenario, node: usize) -> Result<()> {
     Ok(())
 }
 
-/// Alternates between killing the leader and cutting its links. The printed times are not a benchmark: other
-/// tests run concurrently, and the proxy hides the refused connection that would reveal a dead leader. Use
-/// the `failover` bench for measurements.
+/// Alternates between killing the leader and cutting its links. The printed times are not a
+/// benchmark: other tests run concurrently, and the proxy hides the refused connection that would
+/// reveal a dead leader. Use the `failover` bench for measurements.
 #[test]
 fn cluster_survives_alternating_leader_kills_and_partitions() -> Result<()> {
     ScenarioConfig { links: true, ..ScenarioConfig::new("failovers") }.play(|scenario| {

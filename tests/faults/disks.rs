@@ -16,9 +16,9 @@ fn inject(scenario: &Scenario, node: usize, fault: &str) -> Result<Injection> {
         .context("strace cannot attach to the node")
 }
 
-/// Fails one sync, alternately on the leader and on a follower. The node must exit immediately and log why,
-/// because a later successful sync would not prove that the data is on disk. After a restart it must have
-/// lost nothing.
+/// Fails one sync, alternately on the leader and on a follower. The node must exit immediately and
+/// log why, because a later successful sync would not prove that the data is on disk. After a
+/// restart it must have lost nothing.
 #[test]
 fn node_exits_on_a_failed_sync_and_loses_no_write() -> Result<()> {
     require_injection()?;
@@ -37,9 +37,9 @@ fn node_exits_on_a_failed_sync_and_loses_no_write() -> Result<()> {
             ensure!(status.code() == Some(1), "node {} ended with {status}", victim + 1);
             // The fault is injected once per thread, so the count may exceed 1.
             eventually("a sync that failed", || (injection.injected() >= 1).then_some(()))?;
-            scenario
-                .cluster
-                .wait_for_line(victim, since, |line| line.contains("cannot sync") && line.contains(words))?;
+            scenario.cluster.wait_for_line(victim, since, |line| {
+                line.contains("cannot sync") && line.contains(words)
+            })?;
             scenario.prove();
             scenario.load.wait_for(20)?;
             scenario.start(victim)?;
@@ -49,8 +49,8 @@ fn node_exits_on_a_failed_sync_and_loses_no_write() -> Result<()> {
     })
 }
 
-/// Each sync takes about as long as an election timeout, or longer. The history must stay linearizable even
-/// if the leader changes.
+/// Each sync takes about as long as an election timeout, or longer. The history must stay
+/// linearizable even if the leader changes.
 #[test]
 fn slow_syncs_on_the_leader_keep_the_history_linearizable() -> Result<()> {
     require_injection()?;
@@ -58,7 +58,8 @@ fn slow_syncs_on_the_leader_keep_the_history_linearizable() -> Result<()> {
         while scenario.goes_on() {
             let leader = scenario.leader()?;
             let milliseconds = scenario.rng.random_range(50..600);
-            let injection = inject(scenario, leader, &format!("delay_exit={}", milliseconds * 1000))?;
+            let injection =
+                inject(scenario, leader, &format!("delay_exit={}", milliseconds * 1000))?;
             eventually("a slow sync", || (injection.injected() > 0).then_some(()))?;
             scenario.pause(300..1200);
             drop(injection);

@@ -47,13 +47,15 @@ fn move_to_tls_and_back_under_load_fails_no_request_and_loses_nothing() -> Resul
     certify(files)?;
     let secured = |node: usize| listen_options(files, &format!("node-{}", node + 1));
     let both = |node: usize| [secured(node), vec!["--insecure".to_owned()]].concat();
-    ScenarioConfig { all_respond: true, ..ScenarioConfig::new("to-tls-and-back") }.play(|scenario| {
-        restart_all(scenario, both)?;
-        change_clients(scenario, Some(credential(files, "root")?))?;
-        restart_all(scenario, secured)?;
-        ensure!(scenario.cluster.status(0).is_err(), "it still takes plain text");
-        restart_all(scenario, both)?;
-        change_clients(scenario, None)?;
-        restart_all(scenario, |_| Vec::new())
-    })
+    ScenarioConfig { all_respond: true, ..ScenarioConfig::new("to-tls-and-back") }.play(
+        |scenario| {
+            restart_all(scenario, both)?;
+            change_clients(scenario, Some(credential(files, "root")?))?;
+            restart_all(scenario, secured)?;
+            ensure!(scenario.cluster.status(0).is_err(), "it still takes plain text");
+            restart_all(scenario, both)?;
+            change_clients(scenario, None)?;
+            restart_all(scenario, |_| Vec::new())
+        },
+    )
 }

@@ -24,7 +24,8 @@ use crate::record::Recorder;
 
 /// The number of keys in use at any time.
 const KEYS: u64 = 4;
-/// After this many calls the clients move to new keys, which keeps the linearizability search short.
+/// After this many calls the clients move to new keys, which keeps the linearizability search
+/// short.
 const CALLS_PER_GENERATION: u64 = KEYS * 150;
 /// The timeout of most clients.
 const PATIENT: Duration = Duration::from_secs(5);
@@ -75,22 +76,31 @@ impl Load {
         Self { shared, endpoints, tls: None, seed, stop: Arc::default(), clients: Vec::new() }
     }
 
-    /// Returns an empty group that shares the cluster and history of `other`, but is stopped separately.
+    /// Returns an empty group that shares the cluster and history of `other`, but is stopped
+    /// separately.
     pub(crate) fn beside(other: &Load) -> Self {
         let shared = Arc::clone(&other.shared);
         let endpoints = other.endpoints.clone();
-        Self { shared, endpoints, tls: None, seed: other.seed, stop: Arc::default(), clients: Vec::new() }
+        Self {
+            shared,
+            endpoints,
+            tls: None,
+            seed: other.seed,
+            stop: Arc::default(),
+            clients: Vec::new(),
+        }
     }
 
-    /// Starts `count` clients, rotating the node that each one prefers. Every second client uses a named
-    /// session and retries some of its writes.
+    /// Starts `count` clients, rotating the node that each one prefers. Every second client uses a
+    /// named session and retries some of its writes.
     pub(crate) fn add_clients(&mut self, count: usize, rest: Duration) {
         for _ in 0..count {
             let number = self.shared.clients.fetch_add(1, Ordering::Relaxed);
             let mut endpoints = self.endpoints.clone();
             endpoints.rotate_left(number as usize % self.endpoints.len());
-            let options =
-                Options::new(endpoints).with_timeout(deadline_of(number)).with_tls(self.tls.clone());
+            let options = Options::new(endpoints)
+                .with_timeout(deadline_of(number))
+                .with_tls(self.tls.clone());
             let client = Client::connect(options).expect("endpoints");
             let shared = Arc::clone(&self.shared);
             let stop = Arc::clone(&self.stop);
@@ -145,7 +155,8 @@ struct Caller {
     is_named: bool,
     last_named: Option<Named>,
     writes: u64,
-    /// The last key and value that this client saw, used as the expected value of a compare-and-set.
+    /// The last key and value that this client saw, used as the expected value of a
+    /// compare-and-set.
     seen: Option<(String, Option<Rc<str>>)>,
 }
 
@@ -159,7 +170,8 @@ impl Caller {
 
     fn call_once(&mut self) {
         let generation = self.shared.calls.fetch_add(1, Ordering::Relaxed) / CALLS_PER_GENERATION;
-        // Usually retry a write whose outcome is unknown, and occasionally retry one that has completed.
+        // Usually retry a write whose outcome is unknown, and occasionally retry one that has
+        // completed.
         if let Some(last) = self.last_named.clone()
             && self.rng.random_bool(if last.is_answered { 0.05 } else { 0.8 })
         {
@@ -206,9 +218,10 @@ impl Caller {
         let began = self.begin();
         let result = match sequence {
             Some(sequence) => {
-                let name =
-                    ClientName::new(format!("client-{}", self.number).as_bytes()).expect("a short name");
-                let identity = WriteId { client: ClientId::Named(name), sequence: Sequence(sequence) };
+                let name = ClientName::new(format!("client-{}", self.number).as_bytes())
+                    .expect("a short name");
+                let identity =
+                    WriteId { client: ClientId::Named(name), sequence: Sequence(sequence) };
                 self.client.with_write_id(identity).write(operation)
             }
             None => self.client.write(operation),
@@ -247,7 +260,8 @@ impl Caller {
             Err(error) if error.is_definite() => (Ending::Fail { ret_ns }, Err(error)),
             Err(error) => (Ending::Unknown { ret_ns: Some(ret_ns) }, Err(error)),
         };
-        let attempt = Attempt { op_id, client: self.number, sequence, node, key, input, call_ns, ending };
+        let attempt =
+            Attempt { op_id, client: self.number, sequence, node, key, input, call_ns, ending };
         self.shared.recorder.attempt(&attempt, &how);
     }
 }
@@ -270,9 +284,11 @@ fn operation_of(key: &str, input: &Input) -> Operation {
         Input::Get => unreachable!("a read is no write"),
         Input::Put(value) => Operation::Put { key, value: bytes(value) },
         Input::Delete => Operation::Delete { key },
-        Input::CompareAndSet { expected, new } => {
-            Operation::CompareAndSet { key, expected: expected.as_ref().map(bytes), new: bytes(new) }
-        }
+        Input::CompareAndSet { expected, new } => Operation::CompareAndSet {
+            key,
+            expected: expected.as_ref().map(bytes),
+            new: bytes(new),
+        },
     }
 }
 
@@ -280,7 +296,9 @@ fn output_of(outcome: &Outcome) -> Output {
     match outcome {
         Outcome::Done => Output::Done,
         Outcome::NotFound => Output::NotFound,
-        Outcome::Mismatch { current, .. } => Output::Mismatch { current: current.as_deref().map(text) },
+        Outcome::Mismatch { current, .. } => {
+            Output::Mismatch { current: current.as_deref().map(text) }
+        }
         other => unreachable!("a put, delete or compare-and-set has the outcome {other:?}"),
     }
 }

@@ -1,7 +1,8 @@
 //! Runs each node in its own network namespace, and drops its packets at a virtual switch.
 //!
-//! When a proxy cuts a link, the kernel still acknowledges TCP segments. Here nothing is acknowledged, so the
-//! test covers TCP's retransmission behaviour. It is skipped if network namespaces cannot be created.
+//! When a proxy cuts a link, the kernel still acknowledges TCP segments. Here nothing is
+//! acknowledged, so the test covers TCP's retransmission behaviour. It is skipped if network
+//! namespaces cannot be created.
 
 use std::process::{Command, Output};
 use std::thread;
@@ -14,7 +15,8 @@ use testkit::skip;
 
 const PORT: &str = "9000";
 
-/// A virtual switch with one network namespace ("machine") per node. Dropping it deletes the namespaces.
+/// A virtual switch with one network namespace ("machine") per node. Dropping it deletes the
+/// namespaces.
 struct NetworkLab {
     name: String,
     nodes: usize,
@@ -57,7 +59,8 @@ impl NetworkLab {
         ip(&format!("-n {} link set port{node} master bridge", self.switch()))
     }
 
-    /// Makes the switch drop all packets to and from `node`, without the node's interface going down.
+    /// Makes the switch drop all packets to and from `node`, without the node's interface going
+    /// down.
     fn cut(&self, node: usize) -> bool {
         ip(&format!("-n {} link set port{node} nomaster", self.switch()))
     }
@@ -117,9 +120,9 @@ fn bootstrapped(lab: &NetworkLab) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// TCP doubles its retransmission delay, so after a cut of seven seconds it would not retry until about
-/// second twelve. Nodes therefore close a link after two seconds without an acknowledgement, and redial until
-/// they reconnect.
+/// TCP doubles its retransmission delay, so after a cut of seven seconds it would not retry until
+/// about second twelve. Nodes therefore close a link after two seconds without an acknowledgement,
+/// and redial until they reconnect.
 #[test]
 fn packet_loss_closes_links_and_they_reconnect_promptly() -> Result<()> {
     const CUT: Duration = Duration::from_secs(7);
@@ -131,7 +134,8 @@ fn packet_loss_closes_links_and_they_reconnect_promptly() -> Result<()> {
     let follower = 2;
     let began = Instant::now();
     ensure!(lab.cut(follower), "the cable cannot be cut");
-    let lost = cluster.wait_for_line(leader, began, |line| line.contains("lost the link to node 3"))?;
+    let lost =
+        cluster.wait_for_line(leader, began, |line| line.contains("lost the link to node 3"))?;
     let noticed = lost.at.duration_since(began);
     ensure!((1_500..3_500).contains(&noticed.as_millis()), "the link ended after {noticed:?}");
     cluster.wait_for_line(follower, began, |line| line.contains("lost the link to node 1"))?;

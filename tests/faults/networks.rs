@@ -1,4 +1,5 @@
-//! Network faults between nodes: partitions of many shapes, repeated connection resets, and slow links.
+//! Network faults between nodes: partitions of many shapes, repeated connection resets, and slow
+//! links.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +30,8 @@ fn shapes(scenario: &mut Scenario) -> Result<Vec<(&'static str, Pairs)>> {
     let minority = || left.iter().flat_map(|a| order[2..].iter().map(move |b| (*a, *b)));
     // Followers rarely talk to each other, so always include a link from the leader.
     let mut random = vec![(leader, others[scenario.rng.random_range(0..4)])];
-    random.extend((0..4).map(|_| (scenario.rng.random_range(0..5), scenario.rng.random_range(0..5))));
+    random
+        .extend((0..4).map(|_| (scenario.rng.random_range(0..5), scenario.rng.random_range(0..5))));
     Ok(vec![
         ("the leader alone", both_ways(others.iter().map(|other| (leader, *other)))),
         ("the leader unheard", others.iter().map(|other| (leader, *other)).collect()),
@@ -48,8 +50,8 @@ fn go_through_shapes(scenario: &mut Scenario, conditions: LinkConditions) -> Res
         if turn >= count && !scenario.goes_on() {
             return Ok(());
         }
-        // A node that has just lost leadership sends nothing, so a partition around it may have no effect.
-        // Retry in that case.
+        // A node that has just lost leadership sends nothing, so a partition around it may have no
+        // effect. Retry in that case.
         eventually("a shape that disturbs something", || {
             play_shape(scenario, turn % count, conditions).transpose()
         })??;
@@ -60,7 +62,11 @@ fn go_through_shapes(scenario: &mut Scenario, conditions: LinkConditions) -> Res
 }
 
 /// Applies one partition shape for a random time. Returns `None` if it affected no traffic.
-fn play_shape(scenario: &mut Scenario, number: usize, conditions: LinkConditions) -> Result<Option<()>> {
+fn play_shape(
+    scenario: &mut Scenario,
+    number: usize,
+    conditions: LinkConditions,
+) -> Result<Option<()>> {
     let (name, pairs) = shapes(scenario)?.swap_remove(number);
     let before = scenario.mesh().disturbed();
     scenario.note(&format!("{name}: {conditions:?} for {pairs:?}"));
@@ -85,31 +91,34 @@ fn partitions_that_reset_connections_keep_the_history_linearizable() -> Result<(
     })
 }
 
-/// A connection reset does not prove that the leader is dead, so with long timeouts no follower may start an
-/// election.
+/// A connection reset does not prove that the leader is dead, so with long timeouts no follower may
+/// start an election.
 #[test]
 fn links_reset_all_the_time_cause_no_election() -> Result<()> {
-    ScenarioConfig { links: true, options: &CALM, ..ScenarioConfig::new("reset-storm") }.play(|scenario| {
-        let began = Instant::now();
-        while scenario.goes_on() {
-            let nodes = scenario.shuffled();
-            let before = scenario.mesh().disturbed();
-            let torn = LinkConditions { resets: true, ..LinkConditions::default() };
-            for conditions in [torn, LinkConditions::default()] {
-                scenario.mesh().set(nodes[0], nodes[1], conditions);
+    ScenarioConfig { links: true, options: &CALM, ..ScenarioConfig::new("reset-storm") }.play(
+        |scenario| {
+            let began = Instant::now();
+            while scenario.goes_on() {
+                let nodes = scenario.shuffled();
+                let before = scenario.mesh().disturbed();
+                let torn = LinkConditions { resets: true, ..LinkConditions::default() };
+                for conditions in [torn, LinkConditions::default()] {
+                    scenario.mesh().set(nodes[0], nodes[1], conditions);
+                }
+                if scenario.mesh().disturbed() > before {
+                    scenario.prove();
+                }
+                scenario.pause(20..60);
             }
-            if scenario.mesh().disturbed() > before {
-                scenario.prove();
-            }
-            scenario.pause(20..60);
-        }
-        scenario.load.wait_for(20)?;
-        check_no_election(scenario, began)
-    })
+            scenario.load.wait_for(20)?;
+            check_no_election(scenario, began)
+        },
+    )
 }
 
-/// With the default timeouts, the nodes must reconnect after each reset before the follower's election timer
-/// fires. An election is tolerated, and printed, only after a stall of the machine or a disk.
+/// With the default timeouts, the nodes must reconnect after each reset before the follower's
+/// election timer fires. An election is tolerated, and printed, only after a stall of the machine
+/// or a disk.
 #[test]
 fn link_of_the_leader_reset_every_50_ms_causes_no_election() -> Result<()> {
     ScenarioConfig { links: true, ..ScenarioConfig::new("reset-leader") }.play(|scenario| {
@@ -119,7 +128,11 @@ fn link_of_the_leader_reset_every_50_ms_causes_no_election() -> Result<()> {
         while scenario.goes_on() {
             let before = scenario.mesh().disturbed();
             for resets in [true, false] {
-                scenario.mesh().set(leader, follower, LinkConditions { resets, ..LinkConditions::default() });
+                scenario.mesh().set(
+                    leader,
+                    follower,
+                    LinkConditions { resets, ..LinkConditions::default() },
+                );
             }
             if scenario.mesh().disturbed() > before {
                 scenario.prove();
@@ -131,18 +144,21 @@ fn link_of_the_leader_reset_every_50_ms_causes_no_election() -> Result<()> {
     })
 }
 
-/// A stall longer than this excuses an election. It is half of the default minimum election timeout.
+/// A stall longer than this excuses an election. It is half of the default minimum election
+/// timeout.
 const EXCUSE: Duration = Duration::from_millis(75);
-/// How long before an election a stall still excuses it. Nodes log slow turns at most once per second.
+/// How long before an election a stall still excuses it. Nodes log slow turns at most once per
+/// second.
 const EXCUSE_WINDOW: Duration = Duration::from_secs(1);
 
-/// Checks that each election since `since` was preceded by a machine stall or by a node's warning about a
-/// slow disk.
+/// Checks that each election since `since` was preceded by a machine stall or by a node's warning
+/// about a slow disk.
 fn check_no_unexcused_election(scenario: &mut Scenario, since: Instant) -> Result<()> {
     for line in scenario.cluster.lines_since(since, |line| line.contains("election started")) {
         let window = (line.at - EXCUSE_WINDOW, line.at);
         let stall = scenario.longest_stall(window.0, window.1);
-        let slow = scenario.cluster.lines_since(window.0, |line| line.contains("check for a slow disk"));
+        let slow =
+            scenario.cluster.lines_since(window.0, |line| line.contains("check for a slow disk"));
         let slow = slow.into_iter().find(|slow| slow.at <= window.1);
         ensure!(stall > EXCUSE || slow.is_some(), "{line:?}");
         println!("{stall:?} of stall before {}; {slow:?}", line.text);
@@ -162,8 +178,12 @@ fn links_with_delays_and_stalls_cause_no_election() -> Result<()> {
         ..LinkConditions::default()
     };
     // Use more clients, because each one completes few requests over slow links.
-    let config =
-        ScenarioConfig { clients: 24, links: true, options: &CALM, ..ScenarioConfig::new("slow-links") };
+    let config = ScenarioConfig {
+        clients: 24,
+        links: true,
+        options: &CALM,
+        ..ScenarioConfig::new("slow-links")
+    };
     config.play(|scenario| {
         let began = Instant::now();
         let before = scenario.mesh().disturbed();
@@ -178,20 +198,22 @@ fn links_with_delays_and_stalls_cause_no_election() -> Result<()> {
     })
 }
 
-/// Sends a 16 MiB snapshot over links with a 60 ms round trip, while clients write several MiB per second.
-/// The leader must keep the log after that snapshot, or the follower would need one new snapshot after
-/// another.
+/// Sends a 16 MiB snapshot over links with a 60 ms round trip, while clients write several MiB per
+/// second. The leader must keep the log after that snapshot, or the follower would need one new
+/// snapshot after another.
 #[test]
 fn follower_sent_a_snapshot_over_long_links_under_load_catches_up() -> Result<()> {
     const PAIRS: u64 = 64;
     const PAIR_BYTES: usize = 256 << 10;
     const OPTIONS: [&str; 6] = ["--snapshot-log-kib", "1024", CALM[0], CALM[1], CALM[2], CALM[3]];
-    let config = ScenarioConfig { links: true, options: &OPTIONS, ..ScenarioConfig::new("far-behind") };
+    let config =
+        ScenarioConfig { links: true, options: &OPTIONS, ..ScenarioConfig::new("far-behind") };
     config.play(|scenario| {
         let follower = scenario.follower()?;
         scenario.kill(follower)?;
         let client = scenario.cluster.client()?;
-        // The leader keeps more log the larger its snapshot is, and the history is part of the snapshot.
+        // The leader keeps more log the larger its snapshot is, and the history is part of the
+        // snapshot.
         client.set_history_limit(1 << 20)?;
         // Write the state, and then more log than the leader keeps for an absent follower.
         for number in 0..4 * PAIRS {
@@ -203,7 +225,9 @@ fn follower_sent_a_snapshot_over_long_links_under_load_catches_up() -> Result<()
         let fillers = fillers.collect::<Result<Vec<_>>>()?;
         let started = Instant::now();
         scenario.start(follower)?;
-        scenario.cluster.wait_for_line(follower, started, |line| line.contains("snapshot installed"))?;
+        scenario
+            .cluster
+            .wait_for_line(follower, started, |line| line.contains("snapshot installed"))?;
         let leader = scenario.leader()?;
         eventually("a follower that has nearly all that is written", || {
             let committed = scenario.cluster.status(leader).ok()?.commit.0;
@@ -214,7 +238,8 @@ fn follower_sent_a_snapshot_over_long_links_under_load_catches_up() -> Result<()
         scenario.prove();
         scenario.mend();
         fillers.into_iter().try_for_each(Filler::stop)?;
-        // Delete the large values, because the final check compares all pairs in a single scan page.
+        // Delete the large values, because the final check compares all pairs in a single scan
+        // page.
         (0..PAIRS).try_for_each(|number| {
             client.delete(format!("row/{number}"))?;
             Ok(())
@@ -225,7 +250,8 @@ fn follower_sent_a_snapshot_over_long_links_under_load_catches_up() -> Result<()
 fn check_no_election(scenario: &mut Scenario, since: Instant) -> Result<()> {
     let elections = scenario.cluster.lines_since(since, |line| line.contains("election started"));
     ensure!(elections.is_empty(), "{elections:?}");
-    let terms = (0..scenario.nodes()).map(|node| scenario.term(node)).collect::<Result<Vec<_>>>()?;
+    let terms =
+        (0..scenario.nodes()).map(|node| scenario.term(node)).collect::<Result<Vec<_>>>()?;
     ensure!(terms.iter().all(|term| *term == 1), "terms {terms:?}");
     Ok(())
 }

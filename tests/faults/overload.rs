@@ -23,8 +23,9 @@ fn typical_call(client: &Client) -> Result<Duration> {
     Ok(calls[SAMPLE / 2])
 }
 
-/// After the overload, the median latency must return to within five times its earlier value. Other tests may
-/// slow the machine down meanwhile, so the latency of an idle cluster is accepted as the baseline too.
+/// After the overload, the median latency must return to within five times its earlier value. Other
+/// tests may slow the machine down meanwhile, so the latency of an idle cluster is accepted as the
+/// baseline too.
 #[test]
 fn latency_recovers_after_ten_times_the_load() -> Result<()> {
     ScenarioConfig::new("overload").play(|scenario| {
@@ -45,7 +46,9 @@ fn latency_recovers_after_ten_times_the_load() -> Result<()> {
             let now = typical_call(&bystander).ok()?;
             typical_call(&client).ok().filter(|after| *after <= 5 * before.max(now))
         })?;
-        println!("a typical put took {before:.1?} before, {during:.1?} during, {after:.1?} after it");
+        println!(
+            "a typical put took {before:.1?} before, {during:.1?} during, {after:.1?} after it"
+        );
         scenario.prove();
         Ok(())
     })

@@ -11,8 +11,8 @@ use crate::scenario::{Scenario, ScenarioConfig};
 /// From a tenth of the default maximum election timeout to five times that timeout.
 const PAUSES_MS: std::ops::Range<u64> = 25..1250;
 
-/// While the leader is paused, a new leader may accept writes. Clients that prefer the old leader then check
-/// that it serves no stale reads after it resumes.
+/// While the leader is paused, a new leader may accept writes. Clients that prefer the old leader
+/// then check that it serves no stale reads after it resumes.
 #[test]
 fn paused_leader_serves_no_stale_reads() -> Result<()> {
     ScenarioConfig::new("leader-stopped").play(|scenario| {
@@ -37,20 +37,24 @@ fn paused_follower_serves_no_stale_reads() -> Result<()> {
     })
 }
 
-/// The election timeout is several seconds here, so a shorter pause of a follower must not cause an election.
+/// The election timeout is several seconds here, so a shorter pause of a follower must not cause an
+/// election.
 #[test]
 fn follower_stopped_for_less_than_a_timeout_causes_no_election() -> Result<()> {
-    ScenarioConfig { options: &CALM, ..ScenarioConfig::new("follower-stopped-calm") }.play(|scenario| {
-        let began = Instant::now();
-        while scenario.goes_on() {
-            let follower = scenario.follower()?;
-            pause(scenario, follower)?;
-            scenario.load.wait_for(10)?;
-        }
-        let elections = scenario.cluster.lines_since(began, |line| line.contains("election started"));
-        ensure!(elections.is_empty(), "{elections:?}");
-        Ok(())
-    })
+    ScenarioConfig { options: &CALM, ..ScenarioConfig::new("follower-stopped-calm") }.play(
+        |scenario| {
+            let began = Instant::now();
+            while scenario.goes_on() {
+                let follower = scenario.follower()?;
+                pause(scenario, follower)?;
+                scenario.load.wait_for(10)?;
+            }
+            let elections =
+                scenario.cluster.lines_since(began, |line| line.contains("election started"));
+            ensure!(elections.is_empty(), "{elections:?}");
+            Ok(())
+        },
+    )
 }
 
 fn pause(scenario: &mut Scenario, node: usize) -> Result<()> {

@@ -12,7 +12,8 @@ use kvstore::client::Error;
 use serde_json::{Value as Json, json};
 use testkit::checker::history::Attempt;
 
-/// Writes the history file. Timestamps are nanoseconds since the start of the run, from one monotonic clock.
+/// Writes the history file. Timestamps are nanoseconds since the start of the run, from one
+/// monotonic clock.
 pub(crate) struct Recorder {
     began: Instant,
     attempts: AtomicU64,
@@ -21,7 +22,8 @@ pub(crate) struct Recorder {
 
 impl Recorder {
     pub(crate) fn create(path: &Path) -> Result<Self> {
-        let file = File::create(path).with_context(|| format!("cannot create {}", path.display()))?;
+        let file =
+            File::create(path).with_context(|| format!("cannot create {}", path.display()))?;
         let file = Mutex::new(BufWriter::new(file));
         Ok(Self { began: Instant::now(), attempts: AtomicU64::new(1), file })
     }
@@ -36,9 +38,11 @@ impl Recorder {
         self.attempts.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Records a finished attempt. `how` holds the number of sends or the error, which the checkers ignore.
+    /// Records a finished attempt. `how` holds the number of sends or the error, which the checkers
+    /// ignore.
     pub(crate) fn attempt(&self, attempt: &Attempt, how: &Result<u32, Error>) {
-        let mut line: Json = serde_json::from_str(&attempt.to_string()).expect("an attempt is JSON");
+        let mut line: Json =
+            serde_json::from_str(&attempt.to_string()).expect("an attempt is JSON");
         match how {
             Ok(sent) => line["attempts"] = json!(sent),
             Err(error) => line["error"] = json!(error.to_string()),

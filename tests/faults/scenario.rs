@@ -1,4 +1,5 @@
-//! The harness for fault scenarios: it starts the cluster and its clients, and runs the final checks.
+//! The harness for fault scenarios: it starts the cluster and its clients, and runs the final
+//! checks.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -95,11 +96,14 @@ impl Scenario {
         let disks = config.slow_disks.then(|| SlowDisks::new(cluster.directory())).transpose();
         let disks = disks.unwrap_or_else(|error| skip(&format!("{error:#}")));
         for node in 0..config.nodes {
-            cluster.start_as(node, on_disk(disks.as_ref(), node, (config.first_command)(&cluster, node)))?;
+            cluster.start_as(
+                node,
+                on_disk(disks.as_ref(), node, (config.first_command)(&cluster, node)),
+            )?;
         }
         cluster.wait_until_whole()?;
-        // Wait for the bootstrap election's log line, so that a scenario cannot mistake it for a later
-        // election.
+        // Wait for the bootstrap election's log line, so that a scenario cannot mistake it for a
+        // later election.
         cluster.wait_for(began, |line| line.text.contains("elected leader"))?;
         let recorder = Recorder::create(&cluster.directory().join(HISTORY))?;
         let endpoints = (0..config.nodes).map(|node| cluster.endpoint(node)).collect();
@@ -231,7 +235,8 @@ impl Scenario {
         self.cluster.wait_until_whole()?;
         let path = self.cluster.directory().join(HISTORY);
         self.load.shared.recorder.flush()?;
-        let keys: BTreeSet<String> = verdict::read(&path)?.into_iter().map(|attempt| attempt.key).collect();
+        let keys: BTreeSet<String> =
+            verdict::read(&path)?.into_iter().map(|attempt| attempt.key).collect();
         self.check_all_nodes_alike(&keys.into_iter().collect::<Vec<_>>())?;
         self.load.shared.recorder.flush()?;
         let stalled = self.stalls.take().map_or(Duration::ZERO, StallWatch::stop);
@@ -248,8 +253,8 @@ impl Scenario {
         Ok(())
     }
 
-    /// Checks that all nodes have the same data. Also records a read of each key on each node, so that the
-    /// checker detects any lost write.
+    /// Checks that all nodes have the same data. Also records a read of each key on each node, so
+    /// that the checker detects any lost write.
     fn check_all_nodes_alike(&self, keys: &[String]) -> Result<()> {
         let mut all = Vec::new();
         for node in 0..self.nodes() {
@@ -275,7 +280,8 @@ impl Scenario {
                 self.config.name,
                 kept.display()
             )),
-            Err(why) => error.context(format!("scenario {}; nothing could be kept: {why}", self.config.name)),
+            Err(why) => error
+                .context(format!("scenario {}; nothing could be kept: {why}", self.config.name)),
         }
     }
 
@@ -294,7 +300,8 @@ impl Scenario {
         }
         let directory = self.cluster.directory();
         let parent = directory.parent().ok_or_else(|| anyhow!("no directory above"))?;
-        let kept = parent.join(format!("kvstore-fault-{}-{}", self.config.name, std::process::id()));
+        let kept =
+            parent.join(format!("kvstore-fault-{}-{}", self.config.name, std::process::id()));
         fs::rename(directory, &kept)?;
         Ok(kept)
     }
@@ -310,8 +317,9 @@ fn cluster_of(config: ScenarioConfig) -> Result<(Cluster, Option<Mesh>)> {
         return Ok((prepared_with(config.nodes, config.options)?, None));
     }
     let mesh = Mesh::new(config.nodes)?;
-    let cluster =
-        Cluster::new(program(), config.nodes, |node, _| with_options(mesh.options(node), config.options))?;
+    let cluster = Cluster::new(program(), config.nodes, |node, _| {
+        with_options(mesh.options(node), config.options)
+    })?;
     mesh.connect(|node| cluster.endpoint(node))?;
     Ok((cluster, Some(mesh)))
 }

@@ -1,7 +1,8 @@
 //! Tests nodes that are slow but not dead: their syncs take long, or their host pauses.
 //!
-//! A busy test machine adds stalls, and with them elections. The tests therefore wait for a series of faults without
-//! an election, and count syncs instead of seconds. `make slow` measures the times.
+//! A busy test machine adds stalls, and with them elections. The tests therefore wait for a series
+//! of faults without an election, and count syncs instead of seconds. `make slow` measures the
+//! times.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -49,7 +50,8 @@ fn followers_of(leader: usize) -> [usize; 2] {
     [(leader + 1) % 3, (leader + 2) % 3]
 }
 
-/// Calls `fault` with the leader's index and then makes a put, until [`SERIES`] consecutive rounds have had no election.
+/// Calls `fault` with the leader's index and then makes a put, until [`SERIES`] consecutive rounds
+/// have had no election.
 fn wait_for_stable_leader(
     scenario: &mut Scenario,
     mut fault: impl FnMut(&mut Scenario, usize) -> Result<()>,
@@ -69,7 +71,8 @@ fn wait_for_stable_leader(
     }
 }
 
-/// Waits until the log and `kv_client status` of `node` both say that `slow` is slow, and mention `reason`.
+/// Waits until the log and `kv_client status` of `node` both say that `slow` is slow, and mention
+/// `reason`.
 fn wait_until_reported(
     scenario: &mut Scenario,
     node: usize,
@@ -77,7 +80,8 @@ fn wait_until_reported(
     reason: &str,
     since: Instant,
 ) -> Result<()> {
-    let names_it = |line: &str| line.contains(&format!("node {} is slow", slow + 1)) && line.contains(reason);
+    let names_it =
+        |line: &str| line.contains(&format!("node {} is slow", slow + 1)) && line.contains(reason);
     scenario.cluster.wait_for_line(node, since, names_it)?;
     eventually("a status that names the slow member", || {
         kv(&scenario.cluster, node, "status").ok()?.text().lines().any(names_it).then_some(())
@@ -106,7 +110,8 @@ fn cluster_with_two_slow_followers_serves_and_names_them() -> Result<()> {
 fn abandoned_lease_ends_within_its_ttl_and_a_few_slow_syncs() -> Result<()> {
     const SYNC: Duration = Duration::from_millis(600);
     const TTL_SYNCS: u32 = 5;
-    /// The expiry and the read that finds it can each wait for a sync in flight, and then for the leader and a follower.
+    /// The expiry and the read that finds it can each wait for a sync in flight, and then for the
+    /// leader and a follower.
     const EXTRA_SYNCS: u32 = 6;
     play(ScenarioConfig::new("lease-slow"), |scenario| {
         delay_syncs(scenario, &[0, 1, 2], SYNC)?;
@@ -162,7 +167,8 @@ fn pause(scenario: &mut Scenario, nodes: &[usize]) -> Result<()> {
     scenario.load.wait_for(20)
 }
 
-/// The leader stops first and resumes last, so the followers wake up to an expired timer and no waiting heartbeat.
+/// The leader stops first and resumes last, so the followers wake up to an expired timer and no
+/// waiting heartbeat.
 #[test]
 fn pauses_of_the_whole_host_do_not_keep_causing_elections() -> Result<()> {
     play(ScenarioConfig::new("host-paused"), |scenario| {
@@ -178,7 +184,9 @@ fn pauses_of_the_whole_host_do_not_keep_causing_elections() -> Result<()> {
 fn recurring_pauses_of_both_followers_raise_the_timeouts() -> Result<()> {
     play(ScenarioConfig::new("followers-paused"), |scenario| {
         let since = Instant::now();
-        wait_for_stable_leader(scenario, |scenario, leader| pause(scenario, &followers_of(leader)))?;
+        wait_for_stable_leader(scenario, |scenario, leader| {
+            pause(scenario, &followers_of(leader))
+        })?;
         scenario
             .cluster
             .wait_for(since, |line| line.text.contains("has raised its election timeout"))
@@ -192,7 +200,8 @@ fn slow_leader_steps_aside_and_says_why() -> Result<()> {
     play(ScenarioConfig { options: &CALM, ..ScenarioConfig::new("leader-slow") }, |scenario| {
         let since = Instant::now();
         let slow = scenario.leader()?;
-        // The delay exceeds the followers' syncs many times over, even if other tests share their disk.
+        // The delay exceeds the followers' syncs many times over, even if other tests share their
+        // disk.
         delay_syncs(scenario, &[slow], STALL)?;
         scenario.leader_other_than(slow)?;
         wait_until_reported(scenario, slow, slow, "transfers leadership", since)?;

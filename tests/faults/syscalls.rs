@@ -16,8 +16,8 @@ pub(crate) struct Injection {
 }
 
 impl Injection {
-    /// Attaches to `pid` and injects `fault`, given in the syntax of `strace --inject`. Returns `None` if
-    /// `strace` cannot attach.
+    /// Attaches to `pid` and injects `fault`, given in the syntax of `strace --inject`. Returns
+    /// `None` if `strace` cannot attach.
     pub(crate) fn attach(pid: Pid, fault: &str, report: &Path) -> Result<Option<Self>> {
         let tracer = Command::new("strace")
             .args(["-f", "-p", &pid.as_raw_nonzero().to_string(), "-o"])
@@ -38,7 +38,10 @@ impl Injection {
     /// Returns how many calls have been affected so far.
     pub(crate) fn injected(&self) -> usize {
         let report = fs::read_to_string(&self.report).unwrap_or_default();
-        report.lines().filter(|line| line.contains("(INJECTED)") || line.contains("(DELAYED)")).count()
+        report
+            .lines()
+            .filter(|line| line.contains("(INJECTED)") || line.contains("(DELAYED)"))
+            .count()
     }
 }
 

@@ -1,5 +1,5 @@
-//! Tests rolling upgrades under load from the previous release to this build, which raises the cluster version.
-//! `.ci/fetch releases` builds the previous release.
+//! Tests rolling upgrades under load from the previous release to this build, which raises the
+//! cluster version. `.ci/fetch releases` builds the previous release.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -23,7 +23,9 @@ const OPTIONS: [&str; 2] = ["--upgrade-after-secs", "2"];
 /// Returns the node of the previous release. Skips the test if it has not been built.
 fn previous_release() -> PathBuf {
     testkit::find_program("kvstore-previous").unwrap_or_else(|| {
-        testkit::skip("kvstore-previous is not in PATH (run `PATH=$(.ci/fetch releases)/bin:$PATH`)")
+        testkit::skip(
+            "kvstore-previous is not in PATH (run `PATH=$(.ci/fetch releases)/bin:$PATH`)",
+        )
     })
 }
 
@@ -36,8 +38,8 @@ fn command_of(cluster: &Cluster, node: usize, program: &Path) -> Command {
     command
 }
 
-/// Switches a node to `program` as an operator would: sends SIGTERM, restarts it, and waits until it has
-/// caught up.
+/// Switches a node to `program` as an operator would: sends SIGTERM, restarts it, and waits until
+/// it has caught up.
 fn change_program(scenario: &mut Scenario, node: usize, program: &Path) -> Result<()> {
     leave(scenario, node)?;
     scenario.note(&format!("start of node {} as {}", node + 1, program.display()));
@@ -65,7 +67,8 @@ fn on_previous_release(name: &'static str) -> ScenarioConfig {
 }
 
 #[test]
-fn cluster_of_the_previous_release_upgrades_and_goes_back_under_load_and_fails_no_request() -> Result<()> {
+fn cluster_of_the_previous_release_upgrades_and_goes_back_under_load_and_fails_no_request()
+-> Result<()> {
     on_previous_release("upgrade-from-previous").play(|scenario| {
         for program in [program(), previous_release()] {
             for node in 0..3 {
@@ -74,7 +77,10 @@ fn cluster_of_the_previous_release_upgrades_and_goes_back_under_load_and_fails_n
                 scenario.load.wait_for(20)?;
                 let version = scenario.cluster.status(node)?.version;
                 change_program(scenario, node, &program)?;
-                ensure!(scenario.cluster.status(node)?.version != version, "the release is still {version}");
+                ensure!(
+                    scenario.cluster.status(node)?.version != version,
+                    "the release is still {version}"
+                );
                 // Each release leads the other one at some point.
                 let transfer = kv(&scenario.cluster, node, &format!("transfer {}", node + 1))?;
                 ensure!(transfer.status == 0, "{transfer:?}");
@@ -99,8 +105,8 @@ fn upgrade_in_every_order_under_load_and_failovers_fails_no_request() -> Result<
                 &scenario.cluster,
                 "to upgrade to 0.2, install kvstore 0.2 or later on nodes",
             )?;
-            // Until the cluster version is raised, the old release can read everything that the new one
-            // writes.
+            // Until the cluster version is raised, the old release can read everything that the new
+            // one writes.
             ensure!(kv(&scenario.cluster, first, "snapshot")?.status == 0);
             change_program(scenario, first, &old)?;
             change_program(scenario, first, &new)?;
@@ -142,7 +148,8 @@ const TOO_OLD: &str =
     "the cluster version is 0.2, but this build supports at most 0.1: install kvstore 0.2 or later";
 
 #[test]
-fn program_that_is_too_old_for_its_cluster_changes_nothing_and_names_the_one_to_install() -> Result<()> {
+fn program_that_is_too_old_for_its_cluster_changes_nothing_and_names_the_one_to_install()
+-> Result<()> {
     let old = previous_release();
     let new = program();
     let mut cluster = bootstrapped_by([&new; 3])?;
@@ -162,7 +169,8 @@ fn program_that_is_too_old_for_its_cluster_changes_nothing_and_names_the_one_to_
     let since = Instant::now();
     cluster.start_as(2, command_of(&cluster, 2, &old))?;
     cluster.wait_for_line(2, since, |line| line.contains(TOO_OLD))?;
-    cluster.wait_for(since, |line| line.node != 2 && line.text.contains("node 3 cannot take part"))?;
+    cluster
+        .wait_for(since, |line| line.node != 2 && line.text.contains("node 3 cannot take part"))?;
     end(&mut cluster, 2)?;
 
     cluster.start_as(2, command_of(&cluster, 2, &new))?;
@@ -179,8 +187,8 @@ fn files_of(directory: &Path) -> Result<BTreeMap<OsString, Vec<u8>>> {
     files.into_keys().map(|name| Ok((name.clone(), fs::read(directory.join(name))?))).collect()
 }
 
-/// Makes a compare-and-set fail in a named session. The session caches part of the current value, so the
-/// response becomes part of the state.
+/// Makes a compare-and-set fail in a named session. The session caches part of the current value,
+/// so the response becomes part of the state.
 fn compare_with_a_long_value(cluster: &Cluster, sequence: u64) -> Result<()> {
     let command = format!("--client-id upgrade --seq {sequence} cas long other new");
     let compared = kv(cluster, 0, &command)?;

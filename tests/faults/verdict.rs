@@ -34,21 +34,27 @@ pub(crate) struct Summary {
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { answered, failed, unknown, sent_again, longest } = self;
-        write!(f, "{answered} answered, {failed} refused, {unknown} unknown, {sent_again} sent again, ")?;
+        write!(
+            f,
+            "{answered} answered, {failed} refused, {unknown} unknown, {sent_again} sent again, "
+        )?;
         write!(f, "the longest took {:.1} ms", longest.as_secs_f64() * 1e3)
     }
 }
 
 /// Parses the attempts in a history file.
 pub(crate) fn read(path: &Path) -> Result<Vec<Attempt>> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let text =
+        std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     parse_attempts(&text).map_err(|malformed| anyhow::anyhow!("{}: {malformed}", path.display()))
 }
 
-/// Checks a history and returns its statistics. `stalled` is the total time for which the machine stalled.
+/// Checks a history and returns its statistics. `stalled` is the total time for which the machine
+/// stalled.
 pub(crate) fn judge(attempts: &[Attempt], stalled: Duration) -> Result<Summary> {
     let summary = summarise(attempts);
-    let is_late = |attempt: &&Attempt| took(attempt) > deadline_of(attempt.client) + GRACE + stalled;
+    let is_late =
+        |attempt: &&Attempt| took(attempt) > deadline_of(attempt.client) + GRACE + stalled;
     let late = attempts.iter().find(is_late);
     ensure!(late.is_none(), "not answered within its deadline: {late:?}");
     check_coverage(attempts)?;
@@ -76,8 +82,12 @@ fn check_coverage(attempts: &[Attempt]) -> Result<()> {
     let answered = || attempts.iter().filter(|attempt| attempt.response().is_some());
     let reads = answered().filter(|attempt| attempt.input == Input::Get).count();
     let writes = answered().count() - reads;
-    ensure!(reads >= MIN_RESPONSES && writes >= MIN_RESPONSES, "only {reads} reads and {writes} writes");
-    let readers: BTreeSet<_> = answered().filter(|a| a.input == Input::Get).map(|a| a.node).collect();
+    ensure!(
+        reads >= MIN_RESPONSES && writes >= MIN_RESPONSES,
+        "only {reads} reads and {writes} writes"
+    );
+    let readers: BTreeSet<_> =
+        answered().filter(|a| a.input == Input::Get).map(|a| a.node).collect();
     ensure!(readers.len() > 1, "only {readers:?} answered reads");
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Checks that the code names in the Markdown docs exist. A code name is a backquoted `Type`, `CONSTANT`,
-//! `snake_case` or `owner::member`, or any name that links to a Rust file.
+//! Checks that the code names in the Markdown docs exist. A code name is a backquoted `Type`,
+//! `CONSTANT`, `snake_case` or `owner::member`, or any name that links to a Rust file.
 
 use std::collections::{HashMap, HashSet};
 use std::fs;
@@ -40,11 +40,14 @@ fn is_word_part(c: char) -> bool {
 fn tokens(mut source: &str) -> Vec<&str> {
     let mut tokens = Vec::new();
     while let Some(first) = source.chars().next() {
-        let through = |from: usize, end: &str| from + source[from..].find(end).expect("it ends") + end.len();
+        let through =
+            |from: usize, end: &str| from + source[from..].find(end).expect("it ends") + end.len();
         let length = match source.as_bytes() {
             [b'/', b'/', ..] => through(2, "\n"),
             [b'r', b'"', ..] | [b'b', b'r', b'"', ..] => through(through(0, "\""), "\""),
-            [b'r', b'#', b'"', ..] | [b'b', b'r', b'#', b'"', ..] => through(through(0, "\""), "\"#"),
+            [b'r', b'#', b'"', ..] | [b'b', b'r', b'#', b'"', ..] => {
+                through(through(0, "\""), "\"#")
+            }
             [b'\'', b'\\', ..] => through(3, "'"),
             [b'\'', _, b'\'', ..] => 3,
             [b':', b':', ..] => 2,
@@ -69,8 +72,8 @@ fn tokens(mut source: &str) -> Vec<&str> {
     tokens
 }
 
-/// Returns the tokens that are outside all brackets, each with the token before it. Stops at a closing bracket
-/// that has no opening one.
+/// Returns the tokens that are outside all brackets, each with the token before it. Stops at a
+/// closing bracket that has no opening one.
 fn outermost<'a>(tokens: &[&'a str], opening: &str, closing: &str) -> Vec<(&'a str, &'a str)> {
     let mut depth = 0;
     let mut outermost = Vec::new();
@@ -94,11 +97,16 @@ impl<'a> Code<'a> {
             code.words.extend(path.file_stem().and_then(|stem| stem.to_str()));
             if path.extension().is_some_and(|extension| extension == "rs") {
                 code.add_rust(path, &tokens(text));
-            } else if path.extension().is_none_or(|extension| extension != "md" && extension != "patch") {
-                let is_code =
-                    |line: &&str| !["#", "//"].iter().any(|mark| line.trim_start().starts_with(mark));
-                code.words
-                    .extend(text.lines().filter(is_code).flat_map(|line| line.split(|c| !is_word_part(c))));
+            } else if path
+                .extension()
+                .is_none_or(|extension| extension != "md" && extension != "patch")
+            {
+                let is_code = |line: &&str| {
+                    !["#", "//"].iter().any(|mark| line.trim_start().starts_with(mark))
+                };
+                code.words.extend(
+                    text.lines().filter(is_code).flat_map(|line| line.split(|c| !is_word_part(c))),
+                );
             }
         }
         code
@@ -130,8 +138,11 @@ impl<'a> Code<'a> {
         let end = tokens.iter().position(|token| ["{", ";"].contains(token));
         let Some(brace) = end.filter(|end| tokens[*end] == "{") else { return };
         let header = outermost(&tokens[..brace], "<", ">");
-        let mut names = header.iter().map(|(_, token)| *token).take_while(|token| *token != "where");
-        let Some(owner) = (if keyword == "impl" { names.last() } else { names.next() }) else { return };
+        let mut names =
+            header.iter().map(|(_, token)| *token).take_while(|token| *token != "where");
+        let Some(owner) = (if keyword == "impl" { names.last() } else { names.next() }) else {
+            return;
+        };
         let before_member: &[&str] = match keyword {
             "impl" | "trait" => &["fn", "const", "type"],
             _ => &["{", ",", "]", ")", "pub"],
@@ -143,14 +154,18 @@ impl<'a> Code<'a> {
 
     /// Returns whether a Rust file for which `is_wanted` holds has the identifier `name`.
     fn has_in(&self, name: &str, is_wanted: impl Fn(&Path) -> bool) -> bool {
-        self.identifiers.iter().any(|(path, identifiers)| identifiers.contains(name) && is_wanted(path))
+        self.identifiers
+            .iter()
+            .any(|(path, identifiers)| identifiers.contains(name) && is_wanted(path))
     }
 
     fn has_member(&self, owner: &str, member: &str) -> bool {
-        self.members.contains(&(owner, member)) || self.has_in(member, |path| module_of(path) == Some(owner))
+        self.members.contains(&(owner, member))
+            || self.has_in(member, |path| module_of(path) == Some(owner))
     }
 
-    /// Returns whether `name` has no meaning without a link. The messages of the two protocols need none.
+    /// Returns whether `name` has no meaning without a link. The messages of the two protocols need
+    /// none.
     fn is_ambiguous(&self, name: &str) -> bool {
         self.types.get(name).is_some_and(|count| *count > 1)
             && !self.has_in(name, |path| {
@@ -163,8 +178,9 @@ impl<'a> Code<'a> {
     /// Returns what is wrong with `name`, which links to the Rust file `target` if there is one.
     fn fault(&self, name: &str, target: Option<&Path>) -> Option<&'static str> {
         let parts: Vec<&str> = name.split("::").collect();
-        let is_name =
-            parts.iter().all(|part| part.starts_with(char::is_alphabetic) && part.chars().all(is_word_part));
+        let is_name = parts
+            .iter()
+            .all(|part| part.starts_with(char::is_alphabetic) && part.chars().all(is_word_part));
         if !is_name || EXCEPTIONS.split_whitespace().any(|exception| exception == name) {
             return None;
         }
@@ -175,7 +191,8 @@ impl<'a> Code<'a> {
             return (!self.has_in(parts[parts.len() - 1], |path| path == target))
                 .then_some("is not in that file");
         }
-        let is_code = parts.len() == 1 && (name.contains('_') || name.starts_with(char::is_uppercase));
+        let is_code =
+            parts.len() == 1 && (name.contains('_') || name.starts_with(char::is_uppercase));
         if !is_code || name.ends_with('_') || name.chars().all(|c| c.is_ascii_hexdigit()) {
             return None;
         }
@@ -203,8 +220,10 @@ impl<'a> Code<'a> {
                 {
                     name = format!("{}::{name}", parts[at - 2]);
                 }
-                let link = parts.get(at + 1).and_then(|after| after.strip_prefix("](")?.split(')').next());
-                let target = link.filter(|link| link.ends_with(".rs")).map(|link| resolve(path, link));
+                let link =
+                    parts.get(at + 1).and_then(|after| after.strip_prefix("](")?.split(')').next());
+                let target =
+                    link.filter(|link| link.ends_with(".rs")).map(|link| resolve(path, link));
                 if let Some(fault) = self.fault(&name, target.as_deref()) {
                     faults.push(format!("{}:{line}: `{name}` {fault}", path.display()));
                 }
@@ -223,7 +242,8 @@ fn resolve(document: &Path, link: &str) -> PathBuf {
 
 #[test]
 fn code_names_in_the_documents_exist() {
-    let relative = |path: &Path| path.strip_prefix(root()).expect("it is in the repository").to_owned();
+    let relative =
+        |path: &Path| path.strip_prefix(root()).expect("it is in the repository").to_owned();
     let mut paths = Vec::new();
     files_below(root(), "", &mut paths);
     // This file has wrong names on purpose. Binary files have no names.
@@ -233,22 +253,39 @@ fn code_names_in_the_documents_exist() {
     let code = Code::new(&files);
     let faults: Vec<String> =
         documents().iter().flat_map(|(path, text)| code.check(&relative(path), text)).collect();
-    assert!(faults.is_empty(), "wrong names, unless they belong in EXCEPTIONS:\n{}", faults.join("\n"));
+    assert!(
+        faults.is_empty(),
+        "wrong names, unless they belong in EXCEPTIONS:\n{}",
+        faults.join("\n")
+    );
 }
 
 #[test]
 fn names_that_are_missing_misplaced_or_ambiguous_are_reported() {
     let machine = "struct Scan; struct Machine { pub size: Size } // old_name
         impl<D: Disk> Machine<D> { fn apply(&self) { let outcome = ('\"', \"json_key\"); } }";
-    let files =
-        [("src/a.rs", machine), ("crates/c/src/b.rs", "enum Scan { Keys(Size), Values } fn outcome() {}")];
+    let files = [
+        ("src/a.rs", machine),
+        ("crates/c/src/b.rs", "enum Scan { Keys(Size), Values } fn outcome() {}"),
+    ];
     let files = files.map(|(path, text)| (PathBuf::from(path), text.to_owned()));
     let count_faults = |text| Code::new(&files).check(Path::new("docs/page.md"), text).len();
-    assert_eq!(count_faults("`Machine::apply` `Machine::size` `Scan::Values` `b::outcome` `json_key`"), 0);
-    assert_eq!(count_faults("[`Scan`](../crates/c/src/b.rs) and [`Machine`](../src/a.rs), `apply`"), 0);
-    let missing = ["`Missing`", "`old_name`", "`MAX_SIZE`", "`Scan`", "[`apply`](../crates/c/src/b.rs)"];
-    let members =
-        ["`Machine::outcome`", "`Disk::apply`", "`Scan::Size`", "[`Machine`](../src/a.rs), `outcome`"];
+    assert_eq!(
+        count_faults("`Machine::apply` `Machine::size` `Scan::Values` `b::outcome` `json_key`"),
+        0
+    );
+    assert_eq!(
+        count_faults("[`Scan`](../crates/c/src/b.rs) and [`Machine`](../src/a.rs), `apply`"),
+        0
+    );
+    let missing =
+        ["`Missing`", "`old_name`", "`MAX_SIZE`", "`Scan`", "[`apply`](../crates/c/src/b.rs)"];
+    let members = [
+        "`Machine::outcome`",
+        "`Disk::apply`",
+        "`Scan::Size`",
+        "[`Machine`](../src/a.rs), `outcome`",
+    ];
     for wrong in missing.into_iter().chain(members) {
         assert_eq!(count_faults(wrong), 1, "{wrong}");
     }

@@ -34,7 +34,10 @@ pub(crate) fn documents() -> Vec<(PathBuf, String)> {
     let mut paths = Vec::new();
     files_below(root(), ".md", &mut paths);
     assert!(paths.len() > 4, "the documents were not found");
-    paths.into_iter().map(|path| (path.clone(), fs::read_to_string(path).expect("readable"))).collect()
+    paths
+        .into_iter()
+        .map(|path| (path.clone(), fs::read_to_string(path).expect("readable")))
+        .collect()
 }
 
 /// Returns `text` with its code blocks blanked out, which preserves line numbers.
@@ -86,8 +89,11 @@ fn links_of_each_document_lead_to_files_and_headings_that_exist() {
                 continue;
             }
             let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
-            let file =
-                if file.is_empty() { path.clone() } else { path.parent().expect("a directory").join(file) };
+            let file = if file.is_empty() {
+                path.clone()
+            } else {
+                path.parent().expect("a directory").join(file)
+            };
             let is_there = file.exists()
                 && (anchor.is_empty()
                     || anchors(&fs::read_to_string(&file).expect("readable")).contains(anchor));

@@ -1,10 +1,10 @@
-//! Checks what the compiler does not: the dependencies between crates, the layers inside a crate, that sibling
-//! folders do not import each other in a cycle, and that I/O stays in a few modules so that the simulator can
-//! replace it.
+//! Checks what the compiler does not: the dependencies between crates, the layers inside a crate,
+//! that sibling folders do not import each other in a cycle, and that I/O stays in a few modules so
+//! that the simulator can replace it.
 //!
-//! The check reads paths from the text of each file, in `use` declarations and elsewhere. It skips unit
-//! tests, and it does not follow glob imports or `as` renames. `clippy.toml` has the other rules for
-//! determinism.
+//! The check reads paths from the text of each file, in `use` declarations and elsewhere. It skips
+//! unit tests, and it does not follow glob imports or `as` renames. `clippy.toml` has the other
+//! rules for determinism.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,8 +14,8 @@ use std::process::Command;
 
 use serde_json::Value;
 
-/// Each crate in `crates/`, and the others that it may depend on. Its tests may also use the testkit and a local
-/// cluster.
+/// Each crate in `crates/`, and the others that it may depend on. Its tests may also use the
+/// testkit and a local cluster.
 const CRATES: &[(&str, &str)] = &[
     ("core", ""),
     ("protocol", "core"),
@@ -45,20 +45,24 @@ const LAYERS: &[(&str, &str)] = &[
     ("kvstore_tls", "kvstore_core::types"),
     (
         "kvstore_storage",
-        "kvstore_protocol kvstore_core::wire kvstore_core::time kvstore_core::types kvstore_core::worker",
+        "kvstore_protocol kvstore_core::wire kvstore_core::time kvstore_core::types \
+         kvstore_core::worker",
     ),
     ("kvstore_store", "kvstore_protocol kvstore_core::wire kvstore_core::time kvstore_core::types"),
     (
         "kvstore::replica",
-        "kvstore_core kvstore_protocol kvstore_storage kvstore_store kvstore_process::histogram kvstore_process::slow_log",
+        "kvstore_core kvstore_protocol kvstore_storage kvstore_store kvstore_process::histogram \
+         kvstore_process::slow_log",
     ),
     (
         "kvstore::server",
-        "kvstore::replica kvstore::status_json kvstore_core kvstore_protocol kvstore_tls kvstore_net kvstore_http kvstore_storage kvstore_store kvstore_process kvstore_cli",
+        "kvstore::replica kvstore::status_json kvstore_core kvstore_protocol kvstore_tls \
+         kvstore_net kvstore_http kvstore_storage kvstore_store kvstore_process kvstore_cli",
     ),
     (
         "kvstore::bin::kv_client",
-        "kvstore::client kvstore::status_json kvstore_client kvstore_core kvstore_protocol kvstore_tls kvstore_net kvstore_http kvstore_storage kvstore_process kvstore_cli",
+        "kvstore::client kvstore::status_json kvstore_client kvstore_core kvstore_protocol \
+         kvstore_tls kvstore_net kvstore_http kvstore_storage kvstore_process kvstore_cli",
     ),
 ];
 
@@ -72,15 +76,18 @@ const WITHOUT_RAFT: &[&str] = &[
     "kvstore::bin::kv_client",
 ];
 
-/// Each source of I/O or real time, and parts of the paths that may use it. The binaries may use all of them.
+/// Each source of I/O or real time, and parts of the paths that may use it. The binaries may use
+/// all of them.
 const IO: &[(&str, &str)] = &[
     (
         "std::fs",
-        "local-cluster/ storage/src/disk/ tls/src/reload.rs server/startup/ process/src/resources.rs cli/src/generate.rs",
+        "local-cluster/ storage/src/disk/ tls/src/reload.rs server/startup/ \
+         process/src/resources.rs cli/src/generate.rs",
     ),
     (
         "std::net",
-        "local-cluster/ crates/net/ server/ client/src/driver/ protocol/src/address.rs crates/tls/ types/account.rs",
+        "local-cluster/ crates/net/ server/ client/src/driver/ protocol/src/address.rs crates/tls/ \
+         types/account.rs",
     ),
     (
         "std::thread",
@@ -150,7 +157,11 @@ fn paths_in(text: &str) -> Vec<String> {
     let mut spaced = String::new();
     for code in lines.map(|line| line.split_once("//").map_or(line, |(code, _)| code)) {
         for c in code.chars().chain([' ']) {
-            if c.is_alphanumeric() || c == '_' { spaced.push(c) } else { spaced.extend([' ', c, ' ']) }
+            if c.is_alphanumeric() || c == '_' {
+                spaced.push(c)
+            } else {
+                spaced.extend([' ', c, ' '])
+            }
         }
     }
     let spaced = spaced.replace(":  :", "::");
@@ -196,7 +207,8 @@ fn forbidden(imports: &[Import]) -> BTreeSet<String> {
             is_within(&module, layer)
                 && !lower.split(' ').chain([*layer]).any(|allowed| is_within(target, allowed))
         };
-        let is_in = |homes: &str| homes.split(' ').chain(["src/bin/"]).any(|home| file.contains(home));
+        let is_in =
+            |homes: &str| homes.split(' ').chain(["src/bin/"]).any(|home| file.contains(home));
         target.starts_with("kvstore") && LAYERS.iter().any(breaks_layer)
             || is_within(target, "kvstore_core::raft")
                 && WITHOUT_RAFT.iter().any(|part| is_within(&module, part))
@@ -211,11 +223,13 @@ fn forbidden(imports: &[Import]) -> BTreeSet<String> {
 
 /// Returns the imports that are part of a cycle between sibling folders.
 ///
-/// A folder may use what its parent's `mod.rs` defines. If the parent only re-exports the name, the import
-/// counts as one from the folder that the name comes from.
+/// A folder may use what its parent's `mod.rs` defines. If the parent only re-exports the name, the
+/// import counts as one from the folder that the name comes from.
 fn cycles(imports: &[Import]) -> BTreeSet<String> {
-    let folders: BTreeSet<String> =
-        imports.iter().filter_map(|import| Some(module_of(import.file.rsplit_once('/')?.0))).collect();
+    let folders: BTreeSet<String> = imports
+        .iter()
+        .filter_map(|import| Some(module_of(import.file.rsplit_once('/')?.0)))
+        .collect();
     let mut reexports = BTreeMap::new();
     for Import { file, target } in imports {
         let module = module_of(file);
@@ -242,16 +256,23 @@ fn cycles(imports: &[Import]) -> BTreeSet<String> {
         let mut stack = vec![start];
         while let Some(folder) = stack.pop() {
             stack.extend(
-                edges.keys().filter(|(from, to)| *from == folder && seen.insert(*to)).map(|edge| edge.1),
+                edges
+                    .keys()
+                    .filter(|(from, to)| *from == folder && seen.insert(*to))
+                    .map(|edge| edge.1),
             );
         }
         seen.contains(goal)
     };
-    edges.iter().filter(|((from, to), _)| reaches(*to, *from)).map(|(_, import)| import.clone()).collect()
+    edges
+        .iter()
+        .filter(|((from, to), _)| reaches(*to, *from))
+        .map(|(_, import)| import.clone())
+        .collect()
 }
 
-/// Returns the path and text of each Rust file below `folder`, except unit tests and their helpers. All paths
-/// are relative to the root of the repository.
+/// Returns the path and text of each Rust file below `folder`, except unit tests and their helpers.
+/// All paths are relative to the root of the repository.
 pub(crate) fn sources(folder: &Path) -> Vec<(String, String)> {
     let mut files = Vec::new();
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
@@ -279,28 +300,45 @@ fn node_and_libraries() -> Vec<(String, String)> {
     libraries.chain(sources(Path::new("src"))).collect()
 }
 
-/// Cargo allows a dev-dependency on a dependant, and then compiles the crate twice for its unit tests.
+/// Cargo allows a dev-dependency on a dependant, and then compiles the crate twice for its unit
+/// tests.
 #[test]
 fn crates_depend_only_on_lower_crates() {
     let mut command = Command::new(env!("CARGO"));
     command.args(["metadata", "--no-deps", "--offline", "--format-version", "1"]);
     let metadata: Value = serde_json::from_slice(&command.output().unwrap().stdout).unwrap();
     let short_name = |package: &Value| {
-        package["name"].as_str().unwrap().trim_start_matches("kvstore-").trim_start_matches("kv_").to_owned()
+        package["name"]
+            .as_str()
+            .unwrap()
+            .trim_start_matches("kvstore-")
+            .trim_start_matches("kv_")
+            .to_owned()
     };
-    for package in
-        metadata["packages"].as_array().unwrap().iter().filter(|package| package["name"] != "kvstore-node")
+    for package in metadata["packages"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter(|package| package["name"] != "kvstore-node")
     {
         let name = short_name(package);
-        let (_, lower) = CRATES.iter().find(|(known, _)| *known == name).expect("every crate is in CRATES");
-        let ours = package["dependencies"].as_array().unwrap().iter().filter(|each| each["path"].is_string());
+        let (_, lower) =
+            CRATES.iter().find(|(known, _)| *known == name).expect("every crate is in CRATES");
+        let ours = package["dependencies"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|each| each["path"].is_string());
         for dependency in ours {
             let is_for_tests = dependency["kind"] == "dev";
             let dependency = short_name(dependency);
             if is_for_tests && ["testkit", "local-cluster"].contains(&&*dependency) {
                 continue;
             }
-            assert!(lower.split(' ').any(|lower| lower == dependency), "{name} depends on {dependency}");
+            assert!(
+                lower.split(' ').any(|lower| lower == dependency),
+                "{name} depends on {dependency}"
+            );
         }
     }
 }
@@ -313,7 +351,10 @@ fn imports_respect_the_layers() {
         "the sources were not found"
     );
     let found = forbidden(&imports);
-    assert!(found.is_empty(), "move the code to a higher layer, or pass in what it needs: {found:#?}");
+    assert!(
+        found.is_empty(),
+        "move the code to a higher layer, or pass in what it needs: {found:#?}"
+    );
 }
 
 #[test]
@@ -327,7 +368,8 @@ fn checks_report_violations() {
     let files = [
         (
             "crates/core/src/raft/mod.rs",
-            "use std::{fmt, fs}; use crate::{types::Term, worker::Worker}; // crate::server::Server",
+            "use std::{fmt, fs}; use crate::{types::Term, worker::Worker}; // \
+             crate::server::Server",
         ),
         ("src/server/mod.rs", "pub use a::A; pub struct Shared;"),
         ("src/server/a/mod.rs", "fn run() { super::b::run() }"),

@@ -1,4 +1,5 @@
-//! Checks on the repository itself: its imports and its size, the public API, and whether the docs match the code.
+//! Checks on the repository itself: its imports and its size, the public API, and whether the docs
+//! match the code.
 
 mod code_names;
 mod docs;

@@ -1,7 +1,8 @@
-//! Checks that the code that several programs share names no flag, variable or command of only one of them.
+//! Checks that the code that several programs share names no flag, variable or command of only one
+//! of them.
 //!
-//! Such a message is wrong for the operator of the other program. Shared code states the fact and the remedy in plain
-//! words, and each program adds its own advice where it prints the error.
+//! Such a message is wrong for the operator of the other program. Shared code states the fact and
+//! the remedy in plain words, and each program adds its own advice where it prints the error.
 
 use std::path::Path;
 
@@ -10,15 +11,18 @@ use proc_macro2::{TokenStream, TokenTree};
 use crate::layers::sources;
 use crate::size::{TEST_ATTRIBUTES, skip_item, split_attribute};
 
-/// The folders whose code runs in both `kvstore` and `kv_etcd`, or in both `kv_gateway` and `kv_etcd`.
-const SHARED: &str = "crates/store/src src/replica src/server crates/core/src crates/protocol/src crates/tls/src crates/net/src crates/storage/src \
-                      crates/client/src crates/gateway/src";
-/// The files in those folders that belong to one program, or whose flags are in responses to `kv_client` only.
-const OF_ONE_PROGRAM: &str = "src/server/startup/config.rs crates/gateway/src/config.rs crates/gateway/src/main.rs \
-     src/replica/membership/goals.rs crates/storage/src/backup.rs";
+/// The folders whose code runs in both `kvstore` and `kv_etcd`, or in both `kv_gateway` and
+/// `kv_etcd`.
+const SHARED: &str = "crates/store/src src/replica src/server crates/core/src crates/protocol/src \
+     crates/tls/src crates/net/src crates/storage/src crates/client/src crates/gateway/src";
+/// The files in those folders that belong to one program, or whose flags are in responses to
+/// `kv_client` only.
+const OF_ONE_PROGRAM: &str = "src/server/startup/config.rs crates/gateway/src/config.rs \
+     crates/gateway/src/main.rs src/replica/membership/goals.rs crates/storage/src/backup.rs";
 /// The flags that mean the same in each program that can print them.
-const COMMON_FLAGS: &str = "--data-dir --cert-file --key-file --trusted-ca-file --client-cert-auth --client-crl-file \
-                            --cacert --cert --key --root-password-file --reset-root-password --bcrypt-cost";
+const COMMON_FLAGS: &str = "--data-dir --cert-file --key-file --trusted-ca-file --client-cert-auth \
+     --client-crl-file --cacert --cert --key --root-password-file --reset-root-password \
+     --bcrypt-cost";
 
 /// Returns the literals in `stream`, except those in doc comments and tests.
 fn literals(stream: TokenStream) -> Vec<String> {
@@ -28,7 +32,9 @@ fn literals(stream: TokenStream) -> Vec<String> {
     while let [first, after_first @ ..] = rest {
         rest = match (split_attribute(rest), first) {
             (Some((attribute, after)), _) if attribute.starts_with("doc=") => after,
-            (Some((attribute, after)), _) if TEST_ATTRIBUTES.contains(&&*attribute) => skip_item(after),
+            (Some((attribute, after)), _) if TEST_ATTRIBUTES.contains(&&*attribute) => {
+                skip_item(after)
+            }
             (_, TokenTree::Group(group)) => {
                 found.extend(literals(group.stream()));
                 after_first
@@ -43,10 +49,12 @@ fn literals(stream: TokenStream) -> Vec<String> {
     found
 }
 
-/// Returns whether `message` names a program, a command, or a flag or variable that not all programs have.
+/// Returns whether `message` names a program, a command, or a flag or variable that not all
+/// programs have.
 fn is_specific(message: &str) -> bool {
     let is_specific_word = |word: &str| {
-        let is_flag = word.strip_prefix("--").is_some_and(|name| name.starts_with(char::is_lowercase));
+        let is_flag =
+            word.strip_prefix("--").is_some_and(|name| name.starts_with(char::is_lowercase));
         (is_flag && !COMMON_FLAGS.split(' ').any(|flag| flag == word))
             || ["kv_client", "kv_gateway", "kv_etcd"].contains(&word)
             || word.starts_with("KVSTORE_")
@@ -71,7 +79,11 @@ fn shared_code_names_no_flag_or_command_of_one_program() {
                 .map(|message| format!("{path}: {message}")),
         );
     }
-    assert!(wrong.is_empty(), "move the advice in these messages to the programs:\n{}", wrong.join("\n"));
+    assert!(
+        wrong.is_empty(),
+        "move the advice in these messages to the programs:\n{}",
+        wrong.join("\n")
+    );
 }
 
 #[test]

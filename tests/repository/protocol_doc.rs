@@ -5,7 +5,8 @@
 use bytes::{Bytes, BytesMut};
 use kvstore_core::types::account::Caller;
 use kvstore_core::types::{
-    ClientId, ClientName, ClusterId, ClusterTime, LeaseId, LogIndex, NodeId, Revision, Sequence, Term,
+    ClientId, ClientName, ClusterId, ClusterTime, LeaseId, LogIndex, NodeId, Revision, Sequence,
+    Term,
 };
 use kvstore_core::wire::entry::SnapshotId;
 use kvstore_core::wire::frame::{self, FrameKind};
@@ -50,7 +51,8 @@ fn response(id: u64, revision: u64, body: ResponseBody) -> Vec<u8> {
 }
 
 fn response_at(id: u64, revision: u64, index: u64, body: ResponseBody) -> Vec<u8> {
-    let response = Response { id, revision: Revision(revision), index: LogIndex(index), term: Term(3), body };
+    let response =
+        Response { id, revision: Revision(revision), index: LogIndex(index), term: Term(3), body };
     framed(FrameKind::Response, |out| response.encode(out))
 }
 
@@ -93,8 +95,8 @@ fn greetings() -> Vec<(&'static str, Vec<u8>)> {
         members: vec![member(1, "10.0.0.1:9001"), member(2, "10.0.0.2:9001"), member(3, "")],
         cluster_version: 1,
     };
-    let message =
-        "frame payload of 4000000 bytes exceeds this connection's limit of 3158016 bytes".to_owned();
+    let message = "frame payload of 4000000 bytes exceeds this connection's limit of 3158016 bytes"
+        .to_owned();
     let rejection = Reject::new(RejectReason::FrameTooLarge, message);
     vec![
         ("client-hello", framed(FrameKind::ClientHello, |_| {})),
@@ -107,12 +109,19 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
     let put = Operation::Put { key: bytes("colour"), value: bytes("blue") };
     let delete = Operation::Delete { key: bytes("color") };
     let close = Operation::CloseSession { client: ClientId::Named(billing()) };
-    let compare =
-        Operation::CompareAndSet { key: bytes("colour"), expected: Some(bytes("red")), new: bytes("green") };
+    let compare = Operation::CompareAndSet {
+        key: bytes("colour"),
+        expected: Some(bytes("red")),
+        new: bytes("green"),
+    };
     let compare = Request {
         id: 3,
         time_left_ms: 1200,
-        unresponsive_leader: Some(UnresponsiveLeader { id: NodeId(1), term: Term(3), relay: false }),
+        unresponsive_leader: Some(UnresponsiveLeader {
+            id: NodeId(1),
+            term: Term(3),
+            relay: false,
+        }),
         body: write(ClientId::Named(billing()), 7, 0, compare),
     };
     vec![
@@ -143,7 +152,12 @@ fn responses() -> Vec<(&'static str, Vec<u8>)> {
         last_index: LogIndex(46),
         cluster_time: ClusterTime(60_000),
         disk: DiskStatus { fsync: true, free_bytes: 3 << 30, reserve_bytes: 100 << 20 },
-        quota: QuotaStatus { live_bytes: 256, stored_bytes: 512, quota_bytes: 1 << 30, alarm: String::new() },
+        quota: QuotaStatus {
+            live_bytes: 256,
+            stored_bytes: 512,
+            quota_bytes: 1 << 30,
+            alarm: String::new(),
+        },
         following: None,
         security: SecurityStatus::default(),
         version: "0.1.0".to_owned(),
@@ -159,7 +173,8 @@ fn responses() -> Vec<(&'static str, Vec<u8>)> {
     let rejected = |rejected| response(1, 42, ResponseBody::Error(rejected));
     let busy = "the log waits for a majority of disks; try again in a moment".to_owned();
     let expired = RequestError::SessionExpired { cluster_time: ClusterTime(104_000), unused: true };
-    let not_leader = RequestError::NotLeader { term: Term(3), leader: Some(member(1, "10.0.0.1:9001")) };
+    let not_leader =
+        RequestError::NotLeader { term: Term(3), leader: Some(member(1, "10.0.0.1:9001")) };
     vec![
         ("written", response(1, 43, written(Outcome::Done, false))),
         ("written-not-found", response(2, 43, written(Outcome::NotFound, false))),
@@ -172,7 +187,10 @@ fn responses() -> Vec<(&'static str, Vec<u8>)> {
         ("snapshot-saved", response_at(11, 290, 312, ResponseBody::SnapshotSaved(snapshot()))),
         ("not-leader", rejected(not_leader)),
         ("no-leader", rejected(RequestError::NoLeader)),
-        ("no-cluster", rejected(RequestError::NoCluster("no link yet to 10.0.0.2:9001".to_owned()))),
+        (
+            "no-cluster",
+            rejected(RequestError::NoCluster("no link yet to 10.0.0.2:9001".to_owned())),
+        ),
         ("busy", rejected(RequestError::Busy(busy))),
         ("session-expired", rejected(expired)),
     ]
@@ -228,23 +246,31 @@ fn user_requests() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 fn assert_document_has(row: &str) {
-    assert!(DOCUMENT.contains(row), "docs/reference/protocol.md has no row that begins with {row:?}");
+    assert!(
+        DOCUMENT.contains(row),
+        "docs/reference/protocol.md has no row that begins with {row:?}"
+    );
 }
 
 /// Formats a number with commas as thousands separators.
 fn grouped(number: usize) -> String {
     let digits = number.to_string();
-    let groups: Vec<&str> =
-        digits.as_bytes().rchunks(3).rev().map(|group| std::str::from_utf8(group).expect("digits")).collect();
+    let groups: Vec<&str> = digits
+        .as_bytes()
+        .rchunks(3)
+        .rev()
+        .map(|group| std::str::from_utf8(group).expect("digits"))
+        .collect();
     groups.join(",")
 }
 
 #[test]
 fn each_hex_listing_is_what_the_code_writes() {
-    let expected: Vec<_> = [greetings(), requests(), responses(), store_messages(), user_requests()]
-        .into_iter()
-        .flatten()
-        .collect();
+    let expected: Vec<_> =
+        [greetings(), requests(), responses(), store_messages(), user_requests()]
+            .into_iter()
+            .flatten()
+            .collect();
     for (name, bytes) in listings() {
         let (_, expected) = expected
             .iter()
@@ -253,7 +279,10 @@ fn each_hex_listing_is_what_the_code_writes() {
         assert_eq!(&bytes, expected, "the code writes {name:?} differently");
     }
     for (name, _) in expected {
-        assert!(listings().iter().any(|(listed, _)| *listed == name), "listing {name:?} is missing");
+        assert!(
+            listings().iter().any(|(listed, _)| *listed == name),
+            "listing {name:?} is missing"
+        );
     }
 }
 
@@ -266,7 +295,9 @@ fn each_hex_listing_is_a_frame_that_the_code_reads() {
         match frame.kind {
             FrameKind::Request => drop(Request::decode(frame.payload).expect(name)),
             FrameKind::Response => drop(Response::decode(frame.payload).expect(name)),
-            FrameKind::ServerHello => drop(ServerHello::decode(&mut Reader::new(frame.payload)).expect(name)),
+            FrameKind::ServerHello => {
+                drop(ServerHello::decode(&mut Reader::new(frame.payload)).expect(name))
+            }
             FrameKind::Reject => drop(Reject::decode(&mut Reader::new(frame.payload)).expect(name)),
             FrameKind::ClientHello => assert!(frame.payload.is_empty()),
             kind => panic!("{name:?} is a {kind:?}, which no client sees"),
@@ -336,13 +367,19 @@ fn each_authentication_error_is_listed() {
 fn each_documented_limit_matches_the_code() {
     let sessions = kvstore_store::SessionLimits::STANDARD;
     let cluster_time = |duration: kvstore_core::time::Duration| {
-        format!("{} ms of cluster time", grouped(usize::try_from(duration.as_millis()).expect("minutes")))
+        format!(
+            "{} ms of cluster time",
+            grouped(usize::try_from(duration.as_millis()).expect("minutes"))
+        )
     };
     for (limit, value) in [
         ("key", format!("1 to {} bytes", grouped(MAX_KEY_BYTES))),
         ("value", format!("0 to {} bytes", grouped(MAX_VALUE_BYTES))),
         ("start or end of a key range", format!("0 to {} bytes", grouped(MAX_BOUND_BYTES))),
-        ("keys and values of a transaction, in total", format!("{} bytes", grouped(MAX_REQUEST_BYTES))),
+        (
+            "keys and values of a transaction, in total",
+            format!("{} bytes", grouped(MAX_REQUEST_BYTES)),
+        ),
         ("compares and operations of a transaction, at all levels", grouped(MAX_TXN_ITEMS)),
         ("levels of a transaction", grouped(MAX_TXN_DEPTH)),
         ("lease TTL", format!("{MIN_LEASE_TTL_MS} to {} ms", grouped(MAX_LEASE_TTL_MS as usize))),
@@ -352,7 +389,10 @@ fn each_documented_limit_matches_the_code() {
             format!("{} bytes", grouped(MAX_CLIENT_FRAME_BYTES as usize)),
         ),
         ("key-value pairs per range response", grouped(MAX_SCAN_PAIRS as usize)),
-        ("key and value bytes per range response, unless a single pair is larger", grouped(MAX_SCAN_BYTES)),
+        (
+            "key and value bytes per range response, unless a single pair is larger",
+            grouped(MAX_SCAN_BYTES),
+        ),
         ("session name", format!("1 to {} bytes", ClientName::MAX_BYTES)),
         ("cached results per session", grouped(sessions.window)),
         ("age of an ephemeral id at its first write", cluster_time(sessions.grace)),
@@ -365,7 +405,10 @@ fn each_documented_limit_matches_the_code() {
         ("users, roles and grants, encoded", format!("{} bytes", grouped(MAX_USER_TABLE_BYTES))),
         ("members", grouped(MAX_MEMBERS)),
         ("member address", format!("{} bytes", grouped(MAX_ADDRESS_BYTES))),
-        ("current value returned with a mismatch", format!("{} bytes", grouped(MAX_MISMATCH_BYTES))),
+        (
+            "current value returned with a mismatch",
+            format!("{} bytes", grouped(MAX_MISMATCH_BYTES)),
+        ),
         ("message in a reject frame", format!("{} bytes", grouped(Reject::MAX_MESSAGE_BYTES))),
     ] {
         assert_document_has(&format!("| {limit} | {value} |"));

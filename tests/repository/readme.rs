@@ -7,7 +7,8 @@ const README: &str = include_str!("../../README.md");
 
 #[test]
 fn readme_has_at_most_900_words() {
-    // Commands and their output count as well, but fences, prompts and the borders of tables do not.
+    // Commands and their output count as well, but fences, prompts and the borders of tables do
+    // not.
     let pieces = README.split_whitespace().filter(|piece| !piece.starts_with("```"));
     let words = pieces.filter(|piece| piece.contains(char::is_alphanumeric)).count();
     assert!(words <= 900, "it has {words} words");
@@ -29,7 +30,8 @@ fn file_sizes_in_the_readme_are_within_a_fifth_of_the_real_ones() {
     let sizes: Vec<(&str, usize)> = sizes.collect();
     assert!(sizes.len() >= 4, "the sizes were not found");
     for (path, stated) in sizes {
-        let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).expect(path);
+        let text =
+            fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).expect(path);
         let lines = text.lines().count();
         assert!(stated.abs_diff(lines) * 5 <= lines, "{path} has {lines} lines, not {stated}");
     }

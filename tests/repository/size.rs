@@ -1,8 +1,9 @@
 //! Limits the size of the product, so that a student can still read it.
 //!
-//! The size is the number of Rust tokens outside comments and tests, so neither short names nor dense lines
-//! reduce it. If a change does not fit, delete code that is no longer worth its size. Raise the limit only if
-//! that fails, and give the reason in the commit message. This command shows the counts:
+//! The size is the number of Rust tokens outside comments and tests, so neither short names nor
+//! dense lines reduce it. If a change does not fit, delete code that is no longer worth its size.
+//! Raise the limit only if that fails, and give the reason in the commit message. This command
+//! shows the counts:
 //!
 //!     cargo test --test repository size:: -- --nocapture
 
@@ -20,11 +21,16 @@ const BASELINE: usize = 662_278;
 const LIMIT: usize = BASELINE * 976 / 1000;
 
 /// The attributes that mark code for tests, without their spaces.
-pub(crate) const TEST_ATTRIBUTES: [&str; 2] = ["cfg(test)", r#"cfg(any(test,feature="test-util"))"#];
-/// The keywords of items and statements, which do not end at a comma as a field or a match arm does.
-const ITEM_KEYWORDS: [&str; 9] = ["const", "enum", "fn", "impl", "let", "static", "struct", "trait", "type"];
-/// The tokens that consist of several punctuation characters, which `proc_macro2` returns one by one.
-const LONG_OPERATORS: &str = "<<= >>= ..= :: -> => == != <= >= && || += -= *= /= %= ^= &= |= << >> ..";
+pub(crate) const TEST_ATTRIBUTES: [&str; 2] =
+    ["cfg(test)", r#"cfg(any(test,feature="test-util"))"#];
+/// The keywords of items and statements, which do not end at a comma as a field or a match arm
+/// does.
+const ITEM_KEYWORDS: [&str; 9] =
+    ["const", "enum", "fn", "impl", "let", "static", "struct", "trait", "type"];
+/// The tokens that consist of several punctuation characters, which `proc_macro2` returns one by
+/// one.
+const LONG_OPERATORS: &str =
+    "<<= >>= ..= :: -> => == != <= >= && || += -= *= /= %= ^= &= |= << >> ..";
 
 /// Counts the tokens of the Rust source `text`, without comments and tests.
 fn tokens_in(text: &str) -> usize {
@@ -39,7 +45,9 @@ fn count(stream: TokenStream) -> usize {
         rest = match (split_attribute(rest), first) {
             // The lexer drops ordinary comments, and turns doc comments into attributes.
             (Some((attribute, after)), _) if attribute.starts_with("doc=") => after,
-            (Some((attribute, after)), _) if TEST_ATTRIBUTES.contains(&&*attribute) => skip_item(after),
+            (Some((attribute, after)), _) if TEST_ATTRIBUTES.contains(&&*attribute) => {
+                skip_item(after)
+            }
             // rustfmt adds a trailing comma when it breaks a line, which must cost nothing.
             _ if is_punctuation(first, ',') && after_first.is_empty() => after_first,
             (_, TokenTree::Group(group)) => {
@@ -72,7 +80,8 @@ pub(crate) fn split_attribute(trees: &[TokenTree]) -> Option<(String, &[TokenTre
     }
 }
 
-/// Returns the trees after the first token. A lifetime or a long operator is one token, but several trees.
+/// Returns the trees after the first token. A lifetime or a long operator is one token, but several
+/// trees.
 fn skip_token(trees: &[TokenTree]) -> &[TokenTree] {
     if is_punctuation(&trees[0], '\'') {
         return &trees[2..];
@@ -99,9 +108,9 @@ pub(crate) fn skip_item(mut trees: &[TokenTree]) -> &[TokenTree] {
                 ends_at_comma = false;
                 false
             }
-            TokenTree::Group(group) if group.delimiter() == Delimiter::Brace => {
-                !after.first().is_some_and(|next| is_punctuation(next, ';') || is_punctuation(next, ','))
-            }
+            TokenTree::Group(group) if group.delimiter() == Delimiter::Brace => !after
+                .first()
+                .is_some_and(|next| is_punctuation(next, ';') || is_punctuation(next, ',')),
             _ => is_punctuation(tree, ';') || (ends_at_comma && is_punctuation(tree, ',')),
         };
         if is_last {

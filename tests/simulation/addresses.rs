@@ -1,5 +1,5 @@
-//! Simulated addresses and DNS: the address of each site, the name that it advertises, and what each name
-//! resolves to.
+//! Simulated addresses and DNS: the address of each site, the name that it advertises, and what
+//! each name resolves to.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -26,8 +26,8 @@ struct Place {
     address: SocketAddr,
 }
 
-/// Returns whether a dial to `address` is refused once its site has moved away. Otherwise the dial gets no
-/// response.
+/// Returns whether a dial to `address` is refused once its site has moved away. Otherwise the dial
+/// gets no response.
 pub(crate) fn refuses_when_vacant(address: SocketAddr) -> bool {
     address.port().is_multiple_of(2)
 }
@@ -74,15 +74,19 @@ impl AddressBook {
 
     /// Returns the addresses whose current or last holder is one of `sites`.
     pub(crate) fn used_by(&self, sites: &[usize]) -> Vec<SocketAddr> {
-        self.holders.keys().copied().filter(|address| sites.contains(&self.holder(*address))).collect()
+        self.holders
+            .keys()
+            .copied()
+            .filter(|address| sites.contains(&self.holder(*address)))
+            .collect()
     }
 
     pub(crate) fn is_vacant(&self, address: SocketAddr) -> bool {
         self.address(self.holder(address)) != address
     }
 
-    /// Moves a site to another address under the same name, like a restarted container. Does nothing if the
-    /// site advertises an IP address.
+    /// Moves a site to another address under the same name, like a restarted container. Does
+    /// nothing if the site advertises an IP address.
     pub(crate) fn relocate(&mut self, site: usize, address: SocketAddr) {
         let advertise = self.advertise(site);
         if advertise.parse::<SocketAddr>().is_err() {
@@ -108,8 +112,8 @@ impl AddressBook {
         self.settle(other, first);
     }
 
-    /// Makes a site's name resolve to `to`, or fail if that is `None`, until [`AddressBook::correct`] is
-    /// called.
+    /// Makes a site's name resolve to `to`, or fail if that is `None`, until
+    /// [`AddressBook::correct`] is called.
     pub(crate) fn mislead(&mut self, site: usize, to: Option<SocketAddr>) {
         self.wrong.insert(self.advertise(site), to);
     }

@@ -1,7 +1,7 @@
 //! A process in byte mode: the server's complete `Node`, running on simulated sockets.
 //!
-//! The event loop is the server's, with a simulated poll: deliver socket events, run one turn (one iteration
-//! of the loop), and sleep until the next event or timer.
+//! The event loop is the server's, with a simulated poll: deliver socket events, run one turn (one
+//! iteration of the loop), and sleep until the next event or timer.
 
 use std::net::SocketAddr;
 
@@ -57,10 +57,17 @@ impl Names {
     }
 
     /// Removes the lookups that are complete at `now` and returns their results.
-    fn take_found(&mut self, now: Instant, pipes: &Pipes) -> Vec<(String, Result<Vec<SocketAddr>, String>)> {
+    fn take_found(
+        &mut self,
+        now: Instant,
+        pipes: &Pipes,
+    ) -> Vec<(String, Result<Vec<SocketAddr>, String>)> {
         let due = self.asked.extract_if(.., |(at, _)| *at <= now).collect::<Vec<_>>();
         let response = |(_, name): (Instant, String)| {
-            let found = pipes.book().resolve(&name).filter(|_| !self.rng.chance(Self::FAILURES_PER_MILLION));
+            let found = pipes
+                .book()
+                .resolve(&name)
+                .filter(|_| !self.rng.chance(Self::FAILURES_PER_MILLION));
             (name, found.map(|address| vec![address]).ok_or_else(|| "no such name".to_owned()))
         };
         due.into_iter().map(response).collect()
@@ -88,8 +95,17 @@ impl ByteNode {
         pipes: Pipes,
         surroundings: Surroundings<'_>,
     ) -> Self {
-        let Surroundings { site, advertise, peers, versions, limits, heartbeat, recovered, key, seed } =
-            surroundings;
+        let Surroundings {
+            site,
+            advertise,
+            peers,
+            versions,
+            limits,
+            heartbeat,
+            recovered,
+            key,
+            seed,
+        } = surroundings;
         let identity = LocalIdentity {
             node: recovered.node,
             incarnation: recovered.incarnation,
@@ -101,7 +117,8 @@ impl ByteNode {
         };
         let mut rng = Rng::new(seed, 8);
         // All nodes may share one `--peers` list: a node recognizes its entry by dialling it.
-        let listed = peers.into_iter().filter(|entry| *entry != advertise || seed.is_multiple_of(4));
+        let listed =
+            peers.into_iter().filter(|entry| *entry != advertise || seed.is_multiple_of(4));
         let entries = listed.map(|address| PeerEntry { node: None, address });
         let membership = membership(&replica);
         let seed = std::array::from_fn(|_| rng.u64() as u8);
@@ -126,9 +143,14 @@ impl ByteNode {
         [self.node.end_turn(now), response].into_iter().flatten().min()
     }
 
-    /// Runs one turn and returns what the process sent. The turn begins at `now`, and `clock` gives any
-    /// later time.
-    pub(crate) fn turn(&mut self, now: Instant, clock: impl Fn() -> Instant, disk: &SimDisk) -> TurnEffects {
+    /// Runs one turn and returns what the process sent. The turn begins at `now`, and `clock` gives
+    /// any later time.
+    pub(crate) fn turn(
+        &mut self,
+        now: Instant,
+        clock: impl Fn() -> Instant,
+        disk: &SimDisk,
+    ) -> TurnEffects {
         let before = disk.operations().1;
         self.pipes.begin_turn(self.site, disk);
         if std::mem::take(&mut self.is_interrupted) {
@@ -157,8 +179,8 @@ impl ByteNode {
         effects
     }
 
-    /// Records a sent frame in `effects` for the checkers. A frame that waited for a full socket is marked as
-    /// late, because the state of the disk when it was created is no longer known.
+    /// Records a sent frame in `effects` for the checkers. A frame that waited for a full socket is
+    /// marked as late, because the state of the disk when it was created is no longer known.
     fn note(&self, left: SentFrame, effects: &mut TurnEffects) {
         let SentFrame { pipe, to, frame, syncs, is_late, is_outlived } = left;
         let to = || to.expect("a peer sends its hello before it receives messages");

@@ -28,8 +28,8 @@ pub(crate) struct Reduction {
     pub(crate) turmoil: Option<Duration>,
 }
 
-/// A set of numbers, stored as ascending, disjoint, inclusive ranges. A final range up to `u64::MAX` is
-/// printed without its end.
+/// A set of numbers, stored as ascending, disjoint, inclusive ranges. A final range up to
+/// `u64::MAX` is printed without its end.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Numbers(Vec<(u64, u64)>);
 
@@ -44,13 +44,14 @@ impl Case {
         self.reduction == Reduction::default()
     }
 
-    /// Returns the seed's plan with the reduction applied. `faults` are the faults of the complete run, and
-    /// are unused if nothing is left out.
+    /// Returns the seed's plan with the reduction applied. `faults` are the faults of the complete
+    /// run, and are unused if nothing is left out.
     pub(crate) fn plan(&self, faults: &[DueFault]) -> Plan {
         let mut plan = Plan::draw(self.seed, self.mode);
         // Leases keep a leader writing, so some seeds go without, to let the cluster be idle.
         plan.clients.coordinates = !self.seed.is_multiple_of(3);
-        // This stream selects none of the seeds that were kept before the simulator had slow machines.
+        // This stream selects none of the seeds that were kept before the simulator had slow
+        // machines.
         let rng = &mut Rng::new(self.seed, 434_622);
         if rng.chance(250_000) {
             plan = plan.with_slowness(rng);
@@ -61,17 +62,22 @@ impl Case {
             plan.add_flipped_bits();
         }
         // The deadlines of episodes and repairs assume that a client can avoid a faulty node.
-        let has_deadlines =
-            self.mode == Mode::Gateway || plan.flips_bits || plan.slowness == Some(Slowness::Episodes);
+        let has_deadlines = self.mode == Mode::Gateway
+            || plan.flips_bits
+            || plan.slowness == Some(Slowness::Episodes);
         // No impostor can take the place of a node that runs in its client's process.
         let may_embed = !has_deadlines && !plan.has(Fault::Clone);
-        // This stream selects none of the seeds that were kept before the simulator had embedded nodes.
+        // This stream selects none of the seeds that were kept before the simulator had embedded
+        // nodes.
         plan.clients.embeds_node = may_embed && Rng::new(self.seed, 1_388).chance(100_000);
-        // In byte mode, the operators have no certificate for `root`, which they would need to change the members.
+        // In byte mode, the operators have no certificate for `root`, which they would need to
+        // change the members.
         let has_operators = self.mode == Mode::Bytes && plan.spares > 0;
         // The model of the quota does not know that each user has only a share of the leases.
-        let may_have_users =
-            plan.clients.coordinates && !has_deadlines && !has_operators && plan.quota_bytes.is_none();
+        let may_have_users = plan.clients.coordinates
+            && !has_deadlines
+            && !has_operators
+            && plan.quota_bytes.is_none();
         // This stream selects none of the seeds that were kept before the simulator had users.
         let rng = &mut Rng::new(self.seed, 3_591);
         plan.clients.has_users = may_have_users && rng.chance(200_000);
@@ -115,7 +121,8 @@ impl fmt::Display for Reduction {
 impl Numbers {
     /// Returns all numbers from 1 upwards except `kept`, which must be sorted.
     pub(crate) fn all_but(kept: &[u64]) -> Self {
-        let before = kept.iter().scan(1, |from, kept| Some((std::mem::replace(from, kept + 1), kept - 1)));
+        let before =
+            kept.iter().scan(1, |from, kept| Some((std::mem::replace(from, kept + 1), kept - 1)));
         let after = (kept.last().map_or(1, |last| last + 1), u64::MAX);
         Self(before.filter(|(from, to)| from <= to).chain([after]).collect())
     }
@@ -129,7 +136,9 @@ impl Numbers {
         let ranges: Result<Vec<(u64, u64)>, String> = text.split(',').map(parse_range).collect();
         let ranges = ranges?;
         match ranges.windows(2).find(|pair| pair[1].0 <= pair[0].1) {
-            Some(pair) => Err(format!("{} is not greater than the preceding range", Self(vec![pair[1]]))),
+            Some(pair) => {
+                Err(format!("{} is not greater than the preceding range", Self(vec![pair[1]])))
+            }
             None => Ok(Self(ranges)),
         }
     }
@@ -143,7 +152,10 @@ fn parse_range(text: &str) -> Result<(u64, u64), String> {
     };
     let is_range = |(from, to): &(u64, u64)| (1..=*to).contains(from);
     range.filter(is_range).ok_or_else(|| {
-        format!("{text:?} is not a positive number or a range such as 3-7 or 9-; separate items with commas")
+        format!(
+            "{text:?} is not a positive number or a range such as 3-7 or 9-; separate items with \
+             commas"
+        )
     })
 }
 
@@ -175,9 +187,13 @@ fn skipped_numbers_are_read_as_they_are_written() {
 
 #[test]
 fn invalid_skipped_numbers_are_named_in_the_error() {
-    for (text, culprit) in
-        [("", "\"\""), ("x", "\"x\""), ("0-3", "\"0-3\""), ("1,7-5", "\"7-5\""), ("1-2-3", "\"1-2-3\"")]
-    {
+    for (text, culprit) in [
+        ("", "\"\""),
+        ("x", "\"x\""),
+        ("0-3", "\"0-3\""),
+        ("1,7-5", "\"7-5\""),
+        ("1-2-3", "\"1-2-3\""),
+    ] {
         let error = Numbers::parse(text).unwrap_err();
         assert!(error.starts_with(culprit), "{text}: {error}");
     }

@@ -1,11 +1,13 @@
 //! Checks the cluster's safety rules after every turn of every node.
 //!
-//! The checker keeps independent records. For each node it mirrors the in-memory log and the synced part of
-//! it as running hashes. It observes these from outside, through the replica's API and the number of syncs
-//! before each message was sent. It also records every vote, acknowledgement and leader, and the committed
-//! history, which it applies to a state machine and a simple model ([`super::reference`]).
+//! The checker keeps independent records. For each node it mirrors the in-memory log and the synced
+//! part of it as running hashes. It observes these from outside, through the replica's API and the
+//! number of syncs before each message was sent. It also records every vote, acknowledgement and
+//! leader, and the committed history, which it applies to a state machine and a simple model
+//! ([`super::reference`]).
 //!
-//! Records belong to a data directory: a new directory with the same node id starts with empty records.
+//! Records belong to a data directory: a new directory with the same node id starts with empty
+//! records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +27,8 @@ use super::node::{Sent, TurnEffects};
 use super::reference::Reference;
 use super::transfers::Transfers;
 
-/// Aborts the run because a rule was violated. The panic message starts with the rule's name in brackets.
+/// Aborts the run because a rule was violated. The panic message starts with the rule's name in
+/// brackets.
 macro_rules! violated {
     ($rule:literal, $($explanation:tt)+) => {
         panic!("[{}] {}", $rule, format_args!($($explanation)+))
@@ -38,7 +41,8 @@ pub(crate) struct Checker {
     nodes: BTreeMap<Member, NodeBooks>,
     /// The running log hash at each index and term that any node ever had.
     positions: BTreeMap<(u64, Term), u64>,
-    /// The entries that are not known to be committed, by running log hash. They may leave the nodes' memory.
+    /// The entries that are not known to be committed, by running log hash. They may leave the
+    /// nodes' memory.
     uncommitted: BTreeMap<u64, Entry>,
     leaders: BTreeMap<Term, Member>,
     /// The process that led each term.
@@ -49,8 +53,8 @@ pub(crate) struct Checker {
     /// The committed history, and the term in which each commit was first seen.
     committed: Positions,
     committed_in: Vec<Term>,
-    /// The indexes at which a relayed write was acknowledged. Its quorum is checked on the leader, because the
-    /// follower that passes the response on may not know the current voters.
+    /// The indexes at which a relayed write was acknowledged. Its quorum is checked on the leader,
+    /// because the follower that passes the response on may not know the current voters.
     relayed: BTreeSet<LogIndex>,
     pub(crate) membership: Membership,
     pub(crate) reference: Reference,
@@ -117,8 +121,8 @@ impl Checker {
         self.nodes.get_mut(&node).expect("the node was started")
     }
 
-    /// Checks that a starting process recovered everything that was synced, plus at most the write that was
-    /// interrupted.
+    /// Checks that a starting process recovered everything that was synced, plus at most the write
+    /// that was interrupted.
     pub(crate) fn on_start(&mut self, node: Member, recovered: &Recovered) {
         let books = self.nodes.entry(node).or_default();
         if recovered.boot <= books.boot {
@@ -138,7 +142,8 @@ impl Checker {
         if let Err(difference) = books.mirror.recover(recovered, &self.committed, torn) {
             violated!("synced data survives", "node {}: {difference}", node);
         }
-        let snapshot = recovered.snapshot.as_ref().map_or(LogIndex::ZERO, |found| found.snapshot.index);
+        let snapshot =
+            recovered.snapshot.as_ref().map_or(LogIndex::ZERO, |found| found.snapshot.index);
         if snapshot < books.snapshot {
             violated!(
                 "a snapshot is durable before it counts",
@@ -205,7 +210,11 @@ impl Checker {
                     | ResponseBody::WatchCreated { .. }
             );
             if is_read && response.index < self.nodes[&node].applied_before {
-                violated!("a restart takes no read back in time", "node {node} reads at {}", response.index);
+                violated!(
+                    "a restart takes no read back in time",
+                    "node {node} reads at {}",
+                    response.index
+                );
             }
             let is_write = matches!(response.body, ResponseBody::Written { .. });
             self.check_response(
@@ -222,7 +231,8 @@ impl Checker {
         self.note_snapshot(node, raft, is_installed)
     }
 
-    /// Records what a turn has made durable, and checks each message against the disk at the time when it was sent.
+    /// Records what a turn has made durable, and checks each message against the disk at the time
+    /// when it was sent.
     fn check_promises(&mut self, node: Member, raft: &Raft, effects: &TurnEffects) {
         self.books(node).mirror.hard_state = raft.hard_state();
         for sent in effects.sends.iter().filter(|sent| sent.syncs == 0) {
@@ -232,7 +242,9 @@ impl Checker {
         let is_past = effects.sends.iter().any(|sent| sent.syncs > 0)
             || effects.syncs > 0 && self.nodes[&node].mirror.is_news(raft.log().stable());
         if effects.failed.is_none() && effects.syncs > 0 || is_past {
-            self.books(node).mirror.on_synced(test_util::durable_hard_state(raft), raft.log().stable());
+            self.books(node)
+                .mirror
+                .on_synced(test_util::durable_hard_state(raft), raft.log().stable());
         }
         let log = (!is_past).then_some(raft.log().stable());
         self.books(node).torn = effects.failed.is_some().then_some(Torn { log });
@@ -260,8 +272,8 @@ impl Checker {
         is_new
     }
 
-    /// Updates the node's mirror and checks Log Matching: "if two logs contain an entry with the same index
-    /// and term, then the logs are identical in all entries up through the given index".
+    /// Updates the node's mirror and checks Log Matching: "if two logs contain an entry with the
+    /// same index and term, then the logs are identical in all entries up through the given index".
     ///
     /// Returns whether an installed snapshot replaced the log.
     fn update_log(&mut self, node: Member, raft: &Raft) -> bool {
@@ -294,7 +306,8 @@ impl Checker {
         is_installed
     }
 
-    /// Checks that a message promises only what is durable, and that the node votes at most once per term.
+    /// Checks that a message promises only what is durable, and that the node votes at most once
+    /// per term.
     fn check_send(&mut self, node: Member, sent: &Sent<(Member, PeerMessage)>) {
         let (to, PeerMessage::Raft(message)) = &sent.what else { return };
         self.note_round(node, message);
@@ -320,7 +333,9 @@ impl Checker {
                 }
             }
             Message::InstallSnapshot(chunk) => self.transfers.on_chunk(node, *to, chunk),
-            Message::InstallSnapshotResponse(response) if response.result == InstallResult::Installed => {
+            Message::InstallSnapshotResponse(response)
+                if response.result == InstallResult::Installed =>
+            {
                 self.check_acknowledgement(node, *to, response.term, response.snapshot.index);
                 self.transfers.on_installed(node);
             }
@@ -335,12 +350,14 @@ impl Checker {
         }
     }
 
-    /// Checks a vote that waited for a full socket. Only its uniqueness can be checked, because the state of
-    /// the disk when it was cast is unknown.
+    /// Checks a vote that waited for a full socket. Only its uniqueness can be checked, because the
+    /// state of the disk when it was cast is unknown.
     fn note_vote(&mut self, node: Member, to: Member, message: &Message) {
         let vote = match message {
             Message::RequestVote(request) => Some((request.term, node)),
-            Message::RequestVoteResponse(response) if response.vote_granted => Some((response.term, to)),
+            Message::RequestVoteResponse(response) if response.vote_granted => {
+                Some((response.term, to))
+            }
             _ => None,
         };
         if let Some((term, candidate)) = vote {
@@ -351,7 +368,10 @@ impl Checker {
     fn check_only_vote(&mut self, node: Member, term: Term, candidate: Member) {
         let first = *self.votes.entry((node, term)).or_insert(candidate);
         if first != candidate {
-            violated!("one vote a term", "node {node} votes for {candidate} in term {term}, after {first}");
+            violated!(
+                "one vote a term",
+                "node {node} votes for {candidate} in term {term}, after {first}"
+            );
         }
     }
 
@@ -367,17 +387,25 @@ impl Checker {
         }
     }
 
-    fn check_acknowledgement(&mut self, node: Member, leader: Member, term: Term, match_index: LogIndex) {
+    fn check_acknowledgement(
+        &mut self,
+        node: Member,
+        leader: Member,
+        term: Term,
+        match_index: LogIndex,
+    ) {
         let mirror = &self.nodes[&node].mirror;
-        if mirror.durable_hash(match_index.0) != mirror.hash(match_index.0) || !mirror.holds(match_index.0) {
+        if mirror.durable_hash(match_index.0) != mirror.hash(match_index.0)
+            || !mirror.holds(match_index.0)
+        {
             violated!(
                 "entries are durable before they are acknowledged",
                 "node {} acknowledges {match_index}",
                 node
             );
         }
-        // Compare only with a running leader: a crashed one may have lost entries that it sent before syncing
-        // them.
+        // Compare only with a running leader: a crashed one may have lost entries that it sent
+        // before syncing them.
         let is_leader = |view: &InvariantState| view.term == term && view.role == RoleName::Leader;
         let leads = |books: &&NodeBooks| books.view.as_ref().is_some_and(is_leader);
         if let Some(books) = self.nodes.get(&leader).filter(leads)
@@ -404,11 +432,13 @@ impl Checker {
         if first != node {
             violated!("election safety", "nodes {first} and {node} lead term {term}");
         }
-        let led_before = before.is_some_and(|view| view.role == RoleName::Leader && view.term == term);
+        let led_before =
+            before.is_some_and(|view| view.role == RoleName::Leader && view.term == term);
         if led_before {
             return;
         }
-        let gave_vote = |voter: &Member| *voter == node || self.votes.get(&(*voter, term)) == Some(&node);
+        let gave_vote =
+            |voter: &Member| *voter == node || self.votes.get(&(*voter, term)) == Some(&node);
         self.membership.check_elected(node, raft.log(), gave_vote);
         let before_term = self.committed_in.iter().rposition(|committed_in| *committed_in < term);
         if let Some(position) = before_term {
@@ -419,14 +449,17 @@ impl Checker {
         }
     }
 
-    /// Checks a leader's view of its followers: their disks hold its log up to the match index (until they
-    /// see a later term), and they responded to the heartbeat rounds that it counts.
+    /// Checks a leader's view of its followers: their disks hold its log up to the match index
+    /// (until they see a later term), and they responded to the heartbeat rounds that it counts.
     fn check_counted(&self, node: Member, raft: &Raft) {
         let local = &self.nodes[&node].mirror;
         for (peer, books) in self.nodes.iter().filter(|(peer, _)| **peer != node) {
             let Some((matched, round)) = test_util::counted_of(raft, *peer) else { continue };
             let is_of_term = books.mirror.hard_state.term <= raft.term();
-            if matched.0 > 0 && is_of_term && books.mirror.durable_hash(matched.0) != local.hash(matched.0) {
+            if matched.0 > 0
+                && is_of_term
+                && books.mirror.durable_hash(matched.0) != local.hash(matched.0)
+            {
                 violated!(
                     "a leader's view of its followers is accurate",
                     "node {} counts {matched} on node {}, whose disk has another log",
@@ -438,7 +471,8 @@ impl Checker {
             if round > answered {
                 violated!(
                     "a leader's view of its followers is accurate",
-                    "node {} counts round {round} for node {}, which responded only to round {answered}",
+                    "node {} counts round {round} for node {}, which responded only to round \
+                     {answered}",
                     node,
                     peer
                 );
@@ -463,8 +497,8 @@ impl Checker {
         }
     }
 
-    /// Checks State Machine Safety: no node commits a different entry at the same index. Also checks that
-    /// committed entries are on a majority of disks.
+    /// Checks State Machine Safety: no node commits a different entry at the same index. Also
+    /// checks that committed entries are on a majority of disks.
     fn check_commit(&mut self, node: Member, raft: &Raft) {
         let known = self.committed_index();
         let committed = raft.log().committed().0;
@@ -488,7 +522,10 @@ impl Checker {
             }
         }
         if committed > known.max(1) && !self.is_on_quorum(raft, committed) {
-            violated!("committed entries are on a quorum of disks", "node {node} commits {committed}");
+            violated!(
+                "committed entries are on a quorum of disks",
+                "node {node} commits {committed}"
+            );
         }
     }
 
@@ -504,7 +541,8 @@ impl Checker {
         })
     }
 
-    /// Checks that the node's state, including its sessions, equals the reference state at the same index.
+    /// Checks that the node's state, including its sessions, equals the reference state at the same
+    /// index.
     fn check_state(&self, node: Member, replica: &Replica<SimDisk>) {
         let LogIndex(index) = replica.state().index();
         if index != replica.raft().log().applied().0 {
@@ -525,24 +563,29 @@ impl Checker {
         }
     }
 
-    /// Checks that a response reflects only committed entries, and that an acknowledged write is durable on a
-    /// majority.
+    /// Checks that a response reflects only committed entries, and that an acknowledged write is
+    /// durable on a majority.
     fn check_response(&self, node: Member, raft: &Raft, index: LogIndex, is_write: bool) {
         if index.0 > self.committed_index() {
             violated!("responses reflect committed state", "node {} answers at {index}", node);
         }
         if is_write && index.0 > 1 && !self.is_on_quorum(raft, index.0) {
-            violated!("acknowledged writes are durable on a quorum", "node {} acknowledges {index}", node);
+            violated!(
+                "acknowledged writes are durable on a quorum",
+                "node {} acknowledges {index}",
+                node
+            );
         }
     }
 }
 
 fn check_log_limit(node: Member, raft: &Raft) {
-    // The leader accepts an entry whenever it is below the limit, so it may exceed the limit by one entry.
+    // The leader accepts an entry whenever it is below the limit, so it may exceed the limit by one
+    // entry.
     let slack = kvstore_core::wire::USUAL_FRAME_BYTES + (64 << 10);
     let used = raft.log().uncommitted_bytes();
-    // After a restart it may also inherit any number of entries that it does not yet know to be committed. It must
-    // then accept no write, but still appends lease renewals and expiries.
+    // After a restart it may also inherit any number of entries that it does not yet know to be
+    // committed. It must then accept no write, but still appends lease renewals and expiries.
     let is_accepted_write = |last: &Entry| {
         let Payload::Command(command) = &last.payload else { return false };
         last.term == raft.term()

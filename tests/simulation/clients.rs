@@ -1,5 +1,5 @@
-//! Simulated clients. They use the real client `Dispatcher`, with a workload of a few hot keys and unique
-//! values.
+//! Simulated clients. They use the real client `Dispatcher`, with a workload of a few hot keys and
+//! unique values.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +18,8 @@ use super::plan::ClientPlan;
 use super::rng::Rng;
 use super::users;
 
-/// The number of operations on a key before a new key replaces it. This keeps the linearizability search
-/// short.
+/// The number of operations on a key before a new key replaces it. This keeps the linearizability
+/// search short.
 const OPERATIONS_PER_KEY: u64 = 150;
 
 /// A client's end of a connection.
@@ -155,8 +155,8 @@ impl Workload {
         self.rng.duration(self.plan.min_timeout, self.plan.timeout)
     }
 
-    /// Gives all later requests a deadline close to `timeout`, and stops status, transfer and new backup
-    /// requests.
+    /// Gives all later requests a deadline close to `timeout`, and stops status, transfer and new
+    /// backup requests.
     pub(crate) fn be_patient(&mut self, timeout: Duration) {
         (self.plan.min_timeout, self.plan.timeout) = (timeout * 2 / 3, timeout);
         self.plan.mix[7] = 0;
@@ -171,8 +171,11 @@ impl Workload {
     fn value(&mut self) -> Bytes {
         self.values += 1;
         let value = format!("value {}", self.values);
-        let padding =
-            if self.rng.chance(self.plan.large_per_million) { self.rng.below(3_000) as usize } else { 0 };
+        let padding = if self.rng.chance(self.plan.large_per_million) {
+            self.rng.below(3_000) as usize
+        } else {
+            0
+        };
         Bytes::from(value + &".".repeat(padding))
     }
 
@@ -195,7 +198,8 @@ impl Workload {
             3 => Asked::Get { key: self.key(), stale: false },
             4 => Asked::Get { key: self.key(), stale: true },
             kind @ (5 | 6) => {
-                let prefix = if self.rng.chance(500_000) { Bytes::from_static(b"k") } else { self.key() };
+                let prefix =
+                    if self.rng.chance(500_000) { Bytes::from_static(b"k") } else { self.key() };
                 Asked::Scan { prefix, limit: self.rng.between(1, 12) as u32, stale: kind == 6 }
             }
             _ => match self.rng.below(3) {

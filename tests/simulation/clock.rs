@@ -21,7 +21,8 @@ impl LocalClock {
 
     /// Returns the local time at world time `now`.
     pub(crate) fn at(&self, now: Instant) -> Instant {
-        let nanos = u128::from(now.since(self.began).as_nanos() as u64) * u128::from(self.rate) / 1_000_000;
+        let nanos =
+            u128::from(now.since(self.began).as_nanos() as u64) * u128::from(self.rate) / 1_000_000;
         self.origin + Duration::from_nanos(nanos as u64)
     }
 

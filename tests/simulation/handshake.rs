@@ -42,8 +42,8 @@ impl Hello {
         self.cluster.is_some()
     }
 
-    /// Decides whether to link, as the server does in `server/peers/link_rules.rs`. `listed` holds the nodes
-    /// in `--peers`.
+    /// Decides whether to link, as the server does in `server/peers/link_rules.rs`. `listed` holds
+    /// the nodes in `--peers`.
     pub(crate) fn judge(&self, local: &MembershipView, listed: &[usize]) -> Verdict {
         let has = |all: &Configuration| all.member(self.member.id) == Some(self.member);
         let is_in = local.configurations.iter().any(has);
@@ -60,12 +60,18 @@ impl Hello {
             }
             Some(_) if is_in => Verdict::Link,
             Some((_, joined)) if joined > local.committed => {
-                match local.vouched.contains(&self.member) || listed.contains(&index_of(self.member.id)) {
+                match local.vouched.contains(&self.member)
+                    || listed.contains(&index_of(self.member.id))
+                {
                     true => Verdict::Link,
                     false => Verdict::NotMember,
                 }
             }
-            Some(_) => local.removed.get(&self.member).copied().map_or(Verdict::NotMember, Verdict::Removed),
+            Some(_) => local
+                .removed
+                .get(&self.member)
+                .copied()
+                .map_or(Verdict::NotMember, Verdict::Removed),
         }
     }
 }

@@ -31,7 +31,8 @@ pub(crate) fn check(operations: &Operations) -> bool {
     }
 }
 
-/// Converts a record into an operation on its key. Returns `None` if the record does not constrain any key.
+/// Converts a record into an operation on its key. Returns `None` if the record does not constrain
+/// any key.
 fn of_record(record: &Record) -> Option<(String, Operation<Store>)> {
     let (key, input) = match &record.asked {
         Asked::Write(operation) => (operation.key()?, input(operation)?),

@@ -1,4 +1,5 @@
-//! Deterministic simulation of whole clusters with injected faults. See `docs/internals/simulation.md`.
+//! Deterministic simulation of whole clusters with injected faults. See
+//! `docs/internals/simulation.md`.
 
 mod addresses;
 mod byte_node;
@@ -46,7 +47,8 @@ use world::narrow::{self, Outcome};
 use world::wide::{Measurements, Wide};
 use world::{behind, missed_move};
 
-/// The simulator makes many small allocations, for which the node's allocator is faster than the system's.
+/// The simulator makes many small allocations, for which the node's allocator is faster than the
+/// system's.
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
@@ -54,8 +56,8 @@ static ALLOCATOR: Allocator = Allocator;
 const SHRINKING_RUNS: u32 = 1_000;
 
 /// `SIM_SEED=n` runs one seed, and `SIM_TRACE=1` prints its log. `SIM_SKIP`, `SIM_CLIENTS` and
-/// `SIM_TURMOIL_MS` leave out parts of the run. `SIM_SHRINK=1` searches for the smallest run that still
-/// fails.
+/// `SIM_TURMOIL_MS` leave out parts of the run. `SIM_SHRINK=1` searches for the smallest run that
+/// still fails.
 #[test]
 fn one_seed_twice_is_the_same_run() {
     // In byte mode the default seed uses TLS, whose random numbers must not affect the run.
@@ -68,11 +70,15 @@ fn one_seed_twice_is_the_same_run() {
         let case = Case { reduction: settings::reduction(), ..Case::whole(mode, seed) };
         let faults = if case.is_whole() { Vec::new() } else { runner::faults_of(mode, seed) };
         let run = |is_printed| {
-            runner::run_case(&case, &faults, is_printed).unwrap_or_else(|failure| panic!("{failure}"))
+            runner::run_case(&case, &faults, is_printed)
+                .unwrap_or_else(|failure| panic!("{failure}"))
         };
         let first = run(is_printed);
         let second = run(false);
-        assert_eq!(first.trace_hash, second.trace_hash, "seed {seed} in {mode:?} is not reproducible");
+        assert_eq!(
+            first.trace_hash, second.trace_hash,
+            "seed {seed} in {mode:?} is not reproducible"
+        );
     }
 }
 
@@ -82,7 +88,9 @@ fn shrink_one_seed(seed: u64) {
         let case = Case { reduction: settings::reduction(), ..Case::whole(mode, seed) };
         match shrinking::shrink(&case, SHRINKING_RUNS) {
             Some(smallest) => panic!("the smallest run found with the same failure:\n{smallest}"),
-            None => println!("seed {seed} in mode {} violates no rule: nothing to shrink", mode.name()),
+            None => {
+                println!("seed {seed} in mode {} violates no rule: nothing to shrink", mode.name())
+            }
         }
     }
 }
@@ -105,10 +113,10 @@ fn a_few_seeds_with_a_gateway_violate_no_rule() {
     assert_seeds_pass(Mode::Gateway, [204, 1024, 6094]);
 }
 
-/// `SIM_SEEDS=n` runs n seeds and `SIM_SECONDS=n` runs for n seconds, starting at seed `SIM_FROM`. With
-/// `SIM_JUDGE_SPEED=1`, the test also fails if it is slower than expected of a release build.
-/// `SIM_IMPOSTORS=1` skips all seeds without clones, rollbacks and empty directories, and `SIM_SLOW=1` all seeds
-/// without slow machines.
+/// `SIM_SEEDS=n` runs n seeds and `SIM_SECONDS=n` runs for n seconds, starting at seed `SIM_FROM`.
+/// With `SIM_JUDGE_SPEED=1`, the test also fails if it is slower than expected of a release build.
+/// `SIM_IMPOSTORS=1` skips all seeds without clones, rollbacks and empty directories, and
+/// `SIM_SLOW=1` all seeds without slow machines.
 #[test]
 #[ignore = "slow: `make test-all` runs it"]
 fn many_seeds_violate_no_rule() {
@@ -119,8 +127,10 @@ fn many_seeds_violate_no_rule() {
     let only_slow = number("SIM_SLOW") == Some(1);
     for mode in modes().into_iter().filter(|mode| !only_impostors || *mode == Mode::Bytes) {
         let seeds = (0..count.unwrap_or(u64::MAX)).map(|offset| from.wrapping_add(offset));
-        let seeds = seeds.filter(|seed| !only_impostors || Plan::draw(*seed, mode).has(Fault::Clone));
-        let seeds = seeds.filter(|seed| !only_slow || Case::whole(mode, *seed).plan(&[]).slowness.is_some());
+        let seeds =
+            seeds.filter(|seed| !only_impostors || Plan::draw(*seed, mode).has(Fault::Clone));
+        let seeds = seeds
+            .filter(|seed| !only_slow || Case::whole(mode, *seed).plan(&[]).slowness.is_some());
         let began = std::time::Instant::now();
         let (stats, failures) = runner::run_many(mode, seeds, Duration::from_secs(seconds));
         let took = began.elapsed();
@@ -132,7 +142,10 @@ fn many_seeds_violate_no_rule() {
         if number("SIM_JUDGE_SPEED") == Some(1) {
             let speed = stats.speed(took);
             let least = mode.least_speed();
-            assert!(speed >= least, "{speed:.0} simulated seconds per second, expected at least {least:.0}");
+            assert!(
+                speed >= least,
+                "{speed:.0} simulated seconds per second, expected at least {least:.0}"
+            );
         }
     }
 }
@@ -151,7 +164,8 @@ fn seeds_that_failed_once_pass() {
     }
 }
 
-/// Runs seeds in which each client can reach only one node. `SIM_EMBEDDED=n` runs n of them in each mode.
+/// Runs seeds in which each client can reach only one node. `SIM_EMBEDDED=n` runs n of them in each
+/// mode.
 #[test]
 fn a_few_seeds_with_embedded_nodes_violate_no_rule() {
     let from = number("SIM_FROM").unwrap_or(1);
@@ -165,7 +179,8 @@ fn a_few_seeds_with_embedded_nodes_violate_no_rule() {
 
 #[test]
 fn majority_serves_although_one_of_it_has_missed_the_move_of_the_other() {
-    // The seed decides whether the old address refuses connections or is silent, so run seeds until both have occurred.
+    // The seed decides whether the old address refuses connections or is silent, so run seeds until
+    // both have occurred.
     let mut kinds = std::collections::BTreeSet::new();
     let has_both = (1..=20).any(|seed| {
         kinds.insert(missed_move::run(seed, (seed as usize - 1) % 3));
@@ -190,16 +205,19 @@ fn a_few_seeds_with_users_violate_no_rule() {
         let seeds = (from..).filter(|seed| Case::whole(mode, *seed).plan(&[]).clients.has_users);
         let (stats, failures) = runner::run_many(mode, seeds.take(count as usize), Duration::MAX);
         assert!(failures.is_empty(), "{} runs failed; see the output above", failures.len());
-        for counter in
-            [Counter::UserChanges, Counter::DeniedCalls, Counter::DeniedWatches, Counter::RepeatedLogins]
-        {
+        for counter in [
+            Counter::UserChanges,
+            Counter::DeniedCalls,
+            Counter::DeniedWatches,
+            Counter::RepeatedLogins,
+        ] {
             assert!(stats.coordination.get(counter) > 0, "the runs had no {counter:?}");
         }
     }
 }
 
-/// Runs seeds with flipped bits until one has had a repair under deadlines. `SIM_FLIPS=n` asks for n such runs, and
-/// `SIM_SLOW=1` skips all seeds without slow machines.
+/// Runs seeds with flipped bits until one has had a repair under deadlines. `SIM_FLIPS=n` asks for
+/// n such runs, and `SIM_SLOW=1` skips all seeds without slow machines.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "flips bits through /proc")]
 fn flipped_bits_are_noticed_and_repaired() {
@@ -207,8 +225,8 @@ fn flipped_bits_are_noticed_and_repaired() {
     let wanted = number("SIM_FLIPS").unwrap_or(1) as usize;
     let only_slow = number("SIM_SLOW") == Some(1);
     let is_wanted = |plan: Plan| plan.flips_bits && (!only_slow || plan.slowness.is_some());
-    let seeds =
-        (number("SIM_FROM").unwrap_or(1)..).filter(|seed| is_wanted(Case::whole(mode, *seed).plan(&[])));
+    let seeds = (number("SIM_FROM").unwrap_or(1)..)
+        .filter(|seed| is_wanted(Case::whole(mode, *seed).plan(&[])));
     let runs = seeds
         .take(5 * wanted)
         .map(|seed| runner::run(mode, seed, false).unwrap_or_else(|failure| panic!("{failure}")));
@@ -223,13 +241,15 @@ fn kept_seed(line: &str) -> (Mode, u64) {
     (mode, seed.expect("a line names its seed"))
 }
 
-/// Prints the wide-area table of `docs/performance.md`. `WIDE_SEEDS=n` takes medians over n failovers.
+/// Prints the wide-area table of `docs/performance.md`. `WIDE_SEEDS=n` takes medians over n
+/// failovers.
 #[test]
 #[ignore = "slow: `make test-all` runs it"]
 fn wide_links_cost_little_more_than_their_round_trips() {
     let seeds = number("WIDE_SEEDS").unwrap_or(1);
     println!(
-        "| nodes | round trip | heartbeat, election | put, least | put | killed, least | killed | silent, least | silent |"
+        "| nodes | round trip | heartbeat, election | put, least | put | killed, least | killed | \
+         silent, least | silent |"
     );
     println!("|---|---|---|---|---|---|---|---|---|");
     let ms = |time: Duration| format!("{:.1} ms", time.as_secs_f64() * 1e3);
@@ -240,8 +260,8 @@ fn wide_links_cost_little_more_than_their_round_trips() {
             let least = wide.least();
             let found = wide.measure(seeds);
             let Measurements { put, killed, unresponsive } = found;
-            // Allow for disks and turns. Also, a dying listener accepts redials for up to 5 ms, and they are
-            // retried every 5 ms.
+            // Allow for disks and turns. Also, a dying listener accepts redials for up to 5 ms, and
+            // they are retried every 5 ms.
             let spare = Duration::from_millis(15);
             assert!(put <= least.put + spare, "{wide:?}: a put takes {put:?}");
             assert!(killed <= least.killed + spare, "{wide:?}: a fail-over takes {killed:?}");
@@ -268,8 +288,8 @@ fn wide_links_cost_little_more_than_their_round_trips() {
     }
 }
 
-/// A follower keeps waiting while a large entry arrives over a slow link, even beyond the shortest election
-/// timeout. With TLS, a record cannot be read until it is complete.
+/// A follower keeps waiting while a large entry arrives over a slow link, even beyond the shortest
+/// election timeout. With TLS, a record cannot be read until it is complete.
 #[test]
 #[ignore = "slow: `make test-all` runs it"]
 fn entries_that_take_longer_to_arrive_than_a_timeout_cause_no_election() {
@@ -280,8 +300,8 @@ fn entries_that_take_longer_to_arrive_than_a_timeout_cause_no_election() {
     }
 }
 
-/// With one chunk per 30 ms round trip, clients would write more during the transfer than the log retains,
-/// and the follower would need one snapshot after another.
+/// With one chunk per 30 ms round trip, clients would write more during the transfer than the log
+/// retains, and the follower would need one snapshot after another.
 #[test]
 #[ignore = "slow: `make test-all` runs it"]
 fn follower_that_is_sent_a_snapshot_under_load_catches_up_soon() {
@@ -290,7 +310,8 @@ fn follower_that_is_sent_a_snapshot_under_load_catches_up_soon() {
             let outcome = behind::run(1, mode, slow_disk);
             let behind::Outcome { took, chunks, installed } = outcome;
             assert!(chunks > 100 && installed > 0, "{outcome:?}");
-            let one_by_one = Duration::from_millis(30) * u32::try_from(chunks).expect("a small state");
+            let one_by_one =
+                Duration::from_millis(30) * u32::try_from(chunks).expect("a small state");
             assert!(took < one_by_one / 2, "{mode:?}, disk {slow_disk:?}: {outcome:?}");
         }
     }

@@ -1,4 +1,5 @@
-//! Checks the membership rules: which nodes vote, which may lead, and which entries a non-voter may receive.
+//! Checks the membership rules: which nodes vote, which may lead, and which entries a non-voter may
+//! receive.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,7 +55,8 @@ pub(crate) struct MemberCounts {
     pub(crate) bootstraps_prevented: u64,
     /// Member changes that impostors made as leaders of their own history.
     pub(crate) changes_by_impostors: u64,
-    /// Impostors that were stopped before they did harm that the cluster does not promise to detect.
+    /// Impostors that were stopped before they did harm that the cluster does not promise to
+    /// detect.
     pub(crate) undetectable_impostors: u64,
     /// Raises of the cluster version.
     pub(crate) versions_raised: u64,
@@ -95,11 +97,16 @@ impl Membership {
         self.cluster_version >= cluster_version
     }
 
-    /// Records a node's latest configuration after a turn, and checks that it changes at most one voter.
+    /// Records a node's latest configuration after a turn, and checks that it changes at most one
+    /// voter.
     pub(crate) fn on_turn(&mut self, node: Member, log: &Log) {
         let Some(last) = log.configuration() else { return };
         let at = log.configured_at().0;
-        if self.last.get(&node).is_none_or(|(known, configuration)| (*known, configuration) != (at, last)) {
+        if self
+            .last
+            .get(&node)
+            .is_none_or(|(known, configuration)| (*known, configuration) != (at, last))
+        {
             let all: Vec<&Configuration> = log.configurations().collect();
             all.windows(2).for_each(|pair| check_step(pair[0], pair[1]));
             self.cluster_version = self.cluster_version.max(last.cluster_version);
@@ -123,7 +130,12 @@ impl Membership {
     }
 
     /// Checks that a new leader has the votes of a majority and has not been removed.
-    pub(crate) fn check_elected(&self, node: Member, log: &Log, gave_vote: impl Fn(&Member) -> bool) {
+    pub(crate) fn check_elected(
+        &self,
+        node: Member,
+        log: &Log,
+        gave_vote: impl Fn(&Member) -> bool,
+    ) {
         let voters = log.voters();
         let votes = voters.iter().filter(gave_vote).count();
         if votes < voters.majority() {
@@ -139,13 +151,19 @@ impl Membership {
         }
     }
 
-    /// Checks that a non-voter receives only committed entries. With a longer log it could later reject the
-    /// only candidate that can win.
-    pub(crate) fn check_send(&self, node: Member, raft: &Raft, (to, message): &(Member, PeerMessage)) {
+    /// Checks that a non-voter receives only committed entries. With a longer log it could later
+    /// reject the only candidate that can win.
+    pub(crate) fn check_send(
+        &self,
+        node: Member,
+        raft: &Raft,
+        (to, message): &(Member, PeerMessage),
+    ) {
         let PeerMessage::Raft(Message::AppendEntries(append)) = message else { return };
         let log = raft.log();
-        let votes =
-            log.configurations().any(|configuration| configuration.voters().any(|voter| voter == *to));
+        let votes = log
+            .configurations()
+            .any(|configuration| configuration.voters().any(|voter| voter == *to));
         let end = append.entries.last().map_or(LogIndex::ZERO, |entry| entry.index);
         if !votes && end > log.committed() && raft.term() == append.term {
             violated!(
@@ -156,12 +174,14 @@ impl Membership {
         }
     }
 
-    /// Returns whether the cluster survives losing this member's disk: every configuration that may take
-    /// effect must still have a majority of voters with their disks.
+    /// Returns whether the cluster survives losing this member's disk: every configuration that may
+    /// take effect must still have a majority of voters with their disks.
     pub(crate) fn may_lose(&self, member: Member) -> bool {
         let Some((committed, now)) = &self.committed else { return false };
-        let of_logs =
-            self.last.iter().filter(|(holder, (at, _))| at > committed && !self.lost.contains(*holder));
+        let of_logs = self
+            .last
+            .iter()
+            .filter(|(holder, (at, _))| at > committed && !self.lost.contains(*holder));
         let mut all = of_logs.map(|(_, (_, configuration))| configuration).chain([now]);
         let is_there = |voter: &Member| *voter != member && !self.lost.contains(voter);
         all.all(|all| all.voters().filter(is_there).count() > all.voters().count() / 2)
@@ -170,7 +190,10 @@ impl Membership {
     /// Checks a node that has stored its removal: the committed configuration must not contain it.
     pub(crate) fn on_removal_stored(&mut self, node: Member) {
         if self.configuration().is_some_and(|now| now.member(node.id) == Some(node)) {
-            violated!("a member stores no removal", "node {node} exits as removed, but is still a member");
+            violated!(
+                "a member stores no removal",
+                "node {node} exits as removed, but is still a member"
+            );
         }
         self.counts.removals_learnt += 1;
     }
@@ -212,7 +235,8 @@ impl MemberCounts {
 
     /// Returns the names of the events that never occurred.
     pub(crate) fn missing(&self, mode: Mode) -> Vec<&'static str> {
-        let Self { configurations, votes_given, votes_taken, disks_lost, removals_learnt, .. } = *self;
+        let Self { configurations, votes_given, votes_taken, disks_lost, removals_learnt, .. } =
+            *self;
         let named = [
             (configurations, "configuration committed"),
             (votes_given, "vote given"),

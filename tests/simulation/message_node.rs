@@ -1,8 +1,8 @@
 //! A process in message mode: a replica that receives whole messages instead of bytes.
 //!
-//! Links, handshakes and failure detection are simplified here; byte mode tests the real ones. A turn has the
-//! same order as in the server: read inputs (peers before clients), fire timers, then carry out the replica's
-//! effects.
+//! Links, handshakes and failure detection are simplified here; byte mode tests the real ones. A
+//! turn has the same order as in the server: read inputs (peers before clients), fire timers, then
+//! carry out the replica's effects.
 
 use std::collections::BTreeMap;
 
@@ -98,9 +98,14 @@ impl MessageNode {
         }
     }
 
-    /// Runs one turn and returns what the process sent. The turn begins at `now`, and `clock` gives any
-    /// later time.
-    pub(crate) fn turn(&mut self, now: Instant, clock: impl Fn() -> Instant, disk: &SimDisk) -> TurnEffects {
+    /// Runs one turn and returns what the process sent. The turn begins at `now`, and `clock` gives
+    /// any later time.
+    pub(crate) fn turn(
+        &mut self,
+        now: Instant,
+        clock: impl Fn() -> Instant,
+        disk: &SimDisk,
+    ) -> TurnEffects {
         let mut effects = TurnEffects::default();
         self.report_stall(now);
         self.inbox.sort_by_key(Input::is_of_client);
@@ -126,7 +131,9 @@ impl MessageNode {
 
     /// Stores a reported removal of this node and returns its index, as the server does.
     pub(crate) fn take_removal(&mut self) -> Result<Option<LogIndex>, WriteError> {
-        let Some(index) = self.removed_at.take_if(|_| !self.replica.has_unsynced()) else { return Ok(None) };
+        let Some(index) = self.removed_at.take_if(|_| !self.replica.has_unsynced()) else {
+            return Ok(None);
+        };
         self.replica.on_removed(index)
     }
 
@@ -136,9 +143,12 @@ impl MessageNode {
         if !self.inbox.is_empty() || self.replica.has_work(now) {
             return Some(now);
         }
-        let pause_check = self.replica.leader().map(|_| now + self.replica.raft().config().heartbeat * 2);
-        let wake =
-            [self.replica.next_wake(), self.replica.exit_at(), pause_check].into_iter().flatten().min();
+        let pause_check =
+            self.replica.leader().map(|_| now + self.replica.raft().config().heartbeat * 2);
+        let wake = [self.replica.next_wake(), self.replica.exit_at(), pause_check]
+            .into_iter()
+            .flatten()
+            .min();
         self.due_at = wake.map_or(Instant::MAX, |wake| wake.max(now));
         wake
     }
@@ -182,7 +192,8 @@ impl MessageNode {
                 }
             }
             Input::Rejected { peer, dial } => {
-                // A refused dial from before the lost link proves nothing about that link's process.
+                // A refused dial from before the lost link proves nothing about that link's
+                // process.
                 let lost = self.suspects.get(&peer).filter(|lost| lost.connection.0 < dial);
                 if let Some(member) = lost.map(|lost| lost.hello.member)
                     && !self.links.contains_key(&peer)
@@ -198,7 +209,9 @@ impl MessageNode {
                 let request = Request::decode(bytes).expect("a client's request decodes");
                 self.replica.on_request(now, ClientConnection(connection.0), request);
             }
-            Input::ClientGone { connection } => self.replica.on_client_gone(ClientConnection(connection.0)),
+            Input::ClientGone { connection } => {
+                self.replica.on_client_gone(ClientConnection(connection.0))
+            }
             Input::Bootstrap(configuration) => {
                 if self.replica.join_record().is_none() {
                     self.replica.bootstrap(now, configuration);
@@ -208,7 +221,13 @@ impl MessageNode {
     }
 
     /// Handles a peer's hello: links to the peer or rejects it.
-    fn on_hello(&mut self, now: Instant, hello: Hello, connection: Connection, effects: &mut TurnEffects) {
+    fn on_hello(
+        &mut self,
+        now: Instant,
+        hello: Hello,
+        connection: Connection,
+        effects: &mut TurnEffects,
+    ) {
         let peer = index_of(hello.member.id);
         let verdict = hello.judge(&membership(&self.replica), &self.listed);
         if verdict == Verdict::Link {
@@ -216,14 +235,15 @@ impl MessageNode {
             return self.on_link_up(now, peer, LinkEnd { connection, hello, sent_at: None });
         }
         if verdict == Verdict::JoinRequest {
-            self.replica.on_join_request(now, JoinRequest { member: hello.member, address: address(peer) });
+            self.replica
+                .on_join_request(now, JoinRequest { member: hello.member, address: address(peer) });
         }
         effects.rejected.push(rejection(&hello, connection, verdict));
     }
 
-    /// Installs a new link, as the server does. A newer boot means that the previous process is dead. A
-    /// second link to the same boot replaces the first. A link to a different directory implies nothing about
-    /// the old one.
+    /// Installs a new link, as the server does. A newer boot means that the previous process is
+    /// dead. A second link to the same boot replaces the first. A link to a different directory
+    /// implies nothing about the old one.
     fn on_link_up(&mut self, now: Instant, peer: usize, link: LinkEnd) {
         let Hello { member, boot, .. } = link.hello;
         if self.links.get(&peer).is_some_and(|old| old.connection > link.connection) {
@@ -233,7 +253,8 @@ impl MessageNode {
             self.drop_link(now, peer);
         }
         let old = self.links.get(&peer).map(|old| old.hello.boot);
-        // The hello of a dead process can arrive after the link to its successor has been closed again.
+        // The hello of a dead process can arrive after the link to its successor has been closed
+        // again.
         if old.max(Some(self.replica.seen(member).boot)) > Some(boot) {
             return;
         }
@@ -261,7 +282,8 @@ impl MessageNode {
             return;
         }
         let local = membership(&self.replica);
-        effects.is_joined = local.join_record.is_some() && !std::mem::replace(&mut self.is_member, true);
+        effects.is_joined =
+            local.join_record.is_some() && !std::mem::replace(&mut self.is_member, true);
         for (peer, link) in self.links.clone() {
             let verdict = link.hello.judge(&local, &self.listed);
             if verdict != Verdict::Link {
@@ -271,8 +293,8 @@ impl MessageNode {
         }
     }
 
-    /// Asserts that the server's rollback check accepts this peer, because message mode has no rollbacks. A
-    /// late hello from an older boot is ignored.
+    /// Asserts that the server's rollback check accepts this peer, because message mode has no
+    /// rollbacks. A late hello from an older boot is ignored.
     fn assert_joined(&self, hello: &Hello) {
         let Hello { member, boot, last_index, .. } = *hello;
         let seen = self.replica.seen(member);
@@ -287,23 +309,27 @@ impl MessageNode {
 
     fn note_unread(&mut self, now: Instant) {
         let Some(leader) = self.replica.leader() else { return };
-        let is_leader = |peer: &usize| self.links.get(peer).is_some_and(|link| link.hello.member == leader);
-        let of_leader = |input: &Input| matches!(input, Input::Peer { from, .. } if is_leader(from));
+        let is_leader =
+            |peer: &usize| self.links.get(peer).is_some_and(|link| link.hello.member == leader);
+        let of_leader =
+            |input: &Input| matches!(input, Input::Peer { from, .. } if is_leader(from));
         if self.inbox.iter().any(of_leader) {
             self.replica.on_unread(now, Some(leader));
         }
     }
 
-    /// Sends `JoinAccept` every 100 ms to each linked node that does not yet know it is a member, as the
-    /// server does.
+    /// Sends `JoinAccept` every 100 ms to each linked node that does not yet know it is a member,
+    /// as the server does.
     fn send_join_accepts(&mut self, now: Instant, effects: &mut TurnEffects) {
         let MembershipView { join_record: Some(_), configurations, committed, .. } =
             membership(&self.replica)
         else {
             return;
         };
-        let join_accept =
-            JoinAccept { index: committed.max(LogIndex(1)), configuration: configurations[0].clone() };
+        let join_accept = JoinAccept {
+            index: committed.max(LogIndex(1)),
+            configuration: configurations[0].clone(),
+        };
         for link in self.links.values_mut().filter(|link| !link.hello.is_of_cluster()) {
             if link.sent_at.is_some_and(|sent_at| now.since(sent_at) < Duration::from_millis(100)) {
                 continue;
@@ -334,7 +360,10 @@ impl Input {
     }
 
     fn is_of_client(&self) -> bool {
-        matches!(self, Input::ClientHello { .. } | Input::ClientRequest { .. } | Input::ClientGone { .. })
+        matches!(
+            self,
+            Input::ClientHello { .. } | Input::ClientRequest { .. } | Input::ClientGone { .. }
+        )
     }
 }
 

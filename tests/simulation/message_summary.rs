@@ -20,7 +20,10 @@ pub(crate) fn of_message(message: &PeerMessage) -> String {
                 format!("match term {} index {match_index}", response.term)
             }
             AppendResult::Conflict { prev_log_index, hint_index, hint_term } => {
-                format!("conflict term {} at {prev_log_index}, hint {hint_index}@{hint_term}", response.term)
+                format!(
+                    "conflict term {} at {prev_log_index}, hint {hint_index}@{hint_term}",
+                    response.term
+                )
             }
         },
         Message::Heartbeat(beat) => {

@@ -1,7 +1,7 @@
 //! The checker's record of one node's log, both in memory and on disk.
 //!
-//! A mirror always starts at index 1. Where the node has a snapshot instead of entries, the mirror holds the
-//! committed history that the snapshot must represent.
+//! A mirror always starts at index 1. Where the node has a snapshot instead of entries, the mirror
+//! holds the committed history that the snapshot must represent.
 
 use kvstore_core::raft::{Log, Position};
 use kvstore_core::types::{LogIndex, Term};
@@ -22,7 +22,8 @@ pub(crate) struct Mirror {
     changed_from: usize,
     pub(crate) hard_state: HardState,
     pub(crate) durable_hard_state: HardState,
-    /// The batch that a slow disk is writing. It is not durable yet, but a restarted process may find it.
+    /// The batch that a slow disk is writing. It is not durable yet, but a restarted process may
+    /// find it.
     in_flight: Option<Batch>,
 }
 
@@ -92,8 +93,8 @@ impl Mirror {
         index <= self.log.len() as u64
     }
 
-    /// Updates the mirror to match `log`, and calls `on_new` for each new entry. Returns whether a snapshot
-    /// replaced the whole log. Fails if the snapshot goes beyond the committed `history`.
+    /// Updates the mirror to match `log`, and calls `on_new` for each new entry. Returns whether a
+    /// snapshot replaced the whole log. Fails if the snapshot goes beyond the committed `history`.
     pub(crate) fn update(
         &mut self,
         log: &Log,
@@ -116,8 +117,9 @@ impl Mirror {
             self.changed_from = self.changed_from.min(common);
         }
         for index in common as u64 + 1..=log.last_index().0 {
-            let entry =
-                log.entry(LogIndex(index)).expect("entries stay in memory until the turn after their sync");
+            let entry = log
+                .entry(LogIndex(index))
+                .expect("entries stay in memory until the turn after their sync");
             let hash = push(&mut self.log, entry);
             on_new(entry, hash);
         }
@@ -146,14 +148,15 @@ impl Mirror {
         self.changed_from < claimed.0 as usize
     }
 
-    /// Marks `hard_state` and the log up to `claimed` as durable. Entries appended after the sync, such as
-    /// a new leader's no-op, are not.
+    /// Marks `hard_state` and the log up to `claimed` as durable. Entries appended after the sync,
+    /// such as a new leader's no-op, are not.
     pub(crate) fn on_synced(&mut self, hard_state: HardState, claimed: LogIndex) {
         self.on_log_synced(claimed);
         self.durable_hard_state = hard_state;
     }
 
-    /// Records that the disk is writing `hard_state` and the entries after `stable` up to `last`, unless that is known.
+    /// Records that the disk is writing `hard_state` and the entries after `stable` up to `last`,
+    /// unless that is known.
     pub(crate) fn on_writing(&mut self, hard_state: HardState, stable: LogIndex, last: LogIndex) {
         let after = stable.0 as usize;
         self.in_flight.get_or_insert_with(|| Batch {
@@ -195,7 +198,11 @@ impl Mirror {
     }
 
     /// Compares a disk with what was synced.
-    pub(crate) fn compare(&self, recovered: &Recovered, history: &[(Term, u64)]) -> Result<(), String> {
+    pub(crate) fn compare(
+        &self,
+        recovered: &Recovered,
+        history: &[(Term, u64)],
+    ) -> Result<(), String> {
         let (base, found) = found(recovered, history)?;
         match self.is_stored(&found) {
             true => Ok(()),
@@ -205,8 +212,8 @@ impl Mirror {
 
     fn difference(&self, base: LogIndex, (hard_state, log): &(HardState, Positions)) -> String {
         format!(
-            "{:?} with {} entries was synced, {:?} with {} was written last, {hard_state:?} with {} came \
-             back, {base} of them in a snapshot",
+            "{:?} with {} entries was synced, {:?} with {} was written last, {hard_state:?} with \
+             {} came back, {base} of them in a snapshot",
             self.durable_hard_state,
             self.durable.len(),
             self.hard_state,
@@ -215,8 +222,8 @@ impl Mirror {
         )
     }
 
-    /// Checks what a starting process recovered, and resets the mirror to it. It must be the durable state
-    /// or, after a `torn` turn, the log or snapshot that was being written.
+    /// Checks what a starting process recovered, and resets the mirror to it. It must be the
+    /// durable state or, after a `torn` turn, the log or snapshot that was being written.
     pub(crate) fn recover(
         &mut self,
         recovered: &Recovered,
@@ -260,6 +267,9 @@ fn found(
 /// Returns the committed history that a snapshot at `index` must represent.
 fn history_to(index: LogIndex, history: &[(Term, u64)]) -> Result<&[(Term, u64)], String> {
     history.get(..index.0 as usize).ok_or_else(|| {
-        format!("a snapshot at {index}, where only {} entries are known to be committed", history.len())
+        format!(
+            "a snapshot at {index}, where only {} entries are known to be committed",
+            history.len()
+        )
     })
 }

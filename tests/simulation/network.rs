@@ -1,4 +1,5 @@
-//! The simulated network between sites (nodes first, then clients). It delays, drops and duplicates messages.
+//! The simulated network between sites (nodes first, then clients). It delays, drops and duplicates
+//! messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -85,13 +86,20 @@ impl Network {
     /// Limits each direction of a site's link to `bytes_per_second`, or removes the limit.
     pub(crate) fn throttle(&mut self, site: usize, bytes_per_second: Option<u64>) {
         self.throttles.remove(&site);
-        let throttle = |bytes_per_second| (site, Throttle { bytes_per_second, free_at: [Instant::ZERO; 2] });
+        let throttle =
+            |bytes_per_second| (site, Throttle { bytes_per_second, free_at: [Instant::ZERO; 2] });
         self.throttles.extend(bytes_per_second.map(throttle));
     }
 
-    /// Returns when the bytes up to `upto`, which an end has written at `now`, have passed the link of the site that
-    /// dialled.
-    pub(crate) fn transmit(&mut self, pipe: Connection, side: usize, upto: u64, now: Instant) -> Instant {
+    /// Returns when the bytes up to `upto`, which an end has written at `now`, have passed the link
+    /// of the site that dialled.
+    pub(crate) fn transmit(
+        &mut self,
+        pipe: Connection,
+        side: usize,
+        upto: u64,
+        now: Instant,
+    ) -> Instant {
         let state = self.pipes.state();
         let Some(pipe) = state.pipes.get(&pipe) else { return now };
         let Some(throttle) = self.throttles.get_mut(&pipe.ends[0].site) else { return now };
@@ -107,8 +115,11 @@ impl Network {
         self.lag.fill((Instant::ZERO, Duration::ZERO));
         let conditions = &mut self.conditions;
         conditions.latency = (Duration::from_micros(50), Duration::from_micros(500));
-        (conditions.loss_per_million, conditions.duplicate_per_million, conditions.tail_per_million) =
-            (0, 0, 0);
+        (
+            conditions.loss_per_million,
+            conditions.duplicate_per_million,
+            conditions.tail_per_million,
+        ) = (0, 0, 0);
         (conditions.in_order, conditions.trimmed_per_million) = (true, 0);
     }
 
@@ -116,7 +127,8 @@ impl Network {
     pub(crate) fn latency(&mut self) -> Duration {
         let (low, high) = self.conditions.latency;
         let ordinary = self.rng.duration(low, high);
-        if self.conditions.tail_per_million > 0 && self.rng.chance(self.conditions.tail_per_million) {
+        if self.conditions.tail_per_million > 0 && self.rng.chance(self.conditions.tail_per_million)
+        {
             ordinary + self.rng.duration(Duration::ZERO, self.conditions.tail)
         } else {
             ordinary

@@ -1,8 +1,9 @@
 //! A simulated node: a machine with a disk and, while it is running, a process.
 //!
-//! In message mode the process is a replica that receives whole messages ([`super::message_node`]). In byte
-//! mode it is the whole server except for its poll ([`super::byte_node`]). In both modes it runs in turns. A
-//! turn takes virtual time, mostly for fast syncs, and inputs that arrive meanwhile wait.
+//! In message mode the process is a replica that receives whole messages ([`super::message_node`]).
+//! In byte mode it is the whole server except for its poll ([`super::byte_node`]). In both modes it
+//! runs in turns. A turn takes virtual time, mostly for fast syncs, and inputs that arrive
+//! meanwhile wait.
 
 use std::sync::Arc;
 
@@ -32,7 +33,8 @@ use super::rng::Rng;
 use super::slowness::SyncDelay;
 use super::users;
 
-/// How long a turn waits for a log write, as on a real disk. A slower write completes in the background.
+/// How long a turn waits for a log write, as on a real disk. A slower write completes in the
+/// background.
 pub(crate) const LOG_WAIT: Duration = Duration::from_millis(5);
 
 /// The id of a connection, unique within a run.
@@ -137,8 +139,8 @@ pub(crate) struct Sent<T> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LinkRejection {
     pub(crate) peer: usize,
-    /// The rejected process. It includes the member because a replacement directory starts its boot numbers
-    /// again.
+    /// The rejected process. It includes the member because a replacement directory starts its boot
+    /// numbers again.
     pub(crate) process: (Member, BootNumber),
     pub(crate) connection: Connection,
     /// The index of the configuration that removed the peer, if it was removed.
@@ -248,7 +250,8 @@ impl SimNode {
         }
     }
 
-    /// Deletes the directory's key, so that the next process creates another. Clears the faults of the disk.
+    /// Deletes the directory's key, so that the next process creates another. Clears the faults of
+    /// the disk.
     pub(crate) fn lose_key(&self) {
         self.disk.set_capacity(u64::MAX);
         storage::Disk::remove(&mut self.disk.clone(), "key").expect("a node has run on the disk");
@@ -257,20 +260,31 @@ impl SimNode {
     /// Returns another machine with this node's id and program, and a new directory on `disk`.
     pub(crate) fn with_new_directory(&mut self, disk: SimDisk) -> Self {
         self.directories += 1;
-        Self { directory: self.directories, installed: self.installed, ..Self::new(self.index, disk) }
+        Self {
+            directory: self.directories,
+            installed: self.installed,
+            ..Self::new(self.index, disk)
+        }
     }
 
-    /// Opens and closes the directory until its boot number is at least `boot`. Clears the faults of the
-    /// disk.
+    /// Opens and closes the directory until its boot number is at least `boot`. Clears the faults
+    /// of the disk.
     pub(crate) fn raise_boot(&self, boot: BootNumber, segment_bytes: u64) {
         self.disk.set_capacity(u64::MAX);
         while self.reopen(segment_bytes).boot < boot {}
     }
 
     /// Returns how far `other` had come, according to this node's disk.
-    pub(crate) fn stored_progress_of(&self, other: Member, segment_bytes: u64) -> Option<HighWaterMark> {
+    pub(crate) fn stored_progress_of(
+        &self,
+        other: Member,
+        segment_bytes: u64,
+    ) -> Option<HighWaterMark> {
         let peers = self.fork(0).reopen(segment_bytes).peers;
-        peers.into_iter().find(|(member, _)| *member == other).map(|(_, high_water_mark)| high_water_mark)
+        peers
+            .into_iter()
+            .find(|(member, _)| *member == other)
+            .map(|(_, high_water_mark)| high_water_mark)
     }
 
     fn reopen(&self, segment_bytes: u64) -> Recovered {
@@ -302,12 +316,13 @@ impl SimNode {
         is_there
     }
 
-    /// Starts a process, unless the directory records that the node was removed. Returns what storage
-    /// recovered.
+    /// Starts a process, unless the directory records that the node was removed. Returns what
+    /// storage recovered.
     pub(crate) fn start(&mut self, now: Instant, start: Start) -> Result<Recovered, OpenError> {
         let Member { id, incarnation } = self.member();
         let versions = self.installed;
-        let options = storage::StorageOptions { segment_bytes: start.segment_bytes, sync: true, versions };
+        let options =
+            storage::StorageOptions { segment_bytes: start.segment_bytes, sync: true, versions };
         let (mut storage, recovered) = Storage::open(self.disk.clone(), id, options, incarnation)?;
         if recovered.join_record.is_some_and(|join_record| join_record.removed.is_some()) {
             drop(storage);
@@ -360,13 +375,19 @@ impl SimNode {
         Ok(recovered)
     }
 
-    /// Runs one turn of the process, which read its clock at `began` and reads its inputs at `now`. Each sync
-    /// takes `sync_time`.
-    pub(crate) fn turn(&mut self, began: Instant, now: Instant, sync_time: Duration) -> TurnEffects {
+    /// Runs one turn of the process, which read its clock at `began` and reads its inputs at `now`.
+    /// Each sync takes `sync_time`.
+    pub(crate) fn turn(
+        &mut self,
+        began: Instant,
+        now: Instant,
+        sync_time: Duration,
+    ) -> TurnEffects {
         let process = self.process.as_mut().expect("the process runs");
         let began = process.clock.at(began);
         let before = self.disk.operations().1;
-        let clock = || process.clock.at(now + sync_time * (self.disk.operations().1 - before) as u32);
+        let clock =
+            || process.clock.at(now + sync_time * (self.disk.operations().1 - before) as u32);
         self.disk.set_log_slow(sync_time > LOG_WAIT);
         let effects = match &mut process.engine {
             Engine::Messages(messages) => messages.turn(began, clock, &self.disk),
@@ -377,8 +398,8 @@ impl SimNode {
 }
 
 impl SimNode {
-    /// Returns whether the process learned in its last turn that it was removed from the cluster. If so, the
-    /// removal is stored in its directory and the process must exit.
+    /// Returns whether the process learned in its last turn that it was removed from the cluster.
+    /// If so, the removal is stored in its directory and the process must exit.
     pub(crate) fn take_removal(&mut self) -> Result<bool, WriteError> {
         let index = match &mut self.process.as_mut().expect("the process runs").engine {
             Engine::Messages(messages) => messages.take_removal(),
@@ -416,8 +437,8 @@ impl Process {
         }
     }
 
-    /// Returns the reason why the process must exit, if it found in its last turn that it cannot take part in
-    /// the cluster.
+    /// Returns the reason why the process must exit, if it found in its last turn that it cannot
+    /// take part in the cluster.
     pub(crate) fn take_unfit(&mut self) -> Option<String> {
         match &mut self.engine {
             Engine::Messages(_) => None,
@@ -445,21 +466,30 @@ pub(crate) fn encoded(encode: impl FnOnce(&mut Writer)) -> Bytes {
     out.into_bytes()
 }
 
-/// Removes the entries that storage omits when it recovers a long log. Simulated logs are too short for that.
+/// Removes the entries that storage omits when it recovers a long log. Simulated logs are too short
+/// for that.
 fn omit_commands(entries: &mut Vec<Entry>) {
     let last = entries.last().map(|entry| entry.index);
     entries.dedup_by(|entry, kept| {
-        matches!(entry.payload, Payload::Command(_)) && entry.term == kept.term && Some(entry.index) != last
+        matches!(entry.payload, Payload::Command(_))
+            && entry.term == kept.term
+            && Some(entry.index) != last
     });
 }
 
-/// Adds the entries that recovery has left on `disk` to save memory, because the checks need the whole log.
+/// Adds the entries that recovery has left on `disk` to save memory, because the checks need the
+/// whole log.
 pub(crate) fn with_omitted_entries(mut recovered: Recovered, disk: &SimDisk) -> Recovered {
     let base = recovered.snapshot.as_ref().map_or(0, |found| found.snapshot.index.0);
-    if recovered.entries.last().is_some_and(|last| last.index.0 - base > recovered.entries.len() as u64) {
+    if recovered
+        .entries
+        .last()
+        .is_some_and(|last| last.index.0 - base > recovered.entries.len() as u64)
+    {
         let mut image = disk.fork(0);
         image.end_process(End::Kill);
-        recovered.entries = storage::inspect(&mut image).recovered.expect("the disk has been opened").entries;
+        recovered.entries =
+            storage::inspect(&mut image).recovered.expect("the disk has been opened").entries;
     }
     recovered
 }

@@ -1,8 +1,8 @@
-//! TLS with a null cipher, so that the checkers can read what a node sends. Handshakes, certificates, records
-//! and their order are real.
+//! TLS with a null cipher, so that the checkers can read what a node sends. Handshakes,
+//! certificates, records and their order are real.
 //!
-//! Handshakes contain random numbers, so the bytes differ between runs. Their count does not, because keys
-//! and signatures have a fixed length.
+//! Handshakes contain random numbers, so the bytes differ between runs. Their count does not,
+//! because keys and signatures have a fixed length.
 
 use std::sync::LazyLock;
 
@@ -16,11 +16,12 @@ use rustls::crypto::cipher::{
 };
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::{
-    CipherSuiteCommon, ConnectionTrafficSecrets, ContentType, Error, ProtocolVersion, SupportedCipherSuite,
-    Tls13CipherSuite,
+    CipherSuiteCommon, ConnectionTrafficSecrets, ContentType, Error, ProtocolVersion,
+    SupportedCipherSuite, Tls13CipherSuite,
 };
 
-/// An address whose host is in every node's certificate. It is the host of the addresses that nodes start with.
+/// An address whose host is in every node's certificate. It is the host of the addresses that nodes
+/// start with.
 const ANY_NODE: &str = "node:1";
 /// The size of a TLS record header: type, version and length.
 const HEADER_BYTES: usize = 5;
@@ -33,9 +34,13 @@ static CA: LazyLock<TestCa> = LazyLock::new(|| {
 
 /// Returns the credential of a node that advertises this `HOST:PORT`.
 pub(crate) fn of_node(advertise: &str) -> Credential {
-    let hosts = [advertise, ANY_NODE].map(|address| address.rsplit_once(':').expect("it has a port").0);
+    let hosts =
+        [advertise, ANY_NODE].map(|address| address.rsplit_once(':').expect("it has a port").0);
     // A message may quote the serial number, so it must not depend on other runs.
-    CA.credential(Role::Node, &CA.issue_with("node", &hosts, |params| params.serial_number = Some(1.into())))
+    CA.credential(
+        Role::Node,
+        &CA.issue_with("node", &hosts, |params| params.serial_number = Some(1.into())),
+    )
 }
 
 /// Returns the credential that all clients and operators use.
@@ -49,8 +54,8 @@ pub(crate) fn dial() -> Tls {
     of_operator().dial(ANY_NODE).expect("the host is valid")
 }
 
-/// Removes the first record from `written` and returns its application data, which may be empty. Returns
-/// `None` if the record is incomplete.
+/// Removes the first record from `written` and returns its application data, which may be empty.
+/// Returns `None` if the record is incomplete.
 pub(crate) fn cut_record(written: &mut BytesMut) -> Option<BytesMut> {
     let length = usize::from(u16::from_be_bytes(*written.get(3..HEADER_BYTES)?.first_chunk()?));
     if written.len() < HEADER_BYTES + length {
@@ -72,7 +77,12 @@ pub(crate) fn cut_record(written: &mut BytesMut) -> Option<BytesMut> {
 fn open_provider() -> CryptoProvider {
     let suite = ring::cipher_suite::TLS13_AES_128_GCM_SHA256.tls13().unwrap();
     let common = CipherSuiteCommon { ..suite.common };
-    let open = Tls13CipherSuite { common, hkdf_provider: suite.hkdf_provider, aead_alg: &Open, quic: None };
+    let open = Tls13CipherSuite {
+        common,
+        hkdf_provider: suite.hkdf_provider,
+        aead_alg: &Open,
+        quic: None,
+    };
     CryptoProvider {
         cipher_suites: vec![SupportedCipherSuite::Tls13(Box::leak(Box::new(open)))],
         kx_groups: vec![ring::kx_group::X25519],
@@ -108,7 +118,11 @@ impl Tls13AeadAlgorithm for Open {
         TAG_BYTES
     }
 
-    fn extract_keys(&self, _: AeadKey, _: Iv) -> Result<ConnectionTrafficSecrets, UnsupportedOperationError> {
+    fn extract_keys(
+        &self,
+        _: AeadKey,
+        _: Iv,
+    ) -> Result<ConnectionTrafficSecrets, UnsupportedOperationError> {
         Err(UnsupportedOperationError)
     }
 }
@@ -119,11 +133,16 @@ impl MessageEncrypter for OpenKey {
         message: OutboundPlainMessage<'_>,
         seq: u64,
     ) -> Result<OutboundOpaqueMessage, Error> {
-        let mut payload = PrefixedPayload::with_capacity(self.encrypted_payload_len(message.payload.len()));
+        let mut payload =
+            PrefixedPayload::with_capacity(self.encrypted_payload_len(message.payload.len()));
         payload.extend_from_chunks(&message.payload);
         payload.extend_from_slice(&[message.typ.into()]);
         payload.extend_from_slice(&self.tag(seq));
-        Ok(OutboundOpaqueMessage::new(ContentType::ApplicationData, ProtocolVersion::TLSv1_2, payload))
+        Ok(OutboundOpaqueMessage::new(
+            ContentType::ApplicationData,
+            ProtocolVersion::TLSv1_2,
+            payload,
+        ))
     }
 
     fn encrypted_payload_len(&self, payload_len: usize) -> usize {

@@ -1,9 +1,9 @@
 //! Records client operations and checks their responses against the committed history.
 //!
-//! Every response carries the applied index of the state that it reflects, so linearizability needs no
-//! search. A write must take effect after every index that a client had seen when the write began. A read must
-//! return the state at its index, which must not be older than any such index. The store revision in a
-//! response must be the model's at that point.
+//! Every response carries the applied index of the state that it reflects, so linearizability needs
+//! no search. A write must take effect after every index that a client had seen when the write
+//! began. A read must return the state at its index, which must not be older than any such index.
+//! The store revision in a response must be the model's at that point.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,8 +65,8 @@ pub(crate) struct Record {
     floor: u64,
     /// The (client, sequence) ids that its attempts used.
     names: BTreeSet<(ClientId, Sequence)>,
-    /// Whether an earlier attempt may have taken effect. The rejection of a later attempt does not rule that
-    /// out.
+    /// Whether an earlier attempt may have taken effect. The rejection of a later attempt does not
+    /// rule that out.
     pub(crate) in_doubt: bool,
 }
 
@@ -105,7 +105,16 @@ impl Operations {
         let ended = None;
         let ending = Ending::Unknown;
         let in_doubt = false;
-        self.records.push(Record { client, asked, began: now, ended, ending, floor, names, in_doubt });
+        self.records.push(Record {
+            client,
+            asked,
+            began: now,
+            ended,
+            ending,
+            floor,
+            names,
+            in_doubt,
+        });
         self.records.len() - 1
     }
 
@@ -122,7 +131,9 @@ impl Operations {
     /// Records the id of a write attempt, and checks that no other operation used it.
     pub(crate) fn on_named(&mut self, number: usize, write: &Write) {
         let name = (write.client.clone(), write.sequence);
-        if let Some(other) = self.by_name.insert(name.clone(), number).filter(|other| *other != number) {
+        if let Some(other) =
+            self.by_name.insert(name.clone(), number).filter(|other| *other != number)
+        {
             violated!("write ids are unique", "operations {other} and {number} are both {name:?}");
         }
         self.records[number].names.insert(name);
@@ -134,7 +145,8 @@ impl Operations {
         Some(WriteId { client, sequence })
     }
 
-    /// Records and checks the result of an operation. One with an unknown outcome may be retried later.
+    /// Records and checks the result of an operation. One with an unknown outcome may be retried
+    /// later.
     pub(crate) fn end(
         &mut self,
         now: Instant,
@@ -157,7 +169,10 @@ impl Operations {
         } else if let (Asked::Other(request), Err(Error::Store(error))) = (&record.asked, result)
             && !reference.model().is_error(request, error, reference.revision_at(record.floor))
         {
-            violated!("responses are correct", "operation {number}: {record:?} failed with {error:?}");
+            violated!(
+                "responses are correct",
+                "operation {number}: {record:?} failed with {error:?}"
+            );
         }
         let record = &self.records[number];
         reference.users().check_verdict(record, record.floor, result);
@@ -232,29 +247,39 @@ impl Operations {
             _ => (false, false),
         };
         if !is_correct {
-            violated!("responses are correct", "operation {number}: {record:?} received {response:?}");
+            violated!(
+                "responses are correct",
+                "operation {number}: {record:?} received {response:?}"
+            );
         }
         if is_stale {
             violated!(
                 "linearizable by revision",
-                "operation {number} began when index {} was known: {record:?} received {response:?}",
+                "operation {number} began when index {} was known: {record:?} received \
+                 {response:?}",
                 record.floor
             );
         }
     }
 
-    /// Checks exactly-once semantics: an acknowledged write took effect once, one with an unknown outcome at
-    /// most once, and a rejected one never. Every effect must belong to a request.
+    /// Checks exactly-once semantics: an acknowledged write took effect once, one with an unknown
+    /// outcome at most once, and a rejected one never. Every effect must belong to a request.
     pub(crate) fn check_effects(&self, reference: &Reference) {
         let mut counts = BTreeMap::new();
-        for (name, effect) in reference.effects().iter().filter(|(name, _)| name.0 != corruption::writer()) {
+        for (name, effect) in
+            reference.effects().iter().filter(|(name, _)| name.0 != corruption::writer())
+        {
             let Some(number) = self.by_name.get(name) else {
                 violated!("no phantoms", "no client requested {name:?}: {effect:?}");
             };
             let record = &self.records[*number];
-            let is_asked = matches!(&record.asked, Asked::Write(asked) if *asked == effect.operation);
+            let is_asked =
+                matches!(&record.asked, Asked::Write(asked) if *asked == effect.operation);
             if !is_asked {
-                violated!("no phantoms", "operation {number}: {record:?} took effect as {effect:?}");
+                violated!(
+                    "no phantoms",
+                    "operation {number}: {record:?} took effect as {effect:?}"
+                );
             }
             reference.users().check_allowed(record, effect.index);
             *counts.entry(*number).or_insert(0) += 1;
@@ -268,14 +293,17 @@ impl Operations {
                 _ => count <= 1,
             };
             if !is_correct {
-                violated!("exactly once", "operation {number} took effect {count} times: {record:?}");
+                violated!(
+                    "exactly once",
+                    "operation {number} took effect {count} times: {record:?}"
+                );
             }
         }
     }
 }
 
-/// Returns whether `response` describes a write that had the outcome `effect`. A retry gets only the branch of
-/// a transaction whose history has been compacted.
+/// Returns whether `response` describes a write that had the outcome `effect`. A retry gets only
+/// the branch of a transaction whose history has been compacted.
 fn reports(response: &Outcome, effect: &Outcome) -> bool {
     match (response, effect) {
         (Outcome::Outline(outline), Outcome::Txn(result)) => outline.succeeded == result.succeeded,

@@ -34,8 +34,8 @@ impl Mode {
         }
     }
 
-    /// Returns the minimum expected speed of a release build on one core, in simulated seconds per real
-    /// second.
+    /// Returns the minimum expected speed of a release build on one core, in simulated seconds per
+    /// real second.
     pub(crate) fn least_speed(self) -> f64 {
         match self {
             Mode::Messages => 25.0,
@@ -44,7 +44,8 @@ impl Mode {
         }
     }
 
-    /// Returns the minimum number of runs before a time limit applies, so that a slow machine still tests enough.
+    /// Returns the minimum number of runs before a time limit applies, so that a slow machine still
+    /// tests enough.
     pub(crate) fn least_runs(self) -> u64 {
         if self == Mode::Gateway { 3 } else { 25 }
     }
@@ -147,7 +148,8 @@ impl PipePlan {
         }
     }
 
-    /// Returns a node's connection limits: small, but large enough for a healthy link. Gateway mode has the real ones.
+    /// Returns a node's connection limits: small, but large enough for a healthy link. Gateway mode
+    /// has the real ones.
     pub(crate) fn limits(&self, limits: &NodeLimits, snapshots: &SnapshotOptions) -> Limits {
         const LARGEST_ENTRY: usize = 4 << 10;
         if self.mode == Mode::Gateway {
@@ -163,13 +165,14 @@ impl PipePlan {
             claims: self.unknown,
             client_output_bytes: 2 << 20,
             budget: Budget::MAX,
-            peer_output_bytes: (window + 2 * snapshots.slice_bytes + self.reserve_bytes).min(16 << 20),
+            peer_output_bytes: (window + 2 * snapshots.slice_bytes + self.reserve_bytes)
+                .min(16 << 20),
         }
     }
 }
 
-/// Adapts network conditions to byte streams. Delays and losses are rarer, because each one blocks all later
-/// bytes.
+/// Adapts network conditions to byte streams. Delays and losses are rarer, because each one blocks
+/// all later bytes.
 pub(crate) fn for_streams(conditions: NetworkConditions) -> NetworkConditions {
     NetworkConditions {
         tail_per_million: conditions.tail_per_million.min(5_000),

@@ -2,9 +2,9 @@
 //!
 //! A pipe is a connection: two ends and a flow of bytes in each direction. A write enters the flow
 //! immediately, up to its capacity, and the world decides when the bytes arrive ([`Action`], then
-//! [`Packet`]). A process gets one readiness event per change, in any order, plus some spurious ones. As in
-//! the kernel, an event's flags are computed when it is polled. When a socket is dropped, the other end gets
-//! a FIN after all written bytes, or a reset if input was left unread.
+//! [`Packet`]). A process gets one readiness event per change, in any order, plus some spurious
+//! ones. As in the kernel, an event's flags are computed when it is polled. When a socket is
+//! dropped, the other end gets a FIN after all written bytes, or a reset if input was left unread.
 //!
 //! This module also splits the nodes' output into frames for the checkers.
 
@@ -59,7 +59,8 @@ pub(crate) enum ListenerState {
 #[derive(Default)]
 pub(super) struct Site {
     is_node: bool,
-    /// Whether the process polls for the events of its sockets. Otherwise the world handles each immediately.
+    /// Whether the process polls for the events of its sockets. Otherwise the world handles each
+    /// immediately.
     is_polled: bool,
     pub(super) is_on: bool,
     pub(super) listener: ListenerState,
@@ -101,7 +102,8 @@ pub(super) enum Dial {
 
 pub(super) struct End {
     pub(super) site: usize,
-    /// The process's id for this connection. `None` before it is accepted, and if the process does not poll.
+    /// The process's id for this connection. `None` before it is accepted, and if the process does
+    /// not poll.
     id: Option<ConnectionId>,
     has_edge: bool,
     pub(super) is_gone: bool,
@@ -173,8 +175,8 @@ pub(crate) enum Packet {
 }
 
 impl Pipes {
-    /// Creates a network without connections. The first `nodes` sites run nodes, and so does the last site,
-    /// which is for clones.
+    /// Creates a network without connections. The first `nodes` sites run nodes, and so does the
+    /// last site, which is for clones.
     pub(crate) fn new(sites: usize, nodes: usize, plan: PipePlan, rng: Rng) -> Self {
         let site = |site| {
             let is_node = site < nodes || site == sites - 1;
@@ -223,8 +225,8 @@ impl Pipes {
         self.state().count(fault);
     }
 
-    /// Starts a turn. Until it ends, each action of `site` records the number of syncs of `disk` that
-    /// preceded it.
+    /// Starts a turn. Until it ends, each action of `site` records the number of syncs of `disk`
+    /// that preceded it.
     pub(crate) fn begin_turn(&self, site: usize, disk: &SimDisk) {
         let turn = &mut self.state().sites[site].turn;
         turn.number += 1;
@@ -276,8 +278,8 @@ impl Pipes {
         }
     }
 
-    /// Ends all stalls, and marks the data in flight as held so that it can be delivered without further
-    /// delay.
+    /// Ends all stalls, and marks the data in flight as held so that it can be delivered without
+    /// further delay.
     pub(crate) fn end_stalls(&self) {
         let mut state = self.state();
         for flow in state.pipes.values_mut().flat_map(|pipe| &mut pipe.flows) {
@@ -290,7 +292,8 @@ impl Pipes {
         }
     }
 
-    /// Sets the state of a site's listener. Unless it is open, the connections in its backlog are closed.
+    /// Sets the state of a site's listener. Unless it is open, the connections in its backlog are
+    /// closed.
     pub(crate) fn set_listener(&self, site: usize, listener: ListenerState) {
         let state = &mut *self.state();
         state.sites[site].listener = listener;
@@ -312,7 +315,11 @@ impl Pipes {
     }
 
     /// Returns the established connections between `site` and the sites that satisfy `is_other`.
-    pub(crate) fn pipes_between(&self, site: usize, is_other: impl Fn(usize) -> bool) -> Vec<Connection> {
+    pub(crate) fn pipes_between(
+        &self,
+        site: usize,
+        is_other: impl Fn(usize) -> bool,
+    ) -> Vec<Connection> {
         let state = self.state();
         let between = |pipe: &Pipe| {
             let [one, other] = [pipe.ends[0].site, pipe.ends[1].site];

@@ -1,7 +1,9 @@
-//! The parameters that a seed determines: the cluster, its network and disks, its clients, and its faults.
+//! The parameters that a seed determines: the cluster, its network and disks, its clients, and its
+//! faults.
 //!
-//! All parameters are drawn once, at the start. The fault rate varies widely between seeds. Some seeds
-//! disable a whole class of faults, so that states which those faults would interrupt can last.
+//! All parameters are drawn once, at the start. The fault rate varies widely between seeds. Some
+//! seeds disable a whole class of faults, so that states which those faults would interrupt can
+//! last.
 
 use std::collections::BTreeMap;
 
@@ -52,8 +54,8 @@ pub(crate) enum Fault {
     Ring,
     /// Messages get through in one direction only.
     OneWay,
-    /// The leader is partitioned with most clients and a minority of nodes whose messages are delayed. Later
-    /// an operator transfers leadership back to it.
+    /// The leader is partitioned with most clients and a minority of nodes whose messages are
+    /// delayed. Later an operator transfers leadership back to it.
     LeaderCut,
     /// Messages from one node to another are delayed.
     Lag,
@@ -81,7 +83,8 @@ pub(crate) enum Fault {
     Move,
     /// Byte mode: a name fails to resolve, or resolves to the wrong address.
     WrongName,
-    /// Byte mode: a clone of a running node's directory, or of an older image of it, is started elsewhere.
+    /// Byte mode: a clone of a running node's directory, or of an older image of it, is started
+    /// elsewhere.
     Clone,
     /// Byte mode: a node is upgraded or downgraded.
     Install,
@@ -125,8 +128,8 @@ const CLASSES: [&[Fault]; 5] = [
     &[Fault::Reset, Fault::ResetClients, Fault::Leave, Fault::ClientExit],
 ];
 
-/// The relative rarity of each fault. The mean interval between two faults of a kind is the run's base
-/// interval times this factor.
+/// The relative rarity of each fault. The mean interval between two faults of a kind is the run's
+/// base interval times this factor.
 const RARITY: [(Fault, u32); 27] = [
     (Fault::Kill, 3),
     (Fault::PowerCut, 4),
@@ -215,7 +218,8 @@ pub(crate) struct ClientPlan {
 pub(crate) struct FaultPlan {
     /// The mean interval of each enabled kind of fault.
     pub(crate) means: BTreeMap<Fault, Duration>,
-    /// If set, these faults from an earlier run of the seed are replayed instead of drawing new ones.
+    /// If set, these faults from an earlier run of the seed are replayed instead of drawing new
+    /// ones.
     pub(crate) fixed: Option<Vec<DueFault>>,
 }
 
@@ -267,7 +271,8 @@ pub(crate) struct Plan {
     pub(crate) disk: DiskPlan,
     pub(crate) clients: ClientPlan,
     pub(crate) limits: NodeLimits,
-    /// The smallest `--max-data-bytes` with which a process starts, or `None` if the run has no quota.
+    /// The smallest `--max-data-bytes` with which a process starts, or `None` if the run has no
+    /// quota.
     pub(crate) quota_bytes: Option<u64>,
     /// How long a token stays valid without being used.
     pub(crate) token_ttl: Duration,
@@ -330,20 +335,22 @@ impl Plan {
         plan
     }
 
-    /// Turns this into a healthy cluster with the real limits, whose only clients are gateways. Their run injects its
-    /// own faults.
+    /// Turns this into a healthy cluster with the real limits, whose only clients are gateways.
+    /// Their run injects its own faults.
     fn for_gateways(mut self, rng: &mut Rng) -> Self {
         (self.nodes, self.gateways) = (rng.pick(&[3, 3, 3, 5]), rng.pick(&[1, 1, 2]));
         (self.clients.count, self.clients.asking) = (0, 0);
         self.faults.means.clear();
-        // Heartbeats are most of the work in a quiet period, so most runs have fewer than the default.
+        // Heartbeats are most of the work in a quiet period, so most runs have fewer than the
+        // default.
         let [heartbeat, election_min, election_max] =
             if rng.chance(125_000) { [30, 150, 250] } else { [200, 600, 900] }.map(ms);
         self.timing = Timing { heartbeat, election_min, election_max };
         self.conditions =
             NetworkConditions { tail: ms(50), loss_per_million: 0, ..for_streams(self.conditions) };
         self.conditions.latency.1 = self.conditions.latency.1.min(ms(2));
-        (self.disk.slow, self.disk.short_counts, self.disk.segment_bytes) = (ms(30), false, 4 << 20);
+        (self.disk.slow, self.disk.short_counts, self.disk.segment_bytes) =
+            (ms(30), false, 4 << 20);
         (self.limits, self.snapshots) = (NodeLimits::default(), SnapshotOptions::default());
         self.clock_error_ppm = self.clock_error_ppm.min(1_000);
         self.pipes.capacity = 256 << 10;
@@ -367,8 +374,8 @@ impl Plan {
         self
     }
 
-    /// Turns this into a cluster without faults, with the default timeouts and the real limits. Its clients put and
-    /// get, and wait for as long as it takes. A stopped node stays down.
+    /// Turns this into a cluster without faults, with the default timeouts and the real limits. Its
+    /// clients put and get, and wait for as long as it takes. A stopped node stays down.
     pub(crate) fn healthy(mut self) -> Self {
         let us = Duration::from_micros;
         (self.nodes, self.spares) = (self.nodes - self.spares, 0);
@@ -415,8 +422,10 @@ impl Plan {
                 self.faults.means.insert(Fault::LostDisk, rng.pick(&[ms(2_000), ms(6_000)]));
             }
             if self.pipes.mode == Mode::Bytes {
-                // Never both: a clone is detected by dialling an address that must lead to the original.
-                let of_places: &[Fault] = rng.pick(&[&[Fault::Move, Fault::WrongName][..], &[Fault::Clone]]);
+                // Never both: a clone is detected by dialling an address that must lead to the
+                // original.
+                let of_places: &[Fault] =
+                    rng.pick(&[&[Fault::Move, Fault::WrongName][..], &[Fault::Clone]]);
                 // A client may be connected to one node under several of its names.
                 self.pipes.clients *= 4;
                 for fault in of_places {
@@ -440,7 +449,8 @@ impl Plan {
         if rng.chance(500_000) {
             self.faults.means.insert(Fault::EmptyDirectories, ms(8_000));
         }
-        // Both are most dangerous in a cluster that grew from one node: that node needs no other to lead.
+        // Both are most dangerous in a cluster that grew from one node: that node needs no other to
+        // lead.
         if rng.chance(500_000) {
             (self.nodes, self.spares) = (4, 3);
         }
@@ -532,8 +542,8 @@ fn draw_node_limits(rng: &mut Rng) -> NodeLimits {
     }
 }
 
-/// Draws options for a snapshot every 5 to 500 entries of about 200 bytes. Some runs keep so little log that
-/// any lagging follower needs a snapshot.
+/// Draws options for a snapshot every 5 to 500 entries of about 200 bytes. Some runs keep so little
+/// log that any lagging follower needs a snapshot.
 fn draw_snapshots(rng: &mut Rng) -> SnapshotOptions {
     SnapshotOptions {
         floor_bytes: 200 * rng.pick(&[5, 20, 100, 500]),

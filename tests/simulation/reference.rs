@@ -1,15 +1,17 @@
 //! The reference state: the committed history applied to both a state machine and a simple model.
 //!
-//! The model is only a list of versions for each key, without sessions, trees or digests. The state machine
-//! decides which writes took effect, and the model computes their expected outcomes. A second model
-//! ([`Model`]) adds key metadata, transactions and leases.
+//! The model is only a list of versions for each key, without sessions, trees or digests. The state
+//! machine decides which writes took effect, and the model computes their expected outcomes. A
+//! second model ([`Model`]) adds key metadata, transactions and leases.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvstore_core::types::{ClientId, Revision, Sequence};
 use kvstore_core::wire::entry::{Entry, Payload};
-use kvstore_protocol::client::{Command, MAX_MISMATCH_BYTES, Operation, Outcome, StoreError, Write};
+use kvstore_protocol::client::{
+    Command, MAX_MISMATCH_BYTES, Operation, Outcome, StoreError, Write,
+};
 use kvstore_store::{Applied, SessionLimits, StateMachine};
 
 use super::checker::violated;
@@ -80,7 +82,10 @@ impl Reference {
     /// Returns whether any session limit is reached or nearly reached.
     pub(crate) fn is_near_limits(&self) -> bool {
         let slack = |name: &str| if name.ends_with("_bytes") { 4_096 } else { 8 };
-        self.state.resources().iter().any(|resource| resource.used + slack(&resource.name) >= resource.limit)
+        self.state
+            .resources()
+            .iter()
+            .any(|resource| resource.used + slack(&resource.name) >= resource.limit)
     }
 
     /// Returns the latest committed index.
@@ -108,13 +113,21 @@ impl Reference {
             self.take_effect(entry.index.0, write, outcome);
         }
         if self.state.live_bytes() > live_bytes.max(self.state.quota_bytes()) {
-            violated!("data never grows beyond the quota", "it has {} bytes", self.state.live_bytes());
+            violated!(
+                "data never grows beyond the quota",
+                "it has {} bytes",
+                self.state.live_bytes()
+            );
         }
         self.model.follow(&self.state, entry);
         self.users.follow(entry);
         let revision = self.model.revision();
         if self.state.revision() != revision {
-            violated!("each change adds one revision", "expected revision {revision}: {:?}", self.state);
+            violated!(
+                "each change adds one revision",
+                "expected revision {revision}: {:?}",
+                self.state
+            );
         }
         self.revisions.push(revision);
         self.digests.push(self.state.digest());
@@ -162,12 +175,15 @@ impl Reference {
         }
     }
 
-    /// Returns whether `outcome` is a rejection because of the quota, and `operation` may indeed not have fitted.
+    /// Returns whether `outcome` is a rejection because of the quota, and `operation` may indeed
+    /// not have fitted.
     fn is_rightly_rejected_for_space(&self, operation: &Operation, outcome: &Outcome) -> bool {
         /// More than a key or a lease counts besides its bytes.
         const OVERHEAD_BYTES: usize = 256;
         let count = match operation {
-            Operation::Put { .. } | Operation::CompareAndSet { .. } | Operation::GrantLease { .. } => 1,
+            Operation::Put { .. }
+            | Operation::CompareAndSet { .. }
+            | Operation::GrantLease { .. } => 1,
             Operation::Txn(txn) => txn.item_count(),
             _ => return false,
         };
@@ -194,7 +210,12 @@ impl Reference {
     }
 
     /// Returns the first `limit` pairs with `prefix` at `index`, and whether there are more.
-    pub(crate) fn pairs_at(&self, prefix: &Bytes, limit: u32, index: u64) -> (Vec<(Bytes, Bytes)>, bool) {
+    pub(crate) fn pairs_at(
+        &self,
+        prefix: &Bytes,
+        limit: u32,
+        index: u64,
+    ) -> (Vec<(Bytes, Bytes)>, bool) {
         let of_prefix = self.versions.keys().filter(|key| key.starts_with(prefix));
         let pair = |key: &Bytes| Some((key.clone(), self.value_at(key, index)?.clone()));
         let mut pairs: Vec<_> = of_prefix.filter_map(pair).collect();
@@ -211,12 +232,15 @@ pub(crate) fn backup_digest(state: &StateMachine) -> u64 {
     pairs ^ leases.cast_unsigned() ^ u64::from(state.users().is_enabled())
 }
 
-/// Applies an entry. Returns its write and outcome, unless it is not a write, a duplicate, or rejected.
+/// Applies an entry. Returns its write and outcome, unless it is not a write, a duplicate, or
+/// rejected.
 pub(crate) fn apply(state: &mut StateMachine, entry: &Entry) -> Option<(Write, Outcome)> {
     let index = entry.index;
     let Payload::Command(command) = &entry.payload else {
         match &entry.payload {
-            Payload::Configuration(next) => state.apply_configuration(index, entry.timestamp, next.cluster),
+            Payload::Configuration(next) => {
+                state.apply_configuration(index, entry.timestamp, next.cluster)
+            }
             _ => state.advance(index, entry.timestamp),
         }
         return None;

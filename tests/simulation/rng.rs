@@ -1,7 +1,8 @@
-//! The simulator's random number generator: xoshiro256** (Blackman and Vigna, 2018), seeded by SplitMix64.
+//! The simulator's random number generator: xoshiro256** (Blackman and Vigna, 2018), seeded by
+//! SplitMix64.
 //!
-//! It is implemented here so that a dependency update cannot change what a seed does. Each purpose has a
-//! separate stream, so adding a draw in one place does not affect the others.
+//! It is implemented here so that a dependency update cannot change what a seed does. Each purpose
+//! has a separate stream, so adding a draw in one place does not affect the others.
 
 use kvstore_core::time::Duration;
 

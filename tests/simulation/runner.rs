@@ -52,7 +52,11 @@ pub(crate) fn faults_of(mode: Mode, seed: u64) -> Vec<DueFault> {
 }
 
 /// Runs `case`. `faults` are the faults of the seed's complete run.
-pub(crate) fn run_case(case: &Case, faults: &[DueFault], is_printed: bool) -> Result<Outcome, Box<Failure>> {
+pub(crate) fn run_case(
+    case: &Case,
+    faults: &[DueFault],
+    is_printed: bool,
+) -> Result<Outcome, Box<Failure>> {
     catch_panics_quietly();
     let mut world = World::new(case.seed, case.plan(faults), is_printed);
     IS_RUNNING.set(true);
@@ -125,7 +129,8 @@ fn catch_panics_quietly() {
         let usual = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
             if IS_RUNNING.with_borrow(|is_running| *is_running) {
-                let place = info.location().map(|place| format!("{}:{}", place.file(), place.line()));
+                let place =
+                    info.location().map(|place| format!("{}:{}", place.file(), place.line()));
                 PANIC.set(place);
             } else {
                 usual(info);
@@ -141,12 +146,15 @@ impl std::fmt::Display for Failure {
         let mode = case.mode.name();
         write!(
             f,
-            "seed {seed}, mode {mode}, event {event}, trace {trace_hash:016x}: violated: {rule}\n{message}"
+            "seed {seed}, mode {mode}, event {event}, trace {trace_hash:016x}: violated: \
+             {rule}\n{message}"
         )?;
         write!(f, "\nreplay with its log: {}", case.command("SIM_TRACE=1"))?;
         match case.mode {
             Mode::Gateway => Ok(()),
-            Mode::Messages | Mode::Bytes => write!(f, "\nshrink it: {}", case.command("SIM_SHRINK=1")),
+            Mode::Messages | Mode::Bytes => {
+                write!(f, "\nshrink it: {}", case.command("SIM_SHRINK=1"))
+            }
         }
     }
 }

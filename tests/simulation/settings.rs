@@ -15,7 +15,8 @@ pub(crate) fn number(name: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
 
-/// Returns the mode that `SIM_MODE` selects (`messages`, `bytes` or `gateway`), or all if it is not set.
+/// Returns the mode that `SIM_MODE` selects (`messages`, `bytes` or `gateway`), or all if it is not
+/// set.
 pub(crate) fn modes() -> Vec<Mode> {
     match text("SIM_MODE") {
         Some(name) => {
@@ -28,9 +29,9 @@ pub(crate) fn modes() -> Vec<Mode> {
     }
 }
 
-/// Reads the parts of a run to leave out. `SIM_SKIP=1-14,16,20-` skips the faults with these numbers,
-/// `SIM_CLIENTS=n` lets only the first n clients send requests, and `SIM_TURMOIL_MS=n` stops the faults after
-/// n ms.
+/// Reads the parts of a run to leave out. `SIM_SKIP=1-14,16,20-` skips the faults with these
+/// numbers, `SIM_CLIENTS=n` lets only the first n clients send requests, and `SIM_TURMOIL_MS=n`
+/// stops the faults after n ms.
 pub(crate) fn reduction() -> Reduction {
     let skipped = text("SIM_SKIP").map(|text| Numbers::parse(&text));
     Reduction {

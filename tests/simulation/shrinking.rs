@@ -1,8 +1,8 @@
 //! Shrinks a failing run to fewer faults, fewer clients and less time.
 //!
-//! Faults are shrunk first, by delta debugging (Zeller and Hildebrandt, 2002): groups of faults are removed,
-//! and the groups are halved when none can be removed. A smaller run is accepted only if it violates the same
-//! rule.
+//! Faults are shrunk first, by delta debugging (Zeller and Hildebrandt, 2002): groups of faults are
+//! removed, and the groups are halved when none can be removed. A smaller run is accepted only if
+//! it violates the same rule.
 
 use std::time::{Duration as RealDuration, Instant as RealTime};
 
@@ -32,8 +32,8 @@ struct Shrinking<'a> {
     reported: RealTime,
 }
 
-/// Returns the smallest run found within `most_runs` attempts that violates the same rule as `case`, or
-/// `None` if `case` passes.
+/// Returns the smallest run found within `most_runs` attempts that violates the same rule as
+/// `case`, or `None` if `case` passes.
 pub(crate) fn shrink(case: &Case, most_runs: u32) -> Option<Failure> {
     shrink_what_fails(&|case, faults| run_case(case, faults, false).map(drop), case, most_runs)
 }
@@ -43,8 +43,14 @@ fn shrink_what_fails(run: Run, case: &Case, most_runs: u32) -> Option<Failure> {
     let failure = *run(case, &faults).err()?;
     println!("{failure}\n");
     let kept = failure.faults.iter().map(|due| due.number).collect();
-    let mut shrinking =
-        Shrinking { run, faults, smallest: failure, kept, runs_left: most_runs, reported: RealTime::now() };
+    let mut shrinking = Shrinking {
+        run,
+        faults,
+        smallest: failure,
+        kept,
+        runs_left: most_runs,
+        reported: RealTime::now(),
+    };
     shrinking.report();
     loop {
         let before = shrinking.smallest.case.reduction.clone();
@@ -134,8 +140,8 @@ impl Shrinking<'_> {
         }
     }
 
-    /// Shortens the fault phase. A failure during that phase ends it there; for a later failure, the length
-    /// is found by binary search.
+    /// Shortens the fault phase. A failure during that phase ends it there; for a later failure,
+    /// the length is found by binary search.
     fn shrink_turmoil(&mut self) {
         let failed_at = self.smallest.at.since(Instant::ZERO).as_millis() as u64 + 1;
         if Duration::from_millis(failed_at) < self.plan().turmoil {
@@ -172,10 +178,12 @@ fn replaying_all_faults_reproduces_the_original_run() {
         let last = plain.faults.last().expect("a run with faults").number;
         let mut case = Case::whole(mode, seed);
         case.reduction.skipped = Numbers::parse(&format!("{}-", last + 1)).unwrap();
-        let fixed = run_case(&case, &plain.faults, false).unwrap_or_else(|failure| panic!("{failure}"));
+        let fixed =
+            run_case(&case, &plain.faults, false).unwrap_or_else(|failure| panic!("{failure}"));
         assert_eq!(fixed.trace_hash, plain.trace_hash, "seed {seed} in {mode:?}");
         case.reduction.skipped = Numbers::parse("1").unwrap();
-        let fewer = run_case(&case, &plain.faults, false).unwrap_or_else(|failure| panic!("{failure}"));
+        let fewer =
+            run_case(&case, &plain.faults, false).unwrap_or_else(|failure| panic!("{failure}"));
         assert_ne!(fewer.trace_hash, plain.trace_hash, "seed {seed} in {mode:?}");
         assert_eq!(fewer.faults.len() as u64, last - 1);
     }
@@ -205,10 +213,14 @@ fn shrinking_leaves_the_faults_that_a_failure_needs_and_no_other() {
     let whole = Case::whole(Mode::Messages, 3);
     let smallest = shrink_what_fails(&run, &whole, 60).expect("a run with four faults");
     let command = smallest.case.command("");
-    assert!(command.starts_with("SIM_MODE=messages SIM_SEED=3 SIM_SKIP=1,3,5- SIM_CLIENTS=1 "), "{command}");
+    assert!(
+        command.starts_with("SIM_MODE=messages SIM_SEED=3 SIM_SKIP=1,3,5- SIM_CLIENTS=1 "),
+        "{command}"
+    );
     // The printed settings must reproduce the same run.
     let skipped = Numbers::parse(&smallest.case.reduction.skipped.to_string()).unwrap();
     assert_eq!(skipped, smallest.case.reduction.skipped);
-    let again = run(&smallest.case, &faults_of(whole.mode, whole.seed)).expect_err("it fails again");
+    let again =
+        run(&smallest.case, &faults_of(whole.mode, whole.seed)).expect_err("it fails again");
     assert_eq!(again.trace_hash, smallest.trace_hash);
 }

@@ -12,7 +12,8 @@ pub(crate) const SLOWEST_SYNC: Duration = Duration::from_secs(5);
 pub(crate) enum Slowness {
     /// They occur among the other faults of the mode.
     AmongFaults,
-    /// They occur one after another in a healthy cluster, so that it is known how fast the cluster must be.
+    /// They occur one after another in a healthy cluster, so that it is known how fast the cluster
+    /// must be.
     Episodes,
 }
 
@@ -36,7 +37,8 @@ impl SyncDelay {
     }
 }
 
-/// Draws a delay of at most `longest` for each of `count` disks. Some are healthy, and some are equally slow.
+/// Draws a delay of at most `longest` for each of `count` disks. Some are healthy, and some are
+/// equally slow.
 pub(crate) fn draw_sync_delays(rng: &mut Rng, count: usize, longest: Duration) -> Vec<Duration> {
     let slowest = longest / rng.pick(&[1, 3, 8, 12, 25, 50]);
     let draw = |_| {

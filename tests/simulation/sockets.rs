@@ -59,7 +59,8 @@ impl Socket for SimSocket {
     }
 
     fn accept(driver: &mut Driver, _: ListenerKind, id: ConnectionId) -> io::Result<Self> {
-        let pipe = driver.pipes.state().accept(driver.site, id).map_err(io::Error::from_raw_os_error)?;
+        let pipe =
+            driver.pipes.state().accept(driver.site, id).map_err(io::Error::from_raw_os_error)?;
         Ok(Self { pipes: driver.pipes.clone(), pipe, side: 1 })
     }
 }

@@ -11,15 +11,17 @@ use super::plan::Fault;
 use super::transfers::SnapshotCounts;
 use super::world::gateway::GatewayCounts;
 
-/// The number of peer message types that runs must exercise. The later types need byte mode or users.
+/// The number of peer message types that runs must exercise. The later types need byte mode or
+/// users.
 const MESSAGE_TYPES: usize = 19;
-/// The type of `JoinRequest`, which occurs only in runs with member changes. The next two types, for relaying, also
-/// need a long run.
+/// The type of `JoinRequest`, which occurs only in runs with member changes. The next two types,
+/// for relaying, also need a long run.
 const JOIN_REQUEST: usize = 16;
 
 /// After this number of runs, every kind of snapshot event must have occurred.
 const RUNS_WITH_ALL_OF_SNAPSHOTS: u64 = 200;
-/// After this much simulated time with member changes, every kind of membership event must have occurred.
+/// After this much simulated time with member changes, every kind of membership event must have
+/// occurred.
 const TIME_WITH_ALL_OF_MEMBERS: Duration = Duration::from_secs(1_000);
 /// After this number of runs, every kind of socket fault must have occurred.
 const RUNS_WITH_ALL_OF_SOCKETS: u64 = 100;
@@ -48,7 +50,8 @@ pub(crate) struct Stats {
     /// Damaged nodes whose detection and repair were timed.
     pub(crate) repairs: u64,
     pub(crate) simulated: Duration,
-    /// The simulated time of the runs that consist of slow episodes. They have few faults and leaders by design.
+    /// The simulated time of the runs that consist of slow episodes. They have few faults and
+    /// leaders by design.
     pub(crate) in_slow_episodes: Duration,
     /// The simulated time of the other runs that averaged at least 20 responses per second.
     pub(crate) counted: Duration,
@@ -138,7 +141,8 @@ impl Stats {
         let mut found = Vec::new();
         let with_faults = self.simulated - self.in_slow_episodes;
         let seconds = with_faults.as_secs();
-        let is_due = |kind: &usize| *kind < JOIN_REQUEST || self.members.counted >= TIME_WITH_ALL_OF_MEMBERS;
+        let is_due =
+            |kind: &usize| *kind < JOIN_REQUEST || self.members.counted >= TIME_WITH_ALL_OF_MEMBERS;
         let types = (1..=MESSAGE_TYPES).filter(is_due);
         let missing: Vec<usize> = types.filter(|kind| self.messages[*kind] == 0).collect();
         if !missing.is_empty() {
@@ -164,8 +168,10 @@ impl Stats {
         if !missing.is_empty() && self.members.counted >= TIME_WITH_ALL_OF_MEMBERS {
             found.push(format!("no {missing:?}"));
         }
-        let missing: Vec<&SocketFault> =
-            SOCKET_FAULTS.iter().filter(|fault| !self.faults.at_sockets.contains_key(fault)).collect();
+        let missing: Vec<&SocketFault> = SOCKET_FAULTS
+            .iter()
+            .filter(|fault| !self.faults.at_sockets.contains_key(fault))
+            .collect();
         if mode == Mode::Bytes && !missing.is_empty() && self.runs >= RUNS_WITH_ALL_OF_SOCKETS {
             found.push(format!("no socket fault of the kinds {missing:?}"));
         }
@@ -183,7 +189,10 @@ impl Stats {
             found.push(format!("{} leaders in {seconds} s", self.leaders));
         }
         if self.counted < with_faults / 2 {
-            found.push(format!("{} s of {seconds} s had 20 answers a second", self.counted.as_secs()));
+            found.push(format!(
+                "{} s of {seconds} s had 20 answers a second",
+                self.counted.as_secs()
+            ));
         }
         found
     }
@@ -198,7 +207,8 @@ impl Stats {
         if mode == Mode::Gateway {
             let Self { runs, secured, simulated, events, leaders, .. } = self;
             return format!(
-                "{runs} runs ({secured} with TLS), {} simulated cluster-seconds in {:.1} s: {:.0} a second\n\
+                "{runs} runs ({secured} with TLS), {} simulated cluster-seconds in {:.1} s: {:.0} \
+                 a second\n\
                  {events} events, {leaders} leaders, {}",
                 simulated.as_secs(),
                 real.as_secs_f64(),
@@ -207,9 +217,12 @@ impl Stats {
             );
         }
         format!(
-            "{} runs ({} with TLS), {} simulated cluster-seconds ({} counted, {} in slow episodes) in {:.1} s: {:.0} a second\n\
-             {} events, {} answers, {} unknown outcomes, {} leaders, {} disk images read back, {} damaged ones refused, {} undecided\n\
-             {:?}, {} requests without space, {} writes over the quota\n{} faults: {:?}\nmessages by type: {:?}\n\
+            "{} runs ({} with TLS), {} simulated cluster-seconds ({} counted, {} in slow episodes) \
+             in {:.1} s: {:.0} a second\n\
+             {} events, {} answers, {} unknown outcomes, {} leaders, {} disk images read back, {} \
+             damaged ones refused, {} undecided\n\
+             {:?}, {} requests without space, {} writes over the quota\n{} faults: {:?}\nmessages \
+             by type: {:?}\n\
              sockets: {} messages late, {:?}\n\
              members changed in {} of the counted seconds: {:?}\ncoordination: {:?}",
             self.runs,

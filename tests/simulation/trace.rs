@@ -48,7 +48,8 @@ impl Trace {
 
     /// Adds an event, identified by its time and `words`, to the hash.
     pub(crate) fn note(&mut self, now: Instant, words: &[u64]) {
-        self.hash = words.iter().fold(mix(self.hash, now.as_nanos()), |hash, word| mix(hash, *word));
+        self.hash =
+            words.iter().fold(mix(self.hash, now.as_nanos()), |hash, word| mix(hash, *word));
     }
 
     /// Adds sent bytes to the hash.

@@ -1,4 +1,5 @@
-//! Counts snapshot transfers and catch-up from disk by observing the messages between leaders and followers.
+//! Counts snapshot transfers and catch-up from disk by observing the messages between leaders and
+//! followers.
 
 use std::collections::BTreeMap;
 
@@ -76,7 +77,8 @@ impl Transfers {
         let (Some(first), log) = (append.entries.first(), sender.log()) else { return };
         if (log.first_index()..log.first_in_memory()).contains(&first.index) {
             self.counts.from_disk += 1;
-            let is_covered = sender.snapshot().is_some_and(|snapshot| first.index <= snapshot.index);
+            let is_covered =
+                sender.snapshot().is_some_and(|snapshot| first.index <= snapshot.index);
             self.counts.covered_from_disk += u64::from(is_covered);
         }
     }

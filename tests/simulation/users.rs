@@ -1,7 +1,9 @@
-//! Users whose permissions change during faults: the changes, a model of their effects, and the rules for verdicts.
+//! Users whose permissions change during faults: the changes, a model of their effects, and the
+//! rules for verdicts.
 //!
-//! Clients with an even index log in as `root`. They run the whole workload, and change the users. The other clients
-//! are *limited*: they log in as `app`, whose access to the keys of the single-key workload comes and goes.
+//! Clients with an even index log in as `root`. They run the whole workload, and change the users.
+//! The other clients are *limited*: they log in as `app`, whose access to the keys of the
+//! single-key workload comes and goes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -27,7 +29,8 @@ const BCRYPT_COST: u32 = 4;
 const APP: &str = "app";
 const PASSWORD: &[u8] = b"secret";
 
-/// The changes with which a run begins, each with the error that it gets if it is requested a second time.
+/// The changes with which a run begins, each with the error that it gets if it is requested a
+/// second time.
 static SETUP: LazyLock<[(UserChange, Option<AuthError>); 5]> = LazyLock::new(|| {
     let hash = Some(hash_password(PASSWORD, BCRYPT_COST, 0).expect("a short password"));
     let session_names = Grant { keys: KeyRange::prefix("client "), access: Access::Write };
@@ -58,7 +61,11 @@ pub(crate) fn granted_keys() -> KeyRange {
 /// Gives a client's dispatcher its user.
 pub(crate) fn set_user(client: usize, dispatcher: &mut Dispatcher, rng: &mut Rng) {
     let name = if is_limited(client) { APP } else { ROOT };
-    dispatcher.set_user(name.into(), Secret::new(PASSWORD), std::array::from_fn(|_| rng.u64() as u8));
+    dispatcher.set_user(
+        name.into(),
+        Secret::new(PASSWORD),
+        std::array::from_fn(|_| rng.u64() as u8),
+    );
 }
 
 /// The permissions of the limited clients at one log index.
@@ -71,7 +78,8 @@ struct Permissions {
 
 impl Permissions {
     fn include(self, needed: Access) -> bool {
-        !self.is_enabled || self.has_role && [Some(needed), Some(Access::ReadWrite)].contains(&self.access)
+        !self.is_enabled
+            || self.has_role && [Some(needed), Some(Access::ReadWrite)].contains(&self.access)
     }
 
     fn allow(self, record: &Record) -> bool {
@@ -79,7 +87,9 @@ impl Permissions {
             _ if !is_limited(record.client) => true,
             Asked::Status | Asked::Write(Operation::CloseSession { .. }) => true,
             Asked::Get { .. } | Asked::Scan { .. } => self.include(Access::Read),
-            Asked::Write(Operation::Put { .. } | Operation::Delete { .. }) => self.include(Access::Write),
+            Asked::Write(Operation::Put { .. } | Operation::Delete { .. }) => {
+                self.include(Access::Write)
+            }
             Asked::Write(Operation::CompareAndSet { .. }) => self.include(Access::ReadWrite),
             _ => !self.is_enabled,
         }
@@ -105,7 +115,8 @@ impl UserModel {
         Self { setup_steps: 0, current, history: vec![current], deadlines, ended }
     }
 
-    /// Sometimes draws a change. Turning authentication off ends all tokens, so that every client logs in again.
+    /// Sometimes draws a change. Turning authentication off ends all tokens, so that every client
+    /// logs in again.
     pub(crate) fn draw(&self, rng: &mut Rng) -> Option<UserChange> {
         if let Some((change, _)) = SETUP.get(self.setup_steps) {
             return Some(change.clone());
@@ -120,7 +131,10 @@ impl UserModel {
             2 => UserChange::Revoke(role, keys),
             3 => UserChange::GrantRole { user, role },
             4 => UserChange::Grant(role, Grant { keys, access: Access::ReadWrite }),
-            5 => UserChange::Grant(role, Grant { keys, access: rng.pick(&[Access::Read, Access::Write]) }),
+            5 => UserChange::Grant(
+                role,
+                Grant { keys, access: rng.pick(&[Access::Read, Access::Write]) },
+            ),
             _ => return None,
         })
     }
@@ -130,7 +144,9 @@ impl UserModel {
         let failed = |error| Outcome::Failed(StoreError::Auth(error));
         let current = &mut self.current;
         match (SETUP.iter().position(|(step, _)| step == change), change) {
-            (Some(step), _) if step < self.setup_steps => return SETUP[step].1.map_or(Outcome::Done, failed),
+            (Some(step), _) if step < self.setup_steps => {
+                return SETUP[step].1.map_or(Outcome::Done, failed);
+            }
             (Some(_), _) => self.setup_steps += 1,
             (_, UserChange::Enable) => current.is_enabled = true,
             (_, UserChange::Disable) => current.is_enabled = false,
@@ -169,17 +185,26 @@ impl UserModel {
     /// Checks that a client which logs in again has a reason to give up `token`.
     pub(crate) fn check_token_has_ended(&self, client: usize, token: &Secret) {
         let hash = digest(&SHA256, token.expose());
-        let id = TokenId::from_le_bytes(*hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes"));
+        let id =
+            TokenId::from_le_bytes(*hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes"));
         if !self.ended.contains(&id) {
-            violated!("tokens survive faults", "a node has rejected the valid token {id} of client {client}");
+            violated!(
+                "tokens survive faults",
+                "a node has rejected the valid token {id} of client {client}"
+            );
         }
     }
 
     /// Checks the verdict on an operation that began when clients had seen the index `floor`.
     ///
-    /// Another rule checks that only a stale read is served before `floor`. Together they show that a revocation holds
-    /// on every node once it has returned.
-    pub(crate) fn check_verdict(&self, record: &Record, floor: u64, result: &Result<Completion, Error>) {
+    /// Another rule checks that only a stale read is served before `floor`. Together they show that
+    /// a revocation holds on every node once it has returned.
+    pub(crate) fn check_verdict(
+        &self,
+        record: &Record,
+        floor: u64,
+        result: &Result<Completion, Error>,
+    ) {
         match (result, &record.asked) {
             (Ok(response), Asked::Get { .. } | Asked::Scan { .. }) => {
                 self.check_allowed(record, response.index.0)
@@ -187,10 +212,14 @@ impl UserModel {
             (Err(Error::Store(StoreError::Auth(error))), asked) => {
                 let may_be_stale = matches!(
                     asked,
-                    Asked::Get { stale: true, .. } | Asked::Scan { stale: true, .. } | Asked::Backup(_)
+                    Asked::Get { stale: true, .. }
+                        | Asked::Scan { stale: true, .. }
+                        | Asked::Backup(_)
                 );
                 let mut possible = self.since(if may_be_stale { 0 } else { floor });
-                if *error != AuthError::Denied || possible.all(|permissions| permissions.allow(record)) {
+                if *error != AuthError::Denied
+                    || possible.all(|permissions| permissions.allow(record))
+                {
                     violated!("permitted calls are not denied", "{record:?} failed with {error:?}");
                 }
             }
@@ -202,20 +231,28 @@ impl UserModel {
     pub(crate) fn check_allowed(&self, record: &Record, index: u64) {
         let permissions = self.history[index as usize];
         if !permissions.allow(record) {
-            violated!("revocations hold", "{record:?} was served at {index}, despite {permissions:?}");
+            violated!(
+                "revocations hold",
+                "{record:?} was served at {index}, despite {permissions:?}"
+            );
         }
     }
 
-    /// Checks that a client may receive the event of the entry at `index`. A later grant includes the history.
+    /// Checks that a client may receive the event of the entry at `index`. A later grant includes
+    /// the history.
     pub(crate) fn check_event(&self, client: usize, index: u64) {
-        if is_limited(client) && !self.since(index).any(|permissions| permissions.include(Access::Read)) {
+        if is_limited(client)
+            && !self.since(index).any(|permissions| permissions.include(Access::Read))
+        {
             violated!("revocations end watches", "client {client} received the event at {index}");
         }
     }
 
     /// Checks the denial of a watch that was opened when clients had seen the index `floor`.
     pub(crate) fn check_denied_watch(&self, client: usize, floor: u64) {
-        if !is_limited(client) || self.since(floor).all(|permissions| permissions.include(Access::Read)) {
+        if !is_limited(client)
+            || self.since(floor).all(|permissions| permissions.include(Access::Read))
+        {
             violated!(
                 "permitted calls are not denied",
                 "client {client} lost a watch that it opened at {floor}"

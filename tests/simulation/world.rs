@@ -1,8 +1,8 @@
 //! The simulated world: one thread, one clock and one event queue.
 //!
-//! It runs the production code: replicas with their logs on simulated disks, and client dispatchers. The
-//! world delivers encoded messages, advances time and injects faults. After each turn of a node, the
-//! [`Checker`] checks the whole cluster.
+//! It runs the production code: replicas with their logs on simulated disks, and client
+//! dispatchers. The world delivers encoded messages, advances time and injects faults. After each
+//! turn of a node, the [`Checker`] checks the whole cluster.
 
 mod backups;
 pub(crate) mod behind;
@@ -251,7 +251,8 @@ impl World {
         });
         let nodes: Vec<SimNode> = nodes.collect();
         let mut workload = Workload::new(plan.clients.clone(), plan.nodes, Rng::new(seed, 5));
-        let all = (0..plan.clients.count).map(|index| SimClient::new(index, &mut workload)).collect();
+        let all =
+            (0..plan.clients.count).map(|index| SimClient::new(index, &mut workload)).collect();
         let sites = plan.nodes + plan.clients.count + plan.gateways + 1;
         let pipes = Pipes::new(sites, plan.nodes, plan.pipes.clone(), Rng::new(seed, 9));
         let network = Network::new(sites, plan.conditions.clone(), pipes, Rng::new(seed, 6));
@@ -288,7 +289,8 @@ impl World {
         self.set_spares_aside();
         self.install_first_releases();
         for node in 0..self.plan.nodes {
-            let at = self.now + self.streams.starts.duration(Duration::ZERO, Duration::from_millis(20));
+            let at =
+                self.now + self.streams.starts.duration(Duration::ZERO, Duration::from_millis(20));
             self.queue.add(at, SimEvent::Start { node });
         }
         for client in 0..self.plan.clients.count {
@@ -316,14 +318,18 @@ impl World {
     fn on_event(&mut self, event: SimEvent) {
         match event {
             SimEvent::Turn { node } => self.on_turn_due(node),
-            SimEvent::Arrive { node, process, input, other } => self.on_arrival(node, process, input, other),
+            SimEvent::Arrive { node, process, input, other } => {
+                self.on_arrival(node, process, input, other)
+            }
             SimEvent::Dial { one, other } => self.on_dial(one, other),
             SimEvent::ClientWake { client } => self.on_client_wake(client),
             SimEvent::Burst { client } => self.on_burst(client),
             SimEvent::ClientDial { client, life, link, node } => {
                 self.on_client_dial(client, life, link, node)
             }
-            SimEvent::ToClient { client, life, link, what } => self.on_client_input(client, life, link, what),
+            SimEvent::ToClient { client, life, link, what } => {
+                self.on_client_input(client, life, link, what)
+            }
             SimEvent::Fault(fault) => self.on_fault(fault),
             SimEvent::FixedFault(due) => self.on_fixed_fault(due),
             SimEvent::PowerCut { node } => self.end_process(node, End::PowerCut),
@@ -348,7 +354,9 @@ impl World {
             SimEvent::Leave { node, process } => self.on_leave(node, process),
             SimEvent::JobDone { node, process, kind } => self.on_job_done(node, process, kind),
             SimEvent::Limp { node, how } => self.limp(node, how),
-            SimEvent::Gateway(_) => unreachable!("gateway mode takes its own events from the queue"),
+            SimEvent::Gateway(_) => {
+                unreachable!("gateway mode takes its own events from the queue")
+            }
         }
     }
 

@@ -12,7 +12,8 @@ fn all_nodes_killed_at_once_right_after_acknowledgements_lose_nothing() -> Resul
     let (mut cluster, _) = running(3)?;
     let mut all = Vec::new();
     for round in 0..3 {
-        let writers = Writers::start(&cluster, 3, 4, &format!("round{round}"), Duration::from_millis(500));
+        let writers =
+            Writers::start(&cluster, 3, 4, &format!("round{round}"), Duration::from_millis(500));
         writers.wait_for(40)?;
         for node in 0..3 {
             cluster.signal(node, Signal::KILL)?;

@@ -1,5 +1,5 @@
-//! Runs the programs in `examples/` against a real cluster. They are included as modules, because `cargo test
-//! --test cluster` does not build examples.
+//! Runs the programs in `examples/` against a real cluster. They are included as modules, because
+//! `cargo test --test cluster` does not build examples.
 
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 #[path = "../../examples/lock.rs"]
@@ -58,7 +58,10 @@ fn watch_example_prints_the_settings_and_then_their_changes() -> Result<()> {
     client.put("other", "ignored")?;
     client.delete("config/colour")?;
     client.put("config/stop", "")?;
-    assert_eq!(lines.collect::<io::Result<Vec<_>>>()?, ["config/size = 3", "config/colour was deleted"]);
+    assert_eq!(
+        lines.collect::<io::Result<Vec<_>>>()?,
+        ["config/size = 3", "config/colour was deleted"]
+    );
     example.join().unwrap();
     Ok(())
 }

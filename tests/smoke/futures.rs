@@ -17,7 +17,8 @@ use kvstore_local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{bootstrapped, eventually, running, stop};
 
-/// A TTL and a timeout that do not run out during a test. A destructor that waited for a frozen node would hang.
+/// A TTL and a timeout that do not run out during a test. A destructor that waited for a frozen
+/// node would hang.
 const LONG: Duration = Duration::from_secs(3_600);
 
 struct OnWake(Box<dyn Fn() + Send + Sync>);
@@ -80,7 +81,9 @@ fn lock_dropped_at_each_await_point_leaves_no_lease_key_or_waker() -> Result<()>
     let never = Deadline::never();
     run(client.put("connected", ""))?;
     // The future waits for its lease, for its place in the queue, and for its turn.
-    for (polls, is_answered) in [(1, false), (1, true), (2, false), (2, true), (3, false), (3, true)] {
+    for (polls, is_answered) in
+        [(1, false), (1, true), (2, false), (2, true), (3, false), (3, true)]
+    {
         let holder = other.lock("job", LONG, &never)?;
         let task = Task::new();
         let mut future = Box::pin(client.lock("job", LONG, &never));
@@ -248,7 +251,8 @@ fn stream_continues_after_a_failover_and_stale_reads_need_no_majority() -> Resul
     let stale = survivor.with_consistency(Consistency::Stale);
     assert_eq!(stale.range(range.clone())?.value.pairs[0].value, "v");
     assert_eq!(stale.txn(Txn::default().then(range))?.value.results[0].pairs()[0].value, "v");
-    let write = stale.with_timeout(Duration::from_millis(200)).txn(Txn::default().then(Put::new("k", "")));
+    let write =
+        stale.with_timeout(Duration::from_millis(200)).txn(Txn::default().then(Put::new("k", "")));
     assert!(write.is_err_and(|error| error.is_transient()), "a write still needs a majority");
     Ok(())
 }

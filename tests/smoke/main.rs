@@ -1,4 +1,5 @@
-//! The tests on real processes that `cargo test` runs: the README's failover, durability, and the Rust client.
+//! The tests on real processes that `cargo test` runs: the README's failover, durability, and the
+//! Rust client.
 //!
 //! They need no special program or privilege. `tests/cluster` has the other tests of this kind.
 

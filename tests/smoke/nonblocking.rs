@@ -32,7 +32,8 @@ fn run_until(
 }
 
 #[test]
-fn invalid_cancelled_and_expired_calls_do_not_disturb_thousands_of_calls_and_watches() -> Result<()> {
+fn invalid_cancelled_and_expired_calls_do_not_disturb_thousands_of_calls_and_watches() -> Result<()>
+{
     let cluster = bootstrapped(1)?;
     let mut poll = Poll::new()?;
     let clock = Clock::start();
@@ -41,7 +42,10 @@ fn invalid_cancelled_and_expired_calls_do_not_disturb_thousands_of_calls_and_wat
     let mut driver = Driver::connect(&[cluster.endpoint(0)], None, registration)?;
     let now = clock.now();
     let deadline = clock.now() + TIMEOUT;
-    let put = |key: &str, bytes| Operation::Put { key: key.to_owned().into(), value: vec![0; bytes].into() };
+    let put = |key: &str, bytes| Operation::Put {
+        key: key.to_owned().into(),
+        value: vec![0; bytes].into(),
+    };
     let options = WatchOptions::default().with_from(cluster.client()?.put("first", "")?.revision);
     let mut watch_of_call = BTreeMap::new();
     for key in (0..KEYS).map(|number| number.to_string()) {
@@ -49,7 +53,10 @@ fn invalid_cancelled_and_expired_calls_do_not_disturb_thousands_of_calls_and_wat
         watch_of_call.insert(driver.write(now, deadline, put(&key, 1), None)?, watch);
     }
     let oversized = driver.write(now, deadline, put("oversized", 4 * MAX_VALUE_BYTES), None);
-    ensure!(matches!(oversized, Err(Error::Rejected { reason: Rejection::TooLarge, .. })), "{oversized:?}");
+    ensure!(
+        matches!(oversized, Err(Error::Rejected { reason: Rejection::TooLarge, .. })),
+        "{oversized:?}"
+    );
     ensure!(matches!(
         driver.request(now, deadline, RequestBody::WatchProgress),
         Err(Error::Rejected { reason: Rejection::Invalid, .. })

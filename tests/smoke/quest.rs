@@ -46,7 +46,9 @@ fn fail_over(cluster: &mut Cluster, leader: usize, signal: Signal) -> Result<usi
     let next = elected.node;
     ensure!(next != leader, "the leader that was struck was elected");
     cluster.wait_for_line(next, struck, |line| line.contains("election started"))?;
-    for word in [format!("id={} ", next + 1), format!("port={} ", cluster.port(next)), "term=".into()] {
+    for word in
+        [format!("id={} ", next + 1), format!("port={} ", cluster.port(next)), "term=".into()]
+    {
         ensure!(elected.text.contains(&word), "{word} is not in {}", elected.text);
     }
     let heard = |line: &str| line.contains(&format!("new leader id={}", next + 1));
@@ -66,7 +68,8 @@ fn check_all(cluster: &Cluster, node: usize) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a retried write is not applied again, which would undo another client's write in between.
+/// Checks that a retried write is not applied again, which would undo another client's write in
+/// between.
 fn write_twice(cluster: &Cluster, node: usize) -> Result<()> {
     let line = "--client-id shop --seq 7 put once first";
     let first = kv(cluster, node, line)?;
@@ -78,8 +81,8 @@ fn write_twice(cluster: &Cluster, node: usize) -> Result<()> {
     Ok(())
 }
 
-/// Restarts the old leader, and checks that it has stepped down: after the restart if it got SIGKILL, or
-/// before it exited if it got SIGTERM.
+/// Restarts the old leader, and checks that it has stepped down: after the restart if it got
+/// SIGKILL, or before it exited if it got SIGTERM.
 fn return_of_the_old_leader(cluster: &mut Cluster, leader: usize, struck: Instant) -> Result<()> {
     cluster.start(0)?;
     let line = cluster.wait_for_line(0, struck, |line| line.contains("stepping down"))?;

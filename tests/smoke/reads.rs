@@ -1,4 +1,5 @@
-//! Checks which node serves a read, and that a read which starts after a write was acknowledged sees that write.
+//! Checks which node serves a read, and that a read which starts after a write was acknowledged
+//! sees that write.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -10,7 +11,8 @@ use testkit::mesh::{LinkConditions, Mesh};
 use testkit::setup::{bootstrapped, client_of, eventually, program};
 
 const WRITES: u64 = 300;
-/// The minimum number of reads per node. The writer continues until every reader has made this many.
+/// The minimum number of reads per node. The writer continues until every reader has made this
+/// many.
 const READS: u64 = 10;
 
 #[test]
@@ -21,7 +23,8 @@ fn reads_avoid_the_first_endpoint_while_it_is_cut_off_and_then_return() -> Resul
     (0..3).try_for_each(|node| cluster.start(node))?;
     cluster.wait_until_whole()?;
     let client = client_of(&cluster, &[2, 1], TIMEOUT)?;
-    let served_directly = || client.get("k").ok().filter(|reply| reply.attempts == 1).map(|reply| reply.node);
+    let served_directly =
+        || client.get("k").ok().filter(|reply| reply.attempts == 1).map(|reply| reply.node);
     eventually("a read from node 3", || served_directly().filter(|node| *node == NodeId(3)))?;
 
     mesh.set_around(2, LinkConditions::cut());
@@ -50,8 +53,9 @@ fn read_after_an_acknowledged_write_sees_it_on_every_node() -> Result<()> {
         });
         let are_read = || reads.iter().all(|reads| reads.load(Ordering::SeqCst) >= READS);
         // A reader finishes early only if it has found a violation.
-        let goes_on =
-            |number| (number <= WRITES || !are_read()) && !readers.iter().any(|reader| reader.is_finished());
+        let goes_on = |number| {
+            (number <= WRITES || !are_read()) && !readers.iter().any(|reader| reader.is_finished())
+        };
         let written = (1..).take_while(|number| goes_on(*number)).try_for_each(|number: u64| {
             writer.put("counter", number.to_string())?;
             acknowledged.store(number, Ordering::SeqCst);
@@ -66,13 +70,19 @@ fn read_after_an_acknowledged_write_sees_it_on_every_node() -> Result<()> {
 }
 
 /// Reads the counter until `is_over` is set, checking each value and counting the reads.
-fn read_on(client: Client, acknowledged: &AtomicU64, is_over: &AtomicBool, reads: &AtomicU64) -> Result<()> {
+fn read_on(
+    client: Client,
+    acknowledged: &AtomicU64,
+    is_over: &AtomicBool,
+    reads: &AtomicU64,
+) -> Result<()> {
     let mut last = 0;
     let mut revision = None;
     while !is_over.load(Ordering::SeqCst) {
         let at_least = acknowledged.load(Ordering::SeqCst).max(last);
         let reply = client.get("counter")?;
-        let value: u64 = std::str::from_utf8(&reply.value.context("the counter is there")?)?.parse()?;
+        let value: u64 =
+            std::str::from_utf8(&reply.value.context("the counter is there")?)?.parse()?;
         ensure!(value >= at_least, "node {} answered {value} after {at_least}", reply.node);
         ensure!(revision <= Some(reply.revision), "the revision went back to {}", reply.revision);
         (last, revision) = (value, Some(reply.revision));

@@ -1,5 +1,5 @@
-//! Checks that a write is applied only once when it is retried from another process, at another leader, or
-//! after a restart.
+//! Checks that a write is applied only once when it is retried from another process, at another
+//! leader, or after a restart.
 
 use anyhow::{Result, ensure};
 use kvstore_local_cluster::Cluster;
@@ -67,7 +67,8 @@ fn expect(cluster: &Cluster, node: usize, words: &str, status: i32, stdout: &str
     Ok(())
 }
 
-/// Checks that each retry gets the cached original result, and does not overwrite the value written since.
+/// Checks that each retry gets the cached original result, and does not overwrite the value written
+/// since.
 fn all_are_cached(cluster: &Cluster, node: usize) -> Result<()> {
     expect(cluster, node, WRITE, 0, "OK (cached)\n")?;
     for (words, status) in [(COMPARE, 0), (DELETE, 1)] {

@@ -17,11 +17,13 @@ fn thousand_calls_in_flight_are_applied_once_each_when_the_leader_is_killed() ->
     let client = Client::connect(Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT))?;
     let done = &AtomicUsize::new(0);
     let is_over = &AtomicBool::new(false);
-    // Each write creates a key only if it is absent, so a write that was applied twice reports a mismatch.
+    // Each write creates a key only if it is absent, so a write that was applied twice reports a
+    // mismatch.
     let write = |client: Client, thread: usize| {
         let mut revisions = Vec::new();
         while !is_over.load(Ordering::SeqCst) {
-            let reply = client.compare_and_set(format!("{thread}/{}", revisions.len()), None, "")?;
+            let reply =
+                client.compare_and_set(format!("{thread}/{}", revisions.len()), None, "")?;
             ensure!(reply.value == Comparison::Set, "{reply:?}");
             revisions.push(reply.revision);
             done.fetch_add(1, Ordering::SeqCst);
@@ -34,7 +36,8 @@ fn thousand_calls_in_flight_are_applied_once_each_when_the_leader_is_killed() ->
     };
     thread::scope(|scope| {
         let start = |(thread, client)| scope.spawn(move || write(client, thread));
-        let threads: Vec<_> = (0..THREADS).map(|thread| (thread, client.clone())).map(start).collect();
+        let threads: Vec<_> =
+            (0..THREADS).map(|thread| (thread, client.clone())).map(start).collect();
         let failover = wait_for_more_writes().and_then(|()| {
             cluster.signal(0, Signal::KILL)?;
             cluster.wait_for_exit(0)?;
@@ -45,7 +48,10 @@ fn thousand_calls_in_flight_are_applied_once_each_when_the_leader_is_killed() ->
         for thread in threads {
             revisions.extend(thread.join().expect("a writer does not panic")?);
         }
-        ensure!(revisions.len() == done.load(Ordering::SeqCst), "two writes have the same revision");
+        ensure!(
+            revisions.len() == done.load(Ordering::SeqCst),
+            "two writes have the same revision"
+        );
         failover
     })
 }

@@ -1,4 +1,5 @@
-//! Runs the quest's commands in a shell exactly as a person would type them, except for the port numbers.
+//! Runs the quest's commands in a shell exactly as a person would type them, except for the port
+//! numbers.
 
 use std::fs;
 use std::io::Write;

@@ -29,8 +29,12 @@ type Attack = fn(TcpStream) -> io::Result<()>;
 /// The kinds of short-lived clients, each with its pause between connections and its attack.
 const VISITORS: [(Duration, Attack); 4] = [
     (Duration::from_millis(20), |stream| say(stream, &garbage())),
-    (Duration::from_millis(50), |stream| say(stream, b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n")),
-    (Duration::from_millis(50), |stream| say(stream, b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")),
+    (Duration::from_millis(50), |stream| {
+        say(stream, b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n")
+    }),
+    (Duration::from_millis(50), |stream| {
+        say(stream, b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")
+    }),
     (Duration::from_millis(10), |stream| SockRef::from(&stream).set_linger(Some(Duration::ZERO))),
 ];
 
@@ -59,25 +63,32 @@ impl IdleConnections {
     }
 }
 
-/// Runs all hostile clients against `endpoints` until `end`. Returns how many connections they opened.
+/// Runs all hostile clients against `endpoints` until `end`. Returns how many connections they
+/// opened.
 pub(crate) fn visit(endpoints: &[String], host: Client, end: Instant) -> Result<u64> {
     host.put(LARGE_KEY, vec![b'v'; LARGE_BYTES])
         .context("cannot write the value that the hostile clients request")?;
     let squatters = IdleConnections::all();
     thread::scope(|scope| {
-        let visitors =
-            VISITORS.map(|(pause, act)| scope.spawn(move || come_and_go(endpoints, pause, act, end)));
+        let visitors = VISITORS
+            .map(|(pause, act)| scope.spawn(move || come_and_go(endpoints, pause, act, end)));
         let squatters: Vec<_> =
             squatters.iter().map(|kind| scope.spawn(move || squat(endpoints, kind, end))).collect();
         let counts = visitors.into_iter().chain(squatters);
-        let counts = counts.map(|attackers| attackers.join().expect("hostile clients do not panic"));
+        let counts =
+            counts.map(|attackers| attackers.join().expect("hostile clients do not panic"));
         counts
             .sum::<io::Result<u64>>()
             .context("a hostile client could not connect; check `ulimit -n` in this shell")
     })
 }
 
-fn come_and_go(endpoints: &[String], pause: Duration, act: Attack, end: Instant) -> io::Result<u64> {
+fn come_and_go(
+    endpoints: &[String],
+    pause: Duration,
+    act: Attack,
+    end: Instant,
+) -> io::Result<u64> {
     let mut came = 0;
     for endpoint in endpoints.iter().cycle() {
         if Instant::now() >= end {
@@ -100,8 +111,8 @@ fn say(mut stream: TcpStream, bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Keeps the connections of `kind` open until `end`, and reconnects any that are closed. Returns how many
-/// were opened.
+/// Keeps the connections of `kind` open until `end`, and reconnects any that are closed. Returns
+/// how many were opened.
 fn squat(endpoints: &[String], kind: &IdleConnections, end: Instant) -> io::Result<u64> {
     let mut came = 0;
     let mut enter = |place: usize| {
@@ -127,7 +138,8 @@ fn squat(endpoints: &[String], kind: &IdleConnections, end: Instant) -> io::Resu
 
 /// Sends this round's bytes, and returns whether the node has closed the connection.
 fn is_closed(stream: &mut TcpStream, kind: &IdleConnections) -> bool {
-    let is_broken = |done: io::Result<usize>| done.is_err_and(|error| error.kind() != ErrorKind::WouldBlock);
+    let is_broken =
+        |done: io::Result<usize>| done.is_err_and(|error| error.kind() != ErrorKind::WouldBlock);
     if !kind.again.is_empty() && is_broken(stream.write(&kind.again)) {
         return true;
     }

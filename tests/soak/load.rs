@@ -45,7 +45,9 @@ impl Requests {
     pub(crate) fn measure<T>(&mut self, request: impl FnOnce() -> Result<T, Error>) {
         let begin = Instant::now();
         match request() {
-            Ok(_) => self.took_us.push(u32::try_from(begin.elapsed().as_micros()).unwrap_or(u32::MAX)),
+            Ok(_) => {
+                self.took_us.push(u32::try_from(begin.elapsed().as_micros()).unwrap_or(u32::MAX))
+            }
             Err(error) => {
                 self.failed += 1;
                 self.first_error.get_or_insert(error);
@@ -59,7 +61,8 @@ impl Requests {
         self.first_error = self.first_error.take().or(other.first_error);
     }
 
-    /// Returns the median, p99 and maximum latency in milliseconds, or `None` if no request succeeded.
+    /// Returns the median, p99 and maximum latency in milliseconds, or `None` if no request
+    /// succeeded.
     pub(crate) fn millis(&self) -> Option<[f64; 3]> {
         let mut ascending = self.took_us.clone();
         ascending.sort_unstable();
@@ -69,7 +72,8 @@ impl Requests {
 
     pub(crate) fn report(&self) {
         let took = self.millis();
-        let took = took.map(|[median, most, longest]| format!(" {median:>9.2} {most:>9.2} {longest:>9.2}"));
+        let took = took
+            .map(|[median, most, longest]| format!(" {median:>9.2} {most:>9.2} {longest:>9.2}"));
         println!("  {:<26} {:>10}{}", self.name, self.took_us.len(), took.unwrap_or_default());
         if let Some(error) = &self.first_error {
             println!("    {} failed, the first: {error}", self.failed);
@@ -102,7 +106,8 @@ pub(crate) fn probe(node: usize, client: Client, shared: &Shared) -> Requests {
     pace(format!("probe: get at node {}", node + 1), PROBE_PERIOD, goes_on, || client.get("probe"))
 }
 
-/// Calls `request` once per `period` while `goes_on` is true. Does not catch up after a slow request.
+/// Calls `request` once per `period` while `goes_on` is true. Does not catch up after a slow
+/// request.
 pub(crate) fn pace<T>(
     name: impl Into<String>,
     period: Duration,

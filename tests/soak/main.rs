@@ -1,5 +1,5 @@
-//! A soak test: full load for a long time, combined with disturbances that the cluster must tolerate. Any
-//! election is a failure unless the machine itself stalled.
+//! A soak test: full load for a long time, combined with disturbances that the cluster must
+//! tolerate. Any election is a failure unless the machine itself stalled.
 //!
 //! `make soak` runs it in a release build. `make test-all` runs only the unit tests in `verdict`.
 
@@ -24,17 +24,19 @@ use testkit::skip;
 const NODES: usize = 3;
 /// The number of load clients. Each has one request in flight.
 const LOADERS: usize = 64;
-/// The shortest phase takes a tenth of the run, and must outlast the one-second pause of a follower.
+/// The shortest phase takes a tenth of the run, and must outlast the one-second pause of a
+/// follower.
 const SHORTEST_SECONDS: u64 = 20;
 
-/// Loads a cluster for `SOAK_SECONDS`. Fails on an election without a machine stall, a failed request, or a
-/// noticeable effect of the hostile clients.
+/// Loads a cluster for `SOAK_SECONDS`. Fails on an election without a machine stall, a failed
+/// request, or a noticeable effect of the hostile clients.
 #[test]
 fn cluster_under_long_load_fails_no_request_and_holds_no_needless_election() -> Result<()> {
     let Ok(seconds) = env::var("SOAK_SECONDS") else {
         skip("SOAK_SECONDS is not set; run `make soak`");
     };
-    let seconds = seconds.parse().with_context(|| format!("SOAK_SECONDS={seconds} is not a number"))?;
+    let seconds =
+        seconds.parse().with_context(|| format!("SOAK_SECONDS={seconds} is not a number"))?;
     ensure!(
         seconds >= SHORTEST_SECONDS,
         "SOAK_SECONDS={seconds} is too short; use at least {SHORTEST_SECONDS}"
@@ -49,12 +51,16 @@ fn play(mut cluster: Cluster, mesh: &Mesh, length: Duration) -> Result<()> {
     let mut stall_detector = StallDetector::start();
     let seconds = length.as_secs();
     println!(
-        "{LOADERS} clients for {seconds} s, three nodes whose links lead through proxies of this process"
+        "{LOADERS} clients for {seconds} s, three nodes whose links lead through proxies of this \
+         process"
     );
     println!("data in {}\n", cluster.directory().display());
 
     let (phases, requests) = play_all(&cluster, mesh, length)?;
-    println!("\n  {:<26} {:>10} {:>9} {:>9} {:>9}", "milliseconds", "count", "median", "99 %", "max");
+    println!(
+        "\n  {:<26} {:>10} {:>9} {:>9} {:>9}",
+        "milliseconds", "count", "median", "99 %", "max"
+    );
     requests.iter().for_each(Requests::report);
     let light = phases.iter().map(|seen| &seen.light);
     let failed = requests.iter().chain(light).map(|requests| requests.failed).sum();
@@ -63,8 +69,13 @@ fn play(mut cluster: Cluster, mesh: &Mesh, length: Duration) -> Result<()> {
     Ok(())
 }
 
-/// Runs all phases under load. Returns a report per phase, and the results of the load and the probes.
-fn play_all(cluster: &Cluster, mesh: &Mesh, length: Duration) -> Result<(Vec<PhaseReport>, Vec<Requests>)> {
+/// Runs all phases under load. Returns a report per phase, and the results of the load and the
+/// probes.
+fn play_all(
+    cluster: &Cluster,
+    mesh: &Mesh,
+    length: Duration,
+) -> Result<(Vec<PhaseReport>, Vec<Requests>)> {
     let clients = (0..LOADERS).map(|_| cluster.client()).collect::<Result<Vec<_>>>()?;
     let probing = (0..NODES).map(|node| cluster.client_of(node)).collect::<Result<Vec<_>>>()?;
     let shared = Shared::default();
@@ -72,8 +83,9 @@ fn play_all(cluster: &Cluster, mesh: &Mesh, length: Duration) -> Result<(Vec<Pha
     thread::scope(|scope| {
         let shared = &shared;
         let loaders = clients.into_iter().enumerate();
-        let loaders: Vec<_> =
-            loaders.map(|(number, client)| scope.spawn(move || keep_busy(number, client, shared))).collect();
+        let loaders: Vec<_> = loaders
+            .map(|(number, client)| scope.spawn(move || keep_busy(number, client, shared)))
+            .collect();
         let probes = probing.into_iter().enumerate();
         let probes: Vec<_> =
             probes.map(|(node, client)| scope.spawn(move || probe(node, client, shared))).collect();

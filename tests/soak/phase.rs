@@ -19,8 +19,8 @@ const PROGRESS_PERIOD: Duration = Duration::from_secs(10);
 const LIGHT_PERIOD: Duration = Duration::from_millis(10);
 const RESET_PERIOD: Duration = Duration::from_millis(50);
 const STOP: Duration = Duration::from_secs(1);
-/// How long before the end of a phase the nodes' resource use is sampled, while hostile clients are still
-/// connected.
+/// How long before the end of a phase the nodes' resource use is sampled, while hostile clients are
+/// still connected.
 const LAST_LOOK: Duration = Duration::from_millis(200);
 
 /// One phase of the soak test. All phases run under the same load.
@@ -104,27 +104,39 @@ impl Soak<'_> {
                 let now = Instant::now();
                 light.put("light", VALUE).inspect(|_| light_began.push(now))
             };
-            let light = scope.spawn(move || pace(phase.as_str(), LIGHT_PERIOD, || Instant::now() < end, put));
+            let light = scope
+                .spawn(move || pace(phase.as_str(), LIGHT_PERIOD, || Instant::now() < end, put));
             scope.spawn(|| show_progress(shared, end));
             let is_visited = phase == SoakPhase::HostileClients;
-            let attackers = is_visited.then(|| scope.spawn(|| hostile_clients::visit(&endpoints, host, end)));
+            let attackers =
+                is_visited.then(|| scope.spawn(|| hostile_clients::visit(&endpoints, host, end)));
             let happened = disturb(phase, cluster, mesh, end);
             // Wait until just before the end of the phase, and then sample the nodes.
             thread::sleep(end.saturating_duration_since(Instant::now() + LAST_LOOK));
             let nodes = Footprint::of_each(cluster, NODES);
-            let happened = attackers
-                .map_or(happened, |attackers| attackers.join().expect("hostile clients do not panic"));
+            let happened = attackers.map_or(happened, |attackers| {
+                attackers.join().expect("hostile clients do not panic")
+            });
             (light.join().expect("the light client does not panic"), happened, nodes)
         });
         let happened = happened?;
         let nodes = nodes?;
         let done = self.shared.done.load(Ordering::Relaxed) - before;
-        Ok(PhaseReport { phase, began, ended: Instant::now(), done, light, light_began, nodes, happened })
+        Ok(PhaseReport {
+            phase,
+            began,
+            ended: Instant::now(),
+            done,
+            light,
+            light_began,
+            nodes,
+            happened,
+        })
     }
 }
 
-/// Applies the phase's disturbance until `end` at the latest, and returns how often it occurred. The caller
-/// starts the hostile clients separately.
+/// Applies the phase's disturbance until `end` at the latest, and returns how often it occurred.
+/// The caller starts the hostile clients separately.
 fn disturb(phase: SoakPhase, cluster: &Cluster, mesh: &Mesh, end: Instant) -> Result<u64> {
     let leader = leader(cluster)?;
     let follower = (leader + 1) % NODES;
@@ -154,7 +166,8 @@ fn reset_link(mesh: &Mesh, leader: usize, follower: usize, end: Instant) -> Resu
     Ok(reset)
 }
 
-/// Returns the leader's index without waiting for the nodes to converge, which they never do under load.
+/// Returns the leader's index without waiting for the nodes to converge, which they never do under
+/// load.
 fn leader(cluster: &Cluster) -> Result<usize> {
     let seen = (0..NODES).find_map(|node| cluster.status(node).ok()?.leader);
     place_of(seen.context("no node knows a leader")?)
@@ -162,12 +175,16 @@ fn leader(cluster: &Cluster) -> Result<usize> {
 
 fn show_progress(shared: &Shared, end: Instant) {
     let mut before = shared.done.load(Ordering::Relaxed);
-    while let Some(left) = end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
+    while let Some(left) = end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero())
+    {
         let period = left.min(PROGRESS_PERIOD);
         thread::sleep(period);
         let now = shared.done.load(Ordering::Relaxed);
         let rate = (now - before) as f64 / period.as_secs_f64();
         before = now;
-        println!("  {rate:>8.0} requests a second, {:>4} s left", left.saturating_sub(period).as_secs());
+        println!(
+            "  {rate:>8.0} requests a second, {:>4} s left",
+            left.saturating_sub(period).as_secs()
+        );
     }
 }

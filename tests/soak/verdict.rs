@@ -17,12 +17,12 @@ const EXCUSE_WINDOW: Duration = Duration::from_secs(1);
 /// `LIGHT_MORE_MS`.
 const LIGHT_TIMES: f64 = 2.0;
 const LIGHT_MORE_MS: f64 = 5.0;
-/// The extra memory that a node may keep after the attack, for warm buffers and allocator overhead. It is
-/// added to the node's earlier peak or its extrapolated growth, because the in-memory log grows until the
-/// next snapshot.
+/// The extra memory that a node may keep after the attack, for warm buffers and allocator overhead.
+/// It is added to the node's earlier peak or its extrapolated growth, because the in-memory log
+/// grows until the next snapshot.
 const KEPT_MIB: u64 = 24;
-/// The allowance for short-lived sockets, such as dials and status requests. Open files are reported but not
-/// checked, because their number varies with the log's segments.
+/// The allowance for short-lived sockets, such as dials and status requests. Open files are
+/// reported but not checked, because their number varies with the log's segments.
 const KEPT_SOCKETS: usize = 4;
 
 /// The number of elections in a phase.
@@ -61,12 +61,16 @@ pub(crate) fn judge(
         let what = format!("unexcused elections, {}", seen.phase.as_str());
         rows.push(Row::count(&what, elections.unexcused as u64));
     }
-    println!("  median, 99 %, max: latency of the light client's puts in ms; gap: the longest machine stall");
+    println!(
+        "  median, 99 %, max: latency of the light client's puts in ms; gap: the longest machine \
+         stall"
+    );
     rows.push(judge_light(stall_detector, phases)?);
     rows.extend(judge_footprints(phases)?);
     println!("\n  {:<52} {:>10} {:>10}", "", "seen", "at most");
     rows.iter().for_each(Row::report);
-    let missed: Vec<&str> = rows.iter().filter(|row| !row.holds).map(|row| row.what.as_str()).collect();
+    let missed: Vec<&str> =
+        rows.iter().filter(|row| !row.holds).map(|row| row.what.as_str()).collect();
     ensure!(missed.is_empty(), "{}", missed.join("; "));
     Ok(())
 }
@@ -84,7 +88,10 @@ impl Row {
 
     fn report(&self) {
         let verdict = if self.holds { "held" } else { "MISSED" };
-        println!("  {:<52} {:>10} {:>10}  {verdict}{}", self.what, self.seen, self.at_most, self.note);
+        println!(
+            "  {:<52} {:>10} {:>10}  {verdict}{}",
+            self.what, self.seen, self.at_most, self.note
+        );
     }
 }
 
@@ -96,7 +103,8 @@ impl PhaseReport {
         let gap = gap.as_secs_f64() * 1e3;
         let what = self.phase.as_str();
         println!(
-            "  {what:<28} {seconds:>7.0} {rate:>10.0} {median:>9.2} {most:>9.2} {longest:>9.2} {gap:>9.1} {elections:>9}"
+            "  {what:<28} {seconds:>7.0} {rate:>10.0} {median:>9.2} {most:>9.2} {longest:>9.2} \
+             {gap:>9.1} {elections:>9}"
         );
     }
 }
@@ -132,8 +140,8 @@ fn judge_light(stall_detector: &mut StallDetector, phases: &[PhaseReport]) -> Re
     let calm = most(&before.light)?;
     let seen = most(&with.light)?;
     let at_most = LIGHT_TIMES * calm + LIGHT_MORE_MS;
-    // The load itself causes scheduling gaps, so only a gap far longer than those of the baseline counts as a
-    // stall.
+    // The load itself causes scheduling gaps, so only a gap far longer than those of the baseline
+    // counts as a stall.
     let usual = stall_detector.longest(before.began, before.ended).mul_f64(LIGHT_TIMES);
     let mut note = format!(", {} hostile connections", with.happened);
     let mut holds = seen <= at_most;
@@ -141,15 +149,17 @@ fn judge_light(stall_detector: &mut StallDetector, phases: &[PhaseReport]) -> Re
         let took = without_pauses(with, usual, |since, until| stall_detector.longest(since, until));
         let rest = most(&took)?;
         holds = rest <= at_most;
-        note +=
-            &format!("; {rest:.2} without pauses of the machine beyond {:.1} ms", usual.as_secs_f64() * 1e3);
+        note += &format!(
+            "; {rest:.2} without pauses of the machine beyond {:.1} ms",
+            usual.as_secs_f64() * 1e3
+        );
     }
     let what = "p99 of the light client's puts under attack, ms".to_owned();
     Ok(Row { what, seen: format!("{seen:.2}"), at_most: format!("{at_most:.2}"), holds, note })
 }
 
-/// Returns the light client's latencies, each reduced by the longest overlapping stall if that exceeds
-/// `usual`.
+/// Returns the light client's latencies, each reduced by the longest overlapping stall if that
+/// exceeds `usual`.
 fn without_pauses(
     seen: &PhaseReport,
     usual: Duration,
@@ -213,7 +223,16 @@ mod tests {
         let light_began = (0..100).map(|put| began + Duration::from_millis(10 * put)).collect();
         let ended = began + Duration::from_secs(2);
         let phase = SoakPhase::HostileClients;
-        PhaseReport { phase, began, ended, done: 0, light, light_began, nodes: Vec::new(), happened: 1 }
+        PhaseReport {
+            phase,
+            began,
+            ended,
+            done: 0,
+            light,
+            light_began,
+            nodes: Vec::new(),
+            happened: 1,
+        }
     }
 
     fn most_without(pause: Duration, from_ms: u64) -> f64 {

@@ -38,10 +38,11 @@ pub(super) const MIB: f64 = (1 << 20) as f64;
 /// The size of the store. Keys are identified by their number, below `keys`.
 pub(super) struct Data {
     pub(super) keys: usize,
-    /// The size of a large delete, a large revocation and a round of updates: 200,000 keys, but at most 40% of all keys,
-    /// and at most the bytes of 200,000 values of 2 KiB.
+    /// The size of a large delete, a large revocation and a round of updates: 200,000 keys, but at
+    /// most 40% of all keys, and at most the bytes of 200,000 values of 2 KiB.
     pub(super) changes: usize,
-    /// The number of keys in the step that has many: a million, or in proportion fewer for under 1 GB of values.
+    /// The number of keys in the step that has many: a million, or in proportion fewer for under 1
+    /// GB of values.
     pub(super) many_keys: usize,
     /// The number of puts in one transaction.
     pub(super) txn_puts: usize,
@@ -53,7 +54,8 @@ impl Data {
         Self {
             keys,
             changes: (keys * 2 / 5).min(200_000).min(200_000 * 2_048 / value_bytes),
-            many_keys: keys.max((1e6 * ((keys * value_bytes) as f64 / FULL_BYTES).min(1.0)) as usize),
+            many_keys: keys
+                .max((1e6 * ((keys * value_bytes) as f64 / FULL_BYTES).min(1.0)) as usize),
             txn_puts: (TXN_BYTES / value_bytes).clamp(1, MAX_TXN_OPS),
             value: (0..value_bytes).map(|_| rand::random::<u8>()).collect(),
         }
@@ -64,7 +66,8 @@ impl Data {
         0..self.changes
     }
 
-    /// Returns a key like those of Kubernetes. The hash keeps the order of the load from being the order of the keys.
+    /// Returns a key like those of Kubernetes. The hash keeps the order of the load from being the
+    /// order of the keys.
     pub(super) fn key(&self, number: usize) -> String {
         let prefix = match number / self.changes {
             0 => PODS,
@@ -80,14 +83,20 @@ impl Data {
         self.key(rand::random_range(0..self.keys))
     }
 
-    /// Returns the size of `count` keys and values, in MiB. All keys count with the length of the shortest, a pod's.
+    /// Returns the size of `count` keys and values, in MiB. All keys count with the length of the
+    /// shortest, a pod's.
     pub(super) fn mib(&self, count: usize) -> f64 {
         (count * (self.key(0).len() + self.value.len())) as f64 / MIB
     }
 
     pub(super) fn put(&self, key: String) -> RequestOp {
         let lease = if key.starts_with(EVENTS) { LEASE } else { 0 };
-        put(PutRequest { key: key.into(), value: self.value.clone(), lease, ..PutRequest::default() })
+        put(PutRequest {
+            key: key.into(),
+            value: self.value.clone(),
+            lease,
+            ..PutRequest::default()
+        })
     }
 
     /// Puts the keys with the `numbers`.
@@ -124,7 +133,8 @@ impl Display for Data {
         let mib = self.mib(*keys);
         write!(
             formatter,
-            "{keys} keys with values of {bytes} bytes ({mib:.0} MiB). A large change has {changes} keys."
+            "{keys} keys with values of {bytes} bytes ({mib:.0} MiB). A large change has {changes} \
+             keys."
         )
     }
 }
@@ -144,8 +154,8 @@ pub(super) fn range(prefix: &'static str) -> RangeRequest {
     RangeRequest { key: prefix.into(), range_end, ..RangeRequest::default() }
 }
 
-/// Sends `count` operations from [`WRITERS`] callers, in transactions of `txn_ops`. `operations` returns those with the
-/// given positions. Then waits until the nodes have applied them.
+/// Sends `count` operations from [`WRITERS`] callers, in transactions of `txn_ops`. `operations`
+/// returns those with the given positions. Then waits until the nodes have applied them.
 pub(super) fn write(
     deployment: &mut Deployment,
     count: usize,
@@ -170,7 +180,8 @@ pub(super) fn write(
         }
     };
     deployment.stored_values += thread::scope(|scope| {
-        let writers: Vec<_> = callers.into_iter().map(|caller| scope.spawn(|| send_all(caller))).collect();
+        let writers: Vec<_> =
+            callers.into_iter().map(|caller| scope.spawn(|| send_all(caller))).collect();
         writers
             .into_iter()
             .map(|writer| writer.join().expect("a writer does not panic"))

@@ -18,10 +18,12 @@ use crate::etcd::Etcd;
 use crate::gateway::servers::{FIRST_GATEWAY, Kvstore, NODES, Servers, memory_mib};
 use crate::hosts::Hosts;
 
-/// The number of entries after which etcd takes a snapshot, which is the default of etcd 3.6. It keeps those entries in
-/// memory, so the 100,000 of etcd 3.5 would let transactions cost it gigabytes that single puts do not.
+/// The number of entries after which etcd takes a snapshot, which is the default of etcd 3.6. It
+/// keeps those entries in memory, so the 100,000 of etcd 3.5 would let transactions cost it
+/// gigabytes that single puts do not.
 const ETCD_SNAPSHOT_ENTRIES: u64 = 10_000;
-/// The most entries in etcd's log. It keeps 5,000 before its snapshot, and a snapshot can be slightly late.
+/// The most entries in etcd's log. It keeps 5,000 before its snapshot, and a snapshot can be
+/// slightly late.
 pub(super) const ETCD_LOG_ENTRIES: u64 = ETCD_SNAPSHOT_ENTRIES + 6_000;
 /// The wait between polls. No event signals that a node has caught up.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -38,7 +40,8 @@ pub(super) struct Deployment {
     pub(super) deadline: Instant,
     /// The leader's index and state when the nodes last settled.
     pub(super) leader: (usize, NodeState),
-    /// The number of values that the system stores: the keys at the last compaction, and every put since.
+    /// The number of values that the system stores: the keys at the last compaction, and every put
+    /// since.
     pub(super) stored_values: usize,
 }
 
@@ -48,7 +51,8 @@ pub(super) struct NodeState {
     is_leader: bool,
     pub(super) term: u64,
     pub(super) applied: u64,
-    /// The first entry that the node can send. etcd does not report it, so this is the least that it can be.
+    /// The first entry that the node can send. etcd does not report it, so this is the least that
+    /// it can be.
     pub(super) first_index: u64,
 }
 
@@ -63,7 +67,10 @@ impl Caller {
     pub(super) fn call<R: Rpc>(&mut self, request: &R) -> Result<R::Response, Status> {
         loop {
             if Instant::now() > self.deadline {
-                return Err(Status::new(Code::DEADLINE_EXCEEDED, "the step exceeded --step-seconds"));
+                return Err(Status::new(
+                    Code::DEADLINE_EXCEEDED,
+                    "the step exceeded --step-seconds",
+                ));
             }
             match self.client.call(request) {
                 Err(status) if status.code == Code::UNAVAILABLE && self.client.is_open() => {
@@ -147,7 +154,8 @@ impl Deployment {
         })
     }
 
-    /// Waits until all running nodes have applied the whole log of one leader, and returns the leader's state.
+    /// Waits until all running nodes have applied the whole log of one leader, and returns the
+    /// leader's state.
     pub(super) fn settle(&mut self) -> Result<NodeState> {
         loop {
             let mut states = Vec::new();
@@ -165,13 +173,16 @@ impl Deployment {
                 self.leader = (node, leader);
                 return Ok(leader);
             }
-            ensure!(Instant::now() < self.deadline, "the nodes did not catch up within --step-seconds");
+            ensure!(
+                Instant::now() < self.deadline,
+                "the nodes did not catch up within --step-seconds"
+            );
             thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// Waits up to `limit` until the servers use under a quarter of a core, so that background work such as a snapshot
-    /// is not measured.
+    /// Waits up to `limit` until the servers use under a quarter of a core, so that background work
+    /// such as a snapshot is not measured.
     pub(super) fn wait_until_idle(&self, limit: Duration) -> Result<()> {
         let began = Instant::now();
         let interval = Duration::from_millis(250);
@@ -185,7 +196,8 @@ impl Deployment {
         Ok(())
     }
 
-    /// Makes `node` take a snapshot. etcd has no such request, and takes them by the number of entries.
+    /// Makes `node` take a snapshot. etcd has no such request, and takes them by the number of
+    /// entries.
     pub(super) fn take_snapshot(&self, node: usize) -> Result<()> {
         if let Processes::Kvstore(kvstore) = &self.processes {
             let timeout = self.deadline.saturating_duration_since(Instant::now());
@@ -205,7 +217,10 @@ impl Deployment {
     /// Kills `node`, and waits until it has exited.
     pub(super) fn kill(&self, node: usize) -> Result<()> {
         kill_process(self.pid(node)?, Signal::KILL)?;
-        ensure!(has_ended(self.pid(node)?, TIMEOUT)?, "a killed node is still running after {TIMEOUT:?}");
+        ensure!(
+            has_ended(self.pid(node)?, TIMEOUT)?,
+            "a killed node is still running after {TIMEOUT:?}"
+        );
         Ok(())
     }
 
@@ -242,7 +257,8 @@ impl Deployment {
         (0..NODES).try_fold(0.0, |most, node| Ok(memory_mib(self.pid(node)?, "VmRSS:")?.max(most)))
     }
 
-    /// Returns the peak resident memory of a process since it started or since [`reset_peak`](Self::reset_peak), in MiB.
+    /// Returns the peak resident memory of a process since it started or since
+    /// [`reset_peak`](Self::reset_peak), in MiB.
     pub(super) fn peak_mib(&self, process: usize) -> Result<f64> {
         memory_mib(self.pid(process)?, "VmHWM:")
     }
@@ -252,8 +268,8 @@ impl Deployment {
         fs::write(&path, "5").context(path)
     }
 
-    /// Runs `action` while a caller of `node` makes one small put after another. Returns the longest time between two
-    /// successful puts, from before `action` until `margin` after it.
+    /// Runs `action` while a caller of `node` makes one small put after another. Returns the
+    /// longest time between two successful puts, from before `action` until `margin` after it.
     pub(super) fn longest_pause(
         &self,
         node: usize,
@@ -264,8 +280,8 @@ impl Deployment {
         let deadline = self.deadline;
         let is_over = AtomicBool::new(false);
         let put = PutRequest { key: "probe".into(), ..PutRequest::default() };
-        // etcd loses a put that it has forwarded to a dead leader. Without a short timeout, the pause would be its
-        // timeout of 7 s instead of its election.
+        // etcd loses a put that it has forwarded to a dead leader. Without a short timeout, the
+        // pause would be its timeout of 7 s instead of its election.
         let mut write = move || loop {
             match client.call_with(&put, &[("grpc-timeout", "100m")]) {
                 Ok(_) => return Ok(Instant::now()),
@@ -296,9 +312,13 @@ impl Deployment {
     }
 }
 
-/// Returns the bytes that all programs have sent over the loopback interface, including packet headers.
+/// Returns the bytes that all programs have sent over the loopback interface, including packet
+/// headers.
 pub(super) fn loopback_bytes() -> Result<u64> {
     let table = fs::read_to_string("/proc/net/dev")?;
     let counters = table.lines().find_map(|line| line.trim_start().strip_prefix("lo:"));
-    Ok(counters.and_then(|line| line.split_whitespace().next()).context("no loopback interface")?.parse()?)
+    Ok(counters
+        .and_then(|line| line.split_whitespace().next())
+        .context("no loopback interface")?
+        .parse()?)
 }

@@ -1,8 +1,10 @@
-//! Measures memory, pauses and recovery with gigabytes of data, on kvstore behind `kv_gateway` and then on etcd.
+//! Measures memory, pauses and recovery with gigabytes of data, on kvstore behind `kv_gateway` and
+//! then on etcd.
 //!
-//! Run `make capacity`, or `cargo build --release` and then `cargo bench --bench system -- capacity [STEP...]`.
-//! docs/performance.md defines each measurement. A missed target does not change the exit status, because it depends on
-//! the machine. A step that fails on kvstore does, but only after all other steps have run.
+//! Run `make capacity`, or `cargo build --release` and then
+//! `cargo bench --bench system -- capacity [STEP...]`. docs/performance.md defines each
+//! measurement. A missed target does not change the exit status, because it depends on the machine.
+//! A step that fails on kvstore does, but only after all other steps have run.
 
 mod data;
 mod deployment;

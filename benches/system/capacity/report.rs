@@ -84,8 +84,8 @@ impl Report {
         for Metric { what, target, unit, .. } in METRICS {
             let cell = |system| self.cells.get(&(*what, system));
             let text = |system| cell(system).map_or("not run", |(text, _)| text).to_owned();
-            let result =
-                cell(System::Kvstore).map_or("", |(_, is_met)| if *is_met { "met" } else { "MISSED" });
+            let result = cell(System::Kvstore)
+                .map_or("", |(_, is_met)| if *is_met { "met" } else { "MISSED" });
             let ours = text(System::Kvstore);
             let etcd = text(System::Etcd);
             lines.push([(*what).to_owned(), ours, etcd, target.describe(unit), result.to_owned()]);

@@ -21,8 +21,8 @@ use crate::rounds::{millis, quantile};
 const PAGE_KEYS: i64 = 500;
 const WATCHERS: usize = 10;
 
-/// A part of the benchmark. The order matters: a restart hides the fragmentation of a node's memory, so the steady memory
-/// is measured before the first one. The deletes come last.
+/// A part of the benchmark. The order matters: a restart hides the fragmentation of a node's
+/// memory, so the steady memory is measured before the first one. The deletes come last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Step {
     /// Elections during the bulk load. This step always runs
@@ -39,7 +39,8 @@ pub(super) enum Step {
     ManyKeys,
     /// The memory of a follower that replaces its data with a snapshot
     SnapshotCatchUp,
-    /// Pauses during a large delete and a large revocation, and the restart time and memory afterwards
+    /// Pauses during a large delete and a large revocation, and the restart time and memory
+    /// afterwards
     Deletes,
     /// Ten watchers of a large delete
     Watchers,
@@ -55,7 +56,8 @@ pub(super) struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Repairs what a failed step may have left, empties the history so that three nodes fit in memory, and runs `step`.
+    /// Repairs what a failed step may have left, empties the history so that three nodes fit in
+    /// memory, and runs `step`.
     pub(super) fn step(&mut self, step: Step) -> Result<()> {
         self.deployment.revive()?;
         self.compact()?;
@@ -93,7 +95,9 @@ impl Run<'_> {
             match client.receive(&mut stream) {
                 Ok(Some(part)) => keys += part.range_response.map_or(0, |range| range.kvs.len()),
                 Ok(None) => break,
-                Err(status) if status.code == Code::UNIMPLEMENTED && self.system == System::Etcd => {
+                Err(status)
+                    if status.code == Code::UNIMPLEMENTED && self.system == System::Etcd =>
+                {
                     self.report.omit(self.system, &report::LIST_MEMORY, "has no RangeStream");
                     return Ok(());
                 }
@@ -130,15 +134,18 @@ impl Run<'_> {
         if let Some(status) = current.last_error {
             return Err(status).context("a current page failed");
         }
-        let note =
-            old.last_error.as_ref().map_or(format!("of {}", old.count), |status| status.message.to_string());
+        let note = old
+            .last_error
+            .as_ref()
+            .map_or(format!("of {}", old.count), |status| status.message.to_string());
         self.record(&report::FAILED_PAGES, old.failed as f64, &note);
         let note = format!("{:.1} / {:.1} ms", old.cpu_ms(), current.cpu_ms());
         self.record(&report::OLD_PAGE_CPU, old.cpu_ms() / current.cpu_ms(), &note);
         self.record_elections(&report::PAGE_ELECTIONS, term, "")
     }
 
-    /// Reads pages at `revision` for a while. Like those of Kubernetes, each extends to the end of the prefix.
+    /// Reads pages at `revision` for a while. Like those of Kubernetes, each extends to the end of
+    /// the prefix.
     fn read_pages(&self, revision: i64, pages: &mut Pages) -> Result<()> {
         let mut client = self.deployment.connect()?.client;
         let end = Instant::now() + Duration::from_millis(self.options.size(2_000, 50));
@@ -146,9 +153,12 @@ impl Run<'_> {
         loop {
             let key = self.data.random_key().into();
             pages.count += 1;
-            if let Err(status) =
-                client.call(&RangeRequest { key, limit: PAGE_KEYS, revision, ..data::range(REGISTRY) })
-            {
+            if let Err(status) = client.call(&RangeRequest {
+                key,
+                limit: PAGE_KEYS,
+                revision,
+                ..data::range(REGISTRY)
+            }) {
                 (pages.failed, pages.last_error) = (pages.failed + 1, Some(status));
             }
             if Instant::now() >= end {
@@ -175,7 +185,8 @@ impl Run<'_> {
     }
 
     fn log_catch_up(&mut self) -> Result<()> {
-        // These are 40 MiB of values at full size. They are single puts, because etcd keeps its log by entries.
+        // These are 40 MiB of values at full size. They are single puts, because etcd keeps its log
+        // by entries.
         let data = self.data;
         let count = self.data.changes * 1_024 / 10_000;
         self.deployment.kill(self.deployment.follower())?;
@@ -191,7 +202,10 @@ impl Run<'_> {
     fn many_keys(&mut self) -> Result<()> {
         let term = self.deployment.leader.1.term;
         let put = |number| {
-            data::put(PutRequest { key: format!("{SMALL}{number:010}").into(), ..PutRequest::default() })
+            data::put(PutRequest {
+                key: format!("{SMALL}{number:010}").into(),
+                ..PutRequest::default()
+            })
         };
         let count = self.data.many_keys.saturating_sub(self.count(REGISTRY)?.0);
         data::write(self.deployment, count, MAX_TXN_OPS, |numbers| numbers.map(put).collect())?;
@@ -209,7 +223,8 @@ impl Run<'_> {
     }
 
     fn snapshot_catch_up(&mut self) -> Result<()> {
-        // Without the snapshot, the follower would begin by rebuilding a history that is no longer stored.
+        // Without the snapshot, the follower would begin by rebuilding a history that is no longer
+        // stored.
         let follower = self.deployment.follower();
         let applied = self.deployment.settle()?.applied;
         self.deployment.take_snapshot(follower)?;
@@ -233,23 +248,31 @@ impl Run<'_> {
         println!("  the follower has missed {:.0} MiB", data.mib(missed));
         let before = loopback_bytes()?;
         let time = self.deployment.revive()?;
-        println!("  caught up in {time:.1?} with {:.0} MiB", (loopback_bytes()? - before) as f64 / MIB);
+        println!(
+            "  caught up in {time:.1?} with {:.0} MiB",
+            (loopback_bytes()? - before) as f64 / MIB
+        );
         self.record_memory(&report::CATCH_UP_MEMORY, self.deployment.peak_mib(follower)?);
         Ok(())
     }
 
     fn deletes(&mut self) -> Result<()> {
-        // This scatters the surviving values over the nodes' memory, even if the nodes have just restarted.
+        // This scatters the surviving values over the nodes' memory, even if the nodes have just
+        // restarted.
         self.data.update(self.deployment)?;
         self.compact()?;
         let before = self.restart_follower()?;
 
         self.record_pause(&report::DELETE_PAUSE, PODS, |run| run.delete(PODS))?;
         self.record_pause(&report::REVOKE_PAUSE, EVENTS, |run| {
-            allow(Code::NOT_FOUND, run.deployment.connect()?.call(&LeaseRevokeRequest { id: LEASE }))
+            allow(
+                Code::NOT_FOUND,
+                run.deployment.connect()?.call(&LeaseRevokeRequest { id: LEASE }),
+            )
         })?;
         self.delete(SECRETS)?;
-        // Only this follower restarts, so the largest memory below is that of a node that has held all the data.
+        // Only this follower restarts, so the largest memory below is that of a node that has held
+        // all the data.
         let after = self.restart_follower()?;
         self.record(&report::RESTART_TIME, after / before, &format!("{after:.1} / {before:.1} s"));
 
@@ -260,14 +283,16 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Repeats the large delete, because watchers on the same cores would distort the pause in writes.
+    /// Repeats the large delete, because watchers on the same cores would distort the pause in
+    /// writes.
     fn watchers(&mut self) -> Result<()> {
         // Each watcher holds the whole revision in this process, so the other keys must make space.
         [PODS, SECRETS].into_iter().try_for_each(|prefix| self.delete(prefix))?;
         self.compact()?;
         self.data.load(self.deployment, self.data.pods())?;
         self.wait_until_idle()?;
-        let watchers = (0..WATCHERS).map(|_| Watcher::start(self.deployment)).collect::<Result<Vec<_>>>()?;
+        let watchers =
+            (0..WATCHERS).map(|_| Watcher::start(self.deployment)).collect::<Result<Vec<_>>>()?;
         let endpoint = self.deployment.endpoint();
         let events = self.data.changes;
         let deadline = self.deployment.deadline;
@@ -278,10 +303,13 @@ impl Run<'_> {
                 .map(|watcher| scope.spawn(move || watcher.receive(events, deadline)))
                 .collect();
             self.delete(PODS)?;
-            let results = threads.into_iter().map(|thread| thread.join().expect("a watcher does not panic"));
+            let results =
+                threads.into_iter().map(|thread| thread.join().expect("a watcher does not panic"));
             anyhow::Ok(
                 results
-                    .filter_map(|result| result.inspect_err(|error| println!("  lost a watch: {error}")).ok())
+                    .filter_map(|result| {
+                        result.inspect_err(|error| println!("  lost a watch: {error}")).ok()
+                    })
                     .count(),
             )
         })?;
@@ -293,9 +321,14 @@ impl Run<'_> {
 
     /// Returns the number of keys with `prefix`, and the current revision.
     fn count(&self, prefix: &'static str) -> Result<(usize, i64)> {
-        let response =
-            self.deployment.connect()?.call(&RangeRequest { count_only: true, ..data::range(prefix) })?;
-        Ok((response.count.try_into()?, response.header.context("a response has no header")?.revision))
+        let response = self
+            .deployment
+            .connect()?
+            .call(&RangeRequest { count_only: true, ..data::range(prefix) })?;
+        Ok((
+            response.count.try_into()?,
+            response.header.context("a response has no header")?.revision,
+        ))
     }
 
     fn delete(&self, prefix: &'static str) -> Result<()> {
@@ -320,7 +353,8 @@ impl Run<'_> {
         self.deployment.wait_until_idle(Duration::from_secs(self.options.size(20, 0)))
     }
 
-    /// Kills a follower that has caught up, and returns the seconds from its start until it has caught up again.
+    /// Kills a follower that has caught up, and returns the seconds from its start until it has
+    /// caught up again.
     fn restart_follower(&mut self) -> Result<f64> {
         self.deployment.settle()?;
         self.wait_until_idle()?;
@@ -330,7 +364,8 @@ impl Run<'_> {
         Ok(time.as_secs_f64())
     }
 
-    /// Returns the longest pause in the writes through `node` that `action` causes, in milliseconds.
+    /// Returns the longest pause in the writes through `node` that `action` causes, in
+    /// milliseconds.
     fn longest_pause(&self, node: usize, action: impl FnOnce() -> Result<()>) -> Result<f64> {
         let margin = Duration::from_millis(self.options.size(500, 0));
         self.deployment.longest_pause(node, margin, action).map(millis)
@@ -393,7 +428,8 @@ impl Pages {
     }
 }
 
-/// A watch of [`PODS`] on a connection of its own. Like that of Kubernetes, it asks for `prev_kv` and not for `fragment`.
+/// A watch of [`PODS`] on a connection of its own. Like that of Kubernetes, it asks for `prev_kv`
+/// and not for `fragment`.
 struct Watcher {
     client: GrpcClient,
     stream: Stream<WatchRequest>,
@@ -402,11 +438,14 @@ struct Watcher {
 impl Watcher {
     fn start(deployment: &Deployment) -> Result<Self> {
         let RangeRequest { key, range_end, .. } = data::range(PODS);
-        let create = WatchCreateRequest { key, range_end, prev_kv: true, ..WatchCreateRequest::default() };
+        let create =
+            WatchCreateRequest { key, range_end, prev_kv: true, ..WatchCreateRequest::default() };
         let mut client = deployment.connect()?.client;
         let mut stream = client.open()?;
-        client
-            .send(&mut stream, &WatchRequest { create_request: Some(create), ..WatchRequest::default() })?;
+        client.send(
+            &mut stream,
+            &WatchRequest { create_request: Some(create), ..WatchRequest::default() },
+        )?;
         let response = client.receive(&mut stream)?;
         ensure!(
             response.is_some_and(|response| response.created && !response.canceled),
@@ -422,7 +461,10 @@ impl Watcher {
             ensure!(Instant::now() < deadline, "it had {events} events after --step-seconds");
             let response = self.client.receive(&mut self.stream)?.context("its stream ended")?;
             ensure!(!response.canceled, "it was cancelled: {}", response.cancel_reason);
-            ensure!(response.events.iter().all(|event| event.prev_kv.is_some()), "an event lacks prev_kv");
+            ensure!(
+                response.events.iter().all(|event| event.prev_kv.is_some()),
+                "an event lacks prev_kv"
+            );
             events += response.events.len();
         }
         ensure!(events == expected, "it had {events} events instead of {expected}");

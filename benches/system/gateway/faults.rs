@@ -1,9 +1,11 @@
 //! What a client notices when a server is killed or frozen under load.
 //!
-//! Each trial starts with a healthy system and a new client, so that no trial inherits a reconnection delay.
+//! Each trial starts with a healthy system and a new client, so that no trial inherits a
+//! reconnection delay.
 //!
-//! The longest call is not the length of the election. etcd loses the puts that a follower has forwarded to
-//! the dead leader, and their callers wait until [`DEADLINE`] although a new leader exists earlier.
+//! The longest call is not the length of the election. etcd loses the puts that a follower has
+//! forwarded to the dead leader, and their callers wait until [`DEADLINE`] although a new leader
+//! exists earlier.
 
 use std::sync::mpsc;
 use std::thread;
@@ -21,8 +23,8 @@ use crate::table::{Row, Target};
 
 /// How long the load runs before a fault, and at least how long it runs afterwards.
 const MARGINS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(50)];
-/// A frozen leader continues after this time, or earlier if all callers have recovered. Without the limit,
-/// etcd's client would keep sending every third call to it.
+/// A frozen leader continues after this time, or earlier if all callers have recovered. Without the
+/// limit, etcd's client would keep sending every third call to it.
 const LONGEST_FREEZE: Duration = Duration::from_secs(3);
 
 /// What happens in a trial.
@@ -41,8 +43,8 @@ pub(super) struct Trial {
 }
 
 impl Trial {
-    /// Injects `fault` under load, and repairs the system afterwards. The load runs for `before` the fault,
-    /// and for at least `after` it.
+    /// Injects `fault` under load, and repairs the system afterwards. The load runs for `before`
+    /// the fault, and for at least `after` it.
     pub(super) fn run(
         client: &GoClient,
         servers: &mut dyn Servers,
@@ -66,7 +68,8 @@ impl Trial {
                     freezes.push(freeze);
                     scope.spawn(move || {
                         let _ = ended.recv_timeout(LONGEST_FREEZE);
-                        kill_process(process, Signal::CONT).expect("a child exists until it is waited for");
+                        kill_process(process, Signal::CONT)
+                            .expect("a child exists until it is waited for");
                     });
                 } else {
                     kill_process(process, Signal::KILL)?;
@@ -93,11 +96,13 @@ impl Trial {
 /// Describes the load of a trial.
 pub(super) fn load_description() -> String {
     format!(
-        "{CALLERS} callers put, pause {PAUSE:?} between calls, and wait up to {DEADLINE:?} for a response"
+        "{CALLERS} callers put, pause {PAUSE:?} between calls, and wait up to {DEADLINE:?} for a \
+         response"
     )
 }
 
-/// Repeats `fault`. etcd gets fewer trials, because each takes seconds. They are spread among kvstore's.
+/// Repeats `fault`. etcd gets fewer trials, because each takes seconds. They are spread among
+/// kvstore's.
 pub(super) fn measure(plan: &Plan, fault: Fault) -> Result<Vec<Row>> {
     println!("  {}", load_description());
     let (mut sides, counts): (Vec<Box<dyn Servers>>, [usize; 2]) = match fault {
@@ -131,7 +136,12 @@ pub(super) fn summarise(name: &str, trials: &[Trial]) -> [Row; 3] {
     let longest: Vec<f64> = trials.iter().map(Trial::longest_ms).collect();
     let worst = format!("ms in the median trial, {:.1} ms in the worst", quantile(&longest, 1.0));
     [
-        Row::new(format!("{name}: trials"), trials.len() as f64, 0, &format!("with {calls} calls in total")),
+        Row::new(
+            format!("{name}: trials"),
+            trials.len() as f64,
+            0,
+            &format!("with {calls} calls in total"),
+        ),
         Row::new(format!("{name}: failed calls"), failed / trials.len() as f64, 1, "per trial"),
         Row::new(format!("{name}: longest call"), quantile(&longest, 0.5), 1, &worst),
     ]
@@ -147,7 +157,17 @@ fn judge(fault: Fault, trials: &[Trial]) -> Vec<Row> {
     let longest: Vec<f64> = trials.iter().map(Trial::longest_ms).collect();
     let longest = quantile(&longest, share);
     vec![
-        Row::none("kvstore: failed calls, all trials", trials.iter().map(Trial::failed_calls).sum(), "calls"),
-        Row::judged(format!("kvstore: longest call, {which}"), longest, 1, "ms", Target::Under(limit_ms)),
+        Row::none(
+            "kvstore: failed calls, all trials",
+            trials.iter().map(Trial::failed_calls).sum(),
+            "calls",
+        ),
+        Row::judged(
+            format!("kvstore: longest call, {which}"),
+            longest,
+            1,
+            "ms",
+            Target::Under(limit_ms),
+        ),
     ]
 }

@@ -1,4 +1,5 @@
-//! The loads, sent by etcd's Go client. `load.go` is the program, and describes its input and output.
+//! The loads, sent by etcd's Go client. `load.go` is the program, and describes its input and
+//! output.
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -66,11 +67,12 @@ pub(super) fn is_installed() -> bool {
         && Command::new("go").arg("version").output().is_ok()
 }
 
-/// The compiled load program. Each load takes the loopback `ports` of all endpoints, with etcd's leader first.
+/// The compiled load program. Each load takes the loopback `ports` of all endpoints, with etcd's
+/// leader first.
 pub(super) struct GoClient {
     program: PathBuf,
-    /// Whether the callers in [`GoClient::saturate`] share a client of all endpoints. Otherwise each has a
-    /// connection to the first endpoint.
+    /// Whether the callers in [`GoClient::saturate`] share a client of all endpoints. Otherwise
+    /// each has a connection to the first endpoint.
     shares_connections: bool,
 }
 
@@ -85,12 +87,14 @@ impl GoClient {
         Ok(Self { program, shares_connections })
     }
 
-    /// Runs the program with the options in `words` during `meanwhile`, and returns the calls that it
-    /// reports.
+    /// Runs the program with the options in `words` during `meanwhile`, and returns the calls that
+    /// it reports.
     fn run(&self, ports: &[u16], words: &str, meanwhile: Meanwhile<'_>) -> Result<Vec<Call>> {
         let mut command = Command::new(&self.program);
         command.args([format!("-keys={KEYS}"), format!("-value-bytes={VALUE_BYTES}")]);
-        command.args(words.split_whitespace()).args(ports.iter().map(|port| format!("127.0.0.1:{port}")));
+        command
+            .args(words.split_whitespace())
+            .args(ports.iter().map(|port| format!("127.0.0.1:{port}")));
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let mut lines = BufReader::new(process.stdout.take().expect("stdout is piped")).lines();
         // The program prints nothing if it fails to start. Its exit status then reports that.
@@ -130,9 +134,9 @@ impl GoClient {
         Ok(Measured { latencies, duration: last.duration_since(first)? })
     }
 
-    /// Sends puts from [`CALLERS`] callers during `meanwhile`, and returns all calls. Each caller goes on
-    /// until a call that it began after `meanwhile` succeeds, so the result covers the whole recovery from a
-    /// fault.
+    /// Sends puts from [`CALLERS`] callers during `meanwhile`, and returns all calls. Each caller
+    /// goes on until a call that it began after `meanwhile` succeeds, so the result covers the
+    /// whole recovery from a fault.
     pub(super) fn trace(&self, ports: &[u16], meanwhile: Meanwhile<'_>) -> Result<Vec<Call>> {
         self.run(
             ports,
@@ -141,15 +145,21 @@ impl GoClient {
         )
     }
 
-    /// Holds watches on `count` different keys during `meanwhile`. Then checks that some of them receive a
-    /// put.
-    pub(super) fn watch(&self, ports: &[u16], count: usize, meanwhile: Meanwhile<'_>) -> Result<()> {
+    /// Holds watches on `count` different keys during `meanwhile`. Then checks that some of them
+    /// receive a put.
+    pub(super) fn watch(
+        &self,
+        ports: &[u16],
+        count: usize,
+        meanwhile: Meanwhile<'_>,
+    ) -> Result<()> {
         self.run(ports, &format!("-op=watch -count={count}"), meanwhile).map(drop)
     }
 }
 
 fn parse_call(line: &str) -> Result<Call> {
-    let (began, latency, is_failed) = serde_json::from_str(line).with_context(|| line.to_owned())?;
+    let (began, latency, is_failed) =
+        serde_json::from_str(line).with_context(|| line.to_owned())?;
     Ok(Call {
         began: UNIX_EPOCH + Duration::from_nanos(began),
         latency: Duration::from_nanos(latency),

@@ -1,18 +1,18 @@
 //! Runs etcd's Go client against three etcd members and against three nodes behind `kv_gateway`.
 //!
-//! Run `cargo build --release`, because cargo does not build another package's binary for a bench, and then
-//! `cargo bench --bench system -- gateway [PART...]`; `--help` lists the parts. Each part starts its own
-//! clusters and prints a table. A missed target does not change the exit status, because it depends on the
-//! machine. A wrong result, such as a missing event, does.
+//! Run `cargo build --release`, because cargo does not build another package's binary for a bench,
+//! and then `cargo bench --bench system -- gateway [PART...]`; `--help` lists the parts. Each part
+//! starts its own clusters and prints a table. A missed target does not change the exit status,
+//! because it depends on the machine. A wrong result, such as a missing event, does.
 //!
-//! The client is given all three members of etcd, or the one gateway. The exception is the throughput,
-//! for which each caller connects to etcd's leader, so that etcd forwards nothing. A killed member therefore takes an
-//! endpoint with it, and a killed node does not. The part `gateway-kill` shows what losing an endpoint costs
-//! kvstore.
+//! The client is given all three members of etcd, or the one gateway. The exception is the
+//! throughput, for which each caller connects to etcd's leader, so that etcd forwards nothing. A
+//! killed member therefore takes an endpoint with it, and a killed node does not. The part
+//! `gateway-kill` shows what losing an endpoint costs kvstore.
 //!
-//! With `--kv-etcd`, three members of `kv_etcd` replace the nodes and the gateway. They get the same flags as etcd's
-//! members, and the client treats both systems alike. The parts `throughput`, `leader-kill` and `leader-freeze` then
-//! also measure three more members behind a gateway.
+//! With `--kv-etcd`, three members of `kv_etcd` replace the nodes and the gateway. They get the
+//! same flags as etcd's members, and the client treats both systems alike. The parts `throughput`,
+//! `leader-kill` and `leader-freeze` then also measure three more members behind a gateway.
 
 mod faults;
 mod go;
@@ -35,9 +35,11 @@ use crate::table::{self, Row};
 /// A measurement that can run by itself.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Part {
-    /// Throughput, latency and CPU time of puts, linearizable gets and Kubernetes-style transactions
+    /// Throughput, latency and CPU time of puts, linearizable gets and Kubernetes-style
+    /// transactions
     Throughput,
-    /// The throughput of callers with tokens in a cluster with 1,000 users, and without authentication
+    /// The throughput of callers with tokens in a cluster with 1,000 users, and without
+    /// authentication
     Users,
     /// Failed calls and the longest call when the leader is killed
     LeaderKill,
@@ -61,7 +63,11 @@ impl Part {
         match self {
             Part::GatewayKill | Part::Timeline => !kv_etcd,
             Part::RollingRestart | Part::Start => kv_etcd,
-            Part::Throughput | Part::Users | Part::LeaderKill | Part::LeaderFreeze | Part::Watches => true,
+            Part::Throughput
+            | Part::Users
+            | Part::LeaderKill
+            | Part::LeaderFreeze
+            | Part::Watches => true,
         }
     }
 }
@@ -79,10 +85,12 @@ struct Options {
     /// Kubernetes [default: each has a connection to etcd's leader, or to the gateway]
     #[arg(long)]
     shared_connections: bool,
-    /// The number of rounds of each load in the part `throughput`. The part `users` has four times as many
+    /// The number of rounds of each load in the part `throughput`. The part `users` has four times
+    /// as many
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
-    /// How often etcd's leader is killed. Each kill takes seconds, so the default is less than kvstore's 100
+    /// How often etcd's leader is killed. Each kill takes seconds, so the default is less than
+    /// kvstore's 100
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=100))]
     etcd_kills: u8,
     /// Uses sizes that only check that the benchmark works
@@ -119,7 +127,11 @@ impl Plan {
 
     /// Returns `kv_etcd`, and then etcd unless it is skipped.
     fn programs(&self) -> &'static [Program] {
-        if self.etcd_version.is_some() { &[Program::KvEtcd, Program::Etcd] } else { &[Program::KvEtcd] }
+        if self.etcd_version.is_some() {
+            &[Program::KvEtcd, Program::Etcd]
+        } else {
+            &[Program::KvEtcd]
+        }
     }
 
     /// Starts `kv_etcd`, or kvstore with one gateway.
@@ -140,7 +152,8 @@ impl Plan {
         Ok(sides)
     }
 
-    /// Like [`start_sides`](Self::start_sides), but with `--kv-etcd` begins with members behind a gateway.
+    /// Like [`start_sides`](Self::start_sides), but with `--kv-etcd` begins with members behind a
+    /// gateway.
     fn start_all_sides(&self) -> Result<Vec<Box<dyn Servers>>> {
         let mut sides = self.start_sides()?;
         if self.options.kv_etcd {
@@ -171,12 +184,16 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
     let applies = |part: &Part| part.applies(options.kv_etcd);
     ensure!(
         options.parts.iter().all(applies),
-        "rolling-restart and start run only with --kv-etcd, and gateway-kill and timeline only without it"
+        "rolling-restart and start run only with --kv-etcd, and gateway-kill and timeline only \
+         without it"
     );
     if options.parts.is_empty() {
         options.parts = Part::value_variants().iter().copied().filter(applies).collect();
     }
-    ensure!(go::is_installed(), "etcd's Go client is missing; install golang-go and golang-etcd-server-dev");
+    ensure!(
+        go::is_installed(),
+        "etcd's Go client is missing; install golang-go and golang-etcd-server-dev"
+    );
     let plan = Plan::new(options)?;
     table::print_parts(&plan.options.parts, plan.is_quick(), |part| plan.measure(*part))
 }

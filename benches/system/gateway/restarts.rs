@@ -14,11 +14,13 @@ use crate::hosts::Hosts;
 use crate::rounds::{millis, quantile};
 use crate::table::{Row, Target};
 
-/// The time between the restarts of two members. The Go client waits up to 1.2 s before it reconnects to the first.
+/// The time between the restarts of two members. The Go client waits up to 1.2 s before it
+/// reconnects to the first.
 const RESTART_INTERVAL: Duration = Duration::from_millis(1_500);
 /// How long a cluster is idle before its memory is measured.
 const IDLE_TIME: Duration = Duration::from_secs(2);
-/// Each result of [`start_twice`], with its unit and the largest share of etcd's value that meets the target.
+/// Each result of [`start_twice`], with its unit and the largest share of etcd's value that meets
+/// the target.
 const START_RESULTS: [(&str, &str, f64); 3] = [
     ("first put, new cluster", "ms", 0.33),
     ("first put, all members restarted", "ms", 0.33),
@@ -77,13 +79,20 @@ pub(super) fn measure_start(plan: &Plan) -> Result<Vec<Row>> {
             medians.push(median);
         }
         if let [ours, etcd] = medians[..] {
-            rows.push(Row::judged("  kv_etcd / etcd", ours / etcd, 2, "times", Target::AtMost(share)));
+            rows.push(Row::judged(
+                "  kv_etcd / etcd",
+                ours / etcd,
+                2,
+                "times",
+                Target::AtMost(share),
+            ));
         }
     }
     Ok(rows)
 }
 
-/// Starts a new cluster, kills all members, and starts them again. Returns the values for [`START_RESULTS`].
+/// Starts a new cluster, kills all members, and starts them again. Returns the values for
+/// [`START_RESULTS`].
 fn start_twice(plan: &Plan, program: Program) -> Result<[f64; 3]> {
     let time_to_first_put = |members: &mut Etcd| -> Result<f64> {
         let began = Instant::now();

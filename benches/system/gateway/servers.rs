@@ -42,9 +42,15 @@ pub(crate) trait Servers {
         let mut ticks = 0;
         for process in self.processes()? {
             let stat = fs::read_to_string(format!("/proc/{}/stat", process.as_raw_nonzero()))?;
-            // `utime` and `stime` are the 12th and 13th fields after the name, which may contain spaces.
+            // `utime` and `stime` are the 12th and 13th fields after the name, which may contain
+            // spaces.
             let (_, fields) = stat.rsplit_once(") ").context("no name in a process' stat")?;
-            ticks += fields.split(' ').skip(11).take(2).map(str::parse::<u64>).sum::<Result<u64, _>>()?;
+            ticks += fields
+                .split(' ')
+                .skip(11)
+                .take(2)
+                .map(str::parse::<u64>)
+                .sum::<Result<u64, _>>()?;
         }
         Ok(ticks as f64 * SECONDS_PER_TICK)
     }
@@ -59,7 +65,8 @@ pub(crate) trait Servers {
 pub(crate) fn memory_mib(process: Pid, field: &str) -> Result<f64> {
     let status = fs::read_to_string(format!("/proc/{}/status", process.as_raw_nonzero()))?;
     let line = status.lines().find_map(|line| line.strip_prefix(field));
-    let kib: f64 = line.context("a server process has exited")?.trim_end_matches("kB").trim().parse()?;
+    let kib: f64 =
+        line.context("a server process has exited")?.trim_end_matches("kB").trim().parse()?;
     Ok(kib / 1024.0)
 }
 
@@ -118,9 +125,9 @@ impl Kvstore {
         }
         cluster.wait_until_whole()?;
         let ports = free_ports(gateways)?;
-        let gateways = ports
-            .iter()
-            .map(|port| Gateway::start((0..hosts.nodes).map(|node| cluster.port(node)), port.number()));
+        let gateways = ports.iter().map(|port| {
+            Gateway::start((0..hosts.nodes).map(|node| cluster.port(node)), port.number())
+        });
         Ok(Self { gateways: gateways.collect::<Result<_>>()?, ports, cluster, hosts })
     }
 }
@@ -208,7 +215,11 @@ impl Gateway {
     /// Starts a gateway on `port` for the `nodes` at these ports, and waits until it listens.
     fn start(nodes: impl IntoIterator<Item = u16>, port: u16) -> Result<Self> {
         let program = program().with_file_name("kv_gateway");
-        ensure!(program.is_file(), "{} is missing; run `cargo build --release` first", program.display());
+        ensure!(
+            program.is_file(),
+            "{} is missing; run `cargo build --release` first",
+            program.display()
+        );
         let nodes: Vec<String> = nodes.into_iter().map(|node| node.to_string()).collect();
         let mut command = Command::new(&program);
         command.args(["--port", &nodes.join(","), "--listen", &format!("127.0.0.1:{port}")]);

@@ -13,7 +13,8 @@ use super::servers::Servers;
 use crate::rounds::alternate;
 use crate::table::{Row, Target};
 
-/// Each operation, with its number of callers, and how many times etcd's throughput the gateway should reach.
+/// Each operation, with its number of callers, and how many times etcd's throughput the gateway
+/// should reach.
 const LOADS: [(Operation, usize, f64); 7] = [
     (Operation::Put, 1, 1.2),
     (Operation::Put, 64, 2.4),
@@ -48,26 +49,38 @@ impl Total {
     }
 
     fn row(&self, what: String) -> Row {
-        let [p50, p99] = [0.5, 0.99].map(|share| self.latencies.value_at_quantile(share) as f64 / 1e6);
-        let rest =
-            format!("calls/s, p50 {p50:.2} ms, p99 {p99:.2} ms, CPU {:.0} us/call", self.cpu_us_per_call());
+        let [p50, p99] =
+            [0.5, 0.99].map(|share| self.latencies.value_at_quantile(share) as f64 / 1e6);
+        let rest = format!(
+            "calls/s, p50 {p50:.2} ms, p99 {p99:.2} ms, CPU {:.0} us/call",
+            self.cpu_us_per_call()
+        );
         Row::new(what, self.rate(), 0, &rest)
     }
 }
 
-/// Runs every load on each system. The CPU time is that of all nodes and the gateway, without the client's.
+/// Runs every load on each system. The CPU time is that of all nodes and the gateway, without the
+/// client's.
 pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     let sides = plan.start_all_sides()?;
     sides.iter().try_for_each(|side| fill(side.endpoints()[0]))?;
     let mut rows = Vec::new();
     for (operation, callers, target) in LOADS {
-        let load = format!("{}, {callers} client{}", operation.name(), if callers == 1 { "" } else { "s" });
+        let load = format!(
+            "{}, {callers} client{}",
+            operation.name(),
+            if callers == 1 { "" } else { "s" }
+        );
         println!("  {load}");
         let totals = run_rounds(plan, &sides, operation, callers)?;
         rows.extend(
-            sides.iter().zip(&totals).map(|(side, total)| total.row(format!("{load}: {}", side.name()))),
+            sides
+                .iter()
+                .zip(&totals)
+                .map(|(side, total)| total.row(format!("{load}: {}", side.name()))),
         );
-        let Some((etcd, others)) = totals.split_last().filter(|_| plan.etcd_version.is_some()) else {
+        let Some((etcd, others)) = totals.split_last().filter(|_| plan.etcd_version.is_some())
+        else {
             continue;
         };
         for (side, ours) in sides.iter().zip(others) {

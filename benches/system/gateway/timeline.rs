@@ -1,7 +1,9 @@
-//! The data for a plot of latency over time through one leader kill on each system. `plot.py` draws it.
+//! The data for a plot of latency over time through one leader kill on each system. `plot.py` draws
+//! it.
 //!
-//! The file has one JSON object per line. The first has the plot's title, axes and conditions. Every following
-//! line is a series or a mark. A series is drawn as a line, or as separate points if it has a `marker`.
+//! The file has one JSON object per line. The first has the plot's title, axes and conditions.
+//! Every following line is a series or a mark. A series is drawn as a line, or as separate points
+//! if it has a `marker`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -31,8 +33,8 @@ pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
         "x": { "label": "seconds since the kill", "log": false },
         "y": { "label": "slowest call in flight, milliseconds", "log": true },
         "conditions": format!(
-            "{}; the client has one gateway, or all three etcd members; {etcd}; {}; nodes and load share the \
-             machine; kvstore {}",
+            "{}; the client has one gateway, or all three etcd members; {etcd}; {}; nodes and load \
+             share the machine; kvstore {}",
             load_description(),
             machine(),
             env!("CARGO_PKG_VERSION"),
@@ -64,8 +66,8 @@ pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Returns one point per interval, with the latency of the slowest call that was in flight during it.
-/// Plotting each call only at its start or end would leave a gap while all callers wait.
+/// Returns one point per interval, with the latency of the slowest call that was in flight during
+/// it. Plotting each call only at its start or end would leave a gap while all callers wait.
 fn slowest_in_flight(trial: &Trial) -> Vec<Value> {
     let mut slowest = BTreeMap::new();
     for &Call { began, latency, .. } in &trial.calls {

@@ -1,4 +1,5 @@
-//! The throughput of callers with tokens, compared with that of the same cluster while authentication is off.
+//! The throughput of callers with tokens, compared with that of the same cluster while
+//! authentication is off.
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ use crate::table::{Row, Target};
 /// The password of all users. `load.go` has the same one, and the same names.
 const PASSWORD: &str = "secret";
 
-/// Runs each load in pairs of rounds, and reports the medians. Each caller is another user, with a role of its own.
+/// Runs each load in pairs of rounds, and reports the medians. Each caller is another user, with a
+/// role of its own.
 pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     let (users, callers) = plan.size((1_000, 64), (4, 2));
     let (rounds, milliseconds) = plan.size((4 * usize::from(plan.options.rounds), 1_250), (1, 100));
@@ -48,8 +50,10 @@ pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
                 Duration::from_millis(milliseconds),
             )?;
             if logs_in {
-                let login =
-                    client.call(&AuthenticateRequest { name: "root".into(), password: PASSWORD.into() })?;
+                let login = client.call(&AuthenticateRequest {
+                    name: "root".into(),
+                    password: PASSWORD.into(),
+                })?;
                 client.call_with(&AuthDisableRequest {}, &[("token", &login.token)])?;
             }
             Ok(round.latencies.len() as f64 / round.duration.as_secs_f64())
@@ -57,7 +61,13 @@ pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
         let [off, on] = rates.map(|rates| quantile(&rates, 0.5));
         rows.push(Row::new(format!("{load}: authentication off"), off, 0, "calls/s"));
         rows.push(Row::new(format!("{load}: with tokens"), on, 0, "calls/s"));
-        rows.push(Row::judged("  rate, with tokens / off", on / off, 2, "times", Target::AtLeast(0.9)));
+        rows.push(Row::judged(
+            "  rate, with tokens / off",
+            on / off,
+            2,
+            "times",
+            Target::AtLeast(0.9),
+        ));
     }
     Ok(rows)
 }

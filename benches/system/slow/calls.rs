@@ -13,10 +13,11 @@ use testkit::grpc_client::{ClientLimits, GrpcClient};
 
 use crate::rounds::millis;
 
-/// A put may have to wait for a sync in flight and then for its own, and the slowest syncs take 5 s.
+/// A put may have to wait for a sync in flight and then for its own, and the slowest syncs take
+/// 5 s.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// The pause between two calls of one caller. It keeps the load light, because both systems share the machine. It is
-/// also the resolution with which the life of a lease is measured.
+/// The pause between two calls of one caller. It keeps the load light, because both systems share
+/// the machine. It is also the resolution with which the life of a lease is measured.
 const REST: Duration = Duration::from_millis(20);
 const LEASE_TTL_SECONDS: i64 = 5;
 /// The call that each caller repeats.
@@ -67,25 +68,29 @@ impl Caller {
     pub(super) fn make(&mut self, call: Call) -> Result<()> {
         let key = "key".into();
         match call {
-            Call::Put => {
-                self.send(&PutRequest { key, value: "value".into(), ..PutRequest::default() }).map(drop)
-            }
+            Call::Put => self
+                .send(&PutRequest { key, value: "value".into(), ..PutRequest::default() })
+                .map(drop),
             Call::Get => self.send(&RangeRequest { key, ..RangeRequest::default() }).map(drop),
         }
     }
 
     /// Sends `request` with its deadline, as etcd's Go client does.
     fn send<R: Rpc>(&mut self, request: &R) -> Result<R::Response> {
-        Ok(self.0.call_with(request, &[("grpc-timeout", &format!("{}S", CALL_TIMEOUT.as_secs()))])?)
+        Ok(self
+            .0
+            .call_with(request, &[("grpc-timeout", &format!("{}S", CALL_TIMEOUT.as_secs()))])?)
     }
 
-    /// Grants a lease that it never renews. Returns the time from the grant's response until the lease's key is gone.
+    /// Grants a lease that it never renews. Returns the time from the grant's response until the
+    /// lease's key is gone.
     pub(super) fn abandon_lease(&mut self) -> Result<Duration> {
         let lease = self.send(&LeaseGrantRequest { ttl: LEASE_TTL_SECONDS, id: 0 })?.id;
         let granted = Instant::now();
         self.send(&PutRequest { key: "leased".into(), lease, ..PutRequest::default() })?;
         // A linearizable read could add the time of a sync to the result.
-        let read = RangeRequest { key: "leased".into(), serializable: true, ..RangeRequest::default() };
+        let read =
+            RangeRequest { key: "leased".into(), serializable: true, ..RangeRequest::default() };
         let confirm = RangeRequest { serializable: false, ..read.clone() };
         loop {
             let is_gone = self.send(&read)?.kvs.is_empty();
@@ -100,8 +105,8 @@ impl Caller {
     }
 }
 
-/// Calls `port` until `end` has passed and `action` has returned. Returns the outcomes of the calls that started before
-/// `end`, and the result of `action`.
+/// Calls `port` until `end` has passed and `action` has returned. Returns the outcomes of the calls
+/// that started before `end`, and the result of `action`.
 pub(super) fn under_load<T>(
     port: u16,
     end: Instant,

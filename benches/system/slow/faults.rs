@@ -13,7 +13,8 @@ use super::calls::{Call, Caller, Calls, under_load};
 use crate::gateway::servers::{NODES, Servers};
 use crate::hosts::Hosts;
 
-/// The length of a stall or pause. It is above kvstore's default election timeout, and below etcd's.
+/// The length of a stall or pause. It is above kvstore's default election timeout, and below
+/// etcd's.
 const STALL: Duration = Duration::from_millis(500);
 /// The time from the end of one stall or pause to the start of the next.
 const BETWEEN_STALLS: Duration = Duration::from_millis(1_500);
@@ -24,7 +25,11 @@ pub(super) const ROWS: [Row; 12] = [
     Row::new("healthy", "None", Fault::Syncs([0, 0, 0])),
     Row::new("slow-followers", "Syncs of 400 ms on both followers", Fault::Syncs([0, 400, 400])),
     Row::new("lease", "Syncs of 600 ms on all nodes", Fault::SyncsAndLease([600; NODES])),
-    Row::new("mix-2s", "Syncs of 2 s on the leader and one follower", Fault::Syncs([2_000, 2_000, 0])),
+    Row::new(
+        "mix-2s",
+        "Syncs of 2 s on the leader and one follower",
+        Fault::Syncs([2_000, 2_000, 0]),
+    ),
     Row::new("mix-5s", "Syncs of 2 s and 5 s on the followers", Fault::Syncs([0, 2_000, 5_000])),
     Row::new("all-5s", "Syncs of 5 s on all nodes", Fault::Syncs([5_000; NODES])),
     Row::new("rare-sync", "The leader's disk stalls for 500 ms every 2 s", Fault::DiskStalls),
@@ -98,7 +103,9 @@ impl Fault {
             Fault::SyncsAndLease(_) => {
                 under_load(port, end, || Ok(Some(Caller::connect(port)?.abandon_lease())))?
             }
-            Fault::DiskStalls => (repeat(port, end, || stall_leaders_disk(&*servers, &disks))?, None),
+            Fault::DiskStalls => {
+                (repeat(port, end, || stall_leaders_disk(&*servers, &disks))?, None)
+            }
             Fault::HostPauses => (repeat(port, end, || pause(&servers.processes()?))?, None),
             Fault::LeaderPauses => (repeat(port, end, || pause_leader(&*servers))?, None),
             Fault::SoleVoterRestarts => (restart_and_put(&mut *servers, port)?, None),
@@ -107,13 +114,20 @@ impl Fault {
             ensure!(disks.delayed_syncs(node) > 0, "no sync of node {} was delayed", node + 1);
             disks.set_delay(node, Duration::ZERO)?;
         }
-        Ok(Measurement { calls, elections: term_and_leader(&*servers, nodes)?.0 - first_term, lease_life })
+        Ok(Measurement {
+            calls,
+            elections: term_and_leader(&*servers, nodes)?.0 - first_term,
+            lease_life,
+        })
     }
 }
 
-/// Waits for a leader, and returns its term and index. Unlike [`Servers::leader`], this works under load.
+/// Waits for a leader, and returns its term and index. Unlike [`Servers::leader`], this works under
+/// load.
 fn term_and_leader(servers: &dyn Servers, nodes: usize) -> Result<(u64, usize)> {
-    eventually("a leader", || (0..nodes).filter_map(|node| Some((servers.term_as_leader(node)?, node))).max())
+    eventually("a leader", || {
+        (0..nodes).filter_map(|node| Some((servers.term_as_leader(node)?, node))).max()
+    })
 }
 
 /// Repeats `stall` under load until `end`.
@@ -147,7 +161,8 @@ fn pause(processes: &[Pid]) -> Result<()> {
     Ok(send(Signal::CONT)?)
 }
 
-/// Kills and restarts the only node [`RESTARTS`] times. Each time, it makes one put, whose latency counts from the kill.
+/// Kills and restarts the only node [`RESTARTS`] times. Each time, it makes one put, whose latency
+/// counts from the kill.
 fn restart_and_put(servers: &mut dyn Servers, port: u16) -> Result<Calls> {
     let mut calls = Calls::default();
     for _ in 0..RESTARTS {

@@ -1,8 +1,9 @@
 //! Compares kvstore behind `kv_gateway` with etcd on slow disks, paused hosts and slow links.
 //!
-//! Run `make slow`, or `cargo build --release` and then `cargo bench --bench system -- slow [ROW...]`.
-//! docs/performance.md defines each measurement. A missed target does not change the exit status, because it depends on
-//! the machine. A row that cannot be measured does, but only after all other rows have run.
+//! Run `make slow`, or `cargo build --release` and then
+//! `cargo bench --bench system -- slow [ROW...]`. docs/performance.md defines each measurement. A
+//! missed target does not change the exit status, because it depends on the machine. A row that
+//! cannot be measured does, but only after all other rows have run.
 
 mod calls;
 mod faults;
@@ -60,29 +61,36 @@ impl Options {
 /// Measures the chosen rows, and prints a Markdown table.
 pub(crate) fn run(words: &[String]) -> Result<()> {
     let options = Options::parse_from(["slow".to_owned()].iter().chain(words));
-    let length = Duration::from_secs(options.seconds.unwrap_or(if options.is_quick() { 1 } else { 15 }));
+    let length =
+        Duration::from_secs(options.seconds.unwrap_or(if options.is_quick() { 1 } else { 15 }));
     let systems: &[_] =
         if !options.test && etcd::version().is_some() { &[KVSTORE, ETCD] } else { &[KVSTORE] };
     println!("{}. The nodes and the load share this machine.", machine());
     println!("Each row starts calls for {length:?}, and a call fails after {CALL_TIMEOUT:?}.\n");
     println!(
-        "| Fault | System | Puts | Gets | Failed calls | Median put, ms | Longest call, ms | Elections |"
+        "| Fault | System | Puts | Gets | Failed calls | Median put, ms | Longest call, ms | \
+         Elections |"
     );
     println!("|---|---|---:|---:|---:|---:|---:|---:|");
     let mut notes = Vec::new();
     let mut broken = Vec::new();
     for row in ROWS.iter().filter(|row| options.includes(row)) {
-        // The load is light, so the systems can run side by side. They then also suffer the same noise.
+        // The load is light, so the systems can run side by side. They then also suffer the same
+        // noise.
         let results: Vec<Result<Measurement>> = thread::scope(|scope| {
-            let runs: Vec<_> =
-                systems.iter().map(|(_, start)| scope.spawn(|| row.fault.measure(*start, length))).collect();
+            let runs: Vec<_> = systems
+                .iter()
+                .map(|(_, start)| scope.spawn(|| row.fault.measure(*start, length)))
+                .collect();
             runs.into_iter().map(|run| run.join().expect("a measurement does not panic")).collect()
         });
         for (((system, _), result), title) in systems.iter().zip(&results).zip([row.title, ""]) {
             match result {
                 Ok(measured) => {
                     println!("| {title} | {system} | {} |", cells(measured).join(" | "));
-                    notes.extend(notes_on(measured).map(|note| format!("{}, {system}: {note}", row.name)));
+                    notes.extend(
+                        notes_on(measured).map(|note| format!("{}, {system}: {note}", row.name)),
+                    );
                 }
                 Err(error) => broken.push(format!("{}, {system}: {error:#}", row.name)),
             }
@@ -101,7 +109,8 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
 }
 
 fn cells(Measurement { calls, elections, .. }: &Measurement) -> [String; 6] {
-    let median = (!calls.puts_ms.is_empty()).then(|| format!("{:.1}", quantile(&calls.puts_ms, 0.5)));
+    let median =
+        (!calls.puts_ms.is_empty()).then(|| format!("{:.1}", quantile(&calls.puts_ms, 0.5)));
     [
         calls.puts_ms.len().to_string(),
         calls.gets.to_string(),
@@ -118,5 +127,7 @@ fn notes_on(measured: &Measurement) -> impl Iterator<Item = String> {
         Ok(life) => format!("the abandoned lease lasted {life:.1?}"),
         Err(error) => format!("the abandoned lease was not measured: {error:#}"),
     });
-    lease.into_iter().chain(measured.calls.errors.first().map(|error| format!("the first error was {error}")))
+    lease
+        .into_iter()
+        .chain(measured.calls.errors.first().map(|error| format!("the first error was {error}")))
 }

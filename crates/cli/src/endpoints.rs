@@ -21,7 +21,9 @@ impl Scheme {
     pub fn split(text: &str) -> (Option<Self>, &str) {
         match text.split_once("://") {
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => (Some(Self::Http), rest),
-            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("https") => (Some(Self::Https), rest),
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("https") => {
+                (Some(Self::Https), rest)
+            }
             _ => (None, text),
         }
     }
@@ -36,8 +38,8 @@ pub struct Nodes {
     pub scheme: Option<Scheme>,
 }
 
-/// Returns the nodes, given the values of `--port`, `--host` and
-/// `--endpoints`. Uses `environment`, the value of [`ENDPOINTS_VARIABLE`], only if all three are absent.
+/// Returns the nodes, given the values of `--port`, `--host` and `--endpoints`. Uses `environment`,
+/// the value of [`ENDPOINTS_VARIABLE`], only if all three are absent.
 ///
 /// # Errors
 /// Returns a message for the user if an address is malformed, there is none, or the schemes differ.
@@ -51,7 +53,8 @@ pub fn find_nodes(
     let host = host.unwrap_or("127.0.0.1");
     if address::join(host, 1).is_none() {
         return Err(format!(
-            "--host {host:?} is not a valid host: give a name or an IP address, and use --port for the port"
+            "--host {host:?} is not a valid host: give a name or an IP address, and use --port for \
+             the port"
         ));
     }
     let ports = ports.iter().map(|list| ("--port", list.clone()));
@@ -72,10 +75,13 @@ pub fn find_nodes(
                 (None, _) => (None, address::parse(part, host)),
                 (scheme, rest) => (scheme, address::parse(rest.trim_end_matches('/'), "")),
             };
-            let node = node
-                .ok_or_else(|| format!("{source}: {part:?} is not PORT, HOST:PORT or a URL with a port"))?;
+            let node = node.ok_or_else(|| {
+                format!("{source}: {part:?} is not PORT, HOST:PORT or a URL with a port")
+            })?;
             if scheme.is_some_and(|scheme| *nodes.scheme.get_or_insert(scheme) != scheme) {
-                return Err(format!("{source} mixes http:// and https://: use one of them for all nodes"));
+                return Err(format!(
+                    "{source} mixes http:// and https://: use one of them for all nodes"
+                ));
             }
             if !nodes.addresses.contains(&node) {
                 nodes.addresses.push(node);

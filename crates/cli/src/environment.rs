@@ -1,8 +1,9 @@
 //! Reads the options of a server from environment variables as well as from its command line.
 //!
-//! Each variable becomes a flag, so clap parses and validates both kinds of setting in the same way. clap's
-//! own `env` feature is not enough: it ignores a misspelled variable, so that a node with `KVSTORE_NODE_PEER`
-//! would start a cluster of its own, and it cannot skip the variables that Kubernetes injects.
+//! Each variable becomes a flag, so clap parses and validates both kinds of setting in the same
+//! way. clap's own `env` feature is not enough: it ignores a misspelled variable, so that a node
+//! with `KVSTORE_NODE_PEER` would start a cluster of its own, and it cannot skip the variables that
+//! Kubernetes injects.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -20,17 +21,18 @@ use super::tls::DIAL_VARIABLES;
 const PROJECT_PREFIX: &str = "KVSTORE";
 /// The most edits by which a misspelled prefix may differ from the right one.
 const MAX_TYPOS: usize = 2;
-/// The least Jaro-Winkler similarity, from 0 to 1, at which an error suggests another name. Without a limit, the
-/// suggestion for an unrelated name could be a switch such as `INSECURE`.
+/// The least Jaro-Winkler similarity, from 0 to 1, at which an error suggests another name. Without
+/// a limit, the suggestion for an unrelated name could be a switch such as `INSECURE`.
 const MIN_SIMILARITY: f64 = 0.8;
 
 /// The rules by which one program maps its options to variables.
 #[derive(Clone, Copy, Debug)]
 pub struct Variables {
-    /// The start of each variable's name. With `KVSTORE_NODE`, `--data-dir` is `KVSTORE_NODE_DATA_DIR`.
+    /// The start of each variable's name. With `KVSTORE_NODE`, `--data-dir` is
+    /// `KVSTORE_NODE_DATA_DIR`.
     pub prefix: &'static str,
-    /// The long names of options that are different ways to give one setting. If any of them is on the
-    /// command line, the variables of all of them are ignored.
+    /// The long names of options that are different ways to give one setting. If any of them is on
+    /// the command line, the variables of all of them are ignored.
     pub alternatives: &'static [&'static str],
 }
 
@@ -60,7 +62,8 @@ pub enum VariableError {
     /// The variable is empty, perhaps because the template that sets it lacks a value.
     #[error("{0} is empty: give it a value, or unset it to use the default")]
     Empty(String),
-    /// The value is not UTF-8, is not valid for a switch, or contains shell syntax that no shell has handled.
+    /// The value is not UTF-8, is not valid for a switch, or contains shell syntax that no shell
+    /// has handled.
     #[error("{name}={value:?} {defect}")]
     Malformed {
         /// The name of the variable.
@@ -77,7 +80,8 @@ impl Variables {
     pub fn document(&self, command: Command) -> Command {
         command.mut_args(|option| match self.name_of(&option) {
             Some(name) => {
-                let help = format!("{} [env: {name}]", option.get_help().cloned().unwrap_or_default());
+                let help =
+                    format!("{} [env: {name}]", option.get_help().cloned().unwrap_or_default());
                 option.help(help)
             }
             None => option,
@@ -86,7 +90,8 @@ impl Variables {
 
     /// Completes the command line `words` from `environment`. Flags take precedence over variables.
     ///
-    /// Reads no variables if the command line has a subcommand, asks for help, or is invalid by itself.
+    /// Reads no variables if the command line has a subcommand, asks for help, or is invalid by
+    /// itself.
     ///
     /// # Errors
     /// Returns the first variable that is misspelled, empty or malformed.
@@ -96,12 +101,14 @@ impl Variables {
         mut words: Vec<OsString>,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Invocation, VariableError> {
-        let matches = command.clone().mut_args(|option| option.required(false)).try_get_matches_from(&words);
+        let matches =
+            command.clone().mut_args(|option| option.required(false)).try_get_matches_from(&words);
         let Some(matches) = matches.ok().filter(|matches| matches.subcommand().is_none()) else {
             return Ok(Invocation { words, variables: BTreeMap::new() });
         };
-        let is_typed =
-            |option: &Arg| matches.value_source(option.get_id().as_str()) == Some(ValueSource::CommandLine);
+        let is_typed = |option: &Arg| {
+            matches.value_source(option.get_id().as_str()) == Some(ValueSource::CommandLine)
+        };
         let is_alternative =
             |option: &Arg| option.get_long().is_some_and(|long| self.alternatives.contains(&long));
         let has_alternative =
@@ -112,7 +119,9 @@ impl Variables {
         let mut variables = BTreeMap::new();
         let mut unset = Vec::new();
         for option in command.get_arguments() {
-            let (Some(name), Some(long)) = (self.name_of(option), option.get_long()) else { continue };
+            let (Some(name), Some(long)) = (self.name_of(option), option.get_long()) else {
+                continue;
+            };
             let value = environment.remove(&name);
             if is_typed(option) || has_alternative && is_alternative(option) {
                 continue;
@@ -123,7 +132,9 @@ impl Variables {
             }
             variables.insert(format!("--{long}"), name);
         }
-        if let Some(error) = environment.keys().find_map(|name| self.misspelling(name, command, &unset)) {
+        if let Some(error) =
+            environment.keys().find_map(|name| self.misspelling(name, command, &unset))
+        {
             return Err(error);
         }
         if unset.len() == variables.len() {
@@ -141,11 +152,17 @@ impl Variables {
         Some(format!("{}_{}", self.prefix, long.to_uppercase().replace('-', "_")))
     }
 
-    /// Returns an error if `name`, which is not the variable of any option, looks as if it were meant to be.
-    /// `unset` lists the variables of the options that have no value yet.
-    fn misspelling(&self, name: &str, command: &Command, unset: &[String]) -> Option<VariableError> {
+    /// Returns an error if `name`, which is not the variable of any option, looks as if it were
+    /// meant to be. `unset` lists the variables of the options that have no value yet.
+    fn misspelling(
+        &self,
+        name: &str,
+        command: &Command,
+        unset: &[String],
+    ) -> Option<VariableError> {
         let normal = name.to_uppercase().replace('-', "_");
-        let nearest = if normal.strip_prefix(self.prefix).is_some_and(|rest| rest.starts_with('_')) {
+        let nearest = if normal.strip_prefix(self.prefix).is_some_and(|rest| rest.starts_with('_'))
+        {
             let names = command.get_arguments().filter_map(|option| self.name_of(option));
             let similarity = |known: &String| {
                 strsim::jaro_winkler(&normal[self.prefix.len()..], &known[self.prefix.len()..])
@@ -155,22 +172,28 @@ impl Variables {
         } else if name == ENDPOINTS_VARIABLE || DIAL_VARIABLES.contains(&name) {
             return None;
         } else {
-            // Other programs may own names such as KVSTORE_PORT, so object only if the option is missing.
-            Some(unset.iter().find(|known| self.resembles(name, known, command.get_name()))?.clone())
+            // Other programs may own names such as KVSTORE_PORT, so object only if the option is
+            // missing.
+            Some(
+                unset.iter().find(|known| self.resembles(name, known, command.get_name()))?.clone(),
+            )
         };
         Some(VariableError::Unknown { name: name.escape_debug().to_string(), nearest })
     }
 
-    /// Returns whether `name` is the variable `known` of `program`, apart from case, punctuation, a wrong prefix
-    /// and one typo in the option's name.
+    /// Returns whether `name` is the variable `known` of `program`, apart from case, punctuation, a
+    /// wrong prefix and one typo in the option's name.
     fn resembles(&self, name: &str, known: &str, program: &str) -> bool {
-        let squeeze = |text: &str| text.replace(|c: char| !c.is_ascii_alphanumeric(), "").to_uppercase();
+        let squeeze =
+            |text: &str| text.replace(|c: char| !c.is_ascii_alphanumeric(), "").to_uppercase();
         let name = squeeze(name);
         let option = squeeze(&known[self.prefix.len()..]);
         let full_prefix = squeeze(self.prefix);
         let program = squeeze(program);
         let is_prefix = |text: &str| {
-            text == PROJECT_PREFIX || text == program || is_within_edits(text, &full_prefix, MAX_TYPOS)
+            text == PROJECT_PREFIX
+                || text == program
+                || is_within_edits(text, &full_prefix, MAX_TYPOS)
         };
         let mut splits = (0..name.len()).map(|middle| name.split_at(middle));
         splits.any(|(prefix, rest)| is_prefix(prefix) && is_within_edits(rest, &option, 1))
@@ -179,28 +202,42 @@ impl Variables {
 
 /// Returns whether at most `edits` edits turn one ASCII text into the other.
 fn is_within_edits(one: &str, other: &str, edits: usize) -> bool {
-    // This runs for every prefix of every variable at each start, and the lengths rule out most of them cheaply.
+    // This runs for every prefix of every variable at each start, and the lengths rule out most of
+    // them cheaply.
     one.len().abs_diff(other.len()) <= edits && damerau_levenshtein(one, other) <= edits
 }
 
 impl Invocation {
-    /// Returns `message`, followed by the variables for the flags that it mentions. An operator who configures
-    /// a server through its environment can then find the setting to change.
+    /// Returns `message`, followed by the variables for the flags that it mentions. An operator who
+    /// configures a server through its environment can then find the setting to change.
     pub fn explain(&self, message: &str) -> String {
         let mut notes = Vec::new();
         for word in message.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-') {
             let note = self.variables.get(word).map(|name| format!("{word} is {name}"));
             notes.extend(note.filter(|note| !notes.contains(note)));
         }
-        if notes.is_empty() { message.to_owned() } else { format!("{message} ({})", notes.join(", ")) }
+        if notes.is_empty() {
+            message.to_owned()
+        } else {
+            format!("{message} ({})", notes.join(", "))
+        }
     }
 }
 
-/// Returns the flag that has the same effect as the variable `name`, or `None` for a switch that is off.
-fn flag_for(option: &Arg, long: &str, name: &str, value: &OsStr) -> Result<Option<OsString>, VariableError> {
+/// Returns the flag that has the same effect as the variable `name`, or `None` for a switch that is
+/// off.
+fn flag_for(
+    option: &Arg,
+    long: &str,
+    name: &str,
+    value: &OsStr,
+) -> Result<Option<OsString>, VariableError> {
     let text = value.to_string_lossy();
-    let malformed =
-        |defect| VariableError::Malformed { name: name.to_owned(), value: text.to_string(), defect };
+    let malformed = |defect| VariableError::Malformed {
+        name: name.to_owned(),
+        value: text.to_string(),
+        defect,
+    };
     // A template such as `$A,$B` leaves only the commas if its values are missing.
     if split_list(&text).next().is_none() {
         return Err(VariableError::Empty(name.to_owned()));
@@ -222,8 +259,8 @@ fn flag_for(option: &Arg, long: &str, name: &str, value: &OsStr) -> Result<Optio
     }
 }
 
-/// Returns the mistake in a value that was written for a shell but not read by one. Almost any text is a valid
-/// path, so a node would otherwise start in a new, empty data directory.
+/// Returns the mistake in a value that was written for a shell but not read by one. Almost any text
+/// is a valid path, so a node would otherwise start in a new, empty data directory.
 fn defect_of(value: &str) -> Option<&'static str> {
     if value.trim() != value || value.contains(char::is_control) {
         Some("has a line break, or a space at one end: remove it")
@@ -238,14 +275,16 @@ fn defect_of(value: &str) -> Option<&'static str> {
     }
 }
 
-/// Returns `environment` without the variables that Kubernetes injects for each Service in a pod's namespace.
-/// A Service named `kvstore-node` yields `KVSTORE_NODE_SERVICE_HOST`, `KVSTORE_NODE_PORT=tcp://10.0.0.1:9001`,
-/// `KVSTORE_NODE_PORT_9001_TCP` and more.
+/// Returns `environment` without the variables that Kubernetes injects for each Service in a pod's
+/// namespace. A Service named `kvstore-node` yields `KVSTORE_NODE_SERVICE_HOST`,
+/// `KVSTORE_NODE_PORT=tcp://10.0.0.1:9001`, `KVSTORE_NODE_PORT_9001_TCP` and more.
 fn without_service_links(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> BTreeMap<String, OsString> {
-    let mut environment: BTreeMap<String, OsString> =
-        environment.into_iter().map(|(name, value)| (name.to_string_lossy().into_owned(), value)).collect();
+    let mut environment: BTreeMap<String, OsString> = environment
+        .into_iter()
+        .map(|(name, value)| (name.to_string_lossy().into_owned(), value))
+        .collect();
     let services = environment.keys().filter_map(|name| name.strip_suffix("_SERVICE_HOST"));
     let services: Vec<String> = services.map(str::to_owned).collect();
     environment.retain(|name, value| {
@@ -271,8 +310,17 @@ mod tests {
     fn command() -> Command {
         let option = |name: &'static str| Arg::new(name).long(name);
         Command::new("node")
-            .args([option("id").required(true), option("port"), option("peers"), option("data-dir")])
-            .args([option("cert"), option("join").action(ArgAction::SetTrue), option("secret").hide(true)])
+            .args([
+                option("id").required(true),
+                option("port"),
+                option("peers"),
+                option("data-dir"),
+            ])
+            .args([
+                option("cert"),
+                option("join").action(ArgAction::SetTrue),
+                option("secret").hide(true),
+            ])
             .subcommand(Command::new("inspect"))
     }
 
@@ -292,8 +340,12 @@ mod tests {
 
     #[test]
     fn variables_become_flags() {
-        let environment = ["KVSTORE_NODE_ID=1", "KVSTORE_NODE_DATA_DIR=--join", "KVSTORE_NODE_JOIN=True"];
-        assert_eq!(apply("node --port 1", &environment), "node --id=1 --data-dir=--join --join --port 1");
+        let environment =
+            ["KVSTORE_NODE_ID=1", "KVSTORE_NODE_DATA_DIR=--join", "KVSTORE_NODE_JOIN=True"];
+        assert_eq!(
+            apply("node --port 1", &environment),
+            "node --id=1 --data-dir=--join --join --port 1"
+        );
         for off in ["KVSTORE_NODE_JOIN=false", "KVSTORE_NODE_JOIN=0"] {
             assert_eq!(apply("node", &[off]), "node");
         }
@@ -386,7 +438,10 @@ mod tests {
             ("/data # the fast disk", "comment"),
         ] {
             let found = apply("node", &[&format!("KVSTORE_NODE_DATA_DIR={value}")]);
-            assert!(found.starts_with("KVSTORE_NODE_DATA_DIR") && found.contains(expected), "{found}");
+            assert!(
+                found.starts_with("KVSTORE_NODE_DATA_DIR") && found.contains(expected),
+                "{found}"
+            );
             assert!(!found.contains(char::is_control), "{found:?}");
         }
         assert!(apply("node", &["KVSTORE_NODE_JOIN=no"]).ends_with("use true or false"));

@@ -1,6 +1,7 @@
 //! What the command-line clients add to the client's errors: advice that names flags and commands.
 //!
-//! A client cannot know whether the nodes are `kvstore` or `kv_etcd`, so advice about a node's flag names its program.
+//! A client cannot know whether the nodes are `kvstore` or `kv_etcd`, so advice about a node's flag
+//! names its program.
 
 use kvstore_client::{Error, Rejection, StoreError};
 
@@ -9,7 +10,8 @@ pub fn with_hint(error: &Error) -> String {
     format!("{error}{}", hint(error))
 }
 
-/// Formats `error` with its causes. If the last one is a client's error, adds its hint like [`with_hint`].
+/// Formats `error` with its causes. If the last one is a client's error, adds its hint like
+/// [`with_hint`].
 pub fn chain_with_hint(error: &anyhow::Error) -> String {
     format!("{error:#}{}", error.root_cause().downcast_ref().map_or("", hint))
 }
@@ -18,16 +20,20 @@ pub fn chain_with_hint(error: &anyhow::Error) -> String {
 fn hint(error: &Error) -> &'static str {
     match error {
         Error::NoLeader => {
-            " (see `kv_client status`). If their addresses have changed, restart them with the new addresses \
-             in kvstore's --peers"
+            " (see `kv_client status`). If their addresses have changed, restart them with the new \
+             addresses in kvstore's --peers"
         }
         Error::LeaderUnreachable { .. } => ", or correct its advertised address",
         // Any other text comes from a node, and already says what that node is waiting for.
-        Error::Rejected { reason: Rejection::NoCluster, message, .. } if message.ends_with("has no data") => {
+        Error::Rejected { reason: Rejection::NoCluster, message, .. }
+            if message.ends_with("has no data") =>
+        {
             "; run `kv_client status` to see what it is waiting for"
         }
         Error::DifferentClusters { .. } => " (see `kv_client status`)",
-        Error::MembersMoved => ": check `member list`, and repeat the command if you still want this change",
+        Error::MembersMoved => {
+            ": check `member list`, and repeat the command if you still want this change"
+        }
         Error::Store(StoreError::TooManyLeases { .. }) => {
             " with `kv_client lease limit N` (leases may fill at most half of the quota)"
         }
@@ -35,7 +41,8 @@ fn hint(error: &Error) -> &'static str {
             " with kvstore's --max-watches, or with more memory"
         }
         Error::Store(StoreError::QuotaExceeded { .. }) => {
-            ", or raise it on every voter with kvstore's --max-data-bytes or kv_etcd's --quota-backend-bytes"
+            ", or raise it on every voter with kvstore's --max-data-bytes or kv_etcd's \
+             --quota-backend-bytes"
         }
         Error::Store(StoreError::Auth(kvstore_client::AuthError::NoUser)) => " with --user NAME",
         _ => "",
@@ -51,9 +58,13 @@ mod tests {
         let error = Error::Store(StoreError::QuotaExceeded { quota_bytes: 9 });
         let plain = "the write would exceed the cluster's quota of 9 bytes; delete keys";
         let hinted = format!(
-            "{plain}, or raise it on every voter with kvstore's --max-data-bytes or kv_etcd's --quota-backend-bytes"
+            "{plain}, or raise it on every voter with kvstore's --max-data-bytes or kv_etcd's \
+             --quota-backend-bytes"
         );
         assert_eq!((error.to_string().as_str(), &with_hint(&error)), (plain, &hinted));
-        assert_eq!(chain_with_hint(&anyhow::Error::new(error).context("put")), format!("put: {hinted}"));
+        assert_eq!(
+            chain_with_hint(&anyhow::Error::new(error).context("put")),
+            format!("put: {hinted}")
+        );
     }
 }

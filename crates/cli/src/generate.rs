@@ -17,8 +17,9 @@ pub struct GenerateFlags {
 }
 
 impl GenerateFlags {
-    /// Writes a man page for `command` and each of its subcommands, and a completion script for each shell.
-    /// Each file has the name under which its reader looks for it. Existing files are replaced.
+    /// Writes a man page for `command` and each of its subcommands, and a completion script for
+    /// each shell. Each file has the name under which its reader looks for it. Existing files are
+    /// replaced.
     ///
     /// # Errors
     /// Fails if a folder or a file cannot be written.
@@ -38,7 +39,8 @@ impl GenerateFlags {
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut command, &program, &mut script);
-            let name = if shell == Shell::Bash { program.clone() } else { shell.file_name(&program) };
+            let name =
+                if shell == Shell::Bash { program.clone() } else { shell.file_name(&program) };
             fs::write(folder(&shell.to_string())?.join(name), script).map_err(failed)?;
         }
         Ok(())
@@ -51,14 +53,15 @@ fn write_man_pages(command: &Command, footer: &str, folder: &Path) -> io::Result
         write_man_pages(subcommand, footer, folder)?;
     }
     let man = Man::new(command.clone()).source(footer);
-    // Turn off hyphenation, because a reader cannot search for or copy a flag or variable that it has split.
+    // Turn off hyphenation, because a reader cannot search for or copy a flag or variable that it
+    // has split.
     let mut page = b".nr HY 0\n".to_vec();
     man.render(&mut page)?;
     fs::write(folder.join(man.get_filename()), page)
 }
 
-/// Marks every path in `command` as a file name. With the default hint, bash puts a space instead of a slash after
-/// a directory, and does not quote special characters.
+/// Marks every path in `command` as a file name. With the default hint, bash puts a space instead
+/// of a slash after a directory, and does not quote special characters.
 fn with_file_hints(command: Command) -> Command {
     command.mut_subcommands(with_file_hints).mut_args(|option| match option.get_value_hint() {
         ValueHint::AnyPath => option.value_hint(ValueHint::FilePath),

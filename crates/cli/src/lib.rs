@@ -1,10 +1,13 @@
-//! The command lines of kvstore's programs: their shared options, and their tables and error messages.
+//! The command lines of kvstore's programs: their shared options, and their tables and error
+//! messages.
 //!
 //! This crate is not a stable API.
 
-// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic APIs.
+// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic
+// APIs.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
-// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has
+// exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod endpoints;
@@ -28,16 +31,18 @@ use kvstore_process::{stderr, stdout};
 pub use progress::ProgressReporter;
 pub use tls::{DialFlags, ListenFlags, removed_tls_setting};
 
-/// Prints a line to stderr and ignores write errors. `eprintln!` would panic if stderr were closed, which
-/// would change the exit status.
+/// Prints a line to stderr and ignores write errors. `eprintln!` would panic if stderr were closed,
+/// which would change the exit status.
 pub fn print_error(line: impl Display) {
     _ = stderr().write_all(format!("{line}\n").as_bytes());
 }
 
-/// Treats a broken pipe as success. A reader such as `head` may close stdout early, and that should not
-/// change the exit status. Other errors, such as a full disk, are returned.
+/// Treats a broken pipe as success. A reader such as `head` may close stdout early, and that should
+/// not change the exit status. Other errors, such as a full disk, are returned.
 pub fn ignore_broken_pipe(written: io::Result<()>) -> io::Result<()> {
-    written.or_else(|error| if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
+    written.or_else(
+        |error| if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) },
+    )
 }
 
 /// Prints the help or version text that clap has generated.
@@ -45,8 +50,9 @@ pub fn print_help(asked: &clap::Error) -> io::Result<()> {
     ignore_broken_pipe(asked.print().and_then(|()| stdout().flush()))
 }
 
-/// Writes a table with aligned columns two spaces apart, and a header line unless `heads` is empty. An empty
-/// cell is shown as a dash. Control characters are replaced, because cells can contain untrusted text.
+/// Writes a table with aligned columns two spaces apart, and a header line unless `heads` is empty.
+/// An empty cell is shown as a dash. Control characters are replaced, because cells can contain
+/// untrusted text.
 pub fn write_table(
     out: &mut impl Write,
     heads: &[&str],
@@ -60,7 +66,8 @@ pub fn write_table(
     let rows = heads.into_iter().chain(rows).map(|row| row.into_iter().map(printable).collect());
     let rows: Vec<Vec<String>> = rows.collect();
     let columns = rows.first().map_or(0, Vec::len);
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let width =
+        |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..columns).map(width).collect();
     for row in &rows {
         let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}"));
@@ -69,23 +76,25 @@ pub fn write_table(
     Ok(())
 }
 
-/// Formats a clap error as one line. Omits clap's usage text and help hint, because the caller prints its
-/// own.
+/// Formats a clap error as one line. Omits clap's usage text and help hint, because the caller
+/// prints its own.
 pub fn one_line(error: &clap::Error) -> String {
     if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
         return "a subcommand is missing".to_owned(); // clap would print the whole help text
     }
     let text = error.to_string();
-    let is_hint = |line: &&str| line.starts_with("Usage:") || line.starts_with("For more information");
+    let is_hint =
+        |line: &&str| line.starts_with("Usage:") || line.starts_with("For more information");
     let lines = text.lines().map(str::trim).take_while(|line| !is_hint(line));
     let words: Vec<&str> = lines.filter(|line| !line.is_empty()).collect();
     let line = words.join(" ").replace(" tip: ", "; ");
-    let hint = if is_split_list(error) { "; put a list that contains spaces in quotes" } else { "" };
+    let hint =
+        if is_split_list(error) { "; put a list that contains spaces in quotes" } else { "" };
     format!("{}{hint}", line.trim_start_matches("error: ").trim_end_matches('.'))
 }
 
-/// Returns whether the unexpected argument is the rest of a list that the shell split, as in `--port 9001,
-/// 9002`.
+/// Returns whether the unexpected argument is the rest of a list that the shell split, as in
+/// `--port 9001, 9002`.
 fn is_split_list(error: &clap::Error) -> bool {
     let context = [ContextKind::InvalidSubcommand, ContextKind::InvalidArg];
     let Some(ContextValue::String(rest)) = context.iter().find_map(|kind| error.get(*kind)) else {
@@ -95,11 +104,12 @@ fn is_split_list(error: &clap::Error) -> bool {
     words.windows(2).any(|pair| pair[0].as_encoded_bytes().ends_with(b",") && pair[1] == **rest)
 }
 
-/// The list items in one command-line argument. The list `1,2 3` has the two parts `[1, 2]` and `[3]`.
+/// The list items in one command-line argument. The list `1,2 3` has the two parts `[1, 2]` and
+/// `[3]`.
 pub type Part<T> = Vec<T>;
 
-/// Splits one command-line argument at commas, and parses each item with `read`. Outer commas are ignored,
-/// because the shell splits the list `2, 3` into the arguments `2,` and `3`.
+/// Splits one command-line argument at commas, and parses each item with `read`. Outer commas are
+/// ignored, because the shell splits the list `2, 3` into the arguments `2,` and `3`.
 pub fn part_of_list<T, E>(text: &str, read: impl Fn(&str) -> Result<T, E>) -> Result<Part<T>, E> {
     text.trim_matches(',').split(',').map(|item| read(item.trim())).collect()
 }
@@ -109,7 +119,9 @@ pub fn shell_word(bytes: &[u8]) -> String {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_./:,=@%+".contains(byte);
     match str::from_utf8(bytes) {
         Ok(text) if !text.is_empty() && bytes.iter().all(is_plain) => text.to_owned(),
-        Ok(text) if !text.contains(char::is_control) => format!("'{}'", text.replace('\'', r"'\''")),
+        Ok(text) if !text.contains(char::is_control) => {
+            format!("'{}'", text.replace('\'', r"'\''"))
+        }
         _ => format!("$'{}'", bytes.escape_ascii()),
     }
 }
@@ -122,11 +134,17 @@ mod tests {
 
     #[test]
     fn quoted_bytes_round_trip_through_a_shell() {
-        for bytes in
-            [&b"data/node-1"[..], b"", b"a b", b"it's $HOME\\", "\u{e9} \"".as_bytes(), b"\xff'\n\"\\"]
-        {
+        for bytes in [
+            &b"data/node-1"[..],
+            b"",
+            b"a b",
+            b"it's $HOME\\",
+            "\u{e9} \"".as_bytes(),
+            b"\xff'\n\"\\",
+        ] {
             let script = format!("printf %s {}", shell_word(bytes));
-            let printed = Command::new("bash").args(["-c", &script]).output().expect("bash is installed");
+            let printed =
+                Command::new("bash").args(["-c", &script]).output().expect("bash is installed");
             assert_eq!(printed.stdout, bytes, "{script}");
         }
     }

@@ -21,8 +21,8 @@ impl ProgressReporter {
     /// The delay before the first message, so that fast commands print nothing.
     pub const TIMEOUT: Duration = Duration::from_secs(2);
 
-    /// Starts reporting progress. Each message is prefixed with `program`, and `words` returns the current
-    /// status.
+    /// Starts reporting progress. Each message is prefixed with `program`, and `words` returns the
+    /// current status.
     #[expect(clippy::disallowed_methods, reason = "progress is reported in real time")]
     pub fn begin(program: &'static str, words: impl Fn() -> String + Send + 'static) -> Self {
         let (end, ended) = mpsc::channel();

@@ -9,14 +9,16 @@ use kvstore_tls::{Credential, CredentialError, CredentialFiles, Policy, Role};
 
 use super::{Scheme, VariableError};
 
-/// The environment variables for `--cacert`, `--cert` and `--key`, which all programs that dial share.
+/// The environment variables for `--cacert`, `--cert` and `--key`, which all programs that dial
+/// share.
 pub(super) const DIAL_VARIABLES: [&str; 3] = ["KVSTORE_CACERT", "KVSTORE_CERT", "KVSTORE_KEY"];
 
 /// The options of a program that dials nodes.
 #[derive(Clone, Debug, Default, Args)]
 #[group(skip)]
 pub struct DialFlags {
-    /// Use TLS, and verify the server with the CAs in this file [default: $KVSTORE_CACERT, or the system's CAs]
+    /// Use TLS, and verify the server with the CAs in this file [default: $KVSTORE_CACERT, or the
+    /// system's CAs]
     #[arg(long, value_name = "FILE")]
     cacert: Option<PathBuf>,
     /// Use TLS, and present this certificate to the server [default: $KVSTORE_CERT]
@@ -29,11 +31,12 @@ pub struct DialFlags {
 }
 
 impl DialFlags {
-    /// Completes the options from the environment. Returns the files for servers whose URLs have `scheme`, or `None`
-    /// for plain text.
+    /// Completes the options from the environment. Returns the files for servers whose URLs have
+    /// `scheme`, or `None` for plain text.
     ///
     /// # Errors
-    /// Returns a message for the user if the settings contradict each other, or a variable is empty.
+    /// Returns a message for the user if the settings contradict each other, or a variable is
+    /// empty.
     pub fn files(&self, scheme: Option<Scheme>) -> Result<Option<CredentialFiles>, String> {
         let mut paths = [&self.cacert, &self.cert, &self.key].map(Clone::clone);
         for (path, name) in paths.iter_mut().zip(DIAL_VARIABLES) {
@@ -53,7 +56,8 @@ impl DialFlags {
         }
         if has_files && scheme == Some(Scheme::Http) {
             return Err(
-                "an http:// URL is plain text, but --cacert or --cert is set: use https://".to_owned()
+                "an http:// URL is plain text, but --cacert or --cert is set: use https://"
+                    .to_owned(),
             );
         }
         Ok((has_files || scheme == Some(Scheme::Https)).then_some(CredentialFiles {
@@ -92,16 +96,21 @@ impl ListenFlags {
     /// Returns whether the options enable TLS.
     ///
     /// # Errors
-    /// Fails if an option lacks another that it needs. etcd ignores such an option, or trusts every public CA.
+    /// Fails if an option lacks another that it needs. etcd ignores such an option, or trusts every
+    /// public CA.
     pub fn check(&self) -> Result<bool, String> {
         let certificate = ("--cert-file", self.cert_file.is_some());
         let key = ("--key-file", self.key_file.is_some());
         let cas = ("--trusted-ca-file", self.trusted_ca_file.is_some());
         let names = ("--client-cert-auth", self.client_cert_auth == Some(true));
         let revoked = ("--client-crl-file", self.client_crl_file.is_some());
-        for ((option, is_set), (needed, has_needed)) in
-            [(certificate, key), (key, certificate), (cas, certificate), (names, cas), (revoked, cas)]
-        {
+        for ((option, is_set), (needed, has_needed)) in [
+            (certificate, key),
+            (key, certificate),
+            (cas, certificate),
+            (names, cas),
+            (revoked, cas),
+        ] {
             if is_set && !has_needed {
                 return Err(format!("{option} requires {needed}"));
             }
@@ -109,8 +118,8 @@ impl ListenFlags {
         Ok(self.cert_file.is_some())
     }
 
-    /// Reads the files, if the options enable TLS. Unless `allowed_hosts` is empty, a caller's certificate must be valid
-    /// for one of them.
+    /// Reads the files, if the options enable TLS. Unless `allowed_hosts` is empty, a caller's
+    /// certificate must be valid for one of them.
     ///
     /// # Errors
     /// Fails if a file is unusable. The error names it.
@@ -129,12 +138,13 @@ impl ListenFlags {
             crl: self.client_crl_file.clone(),
         };
         let names_users = self.client_cert_auth == Some(true);
-        Credential::open(&files, Policy { role, names_users, allowed_hosts, ..Policy::default() }).map(Some)
+        Credential::open(&files, Policy { role, names_users, allowed_hosts, ..Policy::default() })
+            .map(Some)
     }
 }
 
-/// Returns the error for `flag` and its `variables`, which release 0.1 had, if the command line or the environment has
-/// one of them. `replacement` names the options to use instead.
+/// Returns the error for `flag` and its `variables`, which release 0.1 had, if the command line or
+/// the environment has one of them. `replacement` names the options to use instead.
 pub fn removed_tls_setting(flag: &str, variables: &[&str], replacement: &str) -> Option<String> {
     let mut words = env::args_os().take_while(|word| word != "--");
     let name = if words.any(|word| word.to_string_lossy().split('=').next() == Some(flag)) {
@@ -143,8 +153,9 @@ pub fn removed_tls_setting(flag: &str, variables: &[&str], replacement: &str) ->
         variables.iter().find(|variable| env::var_os(variable).is_some())?
     };
     Some(format!(
-        "{name} was removed: use {replacement}. Certificates no longer carry permissions, and the file `revoked` is no \
-         longer read, so follow \"Upgrade from --tls\" in docs/operating/tls.md first"
+        "{name} was removed: use {replacement}. Certificates no longer carry permissions, and the \
+         file `revoked` is no longer read, so follow \"Upgrade from --tls\" in \
+         docs/operating/tls.md first"
     ))
 }
 

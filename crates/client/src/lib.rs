@@ -1,11 +1,11 @@
 //! A blocking [`Client`] and an [`AsyncClient`], which find the leader and retry safely.
 //!
-//! Failover time depends on the client as much as on the nodes, which elect a new leader within milliseconds.
-//! A client that waits on a dead connection or backs off turns that into seconds, and one that retries a
-//! write under a new sequence number may apply it twice. This client learns all members from the first node
-//! it reaches, and tries the others as soon as a connection breaks or the leader stops responding. It never
-//! pauses for long, and every attempt of a write has the same client id and sequence number. To the caller, a
-//! failover is a slower response, not an error.
+//! Failover time depends on the client as much as on the nodes, which elect a new leader within
+//! milliseconds. A client that waits on a dead connection or backs off turns that into seconds, and
+//! one that retries a write under a new sequence number may apply it twice. This client learns all
+//! members from the first node it reaches, and tries the others as soon as a connection breaks or
+//! the leader stops responding. It never pauses for long, and every attempt of a write has the same
+//! client id and sequence number. To the caller, a failover is a slower response, not an error.
 //!
 //! ```no_run
 //! use kvstore_client::{Client, Options};
@@ -17,9 +17,9 @@
 //! # Ok::<(), kvstore_client::Error>(())
 //! ```
 //!
-//! Every request ends within its timeout, and [`Error::is_definite`] says whether a failed request certainly
-//! had no effect. After [`Error::Unknown`], any process can retry the write by passing the id in the error to
-//! [`Client::with_write_id`], and repeating the call:
+//! Every request ends within its timeout, and [`Error::is_definite`] says whether a failed request
+//! certainly had no effect. After [`Error::Unknown`], any process can retry the write by passing
+//! the id in the error to [`Client::with_write_id`], and repeating the call:
 //!
 //! ```no_run
 //! # use kvstore_client::{Client, Error, Options};
@@ -43,35 +43,41 @@
 //! | let one process at a time do something | [`Client::lock`] |
 //! | elect a primary, and find it | [`Client::campaign`], [`Client::observe`] |
 //!
-//! A wait for a lock or an election ends at its [`Deadline`], which any thread can also cancel. Dropping a
-//! [`Lock`] or [`Lease`] never waits for the cluster. Call [`Lock::release`] or [`Lease::revoke`] to learn the
-//! result, above all before the process exits.
+//! A wait for a lock or an election ends at its [`Deadline`], which any thread can also cancel.
+//! Dropping a [`Lock`] or [`Lease`] never waits for the cluster. Call [`Lock::release`] or
+//! [`Lease::revoke`] to learn the result, above all before the process exits.
 //!
 //! # Async
 //!
-//! [`AsyncClient`] has the same calls as futures, and its watchers, scans and observers are [`Stream`]s. They
-//! run on any executor, because the client's own thread polls the sockets and wakes them. A future may be
-//! [dropped at any time](AsyncClient#cancellation).
+//! [`AsyncClient`] has the same calls as futures, and its watchers, scans and observers are
+//! [`Stream`]s. They run on any executor, because the client's own thread polls the sockets and
+//! wakes them. A future may be [dropped at any time](AsyncClient#cancellation).
 //!
-//! The repository's `examples` directory has complete programs: `lock`, `watch`, `transfer` and `tokio`.
+//! The repository's `examples` directory has complete programs: `lock`, `watch`, `transfer` and
+//! `tokio`.
 //!
 //! # Stability
 //!
-//! The stable API is the items at the root of this crate. Its two modules, [`nonblocking`] and [`unstable`], serve
-//! this project's programs, and can change in any release. So can the methods with which a node encodes,
-//! measures and checks the protocol's types, and those of a [`Credential`] other than its constructors.
+//! The stable API is the items at the root of this crate. Its two modules, [`nonblocking`] and
+//! [`unstable`], serve this project's programs, and can change in any release. So can the methods
+//! with which a node encodes, measures and checks the protocol's types, and those of a
+//! [`Credential`] other than its constructors.
 //!
-//! The types that are marked `#[non_exhaustive]`, such as [`Error`], [`Options`] and [`Reply`], can gain fields and
-//! variants in any release. The protocol's types, such as [`Txn`], [`Range`] and [`StoreError`], are exhaustive,
-//! because a node must handle every case. They grow only in a breaking release. Code that builds them with their
-//! constructors and `with_` methods, and matches them with wildcards, still compiles then.
+//! The types that are marked `#[non_exhaustive]`, such as [`Error`], [`Options`] and [`Reply`], can
+//! gain fields and variants in any release. The protocol's types, such as [`Txn`], [`Range`] and
+//! [`StoreError`], are exhaustive, because a node must handle every case. They grow only in a
+//! breaking release. Code that builds them with their constructors and `with_` methods, and matches
+//! them with wildcards, still compiles then.
 
-// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic APIs.
+// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic
+// APIs.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
-// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has
+// exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-// The modules are layered: each of `blocking`, `operations`, `shared`, `driver` and `core` imports only later ones.
+// The modules are layered: each of `blocking`, `operations`, `shared`, `driver` and `core` imports
+// only later ones.
 mod blocking;
 mod core;
 mod driver;
@@ -81,23 +87,23 @@ mod operations;
 mod shared;
 pub mod unstable;
 
-// Re-export every type that appears in the client's signatures, so that users need not import internal
-// modules.
+// Re-export every type that appears in the client's signatures, so that users need not import
+// internal modules.
 #[doc(no_inline)]
 pub use bytes::Bytes;
 #[doc(no_inline)]
 pub use futures_core::Stream;
 #[doc(inline)]
 pub use kvstore_core::types::{
-    ClientId, ClientName, ClusterId, ClusterTime, LeaseId, LogIndex, NodeId, ParseLeaseIdError, Revision,
-    Sequence, Term,
+    ClientId, ClientName, ClusterId, ClusterTime, LeaseId, LogIndex, NodeId, ParseLeaseIdError,
+    Revision, Sequence, Term,
 };
 pub use kvstore_core::wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
 pub use kvstore_protocol::client::users::{AuthError, Secret};
 pub use kvstore_protocol::client::{
-    Compare, CompareTarget, DeleteRange, Event, EventKind, HistoryInfo, KeyRange, KeyValue, LeaseInfo,
-    MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS, Op, OpResult, Put, Range, RangeEnd,
-    RangeResult, Relation, RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
+    Compare, CompareTarget, DeleteRange, Event, EventKind, HistoryInfo, KeyRange, KeyValue,
+    LeaseInfo, MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS, Op, OpResult, Put,
+    Range, RangeEnd, RangeResult, Relation, RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
 };
 #[doc(inline)]
 pub use kvstore_tls::{Credential, CredentialError, CredentialFiles};
@@ -107,6 +113,6 @@ pub use self::core::{
     Changes, ConnectFailure, Error, Rejection, Reply, UnknownReason, WatchOptions, WriteId,
 };
 pub use self::operations::{
-    AsyncClient, AsyncLease, AsyncLock, AsyncObserver, AsyncScan, AsyncWatcher, Comparison, Consistency,
-    Deadline, Options,
+    AsyncClient, AsyncLease, AsyncLock, AsyncObserver, AsyncScan, AsyncWatcher, Comparison,
+    Consistency, Deadline, Options,
 };

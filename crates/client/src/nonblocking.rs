@@ -1,9 +1,10 @@
-//! **Not stable.** The client for the gateway and the benchmarks, which have their own [`mio`] event loops.
+//! **Not stable.** The client for the gateway and the benchmarks, which have their own [`mio`]
+//! event loops.
 //!
-//! A [`Driver`] is the client that runs inside every blocking [`Client`](super::Client), so it retries, fails
-//! over and resumes watches in the same way. It never blocks, and carries any number of calls and watches on
-//! one connection per node. The cost of a turn depends on what has happened, not on how many calls and watches
-//! are waiting.
+//! A [`Driver`] is the client that runs inside every blocking [`Client`](super::Client), so it
+//! retries, fails over and resumes watches in the same way. It never blocks, and carries any number
+//! of calls and watches on one connection per node. The cost of a turn depends on what has
+//! happened, not on how many calls and watches are waiting.
 //!
 //! ```no_run
 //! use std::sync::Arc;
@@ -41,13 +42,15 @@
 //! Every [`Instant`] that is passed to one driver must come from the same [`Clock`].
 //!
 //! A driver stays with the first cluster that it reached. If a call or watch fails with
-//! [`Error::ClusterReplaced`](super::Error::ClusterReplaced), all later ones do too. Drop the driver and create
-//! a new one, and do not resume its watches: the new cluster has a different history.
+//! [`Error::ClusterReplaced`](super::Error::ClusterReplaced), all later ones do too. Drop the
+//! driver and create a new one, and do not resume its watches: the new cluster has a different
+//! history.
 //!
-//! A proxy can limit each call to the permissions of its own client with [`forward`](crate::unstable::dispatcher::Dispatcher::forward).
+//! A proxy can limit each call to the permissions of its own client with
+//! [`forward`](crate::unstable::dispatcher::Dispatcher::forward).
 //!
-//! A response holds at most one page of a range or of a lease's keys, and only the outline of a transaction's
-//! results if they are large. A [`Pager`] reads the rest.
+//! A response holds at most one page of a range or of a lease's keys, and only the outline of a
+//! transaction's results if they are large. A [`Pager`] reads the rest.
 
 #[doc(inline)]
 pub use kvstore_core::time::{Clock, Instant};
@@ -59,5 +62,9 @@ pub use kvstore_protocol::client::{
 pub use mio;
 
 pub use super::core::Pager;
-pub use super::core::dispatcher::{Absence, CallId, Completion, DEFAULT_TIMEOUT, WatchId, WatchStatus};
-pub use super::driver::{ClientSocket, Driver, MEMBER_REFRESH, Network, Registration, TOKENS_PER_DRIVER};
+pub use super::core::dispatcher::{
+    Absence, CallId, Completion, DEFAULT_TIMEOUT, WatchId, WatchStatus,
+};
+pub use super::driver::{
+    ClientSocket, Driver, MEMBER_REFRESH, Network, Registration, TOKENS_PER_DRIVER,
+};

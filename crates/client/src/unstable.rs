@@ -1,6 +1,7 @@
 //! **Not stable.** The parts of the client that serve this project's programs and its simulator.
 //!
-//! Any release may change them. To administer a cluster through a stable interface, run `kv_client --json`.
+//! Any release may change them. To administer a cluster through a stable interface, run
+//! `kv_client --json`.
 
 pub use crate::blocking::{Admin, ExportChunk};
 pub use crate::core::dispatcher;

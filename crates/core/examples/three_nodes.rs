@@ -1,15 +1,17 @@
-//! Runs three Raft nodes in memory. They elect a leader, replicate a command, lose the leader and continue.
+//! Runs three Raft nodes in memory. They elect a leader, replicate a command, lose the leader and
+//! continue.
 //!
 //! ```text
 //! cargo run -p kvstore-core --example three_nodes
 //! ```
 //!
-//! Raft does no I/O, so the network is a `Vec` and the clock is a variable. Every run prints the same lines.
+//! Raft does no I/O, so the network is a `Vec` and the clock is a variable. Every run prints the
+//! same lines.
 
 use bytes::Bytes;
 use kvstore_core::raft::{
-    ClusterId, ClusterTime, Config, Configuration, Duration, Envelope, HardState, Incarnation, Instant,
-    Member, NodeId, Payload, Raft,
+    ClusterId, ClusterTime, Config, Configuration, Duration, Envelope, HardState, Incarnation,
+    Instant, Member, NodeId, Payload, Raft,
 };
 
 struct Node {
@@ -32,8 +34,8 @@ impl Node {
         self.raft.tick(now);
         let ready = self.raft.ready(now);
         ready.messages.into_iter().for_each(&mut send);
-        // A node that can restart must sync `ready.hard_state` and `ready.entries` to disk here, because
-        // `advance` releases its votes and acknowledgements.
+        // A node that can restart must sync `ready.hard_state` and `ready.entries` to disk here,
+        // because `advance` releases its votes and acknowledgements.
         self.raft.advance(now, ready.mark).into_iter().for_each(&mut send);
         while let Some(entry) = self.raft.next_to_apply() {
             if let Payload::Command(command) = entry.payload {
@@ -61,14 +63,17 @@ impl Cluster {
                 }
             }
         }
-        // One node gets the list of voters, and replicates it to the others. Raft does not use the addresses.
+        // One node gets the list of voters, and replicates it to the others. Raft does not use the
+        // addresses.
         let voters = members.map(|member| (member, String::new()));
-        let configuration = Configuration::bootstrap(ClusterId(1), 1, voters).expect("the ids are distinct");
+        let configuration =
+            Configuration::bootstrap(ClusterId(1), 1, voters).expect("the ids are distinct");
         nodes[0].raft.bootstrap(now, configuration);
         Self { nodes, now }
     }
 
-    /// Advances the clock in steps of 1 ms, and delivers all messages, until `is_done` returns `true`.
+    /// Advances the clock in steps of 1 ms, and delivers all messages, until `is_done` returns
+    /// `true`.
     fn run_until(&mut self, is_done: impl Fn(&[Node]) -> bool) {
         let deadline = self.now + Duration::from_secs(5);
         while !is_done(&self.nodes) {
@@ -84,14 +89,22 @@ impl Cluster {
         }
     }
 
-    /// Waits for a leader, proposes `command` to it, and waits until every node has applied the command.
+    /// Waits for a leader, proposes `command` to it, and waits until every node has applied the
+    /// command.
     fn replicate(&mut self, command: Bytes) {
         self.run_until(|nodes| nodes.iter().any(|node| node.raft.is_leader()));
         let mut rafts = self.nodes.iter_mut().map(|node| &mut node.raft);
         let leader = rafts.find(|raft| raft.is_leader()).expect("a leader was elected");
-        println!("{:4} ms: node {} leads term {}", self.now.as_millis(), leader.member(), leader.term());
+        println!(
+            "{:4} ms: node {} leads term {}",
+            self.now.as_millis(),
+            leader.member(),
+            leader.term()
+        );
         // The timestamp is for state machines that expire data.
-        leader.propose(ClusterTime::ZERO, command.clone()).expect("an idle leader accepts a command");
+        leader
+            .propose(ClusterTime::ZERO, command.clone())
+            .expect("an idle leader accepts a command");
         self.run_until(|nodes| nodes.iter().all(|node| node.applied.contains(&command)));
     }
 }

@@ -1,14 +1,16 @@
-//! The parts of kvstore that need no socket and no file: [`raft`], the [`timer_wheel`], and the framing and
-//! messages in [`wire`].
+//! The parts of kvstore that need no socket and no file: [`raft`], the [`timer_wheel`], and the
+//! framing and messages in [`wire`].
 //!
-//! Each is a state machine that takes its input and the current [`time`] as arguments, so a test can run it
-//! deterministically. `examples/three_nodes.rs` runs a Raft cluster in memory.
+//! Each is a state machine that takes its input and the current [`time`] as arguments, so a test
+//! can run it deterministically. `examples/three_nodes.rs` runs a Raft cluster in memory.
 //!
 //! Only the types that `kvstore-client` re-exports are a stable API.
 
-// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic APIs.
+// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic
+// APIs.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
-// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has
+// exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod raft;

@@ -1,8 +1,8 @@
 //! Time as a plain value.
 //!
-//! All time-dependent code takes `now` as an argument, so that the simulator can supply simulated time. In
-//! the server library, only [`Clock`] reads the system clock, and only the startup code and the event loop
-//! call it.
+//! All time-dependent code takes `now` as an argument, so that the simulator can supply simulated
+//! time. In the server library, only [`Clock`] reads the system clock, and only the startup code
+//! and the event loop call it.
 
 use std::cell::Cell;
 use std::fmt;
@@ -10,10 +10,11 @@ use std::ops::{Add, AddAssign};
 pub use std::time::Duration;
 use std::time::SystemTime;
 
-/// A point in time, in nanoseconds since an origin. For a server, the origin is the start of its process.
+/// A point in time, in nanoseconds since an origin. For a server, the origin is the start of its
+/// process.
 ///
-/// Instants from different processes are not comparable. A `u64` of nanoseconds covers 584 years. Arithmetic
-/// saturates, so [`Instant::MAX`] can serve as a deadline that never expires.
+/// Instants from different processes are not comparable. A `u64` of nanoseconds covers 584 years.
+/// Arithmetic saturates, so [`Instant::MAX`] can serve as a deadline that never expires.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Instant(u64);
 
@@ -77,7 +78,8 @@ impl fmt::Display for Instant {
 
 /// The system's monotonic clock, as [`Instant`]s measured from the creation of this value.
 ///
-/// Invariant: `now` never goes backwards, even if the system clock does, as on some virtual machines.
+/// Invariant: `now` never goes backwards, even if the system clock does, as on some virtual
+/// machines.
 #[derive(Debug)]
 pub struct Clock {
     origin: std::time::Instant,
@@ -90,11 +92,13 @@ impl Clock {
     /// Creates a clock whose origin is the current time.
     #[must_use]
     pub fn start() -> Self {
-        let unix_origin = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let unix_origin =
+            SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         Self { origin: std::time::Instant::now(), unix_origin, last: Cell::default() }
     }
 
-    /// Returns the wall-clock time of the origin, as a duration since the Unix epoch. It is for display only.
+    /// Returns the wall-clock time of the origin, as a duration since the Unix epoch. It is for
+    /// display only.
     #[must_use]
     pub fn unix_origin(&self) -> Duration {
         self.unix_origin
@@ -117,7 +121,10 @@ mod tests {
     fn instant_arithmetic_saturates() {
         assert_eq!(Instant::MAX + Duration::from_secs(1), Instant::MAX);
         assert_eq!(Instant::ZERO.since(Instant::MAX), Duration::ZERO);
-        assert_eq!(Instant::from_millis(3).since(Instant::from_millis(1)), Duration::from_millis(2));
+        assert_eq!(
+            Instant::from_millis(3).since(Instant::from_millis(1)),
+            Duration::from_millis(2)
+        );
     }
 
     #[test]

@@ -1,9 +1,9 @@
 //! Background threads for work that would block the event loop.
 //!
-//! The event loop must not wait for a busy disk or an unresponsive name server unless its next step depends
-//! on the result. It submits such work as a **job**, which owns all its inputs and does not touch the loop's
-//! state. The result comes back as an event. A worker runs its jobs one at a time, in order. Each kind of
-//! work has a separate worker, so that one kind cannot delay another.
+//! The event loop must not wait for a busy disk or an unresponsive name server unless its next step
+//! depends on the result. It submits such work as a **job**, which owns all its inputs and does not
+//! touch the loop's state. The result comes back as an event. A worker runs its jobs one at a time,
+//! in order. Each kind of work has a separate worker, so that one kind cannot delay another.
 
 use std::sync::mpsc::{self, Receiver, SyncSender, TryRecvError, TrySendError};
 use std::sync::{Arc, Mutex};
@@ -15,18 +15,20 @@ pub type Wake = Arc<dyn Fn() + Send + Sync>;
 
 /// A thread that runs jobs in order and returns their results.
 ///
-/// When the `Worker` is dropped, the thread exits after its current job. Dropping does not wait for it.
+/// When the `Worker` is dropped, the thread exits after its current job. Dropping does not wait for
+/// it.
 #[derive(Debug)]
 pub struct Worker<Job, FinishedJob> {
     jobs: SyncSender<Job>,
     done: Receiver<FinishedJob>,
-    /// Whether the event loop waits for the result itself, so that waking it would only cause an empty turn.
+    /// Whether the event loop waits for the result itself, so that waking it would only cause an
+    /// empty turn.
     is_awaited: Arc<Mutex<bool>>,
 }
 
 impl<Job: Send + 'static, FinishedJob: Send + 'static> Worker<Job, FinishedJob> {
-    /// Starts a thread called `name` with a queue of up to `capacity` jobs. The thread calls `work` for each
-    /// job and then `wake`, so that the event loop collects the result.
+    /// Starts a thread called `name` with a queue of up to `capacity` jobs. The thread calls `work`
+    /// for each job and then `wake`, so that the event loop collects the result.
     ///
     /// # Errors
     /// If the operating system cannot create the thread.
@@ -68,14 +70,16 @@ impl<Job: Send + 'static, FinishedJob: Send + 'static> Worker<Job, FinishedJob> 
         }
     }
 
-    /// Runs a job on an idle worker, and returns its result if that takes at most `timeout`. Otherwise the result is
-    /// delivered like that of [`Worker::submit`]. Do not use both methods on one worker.
+    /// Runs a job on an idle worker, and returns its result if that takes at most `timeout`.
+    /// Otherwise the result is delivered like that of [`Worker::submit`]. Do not use both methods
+    /// on one worker.
     ///
     /// # Panics
     /// If the queue is full, or the worker thread has panicked.
     pub fn run_within(&self, job: Job, timeout: Duration) -> Option<FinishedJob> {
-        let set_awaited =
-            |is_awaited| *self.is_awaited.lock().expect("no thread panics with this lock") = is_awaited;
+        let set_awaited = |is_awaited| {
+            *self.is_awaited.lock().expect("no thread panics with this lock") = is_awaited
+        };
         set_awaited(true);
         assert!(self.submit(job).is_ok(), "the worker must be idle");
         self.done.recv_timeout(timeout).ok().or_else(|| {
@@ -85,7 +89,8 @@ impl<Job: Send + 'static, FinishedJob: Send + 'static> Worker<Job, FinishedJob> 
         })
     }
 
-    /// Returns the next result, or `None` if none is ready. Results arrive in the order of their jobs.
+    /// Returns the next result, or `None` if none is ready. Results arrive in the order of their
+    /// jobs.
     ///
     /// # Panics
     /// If the worker thread has panicked.
@@ -107,13 +112,17 @@ mod tests {
     #[test]
     fn results_arrive_in_submission_order() {
         let (woken, wakes) = mpsc::channel();
-        let worker = Worker::start("doubling", 2, |job: u32| 2 * job, move || woken.send(()).unwrap());
+        let worker =
+            Worker::start("doubling", 2, |job: u32| 2 * job, move || woken.send(()).unwrap());
         let worker = worker.unwrap();
         for job in [1, 2] {
             worker.submit(job).unwrap();
         }
         wakes.iter().take(2).for_each(drop);
-        assert_eq!((worker.next_done(), worker.next_done(), worker.next_done()), (Some(2), Some(4), None));
+        assert_eq!(
+            (worker.next_done(), worker.next_done(), worker.next_done()),
+            (Some(2), Some(4), None)
+        );
     }
 
     #[test]

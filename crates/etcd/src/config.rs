@@ -21,8 +21,9 @@ use kvstore_tls::{Credential, Policy, Role};
 use super::settings::Settings;
 use super::{contact, local_node, peer_tls};
 
-/// Reads the peer certificates, and returns the node's configuration. [`start::open`](super::start::open) completes
-/// it with what depends on the data directory: the id, the advertised address and the peers.
+/// Reads the peer certificates, and returns the node's configuration.
+/// [`start::open`](super::start::open) completes it with what depends on the data directory: the
+/// id, the advertised address and the peers.
 pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConfig> {
     Ok(ServerConfig {
         node: NodeId::MIN,
@@ -88,8 +89,16 @@ fn local_member(settings: &Settings) -> LocalMember {
         client_urls: client_urls.iter().map(Url::to_string).collect(),
     };
     LocalMember {
-        attributes: describe(&settings.name, &settings.advertise_peer_urls, &settings.advertise_client_urls),
-        initial: settings.initial_cluster.iter().map(|(name, urls)| describe(name, urls, &[])).collect(),
+        attributes: describe(
+            &settings.name,
+            &settings.advertise_peer_urls,
+            &settings.advertise_client_urls,
+        ),
+        initial: settings
+            .initial_cluster
+            .iter()
+            .map(|(name, urls)| describe(name, urls, &[]))
+            .collect(),
         has_peer_tls: settings.listen_peer_urls[0].is_https(),
         history_age_ms: settings.history_age_ms,
     }
@@ -109,8 +118,12 @@ fn endpoints(settings: &Settings) -> Result<Vec<Endpoint>> {
                 None => ListenAddress::Tcp(resolve(option, &listen_address(url))?),
             };
             let security = if url.is_https() { Security::Tls } else { Security::Plain };
-            // A metrics URL never shares: its plain text would open a client port that requires certificates.
-            match endpoints.iter_mut().find(|other| other.address == address && kind == ListenerKind::Main) {
+            // A metrics URL never shares: its plain text would open a client port that requires
+            // certificates.
+            match endpoints
+                .iter_mut()
+                .find(|other| other.address == address && kind == ListenerKind::Main)
+            {
                 Some(other) if other.security != security => other.security = Security::Either,
                 Some(_) => {}
                 None => endpoints.push(Endpoint { address, kind, security, option }),
@@ -120,8 +133,8 @@ fn endpoints(settings: &Settings) -> Result<Vec<Endpoint>> {
     Ok(endpoints)
 }
 
-/// Returns the `HOST:PORT` to bind for `url`. As in every Go program, `0.0.0.0` includes IPv6 if the system allows
-/// that. Manifests rely on it in clusters that have only IPv6.
+/// Returns the `HOST:PORT` to bind for `url`. As in every Go program, `0.0.0.0` includes IPv6 if
+/// the system allows that. Manifests rely on it in clusters that have only IPv6.
 fn listen_address(url: &Url) -> String {
     match url.address().strip_prefix("0.0.0.0:") {
         // Only a socket that serves both families can bind an IPv4-mapped address.
@@ -131,12 +144,15 @@ fn listen_address(url: &Url) -> String {
 }
 
 fn listener_tls(settings: &Settings) -> Result<Option<Credential>> {
-    if let Some(tls) = settings.client_tls.open(Role::Gateway, settings.client_allowed_hostnames.clone())? {
+    if let Some(tls) =
+        settings.client_tls.open(Role::Gateway, settings.client_allowed_hostnames.clone())?
+    {
         return Ok(Some(tls));
     }
     if !settings.auto_tls {
         return Ok(None);
     }
     let hosts = settings.advertise_client_urls.iter().map(|url| url.host().to_owned());
-    peer_tls::self_signed(hosts.collect(), Policy { role: Role::Gateway, ..Policy::default() }).map(Some)
+    peer_tls::self_signed(hosts.collect(), Policy { role: Role::Gateway, ..Policy::default() })
+        .map(Some)
 }

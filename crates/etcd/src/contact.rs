@@ -1,4 +1,5 @@
-//! Chooses, among a member's advertised client URLs, the one that native clients and browsers are sent to.
+//! Chooses, among a member's advertised client URLs, the one that native clients and browsers are
+//! sent to.
 
 use kv_gateway::service::Attributes;
 use kv_gateway::url::Url;
@@ -6,15 +7,20 @@ use kvstore::replica::Contact;
 use kvstore_core::wire::entry::MemberRecord;
 use kvstore_protocol::address::{self, parse_reachable};
 
-/// Returns the name and the client address that a member has published. Both are empty until its first start.
+/// Returns the name and the client address that a member has published. Both are empty until its
+/// first start.
 pub(super) fn of_member(record: &MemberRecord) -> Contact {
     let Attributes { name, client_urls, .. } = Attributes::stored_in(record).unwrap_or_default();
     let urls: Vec<Url> = client_urls.iter().filter_map(|url| url.parse().ok()).collect();
-    Contact { name, address: client_url(&urls, &record.address).map(Url::address).unwrap_or_default() }
+    Contact {
+        name,
+        address: client_url(&urls, &record.address).map(Url::address).unwrap_or_default(),
+    }
 }
 
-/// Returns the first of `urls` that other machines can dial. A loopback URL counts only if the member's `peer_address`
-/// is on the loopback too. It is etcd's default, and would otherwise lead each client to its own machine.
+/// Returns the first of `urls` that other machines can dial. A loopback URL counts only if the
+/// member's `peer_address` is on the loopback too. It is etcd's default, and would otherwise lead
+/// each client to its own machine.
 pub(super) fn client_url<'a>(urls: &'a [Url], peer_address: &str) -> Option<&'a Url> {
     let mut dialable = urls.iter().filter(|url| parse_reachable(&url.address()).is_some());
     let remote = dialable.clone().find(|url| !address::is_loopback(url.host()));
@@ -34,7 +40,11 @@ mod tests {
             ("http://0.0.0.0:2379,http://a:0", "localhost:2380", None),
         ] {
             let urls: Vec<Url> = urls.split(',').map(|url| url.parse().unwrap()).collect();
-            assert_eq!(client_url(&urls, peer_address).map(Url::address).as_deref(), expected, "{urls:?}");
+            assert_eq!(
+                client_url(&urls, peer_address).map(Url::address).as_deref(),
+                expected,
+                "{urls:?}"
+            );
         }
     }
 }

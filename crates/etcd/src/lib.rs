@@ -1,8 +1,9 @@
 //! Runs a node and a gateway in one process, which starts wherever etcd starts.
 //!
-//! The main thread runs the gateway and handles the signals. It serves probes from the beginning, while a second
-//! thread prepares the data directory, which may take long, and then runs the node. If either fails, the process
-//! exits. A shutdown stops the gateway first, because its calls in flight need the node.
+//! The main thread runs the gateway and handles the signals. It serves probes from the beginning,
+//! while a second thread prepares the data directory, which may take long, and then runs the node.
+//! If either fails, the process exits. A shutdown stops the gateway first, because its calls in
+//! flight need the node.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -16,7 +17,8 @@
 //!
 //! This library exists for the `kv_etcd` binary and its tests. It is not a stable API.
 
-// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has
+// exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod config;
@@ -47,19 +49,22 @@ use self::settings::Settings;
 pub use self::start::check_conversion;
 use kv_gateway::server::Server;
 
-/// The stack of the node's thread, in bytes. It equals that of the main thread, on which `kvstore` runs the node.
+/// The stack of the node's thread, in bytes. It equals that of the main thread, on which `kvstore`
+/// runs the node.
 const NODE_STACK_BYTES: usize = 8 << 20;
 
 /// What the threads of the node and the watchdog report. Each sends `Ended` last.
 enum NodeEvent {
     /// The event loop begins.
     Started,
-    /// The member must exit with this error. With `Ok`, the node was stopped or removed from the cluster.
+    /// The member must exit with this error. With `Ok`, the node was stopped or removed from the
+    /// cluster.
     Ended(Result<()>),
 }
 
-/// Runs a member until a signal stops it, it is removed from its cluster, or it fails. Reports any error, and returns
-/// the status with which the process must exit, since other threads may still be running.
+/// Runs a member until a signal stops it, it is removed from its cluster, or it fails. Reports any
+/// error, and returns the status with which the process must exit, since other threads may still be
+/// running.
 ///
 /// Call it once, before the process has a logger or a second thread.
 pub fn run(settings: Settings) -> ExitCode {
@@ -82,7 +87,8 @@ pub fn run(settings: Settings) -> ExitCode {
     {
         log::warn!("{error}; restarting");
         log.flush();
-        // Not every supervisor restarts a process that has failed. If this returns, the error asks for the restart.
+        // Not every supervisor restarts a process that has failed. If this returns, the error asks
+        // for the restart.
         _ = Command::new(program).args(env::args_os().skip(1)).exec();
     }
     log.report_failure(&format!("kv_etcd: {error:#}"));
@@ -99,7 +105,9 @@ fn start_log(settings: &Settings) -> Result<LogWriter> {
             "stdout" => outputs.push(Box::new(stdout())),
             path => {
                 let file = File::options().create(true).append(true).open(path);
-                outputs.push(Box::new(file.with_context(|| format!("--log-outputs: cannot open {path}"))?));
+                outputs.push(Box::new(
+                    file.with_context(|| format!("--log-outputs: cannot open {path}"))?,
+                ));
             }
         }
     }
@@ -114,7 +122,8 @@ fn serve(settings: Settings) -> Result<()> {
     }
     allocator::prefer_low_addresses();
     allocator::start_purging(Some(settings.memory_bytes)).context("cannot start a thread")?;
-    // Every TLS configuration uses this provider, and `rustls` disables a version that has no suite in it.
+    // Every TLS configuration uses this provider, and `rustls` disables a version that has no suite
+    // in it.
     let provider = CryptoProvider {
         cipher_suites: settings.cipher_suites.clone(),
         ..(*kvstore_tls::provider()).clone()
@@ -152,14 +161,16 @@ fn spawn(
     wake: Wake,
     work: impl FnOnce() -> Result<()> + Send + 'static,
 ) -> Result<()> {
-    let spawned =
-        thread::Builder::new().name(name.to_owned()).stack_size(NODE_STACK_BYTES).spawn(move || {
+    let spawned = thread::Builder::new().name(name.to_owned()).stack_size(NODE_STACK_BYTES).spawn(
+        move || {
             let result = panic::catch_unwind(AssertUnwindSafe(work));
             // Sending fails only if the process is already exiting.
-            _ = events
-                .send(NodeEvent::Ended(result.unwrap_or_else(|_| Err(anyhow!("the {name} has panicked")))));
+            _ = events.send(NodeEvent::Ended(
+                result.unwrap_or_else(|_| Err(anyhow!("the {name} has panicked"))),
+            ));
             wake();
-        });
+        },
+    );
     spawned.map(drop).context("cannot start a thread")
 }
 
@@ -172,7 +183,9 @@ fn supervise(mut gateway: Server, node: &NodeHandle, events: &Receiver<NodeEvent
             is_node_running = matches!(event, NodeEvent::Started);
             if let NodeEvent::Ended(result) = event {
                 // A restart would forget the signal that has asked this member to stop.
-                if gateway.is_stopping() && result.as_ref().is_err_and(|error| error.is::<start::Restart>()) {
+                if gateway.is_stopping()
+                    && result.as_ref().is_err_and(|error| error.is::<start::Restart>())
+                {
                     return Ok(());
                 }
                 result?;
@@ -187,7 +200,8 @@ fn supervise(mut gateway: Server, node: &NodeHandle, events: &Receiver<NodeEvent
         }
     }
     node.stop();
-    // A node that is still starting may wait for others indefinitely, and is safe to interrupt at any point.
+    // A node that is still starting may wait for others indefinitely, and is safe to interrupt at
+    // any point.
     match is_node_running.then(|| events.recv()) {
         Some(Ok(NodeEvent::Ended(Err(error)))) if !error.is::<start::Restart>() => Err(error),
         _ => Ok(()),

@@ -42,7 +42,8 @@ impl LocalNode for Node {
     }
 
     fn adopt(&self, connection: PassedConnection) {
-        // A client dials all members alike, so one that uses a plain loopback URL cannot follow to `https` URLs.
+        // A client dials all members alike, so one that uses a plain loopback URL cannot follow to
+        // `https` URLs.
         let has_tls = connection.stream.tls().is_some();
         let is_confined = self.client_url.as_ref().is_some_and(|url| url.is_https() != has_tls);
         self.handle.adopt(connection, is_confined);

@@ -1,6 +1,8 @@
-//! `kv_etcd`: a member of a kvstore cluster that takes etcd's settings. It behaves the same under any file name.
+//! `kv_etcd`: a member of a kvstore cluster that takes etcd's settings. It behaves the same under
+//! any file name.
 
-// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has
+// exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 use std::env;
@@ -22,12 +24,19 @@ const WRONG_USAGE: u8 = 2;
 fn main() -> ExitCode {
     pid_one::exit_on_signal();
     ignore_file_size_signal();
-    let result = match settings::read(env::args_os().skip(1), env::vars_os(), resources::memory_limit_bytes())
-    {
+    let result = match settings::read(
+        env::args_os().skip(1),
+        env::vars_os(),
+        resources::memory_limit_bytes(),
+    ) {
         Ok(Invocation::Serve(settings)) => return kv_etcd::run(*settings),
-        Ok(Invocation::Check(settings, snapshot)) => kv_etcd::check_conversion(&settings, &snapshot),
-        Ok(Invocation::Print(text)) => ignore_broken_pipe(writeln!(stdout(), "{}", text.trim_end()))
-            .context("cannot write to standard output"),
+        Ok(Invocation::Check(settings, snapshot)) => {
+            kv_etcd::check_conversion(&settings, &snapshot)
+        }
+        Ok(Invocation::Print(text)) => {
+            ignore_broken_pipe(writeln!(stdout(), "{}", text.trim_end()))
+                .context("cannot write to standard output")
+        }
         Err(error) => {
             print_error(format_args!("kv_etcd: {error:#}"));
             return ExitCode::from(WRONG_USAGE);

@@ -9,7 +9,8 @@ use super::settings::Settings;
 /// Reads the certificates for peers. Returns `None` if peers use plain text.
 ///
 /// # Errors
-/// Fails if a file is unusable, or if the settings promise a protection that the peer port would not have.
+/// Fails if a file is unusable, or if the settings promise a protection that the peer port would
+/// not have.
 pub(super) fn open(settings: &Settings) -> Result<Option<Credential>> {
     let flags = &settings.peer_tls;
     let is_https = settings.listen_peer_urls.iter().all(Url::is_https);
@@ -19,28 +20,34 @@ pub(super) fn open(settings: &Settings) -> Result<Option<Credential>> {
     }
     if flags.files.cert.is_none() {
         log::warn!(
-            "--peer-auto-tls does not authenticate peers. Use --peer-cert-file on an untrusted network"
+            "--peer-auto-tls does not authenticate peers. Use --peer-cert-file on an untrusted \
+             network"
         );
         let policy = Policy { role: Role::Peer, trusts_any_server: true, ..Policy::default() };
         return self_signed(Vec::new(), policy).map(Some);
     }
     if flags.files.ca.is_none() {
         log::warn!(
-            "--peer-trusted-ca-file is not set, so the system's CAs verify the members, and any process can ask the \
-             peer port about the cluster"
+            "--peer-trusted-ca-file is not set, so the system's CAs verify the members, and any \
+             process can ask the peer port about the cluster"
         );
     }
     let policy = Policy {
         role: Role::Peer,
         allowed_names: flags.allowed_cns.clone(),
         allowed_hosts: flags.allowed_hostnames.clone(),
-        dialling_files: flags.client_cert_file.clone().zip(flags.client_key_file.clone()).map(Into::into),
+        dialling_files: flags
+            .client_cert_file
+            .clone()
+            .zip(flags.client_key_file.clone())
+            .map(Into::into),
         ..Policy::default()
     };
     Ok(Some(Credential::open(&flags.files, policy)?))
 }
 
-/// Generates a key, and a certificate for `hosts` that no CA has signed. It encrypts, but identifies nothing.
+/// Generates a key, and a certificate for `hosts` that no CA has signed. It encrypts, but
+/// identifies nothing.
 pub(super) fn self_signed(hosts: Vec<String>, policy: Policy) -> Result<Credential> {
     let rcgen::CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed(hosts)?;
     Ok(Credential::parse(None, Some((&cert.pem(), &signing_key.serialize_pem())), policy)?)
@@ -60,7 +67,10 @@ fn check(settings: &Settings, is_https: bool) -> Result<()> {
     let cas = ("--peer-trusted-ca-file", flags.files.ca.is_some());
     for ((setting, is_set), (needed, has_needed)) in [
         (https_url, listeners),
-        (https_url, ("--peer-cert-file or --peer-auto-tls", flags.files.cert.is_some() || flags.auto_tls)),
+        (
+            https_url,
+            ("--peer-cert-file or --peer-auto-tls", flags.files.cert.is_some() || flags.auto_tls),
+        ),
         (certificate, key),
         (key, certificate),
         (client_certificate, client_key),

@@ -1,7 +1,8 @@
-//! The interface between the transports, which speak gRPC and JSON, and the service, which handles calls.
+//! The interface between the transports, which speak gRPC and JSON, and the service, which handles
+//! calls.
 //!
-//! A *call* is one gRPC stream or one HTTP request. A unary call has one request and one response. A streaming
-//! call (a watch or keep-alive stream) has any number of each.
+//! A *call* is one gRPC stream or one HTTP request. A unary call has one request and one response.
+//! A streaming call (a watch or keep-alive stream) has any number of each.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -41,7 +42,8 @@ pub struct CallHead {
     pub method: Method,
     /// The protocol of the call.
     pub encoding: Encoding,
-    /// The common name in the caller's verified certificate, under `--client-cert-auth`. It is never empty.
+    /// The common name in the caller's verified certificate, under `--client-cert-auth`. It is
+    /// never empty.
     pub common_name: Option<Arc<str>>,
     /// The caller's address, for the log. It is set before the call reaches the service.
     pub address: Option<SocketAddr>,
@@ -51,9 +53,11 @@ pub struct CallHead {
     pub caller: Caller,
     /// The time at which the caller gives up, from the `grpc-timeout` header.
     pub deadline: Option<Instant>,
-    /// Whether the caller sent the `hasleader` metadata, and so wants an error if the cluster has no leader.
+    /// Whether the caller sent the `hasleader` metadata, and so wants an error if the cluster has
+    /// no leader.
     pub requires_leader: bool,
-    /// Whether the call is a watch stream whose client accepts progress notifications that it did not ask for.
+    /// Whether the call is a watch stream whose client accepts progress notifications that it did
+    /// not ask for.
     pub accepts_progress: bool,
 }
 
@@ -67,9 +71,11 @@ impl CallHead {
         }
     }
 
-    /// Returns whether the call needs no user. Patroni 3 lists the members in JSON before it logs in.
+    /// Returns whether the call needs no user. Patroni 3 lists the members in JSON before it logs
+    /// in.
     pub(crate) fn is_public(&self) -> bool {
-        self.method.is_public() || self.method == Method::MemberList && self.encoding == Encoding::Json
+        self.method.is_public()
+            || self.method == Method::MemberList && self.encoding == Encoding::Json
     }
 
     /// Returns the party for which the gateway sends this call's requests.
@@ -100,44 +106,47 @@ pub trait Output {
     /// [`has_capacity`](Self::has_capacity) before each.
     fn send(&mut self, call: CallKey, response: Response);
 
-    /// Queues the responses of a watch for one large revision. A transport encodes them as the caller reads, and the
-    /// call has no capacity until then.
+    /// Queues the responses of a watch for one large revision. A transport encodes them as the
+    /// caller reads, and the call has no capacity until then.
     fn send_shared(&mut self, call: CallKey, responses: Vec<SharedResponse>) {
         responses.into_iter().for_each(|response| self.send(call, response.into()));
     }
 
-    /// Queues the last response of a unary call, and ends the call. `permit` has counted the response while it was
-    /// assembled. A transport keeps it until a large response has been sent.
+    /// Queues the last response of a unary call, and ends the call. `permit` has counted the
+    /// response while it was assembled. A transport keeps it until a large response has been sent.
     fn respond(&mut self, call: CallKey, response: Response, _permit: Permit) {
         self.send(call, response);
         self.finish(call, Ok(()));
     }
 
-    /// Ends the call after its queued responses. A unary call that succeeds must have had one response.
+    /// Ends the call after its queued responses. A unary call that succeeds must have had one
+    /// response.
     fn finish(&mut self, call: CallKey, result: Result<(), Status>);
 
-    /// Returns whether the call, its connection and the gateway are all below their limits for unsent bytes. If
-    /// not, [`Input::Writable`] follows once they are.
+    /// Returns whether the call, its connection and the gateway are all below their limits for
+    /// unsent bytes. If not, [`Input::Writable`] follows once they are.
     fn has_capacity(&mut self, call: CallKey) -> bool;
 
-    /// Like [`has_capacity`](Self::has_capacity), but ignores the unsent bytes of other connections. A small response
-    /// need not wait for callers that do not read.
+    /// Like [`has_capacity`](Self::has_capacity), but ignores the unsent bytes of other
+    /// connections. A small response need not wait for callers that do not read.
     fn has_own_capacity(&mut self, call: CallKey) -> bool {
         self.has_capacity(call)
     }
 
-    /// Returns whether the call's own unread responses leave it without capacity, whatever other calls hold.
+    /// Returns whether the call's own unread responses leave it without capacity, whatever other
+    /// calls hold.
     fn is_full(&mut self, _call: CallKey) -> bool {
         false
     }
 
-    /// Returns whether the call's connection has recently taken responses, so that a wait for capacity will end.
+    /// Returns whether the call's connection has recently taken responses, so that a wait for
+    /// capacity will end.
     fn is_reading(&mut self, _call: CallKey) -> bool {
         false
     }
 
-    /// Stops or resumes the delivery of a streaming call's requests. A handler uses it to limit the requests that
-    /// it holds.
+    /// Stops or resumes the delivery of a streaming call's requests. A handler uses it to limit the
+    /// requests that it holds.
     fn pause_requests(&mut self, call: CallKey, is_paused: bool);
 }
 

@@ -42,25 +42,29 @@ pub struct Flags {
     listen: String,
     #[command(flatten)]
     listen_tls: ListenFlags,
-    /// The URLs in the member list, which some clients use instead of their configured endpoints. List all gateways
-    /// that those clients share [default: the URL of --listen]
+    /// The URLs in the member list, which some clients use instead of their configured endpoints.
+    /// List all gateways that those clients share [default: the URL of --listen]
     #[arg(long, value_name = "URL[,...]")]
     advertise: Vec<String>,
-    /// Serve plain text on an address other than loopback. Anyone who can connect can then read and write keys
+    /// Serve plain text on an address other than loopback. Anyone who can connect can then read and
+    /// write keys
     #[arg(long, conflicts_with = "cert_file")]
     insecure: bool,
-    /// An extra plain-text address for probes and Prometheus that serves only /health, /livez, /readyz and /metrics
+    /// An extra plain-text address for probes and Prometheus that serves only /health, /livez,
+    /// /readyz and /metrics
     #[arg(long, value_name = "ADDR:PORT")]
     http: Option<String>,
-    /// Send progress notifications only to watches that ask for them. The idle watches of Go and Java clients can
-    /// then end as compacted when they reconnect
+    /// Send progress notifications only to watches that ask for them. The idle watches of Go and
+    /// Java clients can then end as compacted when they reconnect
     #[arg(long)]
     no_unrequested_progress: bool,
-    /// How often an idle watch that asks for progress notifications gets one, from 100ms to 24h [default: 5s]
+    /// How often an idle watch that asks for progress notifications gets one, from 100ms to 24h
+    /// [default: 5s]
     #[arg(long, alias = "experimental-watch-progress-notify-interval", value_name = "DURATION")]
     #[arg(value_parser = progress_interval)]
     watch_progress_notify_interval: Option<Duration>,
-    /// The most compares in a transaction, and operations in each of its branches, from 2 to 4096 [default: 128]
+    /// The most compares in a transaction, and operations in each of its branches, from 2 to 4096
+    /// [default: 128]
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(2..=MAX_TXN_ITEMS as i64 / 3))]
     max_txn_ops: Option<u16>,
     /// The most bytes of keys and values in a write, up to 10485760 [default: 1572864]
@@ -69,24 +73,28 @@ pub struct Flags {
     /// Log calls that take at least this many milliseconds, at most one per second. 0 logs none
     #[arg(long, value_name = "MS", default_value_t = DEFAULT_SLOW_CALL_MS)]
     slow_call_ms: u32,
-    /// Change limits that all callers share: connections, calls, request-bytes, result-bytes, watches,
-    /// watch-key-bytes, event-bytes, keep-alive-streams, waiters, snapshots or buffer-bytes
+    /// Change limits that all callers share: connections, calls, request-bytes, result-bytes,
+    /// watches, watch-key-bytes, event-bytes, keep-alive-streams, waiters, snapshots or
+    /// buffer-bytes
     #[arg(long, value_name = "NAME=N[,...]")]
     limit: Vec<String>,
 }
 
 /// Everything that a gateway needs to start.
 pub struct Config {
-    /// Where to listen. The first endpoint serves callers. An endpoint with TLS requires `listen_tls`.
+    /// Where to listen. The first endpoint serves callers. An endpoint with TLS requires
+    /// `listen_tls`.
     pub listen: Vec<Endpoint>,
     /// The listener's certificate, or `None` to serve plain text.
     pub listen_tls: Option<Credential>,
-    /// The names that an HTTP/1.1 request may use besides loopback names, or `None` to accept any name.
+    /// The names that an HTTP/1.1 request may use besides loopback names, or `None` to accept any
+    /// name.
     pub hosts: Option<Vec<String>>,
     /// Whether only the watches that ask for progress notifications get them.
     pub no_unrequested_progress: bool,
-    /// The most concurrent calls on one gRPC connection, up to [`MAX_STREAMS`](crate::server::limits::MAX_STREAMS).
-    /// As in etcd, all JSON calls together count as one such connection. With `None`, their number has no such limit.
+    /// The most concurrent calls on one gRPC connection, up to
+    /// [`MAX_STREAMS`](crate::server::limits::MAX_STREAMS). As in etcd, all JSON calls together
+    /// count as one such connection. With `None`, their number has no such limit.
     pub max_streams: Option<u32>,
     /// How to reach the cluster.
     pub service: ServiceConfig,
@@ -107,10 +115,12 @@ impl Config {
                 }
                 (ListenerKind::Http, _) => "may read this gateway's /metrics, in plain text",
                 (_, Some(tls)) if tls.cas().is_empty() => {
-                    "may read and write everything unless authentication is on: run `etcdctl auth enable`, or \
-                     add --trusted-ca-file"
+                    "may read and write everything unless authentication is on: run `etcdctl auth \
+                     enable`, or add --trusted-ca-file"
                 }
-                (_, Some(_)) if security != Security::Tls => "needs no certificate: remove its http:// URL",
+                (_, Some(_)) if security != Security::Tls => {
+                    "needs no certificate: remove its http:// URL"
+                }
                 _ => continue,
             };
             log::warn!("{option}: any client that can reach {address} {exposure}");
@@ -118,8 +128,8 @@ impl Config {
     }
 }
 
-/// A file or host name in the options cannot be used. Unlike a usage error, this can end without a change to the
-/// options, so a supervisor should start the gateway again.
+/// A file or host name in the options cannot be used. Unlike a usage error, this can end without a
+/// change to the options, so a supervisor should start the gateway again.
 #[derive(Debug, Error)]
 #[error("{0}")]
 pub struct Unavailable(String);
@@ -130,8 +140,12 @@ impl Flags {
     /// # Errors
     /// Returns a one-line description of the first option that is wrong, or an [`Unavailable`].
     pub fn into_config(self) -> anyhow::Result<Config> {
-        let nodes =
-            find_nodes(&self.port, self.host.as_deref(), &self.endpoints, env::var_os(ENDPOINTS_VARIABLE));
+        let nodes = find_nodes(
+            &self.port,
+            self.host.as_deref(),
+            &self.endpoints,
+            env::var_os(ENDPOINTS_VARIABLE),
+        );
         let Nodes { addresses: endpoints, scheme } = nodes.map_err(anyhow::Error::msg)?;
         let dial_files = self.dial.files(scheme).map_err(anyhow::Error::msg)?;
         let listen = self.listen_address()?;
@@ -139,20 +153,24 @@ impl Flags {
         let serves_tls = self.listen_tls.check().map_err(anyhow::Error::msg)?;
         ensure!(
             is_loopback || self.insecure || serves_tls,
-            "--listen {listen} is not a loopback address, so anyone who can connect could read and write keys: \
-             add --cert-file, or --insecure to allow that"
+            "--listen {listen} is not a loopback address, so anyone who can connect could read and \
+             write keys: add --cert-file, or --insecure to allow that"
         );
         let http = self.http.as_deref().map(|text| http_endpoint(text, listen)).transpose()?;
         let advertise = self.advertised_urls(listen, serves_tls)?;
         let hosts: Vec<_> =
             advertise.iter().map(|url| host_of(url, serves_tls)).collect::<anyhow::Result<_>>()?;
-        let limits =
-            Limits::parse(self.limit.iter().flat_map(|list| address::split_list(list))).context("--limit")?;
+        let limits = Limits::parse(self.limit.iter().flat_map(|list| address::split_list(list)))
+            .context("--limit")?;
         let default = Tuning::default();
         let tuning = Tuning {
             max_txn_ops: self.max_txn_ops.map_or(default.max_txn_ops, usize::from),
-            max_write_bytes: self.max_request_bytes.map_or(default.max_write_bytes, |bytes| bytes as usize),
-            progress_interval: self.watch_progress_notify_interval.unwrap_or(default.progress_interval),
+            max_write_bytes: self
+                .max_request_bytes
+                .map_or(default.max_write_bytes, |bytes| bytes as usize),
+            progress_interval: self
+                .watch_progress_notify_interval
+                .unwrap_or(default.progress_interval),
             slow_call: Duration::from_millis(self.slow_call_ms.into()),
         };
         let unavailable = |error: CredentialError| Unavailable(error.to_string());
@@ -181,7 +199,8 @@ impl Flags {
     fn listen_address(&self) -> anyhow::Result<SocketAddr> {
         let text = &self.listen;
         let name = address::parse(text, LOCAL_HOST);
-        let name = name.with_context(|| format!("--listen: {text:?} is neither PORT nor HOST:PORT"))?;
+        let name =
+            name.with_context(|| format!("--listen: {text:?} is neither PORT nor HOST:PORT"))?;
         resolve("--listen", &name)
     }
 
@@ -193,7 +212,8 @@ impl Flags {
         }
         ensure!(
             !listen.ip().is_unspecified(),
-            "clients cannot connect to the wildcard address {listen}: give this gateway's URL with --advertise"
+            "clients cannot connect to the wildcard address {listen}: give this gateway's URL with \
+             --advertise"
         );
         let scheme = if serves_tls { "https" } else { "http" };
         Ok(vec![format!("{scheme}://{listen}")])
@@ -211,9 +231,11 @@ fn progress_interval(text: &str) -> Result<Duration, &'static str> {
 
 /// Checks the value of `--http`. As on a node, the host is required.
 fn http_endpoint(text: &str, listen: SocketAddr) -> anyhow::Result<Endpoint> {
-    let name = address::parse(text, "").with_context(|| format!("--http {text:?} is not ADDR:PORT"))?;
+    let name =
+        address::parse(text, "").with_context(|| format!("--http {text:?} is not ADDR:PORT"))?;
     let http = resolve("--http", &name)?;
-    let shares_host = http.ip() == listen.ip() || http.ip().is_unspecified() || listen.ip().is_unspecified();
+    let shares_host =
+        http.ip() == listen.ip() || http.ip().is_unspecified() || listen.ip().is_unspecified();
     ensure!(
         !shares_host || http.port() != listen.port(),
         "--http {text:?} is the port of --listen: choose another port"
@@ -228,8 +250,8 @@ fn http_endpoint(text: &str, listen: SocketAddr) -> anyhow::Result<Endpoint> {
 
 /// Returns the address on which to listen for `name`, which is the `HOST:PORT` of `flag`.
 pub fn resolve(flag: &str, name: &str) -> anyhow::Result<SocketAddr> {
-    let addresses =
-        net::resolve(name).with_context(|| Unavailable(format!("{flag}: cannot resolve {name}")))?;
+    let addresses = net::resolve(name)
+        .with_context(|| Unavailable(format!("{flag}: cannot resolve {name}")))?;
     // `localhost` has both kinds of address, and clients try IPv4 first or only.
     addresses
         .into_iter()
@@ -245,12 +267,14 @@ fn host_of(url: &str, serves_tls: bool) -> anyhow::Result<String> {
             && uri.path_and_query().is_none_or(|path| path == "/")
     };
     let host = url.parse().ok().filter(is_valid).and_then(|uri| uri.host().map(str::to_owned));
-    let host = host
-        .with_context(|| format!("--advertise: {url:?} is neither http://HOST:PORT nor https://HOST:PORT"))?;
+    let host = host.with_context(|| {
+        format!("--advertise: {url:?} is neither http://HOST:PORT nor https://HOST:PORT")
+    })?;
     let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
     ensure!(
         !address.is_ok_and(|address| address.to_canonical().is_unspecified()),
-        "--advertise: clients cannot connect to the wildcard address in {url:?}: use the gateway's name or address"
+        "--advertise: clients cannot connect to the wildcard address in {url:?}: use the gateway's \
+         name or address"
     );
     ensure!(
         !serves_tls || url.to_ascii_lowercase().starts_with("https:"),

@@ -1,12 +1,14 @@
 //! Serves etcd's v3 API from a kvstore cluster, so that etcd's clients run on it unmodified.
 //!
-//! The gateway is one thread with one mio loop. It keeps no state beyond its open calls, and reaches the cluster
-//! through [`kvstore_client::nonblocking`]. That client can safely retry writes, so a failover of the
-//! cluster is only a short delay for the gateway's callers.
+//! The gateway is one thread with one mio loop. It keeps no state beyond its open calls, and
+//! reaches the cluster through [`kvstore_client::nonblocking`]. That client can safely retry
+//! writes, so a failover of the cluster is only a short delay for the gateway's callers.
 //!
-//! This library exists for the `kv_gateway` binary, the crate `kv_etcd` and their tests. It is not a stable API.
+//! This library exists for the `kv_gateway` binary, the crate `kv_etcd` and their tests. It is not
+//! a stable API.
 
-// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has
+// exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod api;

@@ -1,6 +1,7 @@
 //! `kv_gateway`: serves etcd's v3 API from a kvstore cluster.
 
-// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has
+// exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 use std::env;
@@ -13,7 +14,8 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use kv_gateway::config::{Config, Flags, Unavailable};
 use kv_gateway::server::Server;
 use kvstore_cli::{
-    GenerateFlags, Variables, chain_with_hint, one_line, print_error, print_help, removed_tls_setting,
+    GenerateFlags, Variables, chain_with_hint, one_line, print_error, print_help,
+    removed_tls_setting,
 };
 use kvstore_process::allocator::{self, Allocator};
 use kvstore_process::log_writer::{self, write_with_timeout};
@@ -23,7 +25,8 @@ use kvstore_process::{announce_ready, ignore_file_size_signal, pid_one, stderr};
 static ALLOCATOR: Allocator = Allocator;
 
 /// The environment variables for a gateway's options.
-const VARIABLES: Variables = Variables { prefix: "KVSTORE_GATEWAY", alternatives: &["port", "endpoints"] };
+const VARIABLES: Variables =
+    Variables { prefix: "KVSTORE_GATEWAY", alternatives: &["port", "endpoints"] };
 /// The exit status for a usage error.
 const WRONG_USAGE: u8 = 2;
 
@@ -49,10 +52,14 @@ fn main() -> ExitCode {
     if let Some(message) = removed_setting() {
         return wrong_usage(message);
     }
-    let dialling =
-        removed_tls_setting("--tls", &["KVSTORE_GATEWAY_TLS", "KVSTORE_TLS"], "--cacert, --cert and --key");
+    let dialling = removed_tls_setting(
+        "--tls",
+        &["KVSTORE_GATEWAY_TLS", "KVSTORE_TLS"],
+        "--cacert, --cert and --key",
+    );
     let replacement = "--cert-file, --key-file, --trusted-ca-file and --client-cert-auth";
-    let listening = removed_tls_setting("--listen-tls", &["KVSTORE_GATEWAY_LISTEN_TLS"], replacement);
+    let listening =
+        removed_tls_setting("--listen-tls", &["KVSTORE_GATEWAY_LISTEN_TLS"], replacement);
     if let Some(message) = dialling.or(listening) {
         return wrong_usage(message);
     }
@@ -69,7 +76,9 @@ fn main() -> ExitCode {
             Err(error) if error.is::<Unavailable>() => Err(error),
             Err(error) => return wrong_usage(invocation.explain(&format!("{error:#}"))),
         },
-        Err(error) if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) => {
+        Err(error)
+            if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) =>
+        {
             print_help(&error).context("cannot write to standard output")
         }
         Err(error) => return wrong_usage(invocation.explain(&one_line(&error))),
@@ -84,7 +93,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns the error for a setting that no longer exists, if the command line or the environment has one.
+/// Returns the error for a setting that no longer exists, if the command line or the environment
+/// has one.
 fn removed_setting() -> Option<&'static str> {
     let is_set = |flag, variable| {
         env::args_os().any(|word| word.to_string_lossy().split('=').next() == Some(flag))
@@ -94,21 +104,22 @@ fn removed_setting() -> Option<&'static str> {
         || is_set("--standby", "KVSTORE_GATEWAY_STANDBY")
     {
         Some(
-            "`move`, --standby and KVSTORE_GATEWAY_STANDBY were removed, because the live move could corrupt etcd. \
-             Convert etcd with kv_etcd instead, or remove the setting if your move has ended",
+            "`move`, --standby and KVSTORE_GATEWAY_STANDBY were removed, because the live move \
+             could corrupt etcd. Convert etcd with kv_etcd instead, or remove the setting if your \
+             move has ended",
         )
     } else if is_set("--access", "KVSTORE_GATEWAY_ACCESS") {
         Some(
-            "--access and KVSTORE_GATEWAY_ACCESS were removed, because the nodes now keep the users. Start the nodes \
-             with --root-password-file, remove this setting, and then create the users with `etcdctl user add`. See \
-             docs/reference/users.md",
+            "--access and KVSTORE_GATEWAY_ACCESS were removed, because the nodes now keep the \
+             users. Start the nodes with --root-password-file, remove this setting, and then \
+             create the users with `etcdctl user add`. See docs/reference/users.md",
         )
     } else if is_set("--auth-token-ttl", "KVSTORE_GATEWAY_AUTH_TOKEN_TTL") {
         Some("--auth-token-ttl is now an option of the nodes: set it there")
     } else if is_set("--no-discovery", "KVSTORE_GATEWAY_NO_DISCOVERY") {
         Some(
-            "--no-discovery and KVSTORE_GATEWAY_NO_DISCOVERY were removed, because a gateway now lists only its \
-             --advertise URLs. Remove this setting",
+            "--no-discovery and KVSTORE_GATEWAY_NO_DISCOVERY were removed, because a gateway now \
+             lists only its --advertise URLs. Remove this setting",
         )
     } else {
         None

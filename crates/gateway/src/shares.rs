@@ -1,7 +1,7 @@
 //! The limits that all callers share, and each caller's fair share of them.
 //!
-//! Every such limit is a `Quota`, which applies the nodes' [rule](kvstore_core::types::account) to [`Caller`]s. The
-//! option `--limit NAME=N` sets it, and the error at the limit says so.
+//! Every such limit is a `Quota`, which applies the nodes' [rule](kvstore_core::types::account) to
+//! [`Caller`]s. The option `--limit NAME=N` sets it, and the error at the limit says so.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -13,11 +13,12 @@ use kvstore_core::types::account::{Caller, Usage};
 
 use crate::api::{Code, Status};
 
-/// A limit that all callers share. Its name in `--limit` is that of the variant, in lower case with hyphens.
+/// A limit that all callers share. Its name in `--limit` is that of the variant, in lower case with
+/// hyphens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Limit {
-    /// Open connections. Only those with an open call or unsent responses for an authenticated caller count towards a
-    /// share, because any other can be closed for a new one.
+    /// Open connections. Only those with an open call or unsent responses for an authenticated
+    /// caller count towards a share, because any other can be closed for a new one.
     Connections,
     /// Open unary calls whose request has arrived.
     Calls,
@@ -29,17 +30,19 @@ pub enum Limit {
     Watches,
     /// The keys that delimit the watched ranges, in bytes.
     WatchKeyBytes,
-    /// The events of large revisions, in bytes. A copy counts towards the share of the caller that it was fetched for.
-    /// Its size is not known in advance, so this limit has no `Quota`. Watches that need another copy wait instead.
+    /// The events of large revisions, in bytes. A copy counts towards the share of the caller that
+    /// it was fetched for. Its size is not known in advance, so this limit has no `Quota`. Watches
+    /// that need another copy wait instead.
     EventBytes,
     /// Open keep-alive streams.
     KeepAliveStreams,
-    /// Open `Lock`, `Campaign` and `Observe` calls, and those that have ended but not left their queue yet.
+    /// Open `Lock`, `Campaign` and `Observe` calls, and those that have ended but not left their
+    /// queue yet.
     Waiters,
     /// Snapshots that are being downloaded.
     Snapshots,
-    /// The bytes that connections hold in buffers. They cannot be rejected in advance, so this limit has no `Quota`.
-    /// The clients that hold the most lose connections instead.
+    /// The bytes that connections hold in buffers. They cannot be rejected in advance, so this
+    /// limit has no `Quota`. The clients that hold the most lose connections instead.
     BufferBytes,
 }
 
@@ -81,29 +84,40 @@ impl Limits {
         let parse = |setting: &str| {
             let (name, value) = setting.split_once('=').unwrap_or((setting, ""));
             let limit = Limit::from_str(name, false).ok().with_context(|| {
-                let names: Vec<String> = Limit::value_variants().iter().map(Limit::to_string).collect();
+                let names: Vec<String> =
+                    Limit::value_variants().iter().map(Limit::to_string).collect();
                 format!("{name:?} is not one of {}", names.join(", "))
             })?;
             let value = value.parse().ok().filter(|value| *value > 0);
-            Ok((limit, value.with_context(|| format!("{setting:?} is not {name}=N with a number above 0"))?))
+            Ok((
+                limit,
+                value.with_context(|| {
+                    format!("{setting:?} is not {name}=N with a number above 0")
+                })?,
+            ))
         };
         settings.into_iter().map(parse).collect::<anyhow::Result<_>>().map(Self)
     }
 
-    /// Returns the limits of a gateway that shares `memory_bytes` with a node. The limits in bytes shrink in proportion
-    /// below 6 GiB, but not below an eighth. They still hold several writes of `max_write_bytes`.
+    /// Returns the limits of a gateway that shares `memory_bytes` with a node. The limits in bytes
+    /// shrink in proportion below 6 GiB, but not below an eighth. They still hold several writes of
+    /// `max_write_bytes`.
     pub fn for_memory(memory_bytes: u64, max_write_bytes: usize) -> Self {
         let eighths = (memory_bytes / (768 << 20)).clamp(1, 8) as usize;
-        let limits = [Limit::RequestBytes, Limit::ResultBytes, Limit::EventBytes, Limit::BufferBytes];
+        let limits =
+            [Limit::RequestBytes, Limit::ResultBytes, Limit::EventBytes, Limit::BufferBytes];
         Self(
             limits
-                .map(|limit| (limit, (limit.default_value() / 8 * eighths).max(4 * max_write_bytes)))
+                .map(|limit| {
+                    (limit, (limit.default_value() / 8 * eighths).max(4 * max_write_bytes))
+                })
                 .into(),
         )
     }
 
-    /// Lowers the limits on watches and their keys to below those of a node that allows `node_watches`. The node sees the
-    /// gateway as one client, so only the gateway can share its watches among the callers.
+    /// Lowers the limits on watches and their keys to below those of a node that allows
+    /// `node_watches`. The node sees the gateway as one client, so only the gateway can share its
+    /// watches among the callers.
     #[must_use]
     pub fn within_watches(mut self, node_watches: usize) -> Self {
         // The rest is for the watches that the gateway opens for itself.
@@ -115,7 +129,10 @@ impl Limits {
 
     /// Returns the value of `limit`.
     pub fn get(&self, limit: Limit) -> usize {
-        self.0.iter().rfind(|(set, _)| *set == limit).map_or(limit.default_value(), |(_, value)| *value)
+        self.0
+            .iter()
+            .rfind(|(set, _)| *set == limit)
+            .map_or(limit.default_value(), |(_, value)| *value)
     }
 
     /// Creates an unused quota for `limit`.
@@ -124,7 +141,8 @@ impl Limits {
     }
 }
 
-/// How much of a resource each client and each connection holds. Invariant: both have the same total.
+/// How much of a resource each client and each connection holds. Invariant: both have the same
+/// total.
 #[derive(Debug, Default)]
 pub(crate) struct Holdings {
     clients: Usage,
@@ -141,9 +159,11 @@ impl Holdings {
         self.connections.held_by(caller.connection)
     }
 
-    /// Returns how much more the connections of the client of `caller` may take together, out of `max` in total.
+    /// Returns how much more the connections of the client of `caller` may take together, out of
+    /// `max` in total.
     pub(crate) fn client_allowance(&self, Caller { client, .. }: Caller, max: usize) -> u64 {
-        client.allowance(self.clients.held_by(client) as u64, max.saturating_sub(self.total()) as u64)
+        client
+            .allowance(self.clients.held_by(client) as u64, max.saturating_sub(self.total()) as u64)
     }
 
     /// Returns how much more `caller` may take, out of `max` in total.
@@ -162,7 +182,8 @@ impl Holdings {
     }
 }
 
-/// One [`Limit`], and what the callers hold of it. Invariant: `holdings` is the sum of all live permits.
+/// One [`Limit`], and what the callers hold of it. Invariant: `holdings` is the sum of all live
+/// permits.
 pub(crate) struct Quota {
     limit: Limit,
     max: usize,
@@ -199,11 +220,13 @@ impl Quota {
     /// Takes `amount` for `caller`.
     ///
     /// # Errors
-    /// Fails if that exceeds the caller's share. etcd's clients do not retry after this error's code.
+    /// Fails if that exceeds the caller's share. etcd's clients do not retry after this error's
+    /// code.
     pub(crate) fn take(&self, caller: Caller, amount: usize) -> Result<Permit, Status> {
         let Self { limit, max, holdings } = self;
         if amount as u64 > holdings.borrow().allowance(caller, *max) {
-            let message = format!("kvstore: this caller has used its share of the limit {limit}={max}");
+            let message =
+                format!("kvstore: this caller has used its share of the limit {limit}={max}");
             return Err(Status::new(Code::RESOURCE_EXHAUSTED, message));
         }
         holdings.borrow_mut().add(caller, amount);
@@ -213,7 +236,8 @@ impl Quota {
     /// Changes the amount of `permit`, which must come from this quota.
     ///
     /// # Errors
-    /// Fails like [`take`](Self::take) if the increase exceeds the caller's share. The permit is then unchanged.
+    /// Fails like [`take`](Self::take) if the increase exceeds the caller's share. The permit is
+    /// then unchanged.
     pub(crate) fn resize(&self, permit: &mut Permit, amount: usize) -> Result<(), Status> {
         let mut difference = self.take(permit.caller, amount.saturating_sub(permit.amount))?;
         // Dropping it releases what the permit no longer needs.
@@ -251,7 +275,8 @@ mod tests {
     #[test]
     fn permit_that_grows_stays_within_the_share_of_its_connection() {
         let quota = Quota::new(Limit::ResultBytes, 4096);
-        let mut permit = quota.take(Caller { client: Account(1), connection: Account(1) }, 0).unwrap();
+        let mut permit =
+            quota.take(Caller { client: Account(1), connection: Account(1) }, 0).unwrap();
         let largest = (1..).take_while(|amount| quota.resize(&mut permit, *amount).is_ok()).last();
         assert_eq!((largest, quota.used()), (Some(3600), 3600));
         quota.resize(&mut permit, 7).unwrap();
@@ -261,7 +286,10 @@ mod tests {
     #[test]
     fn wrong_setting_is_explained() {
         let error = |setting| Limits::parse([setting]).unwrap_err().to_string();
-        assert!(error("leases=1").starts_with("\"leases\" is not one of connections, calls, request-bytes"));
+        assert!(
+            error("leases=1")
+                .starts_with("\"leases\" is not one of connections, calls, request-bytes")
+        );
         assert_eq!(error("calls=0"), "\"calls=0\" is not calls=N with a number above 0");
     }
 }

@@ -8,11 +8,13 @@ use std::str::FromStr;
 use kvstore_protocol::address;
 use thiserror::Error;
 
-/// A URL of the form `http://HOST:PORT` or `https://HOST:PORT`. The host may be a wildcard, and the port may be 0.
-/// Only [`Url::parse_tcp_or_unix`] also returns `unix://PATH` and `unixs://PATH`, which have the host `localhost` and port 0.
+/// A URL of the form `http://HOST:PORT` or `https://HOST:PORT`. The host may be a wildcard, and the
+/// port may be 0. Only [`Url::parse_tcp_or_unix`] also returns `unix://PATH` and `unixs://PATH`,
+/// which have the host `localhost` and port 0.
 ///
-/// It is displayed, compared and sorted as it was written, because launchers look for their spelling in the member
-/// list, and etcd derives member ids from it. Compare [`Url::address`] to recognise one listener in two spellings.
+/// It is displayed, compared and sorted as it was written, because launchers look for their
+/// spelling in the member list, and etcd derives member ids from it. Compare [`Url::address`] to
+/// recognise one listener in two spellings.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Url {
     text: String,
@@ -32,7 +34,8 @@ impl Url {
         if unix.socket_path().is_some() { Some(unix) } else { Self::parse(text) }
     }
 
-    /// Returns the path of a Unix socket. As in etcd, what looks like a host and a port is a part of it.
+    /// Returns the path of a Unix socket. As in etcd, what looks like a host and a port is a part
+    /// of it.
     pub fn socket_path(&self) -> Option<&Path> {
         let (scheme, path) = self.text.split_once("://")?;
         (matches!(scheme, "unix" | "unixs") && !path.is_empty()).then_some(Path::new(path))
@@ -43,7 +46,8 @@ impl Url {
         self.text.starts_with("https:") || self.text.starts_with("unixs:")
     }
 
-    /// Returns the host: a name in lower case, or an IP address in its shortest form and without brackets.
+    /// Returns the host: a name in lower case, or an IP address in its shortest form and without
+    /// brackets.
     pub fn host(&self) -> &str {
         self.host.trim_matches(['[', ']'])
     }
@@ -60,7 +64,8 @@ impl Url {
 
     fn parse(text: &str) -> Option<Self> {
         let (scheme, rest) = text.trim().split_once("://")?;
-        let scheme = ["http", "https"].into_iter().find(|known| known.eq_ignore_ascii_case(scheme))?;
+        let scheme =
+            ["http", "https"].into_iter().find(|known| known.eq_ignore_ascii_case(scheme))?;
         let (host, port) = rest.rsplit_once(':')?;
         let host = if host.is_empty() { "0.0.0.0" } else { host };
         // Only the host is checked here, because `address` rejects port 0.
@@ -113,8 +118,8 @@ mod tests {
 
     #[test]
     fn anything_but_a_scheme_a_host_and_a_port_is_rejected() {
-        let texts = "a:1 unix://a:1 http://a http://a: http://a:1/ http://a:+1 http://a:65536 http://::1:1 \
-                     http://user@a:1 http://a,b:1 http://10.0.0.256:1 http://[a]:1";
+        let texts = "a:1 unix://a:1 http://a http://a: http://a:1/ http://a:+1 http://a:65536 \
+             http://::1:1 http://user@a:1 http://a,b:1 http://10.0.0.256:1 http://[a]:1";
         for text in texts.split(' ') {
             assert!(text.parse::<Url>().is_err(), "{text}");
         }

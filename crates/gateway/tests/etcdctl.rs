@@ -1,5 +1,5 @@
-//! The gateway's tests on real processes that `cargo test` runs: two etcd clients write and read through a failover,
-//! and `etcdctl` compares the members.
+//! The gateway's tests on real processes that `cargo test` runs: two etcd clients write and read
+//! through a failover, and `etcdctl` compares the members.
 //!
 //! `tests/gateway` has all the others.
 
@@ -21,7 +21,10 @@ fn main() -> ExitCode {
         Trial::test(name, move || test().map_err(|error| format!("{error:?}").into()))
     };
     let trials = vec![
-        trial("grpc_client_does_not_notice_a_leader_kill", grpc_client_does_not_notice_a_leader_kill),
+        trial(
+            "grpc_client_does_not_notice_a_leader_kill",
+            grpc_client_does_not_notice_a_leader_kill,
+        ),
         trial("etcdctl_does_not_notice_a_leader_kill", etcdctl_does_not_notice_a_leader_kill)
             .with_ignored_flag(testkit::find_program("etcdctl").is_none()),
         trial("etcdctl_compares_the_hashes_of_members", etcdctl_compares_the_hashes_of_members)
@@ -79,9 +82,14 @@ fn etcdctl_compares_the_hashes_of_members() -> Result<()> {
     let red = hash(&second, "--rev=0")?;
     assert_ne!(red["hash"], blue["hash"]);
     assert!(blue["compact_revision"] == -1 && red["compact_revision"] == 3, "{blue} {red}");
-    for (option, expected) in [("--rev=2", "has been compacted"), ("--rev=4", "is a future revision")] {
+    for (option, expected) in
+        [("--rev=2", "has been compacted"), ("--rev=4", "is a future revision")]
+    {
         let error = hash(&first, option).expect_err(option).to_string();
-        assert!(error.contains(&format!("etcdserver: mvcc: required revision {expected}")), "{error}");
+        assert!(
+            error.contains(&format!("etcdserver: mvcc: required revision {expected}")),
+            "{error}"
+        );
     }
     Ok(())
 }

@@ -36,26 +36,36 @@ impl Body {
     ) -> Result<Self, Response> {
         match (lengths.next(), encodings.next(), lengths.chain(encodings).next()) {
             (None, None, _) => Ok(Self::Complete),
-            (Some(digits), None, None) => match digits.parse().ok().filter(|_| !digits.starts_with('+')) {
-                Some(0) => Ok(Self::Complete),
-                Some(length) => Ok(Self::Length(length)),
-                None => Err(Response::line(400, "the Content-Length is not a number")),
-            },
+            (Some(digits), None, None) => {
+                match digits.parse().ok().filter(|_| !digits.starts_with('+')) {
+                    Some(0) => Ok(Self::Complete),
+                    Some(length) => Ok(Self::Length(length)),
+                    None => Err(Response::line(400, "the Content-Length is not a number")),
+                }
+            }
             (None, Some(name), None) if name.eq_ignore_ascii_case("chunked") => Ok(Self::ChunkSize),
             (None, Some(_), None) => {
                 Err(Response::line(501, "the only supported Transfer-Encoding is chunked"))
             }
-            // This prevents request smuggling: a proxy in front of the server could obey the other header.
-            _ => Err(Response::line(400, "a request may have only one Content-Length or Transfer-Encoding")),
+            // This prevents request smuggling: a proxy in front of the server could obey the other
+            // header.
+            _ => Err(Response::line(
+                400,
+                "a request may have only one Content-Length or Transfer-Encoding",
+            )),
         }
     }
 
-    /// Moves the body's content from `input` to `content`, as far as it has arrived. The caller must limit
-    /// `content`.
+    /// Moves the body's content from `input` to `content`, as far as it has arrived. The caller
+    /// must limit `content`.
     ///
     /// # Errors
     /// Fails if a chunk violates the format. The caller must then close the connection.
-    pub fn decode(&mut self, input: &mut BytesMut, content: &mut BytesMut) -> Result<(), MalformedChunk> {
+    pub fn decode(
+        &mut self,
+        input: &mut BytesMut,
+        content: &mut BytesMut,
+    ) -> Result<(), MalformedChunk> {
         while *self != Self::Complete && !input.is_empty() {
             if let Self::Length(left) | Self::Chunk(left) = self {
                 let count = input.len().min(*left as usize);
@@ -69,7 +79,8 @@ impl Body {
                 };
                 continue;
             }
-            let Some(end) = input.iter().take(MAX_LINE_BYTES).position(|byte| *byte == b'\n') else {
+            let Some(end) = input.iter().take(MAX_LINE_BYTES).position(|byte| *byte == b'\n')
+            else {
                 return if input.len() < MAX_LINE_BYTES { Ok(()) } else { Err(MalformedChunk) };
             };
             *self = self.after_line(&input[..=end])?;

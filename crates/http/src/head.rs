@@ -8,8 +8,8 @@ use super::{Body, MAX_HEAD_BYTES, MAX_HEADERS, Responder, Response};
 
 /// The request line and the headers of a request.
 ///
-/// Invariants: there is exactly one `Host` header, which only HTTP/1.0 may omit. At most one header gives the
-/// length of the body.
+/// Invariants: there is exactly one `Host` header, which only HTTP/1.0 may omit. At most one header
+/// gives the length of the body.
 #[derive(Debug)]
 pub struct Head {
     /// The method, such as `GET`.
@@ -18,7 +18,8 @@ pub struct Head {
     pub path: String,
     /// The part of the target after the first `?`, or an empty string.
     pub query: String,
-    /// Each header's name in lower case and its value, in the order of arrival. Invalid UTF-8 is replaced.
+    /// Each header's name in lower case and its value, in the order of arrival. Invalid UTF-8 is
+    /// replaced.
     pub headers: Vec<(String, String)>,
     /// The decoder for the body that follows.
     pub body: Body,
@@ -29,12 +30,12 @@ pub struct Head {
 }
 
 impl Head {
-    /// Removes a head from the start of `input`. Returns `None` if the head is incomplete, in which case
-    /// `input` is shorter than [`MAX_HEAD_BYTES`].
+    /// Removes a head from the start of `input`. Returns `None` if the head is incomplete, in which
+    /// case `input` is shorter than [`MAX_HEAD_BYTES`].
     ///
     /// # Errors
-    /// Returns the response to a head that is invalid or too large. The start of the next request is then
-    /// unknown, so `input` is cleared, and the caller must close the connection.
+    /// Returns the response to a head that is invalid or too large. The start of the next request
+    /// is then unknown, so `input` is cleared, and the caller must close the connection.
     pub fn take(input: &mut BytesMut) -> Result<Option<Self>, Response> {
         let mut headers = [EMPTY_HEADER; MAX_HEADERS];
         let mut request = httparse::Request::new(&mut headers);
@@ -42,7 +43,9 @@ impl Head {
             Ok(Status::Complete(length)) => (Self::new(&request), length),
             Ok(Status::Partial) if input.len() < MAX_HEAD_BYTES => return Ok(None),
             Ok(Status::Partial) | Err(Error::TooManyHeaders) => {
-                let why = format!("the request head exceeds {MAX_HEAD_BYTES} bytes or {MAX_HEADERS} headers");
+                let why = format!(
+                    "the request head exceeds {MAX_HEAD_BYTES} bytes or {MAX_HEADERS} headers"
+                );
                 (Err(Response::line(431, &why)), 0)
             }
             Err(error) => (Err(Response::line(400, &error.to_string())), 0),
@@ -71,7 +74,10 @@ impl Head {
         Ok(Self {
             path: path.to_owned(),
             query: query.to_owned(),
-            body: Body::new(values(&headers, "content-length"), values(&headers, "transfer-encoding"))?,
+            body: Body::new(
+                values(&headers, "content-length"),
+                values(&headers, "transfer-encoding"),
+            )?,
             responder: Responder {
                 is_chunked: is_1_1,
                 omits_body: method == "HEAD",
@@ -89,16 +95,19 @@ impl Head {
         values(&self.headers, name).next()
     }
 
-    /// Checks that the `Host` header, if there is one, is [a loopback name](is_loopback) or one of `names`.
+    /// Checks that the `Host` header, if there is one, is [a loopback name](is_loopback) or one of
+    /// `names`.
     ///
-    /// A server that accepts plain text on a loopback address needs this check against DNS rebinding. A
-    /// malicious site can point its domain at 127.0.0.1, and the browser then lets the site read the
-    /// responses. Such a request still has that domain in `Host`. With TLS, the browser verifies the name.
+    /// A server that accepts plain text on a loopback address needs this check against DNS
+    /// rebinding. A malicious site can point its domain at 127.0.0.1, and the browser then lets the
+    /// site read the responses. Such a request still has that domain in `Host`. With TLS, the
+    /// browser verifies the name.
     ///
     /// # Errors
     /// Returns a response with status 403 for any other host.
     pub fn check_host(&self, names: &[String]) -> Result<(), Response> {
-        let is_named = |host| names.iter().any(|name| name.eq_ignore_ascii_case(without_port(host)));
+        let is_named =
+            |host| names.iter().any(|name| name.eq_ignore_ascii_case(without_port(host)));
         if self.header("host").is_none_or(|host| is_loopback(host) || is_named(host)) {
             return Ok(());
         }
@@ -117,7 +126,9 @@ pub fn is_loopback(host: &str) -> bool {
 }
 
 fn without_port(host: &str) -> &str {
-    host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(host, |(name, _)| name)
+    host.rsplit_once(':')
+        .filter(|(_, port)| port.parse::<u16>().is_ok())
+        .map_or(host, |(name, _)| name)
 }
 
 #[cfg(test)]
@@ -135,7 +146,9 @@ mod tests {
         let sized = |bytes: usize| format!("{:x<1$}\r\n\r\n", "GET / HTTP/1.0\r\nX: ", bytes - 4);
         let counted = |count| format!("GET / HTTP/1.0\r\n{}\r\n", "X: x\r\n".repeat(count));
         assert!(parse(&sized(MAX_HEAD_BYTES)).is_ok() && parse(&counted(MAX_HEADERS)).is_ok());
-        for text in [sized(MAX_HEAD_BYTES + 1), counted(MAX_HEADERS + 1), "G".repeat(MAX_HEAD_BYTES)] {
+        for text in
+            [sized(MAX_HEAD_BYTES + 1), counted(MAX_HEADERS + 1), "G".repeat(MAX_HEAD_BYTES)]
+        {
             assert_eq!(parse(&text).err(), Some(431));
         }
     }
@@ -176,12 +189,21 @@ mod tests {
             let head = parse(&format!("GET / HTTP/1.1\r\nHost: {host}\r\n\r\n")).unwrap();
             head.check_host(&["db1".to_owned()]).is_ok()
         };
-        for host in ["localhost:9001", "LOCALHOST", "127.1.2.3:1", "[::1]:9001", "[::1]", "DB1:2379"] {
+        for host in
+            ["localhost:9001", "LOCALHOST", "127.1.2.3:1", "[::1]:9001", "[::1]", "DB1:2379"]
+        {
             assert!(is_accepted(host), "{host}");
         }
-        for host in
-            ["a:1", "127.0.0.1.a", "localhost.a", "localhost:a", "a@localhost", "[::1].a", "10.0.0.1", ""]
-        {
+        for host in [
+            "a:1",
+            "127.0.0.1.a",
+            "localhost.a",
+            "localhost:a",
+            "a@localhost",
+            "[::1].a",
+            "10.0.0.1",
+            "",
+        ] {
             assert!(!is_accepted(host), "{host}");
         }
     }

@@ -35,7 +35,8 @@ impl Response {
     }
 }
 
-/// Returns the standard name of a status, or an empty string for a status that this project never sends.
+/// Returns the standard name of a status, or an empty string for a status that this project never
+/// sends.
 pub fn reason(status: u16) -> &'static str {
     match status {
         200 => "OK",
@@ -73,7 +74,8 @@ pub struct Responder {
 
 impl Responder {
     /// The form that every client understands, for the last response on a connection.
-    pub const LAST: Self = Self { is_chunked: false, omits_body: false, closes: true, is_streaming: false };
+    pub const LAST: Self =
+        Self { is_chunked: false, omits_body: false, closes: true, is_streaming: false };
 
     /// Appends a complete response to `out`.
     pub fn respond(self, response: &Response, headers: &[(&str, &str)], out: &mut Vec<u8>) {
@@ -109,7 +111,8 @@ impl Responder {
         self.end_part(out);
     }
 
-    /// Starts a part of `length` bytes. The caller appends them, and then calls [`end_part`](Self::end_part).
+    /// Starts a part of `length` bytes. The caller appends them, and then calls
+    /// [`end_part`](Self::end_part).
     pub fn begin_part(self, length: usize, out: &mut Vec<u8>) {
         if self.is_chunked {
             _ = write!(out, "{length:x}\r\n");
@@ -123,7 +126,13 @@ impl Responder {
         }
     }
 
-    fn begin_head(self, status: u16, content_type: &str, headers: &[(&str, &str)], out: &mut Vec<u8>) {
+    fn begin_head(
+        self,
+        status: u16,
+        content_type: &str,
+        headers: &[(&str, &str)],
+        out: &mut Vec<u8>,
+    ) {
         _ = write!(out, "HTTP/1.1 {status} {}\r\nContent-Type: {content_type}\r\n", reason(status));
         for (name, value) in headers.iter().chain(self.closes.then_some(&("Connection", "close"))) {
             _ = write!(out, "{name}: {value}\r\n");

@@ -1,7 +1,7 @@
 //! Ensures that the demo's nodes and temporary directory do not outlive it.
 //!
-//! A demo that is killed cannot clean up. Instead, the nodes are killed when their parent exits, and a
-//! helper process waits for that exit and removes the directory.
+//! A demo that is killed cannot clean up. Instead, the nodes are killed when their parent exits,
+//! and a helper process waits for that exit and removes the directory.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -14,8 +14,8 @@ use rustix::process::{Pid, Signal, getppid};
 
 use super::{Cluster, DIRECTORY_PREFIX};
 
-/// Prepares a cluster (see [`Cluster::new`]) whose nodes are killed when this process exits, and starts the
-/// helper that removes its directory.
+/// Prepares a cluster (see [`Cluster::new`]) whose nodes are killed when this process exits, and
+/// starts the helper that removes its directory.
 pub fn prepare(
     program: &Path,
     nodes: usize,
@@ -28,8 +28,8 @@ pub fn prepare(
     Ok((cluster, cleaner))
 }
 
-/// Arranges for this process to be killed when `parent` exits. The parent must have spawned it from its main
-/// thread, because Linux ties the signal to the spawning thread.
+/// Arranges for this process to be killed when `parent` exits. The parent must have spawned it from
+/// its main thread, because Linux ties the signal to the spawning thread.
 pub fn end_with(parent: i32) -> Result<()> {
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
@@ -48,22 +48,31 @@ pub fn end_with(parent: i32) -> Result<()> {
 
 /// Runs the cleanup helper: waits for the demo to exit, then removes `directory`.
 pub fn remove_after_demo(directory: &Path) -> Result<()> {
-    let name = directory.file_name().context("the path to remove has no directory name")?.to_string_lossy();
-    ensure!(name.starts_with(DIRECTORY_PREFIX), "{name} is not a demo directory, so it is not removed");
+    let name = directory
+        .file_name()
+        .context("the path to remove has no directory name")?
+        .to_string_lossy();
+    ensure!(
+        name.starts_with(DIRECTORY_PREFIX),
+        "{name} is not a demo directory, so it is not removed"
+    );
     io::copy(&mut io::stdin(), &mut io::sink())?; // returns when the demo closes its end of the stdin pipe
     // Retry the removal, because a node that has not been killed yet may still create a file.
-    while fs::remove_dir_all(directory).is_err_and(|error| error.kind() == ErrorKind::DirectoryNotEmpty) {}
+    while fs::remove_dir_all(directory)
+        .is_err_and(|error| error.kind() == ErrorKind::DirectoryNotEmpty)
+    {}
     Ok(())
 }
 
-/// A handle to the helper process that removes the demo's directory if the demo is killed. After a normal
-/// exit, the cluster has already removed the directory, so the helper has nothing to do.
+/// A handle to the helper process that removes the demo's directory if the demo is killed. After a
+/// normal exit, the cluster has already removed the directory, so the helper has nothing to do.
 pub struct Cleaner {
     process: Child,
 }
 
 impl Cleaner {
-    /// Spawns the cleanup helper in a separate process group, so that Ctrl-C does not kill it with the demo.
+    /// Spawns the cleanup helper in a separate process group, so that Ctrl-C does not kill it with
+    /// the demo.
     fn start(program: &Path, directory: &Path) -> Result<Self> {
         let mut command = Command::new(program);
         command.args(["demo", "--remove"]).arg(directory).process_group(0);
@@ -74,7 +83,8 @@ impl Cleaner {
 
 impl Drop for Cleaner {
     fn drop(&mut self) {
-        // `wait` first closes the cleanup helper's stdin, which is the helper's signal to clean up and exit.
+        // `wait` first closes the cleanup helper's stdin, which is the helper's signal to clean up
+        // and exit.
         let _ = self.process.wait();
     }
 }

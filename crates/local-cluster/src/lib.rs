@@ -1,9 +1,10 @@
-//! Runs a cluster of real node processes on free local ports, in a temporary directory, and collects their
-//! logs.
+//! Runs a cluster of real node processes on free local ports, in a temporary directory, and
+//! collects their logs.
 //!
 //! Used by `kvstore demo`, and by the tests and benchmarks that run real processes.
 
-// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has
+// exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod cleanup;
@@ -44,9 +45,9 @@ pub struct LogLine {
     pub text: String,
 }
 
-/// A reserved TCP port. The reservation is the UDP port with the same number, which only one process of any
-/// user can bind at a time and which the kernel releases when that process exits. It only excludes
-/// processes that reserve ports in the same way.
+/// A reserved TCP port. The reservation is the UDP port with the same number, which only one
+/// process of any user can bind at a time and which the kernel releases when that process exits. It
+/// only excludes processes that reserve ports in the same way.
 pub struct Port {
     number: u16,
     _claim: UdpSocket,
@@ -66,13 +67,15 @@ pub struct Cluster {
     directory: TempDir,
     lines: Receiver<LogLine>,
     reports: Sender<LogLine>,
-    /// All lines received so far, so that a caller can find a line that was logged before it started to wait.
+    /// All lines received so far, so that a caller can find a line that was logged before it
+    /// started to wait.
     log: Vec<LogLine>,
 }
 
 impl Cluster {
-    /// Prepares a cluster of `nodes` nodes without starting them. `arguments` receives a node's index and all
-    /// ports, and returns that node's options other than its id, port and directory, such as `--peers`.
+    /// Prepares a cluster of `nodes` nodes without starting them. `arguments` receives a node's
+    /// index and all ports, and returns that node's options other than its id, port and directory,
+    /// such as `--peers`.
     pub fn new(
         program: PathBuf,
         nodes: usize,
@@ -118,7 +121,8 @@ impl Cluster {
             .arg("--data-dir")
             .arg(self.data(node))
             .env("RUST_LOG", "info");
-        // The caller's settings are meant for a real node, and could point this one at a real cluster.
+        // The caller's settings are meant for a real node, and could point this one at a real
+        // cluster.
         for (name, _) in env::vars_os() {
             if name.to_ascii_uppercase().as_encoded_bytes().starts_with(b"KVSTORE") {
                 command.env_remove(name);
@@ -150,11 +154,16 @@ impl Cluster {
                 _ = reports.send(LogLine { node, at: Instant::now(), text });
             }
         });
-        let line = self.wait_for_line(node, since, |line| line.contains("listening on") || line == end)?;
+        let line =
+            self.wait_for_line(node, since, |line| line.contains("listening on") || line == end)?;
         if line.text == end {
             let lines = self.lines_since(since, |text| text != end);
             let last = lines.iter().rfind(|line| line.node == node);
-            bail!("node {} did not start: {}", node + 1, last.map_or("it logged nothing", |line| &line.text));
+            bail!(
+                "node {} did not start: {}",
+                node + 1,
+                last.map_or("it logged nothing", |line| &line.text)
+            );
         }
         Ok(())
     }
@@ -171,15 +180,24 @@ impl Cluster {
     }
 
     /// Waits for a log line from any node that matches `wanted` and was read at or after `since`.
-    pub fn wait_for(&mut self, since: Instant, wanted: impl Fn(&LogLine) -> bool) -> Result<LogLine> {
+    pub fn wait_for(
+        &mut self,
+        since: Instant,
+        wanted: impl Fn(&LogLine) -> bool,
+    ) -> Result<LogLine> {
         let is_it = |line: &LogLine| line.at >= since && wanted(line);
         if let Some(line) = self.log.iter().find(|line| is_it(line)) {
             return Ok(line.clone());
         }
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            let Ok(line) = self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) else {
-                bail!("the expected log line did not appear within {TIMEOUT:?}{}", self.last_lines());
+            let Ok(line) =
+                self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now()))
+            else {
+                bail!(
+                    "the expected log line did not appear within {TIMEOUT:?}{}",
+                    self.last_lines()
+                );
             };
             self.log.push(line.clone());
             if is_it(&line) {
@@ -188,7 +206,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the log lines that match `wanted` and were read at or after `since`, without waiting.
+    /// Returns the log lines that match `wanted` and were read at or after `since`, without
+    /// waiting.
     pub fn lines_since(&mut self, since: Instant, wanted: impl Fn(&str) -> bool) -> Vec<LogLine> {
         self.log.extend(self.lines.try_iter());
         self.log.iter().filter(|line| line.at >= since && wanted(&line.text)).cloned().collect()
@@ -212,7 +231,8 @@ impl Cluster {
 
     /// Sends a signal to a node's process.
     pub fn signal(&self, node: usize, signal: Signal) -> Result<()> {
-        kill_process(self.pid(node)?, signal).with_context(|| format!("cannot signal node {}", node + 1))
+        kill_process(self.pid(node)?, signal)
+            .with_context(|| format!("cannot signal node {}", node + 1))
     }
 
     /// Waits for a node's process to exit, and returns its exit status.
@@ -224,7 +244,11 @@ impl Cluster {
                 self.nodes[node].child = None;
                 return Ok(status);
             }
-            ensure!(Instant::now() < deadline, "node {} is still running after {TIMEOUT:?}", node + 1);
+            ensure!(
+                Instant::now() < deadline,
+                "node {} is still running after {TIMEOUT:?}",
+                node + 1
+            );
             // Poll, because no portable call waits for a process with a timeout.
             thread::sleep(Duration::from_millis(1));
         }
@@ -238,7 +262,9 @@ impl Cluster {
 
     /// Connects a client whose only initial endpoint is `node`.
     pub fn client_of(&self, node: usize) -> Result<Client> {
-        Ok(Client::connect(Options::new([self.endpoint(node)]).with_timeout(Duration::from_secs(5)))?)
+        Ok(Client::connect(
+            Options::new([self.endpoint(node)]).with_timeout(Duration::from_secs(5)),
+        )?)
     }
 
     /// Requests a node's status.
@@ -246,20 +272,24 @@ impl Cluster {
         Ok(self.client_of(node)?.status()?.value)
     }
 
-    /// Waits until all running nodes agree on a leader and have applied everything that it has committed.
-    /// Returns the leader's index.
+    /// Waits until all running nodes agree on a leader and have applied everything that it has
+    /// committed. Returns the leader's index.
     pub fn wait_until_whole(&self) -> Result<usize> {
         let deadline = Instant::now() + TIMEOUT;
         let running = || (0..self.nodes.len()).filter(|node| self.nodes[*node].child.is_some());
         loop {
-            let views: Vec<NodeStatus> = running().filter_map(|node| self.status(node).ok()).collect();
-            // Wait for the leader's first commit. Until then its commit index is 0, so even a follower that
-            // has applied nothing would appear to be caught up.
-            let leads = |view: &&NodeStatus| view.role == RoleName::Leader && view.commit > LogIndex::ZERO;
+            let views: Vec<NodeStatus> =
+                running().filter_map(|node| self.status(node).ok()).collect();
+            // Wait for the leader's first commit. Until then its commit index is 0, so even a
+            // follower that has applied nothing would appear to be caught up.
+            let leads =
+                |view: &&NodeStatus| view.role == RoleName::Leader && view.commit > LogIndex::ZERO;
             let leader = views.iter().find(leads);
             if let Some(leader) = leader
                 && views.len() == running().count()
-                && views.iter().all(|view| view.leader == Some(leader.id) && view.applied == leader.commit)
+                && views
+                    .iter()
+                    .all(|view| view.leader == Some(leader.id) && view.applied == leader.commit)
             {
                 return place_of(leader.id);
             }
@@ -277,7 +307,8 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for child in self.nodes.iter_mut().filter_map(|node| node.child.as_mut()) {
-            // SIGKILL also works on a stopped process. Ignore errors: the process may have exited already.
+            // SIGKILL also works on a stopped process. Ignore errors: the process may have exited
+            // already.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -299,9 +330,9 @@ impl Port {
     fn claim(number: u16) -> io::Result<Self> {
         let address = SocketAddr::from(([127, 0, 0, 1], number));
         let claim = UdpSocket::bind(address)?;
-        // Test the port by binding a socket, but do not listen on it. A child process that another thread is
-        // spawning holds a duplicate of the socket until it calls `exec`, and a listening duplicate would
-        // prevent the node from binding the port.
+        // Test the port by binding a socket, but do not listen on it. A child process that another
+        // thread is spawning holds a duplicate of the socket until it calls `exec`, and a listening
+        // duplicate would prevent the node from binding the port.
         let probe = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         probe.set_reuse_address(true)?;
         probe.bind(&address.into())?;

@@ -1,7 +1,7 @@
 //! The TCP proxy with which `kvstore demo --view` cuts a node off from the others.
 //!
-//! Each node advertises the address of its proxy. The proxy reads the first frame of a connection to learn
-//! which node dialled. Clients and browsers are never cut off.
+//! Each node advertises the address of its proxy. The proxy reads the first frame of a connection
+//! to learn which node dialled. Clients and browsers are never cut off.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -20,8 +20,8 @@ use super::place_of;
 /// How often a connection that is cut checks whether it may continue.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The listener through which others reach one node. Once it is dropped, its address refuses connections like that
-/// of a dead node. Open connections stay open.
+/// The listener through which others reach one node. Once it is dropped, its address refuses
+/// connections like that of a dead node. Open connections stay open.
 pub struct Proxy {
     address: String,
     should_stop: Arc<AtomicBool>,
@@ -30,8 +30,8 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Relays each connection on `address` to `target`. While `is_cut` returns `true` for the index of the node that
-    /// dialled, the data in both directions is held back.
+    /// Relays each connection on `address` to `target`. While `is_cut` returns `true` for the index
+    /// of the node that dialled, the data in both directions is held back.
     pub fn open(
         address: String,
         target: String,
@@ -41,7 +41,9 @@ impl Proxy {
         let should_stop = Arc::new(AtomicBool::new(false));
         let is_stopped = Arc::clone(&should_stop);
         let acceptor = thread::spawn(move || {
-            for inbound in listener.incoming().take_while(|_| !is_stopped.load(Ordering::SeqCst)).flatten() {
+            for inbound in
+                listener.incoming().take_while(|_| !is_stopped.load(Ordering::SeqCst)).flatten()
+            {
                 let target = target.clone();
                 // If the target refuses the connection, this closes the inbound one.
                 thread::spawn(move || relay(&inbound, &target, is_cut));
@@ -62,7 +64,11 @@ impl Drop for Proxy {
 }
 
 /// Connects to `target`, and copies data in both directions until either side closes.
-fn relay(inbound: &TcpStream, target: &str, is_cut: impl Fn(usize) -> bool + Sync) -> io::Result<()> {
+fn relay(
+    inbound: &TcpStream,
+    target: &str,
+    is_cut: impl Fn(usize) -> bool + Sync,
+) -> io::Result<()> {
     let (dialler, first) = identify_dialler(inbound);
     let wait_until_healed = || {
         while dialler.is_some_and(&is_cut) {
@@ -94,8 +100,8 @@ fn copy(mut from: impl Read, mut to: &TcpStream, wait_until_healed: impl Fn()) {
     _ = to.shutdown(Shutdown::Both);
 }
 
-/// Reads a connection's first frame. Returns the index of the dialling node, if it is a node, and all bytes
-/// read.
+/// Reads a connection's first frame. Returns the index of the dialling node, if it is a node, and
+/// all bytes read.
 pub fn identify_dialler(mut inbound: &TcpStream) -> (Option<usize>, Vec<u8>) {
     let mut read = Vec::new();
     let mut buffer = [0; 4096];
@@ -126,7 +132,8 @@ mod tests {
         let ports = free_ports(2).unwrap();
         let mut proxy = None;
         for refuses in [false, true, false, true] {
-            // Retry, because a process that another test is spawning briefly holds a duplicate of the listener.
+            // Retry, because a process that another test is spawning briefly holds a duplicate of
+            // the listener.
             let has_switched = (0..1_000).any(|_| {
                 drop(proxy.take());
                 if !refuses {

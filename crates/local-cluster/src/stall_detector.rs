@@ -1,7 +1,8 @@
 //! A thread that detects when the whole machine stalls.
 //!
-//! It sleeps for one millisecond at a time and reports the longest sleep. A stall that delays this thread
-//! also delays the nodes, so its reports distinguish a machine pause from a problem in kvstore.
+//! It sleeps for one millisecond at a time and reports the longest sleep. A stall that delays this
+//! thread also delays the nodes, so its reports distinguish a machine pause from a problem in
+//! kvstore.
 
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
@@ -48,7 +49,8 @@ impl StallDetector {
     /// Returns the longest stall that may have overlapped the interval from `since` to `until`.
     pub fn longest(&mut self, since: Instant, until: Instant) -> Duration {
         self.gaps.extend(self.reports.try_iter());
-        let touches = |gap: &&Gap| gap.reported >= since && gap.reported <= until + PERIOD + gap.length;
+        let touches =
+            |gap: &&Gap| gap.reported >= since && gap.reported <= until + PERIOD + gap.length;
         self.gaps.iter().filter(touches).map(|gap| gap.length).max().unwrap_or_default()
     }
 }

@@ -1,7 +1,9 @@
-//! Connections between two event loops of one process, and connections that one of them passes to the other.
+//! Connections between two event loops of one process, and connections that one of them passes to
+//! the other.
 //!
-//! A connection within the process has no address, so no other process can dial it. It consists of two pipes. A socket pair would
-//! wake the sender's poll whenever the receiver reads, whereas a Linux pipe does so only if it was full.
+//! A connection within the process has no address, so no other process can dial it. It consists of
+//! two pipes. A socket pair would wake the sender's poll whenever the receiver reads, whereas a
+//! Linux pipe does so only if it was full.
 
 use std::any::Any;
 use std::io::{self, Read, Write};
@@ -13,8 +15,8 @@ use mio::{Interest, Registry, Token};
 
 use super::{ConnectionId, ListenerKind, Socket, SocketIo, Stream, TcpDriver, TcpSocket};
 
-/// The capacity of each pipe. With the default of 64 KiB, a large response would take dozens of turns. The kernel
-/// allocates memory only for the bytes that wait. Only Linux can resize a pipe.
+/// The capacity of each pipe. With the default of 64 KiB, a large response would take dozens of
+/// turns. The kernel allocates memory only for the bytes that wait. Only Linux can resize a pipe.
 #[cfg(target_os = "linux")]
 const PIPE_BYTES: usize = 1 << 20;
 
@@ -68,9 +70,11 @@ impl SocketIo for PipeSocket {
 /// A client's connection that one event loop has accepted, and that another one serves from now on.
 #[derive(Debug)]
 pub struct PassedConnection {
-    /// The connection, which is registered with no poll. Its input holds a whole hello or HTTP request.
+    /// The connection, which is registered with no poll. Its input holds a whole hello or HTTP
+    /// request.
     pub stream: Stream<TcpSocket>,
-    /// The receiver keeps this while the connection is open, so that the sender can count such connections.
+    /// The receiver keeps this while the connection is open, so that the sender can count such
+    /// connections.
     pub slot: Box<dyn Any + Send>,
 }
 
@@ -117,7 +121,11 @@ impl Socket for NodeSocket {
         TcpSocket::dial(driver, id, address).map(Self::Tcp)
     }
 
-    fn accept(driver: &mut TcpDriver, listener: ListenerKind, id: ConnectionId) -> io::Result<Self> {
+    fn accept(
+        driver: &mut TcpDriver,
+        listener: ListenerKind,
+        id: ConnectionId,
+    ) -> io::Result<Self> {
         TcpSocket::accept(driver, listener, id).map(Self::Tcp)
     }
 

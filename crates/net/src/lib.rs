@@ -1,26 +1,30 @@
 //! Non-blocking sockets, and buffered byte streams over them.
 //!
-//! The server uses edge-triggered readiness: the kernel reports once that a socket has become readable or
-//! writable, and may not report it again until the socket has been drained. [`Stream`] therefore follows
-//! these rules, each of which prevents a classic bug:
+//! The server uses edge-triggered readiness: the kernel reports once that a socket has become
+//! readable or writable, and may not report it again until the socket has been drained. [`Stream`]
+//! therefore follows these rules, each of which prevents a classic bug:
 //!
-//! * Readiness is **state**. An event sets it. Only a read or write that would block, or a short read that
-//!   proves the socket empty, clears it.
-//! * After the peer has closed, a short read proves nothing. Data and the end of the stream can share one
-//!   event, so stopping early would miss the end forever.
-//! * Reading has a **budget**. The stream remembers that data is left, because no new event will report it.
-//! * Write first, and wait only if the write would block. Read and write interest are registered once, when
-//!   the socket is created, and never changed.
+//! * Readiness is **state**. An event sets it. Only a read or write that would block, or a short
+//!   read that proves the socket empty, clears it.
+//! * After the peer has closed, a short read proves nothing. Data and the end of the stream can
+//!   share one event, so stopping early would miss the end forever.
+//! * Reading has a **budget**. The stream remembers that data is left, because no new event will
+//!   report it.
+//! * Write first, and wait only if the write would block. Read and write interest are registered
+//!   once, when the socket is created, and never changed.
 //! * To apply back-pressure, stop reading.
-//! * A connection id includes a **generation**, so stale events for an earlier connection in the same slot
-//!   are ignored.
+//! * A connection id includes a **generation**, so stale events for an earlier connection in the
+//!   same slot are ignored.
 //!
-//! [`Socket`] is a trait so that it can be replaced in tests. [`TcpSocket`] is the real implementation; the
-//! simulator provides another with the same semantics, and runs the same stream code on it.
+//! [`Socket`] is a trait so that it can be replaced in tests. [`TcpSocket`] is the real
+//! implementation; the simulator provides another with the same semantics, and runs the same stream
+//! code on it.
 
-// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic APIs.
+// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic
+// APIs.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
-// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has
+// exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod in_process;
@@ -39,22 +43,24 @@ pub use names::{Resolver, resolve};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub use stream::{Stream, tls_error};
 pub use tcp::{
-    HTTP_LISTENER, LISTENER, Port, TcpDriver, TcpSocket, above_connections, finish_connect, readiness,
+    HTTP_LISTENER, LISTENER, Port, TcpDriver, TcpSocket, above_connections, finish_connect,
+    readiness,
 };
 
 // A mio token must be able to hold a whole 64-bit connection id.
 const _: () = assert!(usize::BITS >= 64);
 
-/// Identifies a connection by its slot in the connection table and a generation number, which distinguishes
-/// successive connections in that slot. An id is not reused until 2^32 connections have been created.
+/// Identifies a connection by its slot in the connection table and a generation number, which
+/// distinguishes successive connections in that slot. An id is not reused until 2^32 connections
+/// have been created.
 ///
 /// Ids sort in order of creation, until the generation number wraps around.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId {
     /// A counter that increases with every new connection.
     pub generation: u32,
-    /// The connection's index in the table (slab) of open connections. It is reused after the connection
-    /// closes.
+    /// The connection's index in the table (slab) of open connections. It is reused after the
+    /// connection closes.
     pub slot: u32,
 }
 
@@ -80,13 +86,14 @@ pub enum ListenerKind {
     Http,
 }
 
-/// The readiness that an event reports for a socket. Each flag is only a hint; the next read or write gives
-/// the real result.
+/// The readiness that an event reports for a socket. Each flag is only a hint; the next read or
+/// write gives the real result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Readiness {
     /// A read is likely to succeed without blocking.
     pub readable: bool,
-    /// A write is likely to succeed without blocking, or a connection attempt has succeeded or failed.
+    /// A write is likely to succeed without blocking, or a connection attempt has succeeded or
+    /// failed.
     pub writable: bool,
     /// The peer has closed its sending direction.
     pub read_closed: bool,
@@ -94,16 +101,18 @@ pub struct Readiness {
     pub write_closed: bool,
 }
 
-/// The operations that a [`Stream`] needs from a non-blocking socket. Dropping the socket closes the connection.
+/// The operations that a [`Stream`] needs from a non-blocking socket. Dropping the socket closes
+/// the connection.
 pub trait SocketIo {
     /// Returns whether the connection attempt has succeeded, or `false` if it is still in progress.
     ///
     /// # Errors
-    /// Returns the reason why the attempt failed. See [`finish_connect`] for sockets that connect to
-    /// themselves.
+    /// Returns the reason why the attempt failed. See [`finish_connect`] for sockets that connect
+    /// to themselves.
     fn finish_connect(&mut self) -> io::Result<bool>;
 
-    /// Reads available bytes into `buffer` and returns their number. Zero means the end of the stream.
+    /// Reads available bytes into `buffer` and returns their number. Zero means the end of the
+    /// stream.
     ///
     /// # Errors
     /// Returns `WouldBlock` if no data is available yet.
@@ -135,20 +144,26 @@ pub trait Socket: SocketIo + Sized {
     /// The shared state needed to create sockets: the listeners and the event registry.
     type Driver;
 
-    /// Starts to connect to `address`. When an event for `id` arrives, call [`SocketIo::finish_connect`].
+    /// Starts to connect to `address`. When an event for `id` arrives, call
+    /// [`SocketIo::finish_connect`].
     ///
     /// # Errors
     /// The attempt can fail immediately, with the same errors as `finish_connect`.
     fn dial(driver: &mut Self::Driver, id: ConnectionId, address: SocketAddr) -> io::Result<Self>;
 
-    /// Accepts one pending connection on the given listener, and registers it for events under `id`.
+    /// Accepts one pending connection on the given listener, and registers it for events under
+    /// `id`.
     ///
     /// # Errors
     /// Returns `WouldBlock` if no connection is pending. For other errors, see [`is_exhausted`].
-    fn accept(driver: &mut Self::Driver, listener: ListenerKind, id: ConnectionId) -> io::Result<Self>;
+    fn accept(
+        driver: &mut Self::Driver,
+        listener: ListenerKind,
+        id: ConnectionId,
+    ) -> io::Result<Self>;
 
-    /// Makes the connection fail if sent data stays unacknowledged for the given time (`TCP_USER_TIMEOUT`).
-    /// The default implementation does nothing.
+    /// Makes the connection fail if sent data stays unacknowledged for the given time
+    /// (`TCP_USER_TIMEOUT`). The default implementation does nothing.
     ///
     /// # Errors
     /// Fails if the operating system rejects the option.
@@ -156,7 +171,8 @@ pub trait Socket: SocketIo + Sized {
         Ok(())
     }
 
-    /// Returns whether the connection uses a loopback address, which only local processes can reach.
+    /// Returns whether the connection uses a loopback address, which only local processes can
+    /// reach.
     fn is_at_loopback(&self) -> bool {
         false
     }
@@ -167,16 +183,17 @@ pub trait Socket: SocketIo + Sized {
     }
 }
 
-/// Returns whether `error` from a connect or accept means that file descriptors or memory have run out.
-/// Connections that are still waiting to be accepted trigger no new event, so the caller must retry later.
+/// Returns whether `error` from a connect or accept means that file descriptors or memory have run
+/// out. Connections that are still waiting to be accepted trigger no new event, so the caller must
+/// retry later.
 pub fn is_exhausted(error: &io::Error) -> bool {
     use rustix::io::Errno;
     let exhausted = [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS];
     Errno::from_io_error(error).is_some_and(|errno| exhausted.contains(&errno))
 }
 
-/// Raises the soft limit on open files, and thus on connections, to the hard limit. Returns the resulting
-/// limit.
+/// Raises the soft limit on open files, and thus on connections, to the hard limit. Returns the
+/// resulting limit.
 pub fn raise_descriptor_limit() -> u64 {
     /// macOS reports no hard limit, but may reject or ignore a soft limit above its `OPEN_MAX`.
     const OPEN_MAX: u64 = 10_240;

@@ -6,19 +6,22 @@ use std::net::{SocketAddr, ToSocketAddrs};
 
 use kvstore_core::worker::Worker;
 
-/// Resolves `HOST:PORT` to its distinct addresses, in the system's order of preference. This call blocks.
+/// Resolves `HOST:PORT` to its distinct addresses, in the system's order of preference. This call
+/// blocks.
 ///
 /// # Errors
 /// Fails if `address` has no valid port or the host cannot be resolved.
 pub fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     let port: u16 = port.parse().map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
-    // Strip the brackets around an IPv6 address. The address may include an interface name (`fe80::1%lo`),
-    // which only the system resolver can parse.
+    // Strip the brackets around an IPv6 address. The address may include an interface name
+    // (`fe80::1%lo`), which only the system resolver can parse.
     let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     let mut found = Vec::new();
     let addresses = (host, port).to_socket_addrs();
-    for address in addresses.map_err(|error| io::Error::new(io::ErrorKind::NotFound, reason(&error)))? {
+    for address in
+        addresses.map_err(|error| io::Error::new(io::ErrorKind::NotFound, reason(&error)))?
+    {
         if !found.contains(&address) {
             found.push(address);
         }
@@ -32,14 +35,14 @@ pub fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
 /// The addresses that a name resolved to, or an error message.
 type LookupResult = Result<Vec<SocketAddr>, String>;
 
-/// The name lookups in progress. Each runs on a separate thread, so that a slow lookup does not delay the
-/// others.
+/// The name lookups in progress. Each runs on a separate thread, so that a slow lookup does not
+/// delay the others.
 #[derive(Debug, Default)]
 pub struct Resolver(BTreeMap<String, Worker<(), LookupResult>>);
 
 impl Resolver {
-    /// Starts to resolve `HOST:PORT`, unless that lookup is already running. `wake` is called when it
-    /// completes.
+    /// Starts to resolve `HOST:PORT`, unless that lookup is already running. `wake` is called when
+    /// it completes.
     ///
     /// # Errors
     /// Fails if a thread cannot be spawned. No result is reported in that case.
@@ -57,7 +60,8 @@ impl Resolver {
 
     /// Removes and returns the completed lookups, each with its name.
     pub fn take_found(&mut self) -> Vec<(String, LookupResult)> {
-        let found = self.0.iter().filter_map(|(name, worker)| Some((name.clone(), worker.next_done()?)));
+        let found =
+            self.0.iter().filter_map(|(name, worker)| Some((name.clone(), worker.next_done()?)));
         let found: Vec<(String, LookupResult)> = found.collect();
         self.0.retain(|name, _| found.iter().all(|(other, _)| other != name));
         found
@@ -80,7 +84,9 @@ mod tests {
     fn ipv6_address_resolves_with_and_without_an_interface() {
         assert_eq!(resolve("[::1]:9001").unwrap(), ["[::1]:9001".parse().unwrap()]);
         let with_interface = resolve("[fe80::1%lo]:9001").unwrap();
-        assert!(with_interface[0].is_ipv6() && with_interface[0].to_string().starts_with("[fe80::1%"));
+        assert!(
+            with_interface[0].is_ipv6() && with_interface[0].to_string().starts_with("[fe80::1%")
+        );
         assert!(resolve("localhost:").is_err());
     }
 
@@ -97,7 +103,9 @@ mod tests {
         let asked = ["localhost:9002", "no-such-name.invalid:9003"];
         assert_eq!(found.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>(), asked);
         let of_localhost = found[0].1.as_ref().unwrap();
-        assert!(of_localhost.iter().all(|address| address.ip().is_loopback() && address.port() == 9002));
+        assert!(
+            of_localhost.iter().all(|address| address.ip().is_loopback() && address.port() == 9002)
+        );
         assert!(found[1].1.is_err());
     }
 }

@@ -1,8 +1,9 @@
 //! The TCP implementation of the socket trait.
 //!
-//! mio registers all sockets as edge-triggered. `TCP_NODELAY` is set because each iteration of the event loop
-//! already batches its output. Keep-alive and the user timeout only clean up connections to machines that
-//! have vanished; failed nodes are detected by Raft heartbeats. Only Linux has the user timeout.
+//! mio registers all sockets as edge-triggered. `TCP_NODELAY` is set because each iteration of the
+//! event loop already batches its output. Keep-alive and the user timeout only clean up connections
+//! to machines that have vanished; failed nodes are detected by Raft heartbeats. Only Linux has the
+//! user timeout.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -16,24 +17,24 @@ use socket2::{Domain, SockRef, TcpKeepalive, Type};
 
 use super::{ConnectionId, ListenerKind, Readiness, Socket, SocketIo};
 
-/// The event token of the main listener. It cannot collide with a connection's token, because connection
-/// slots count up from 0 and never get this high.
+/// The event token of the main listener. It cannot collide with a connection's token, because
+/// connection slots count up from 0 and never get this high.
 pub const LISTENER: Token = Token(usize::MAX);
 /// The event token of the `--http` listener.
 pub const HTTP_LISTENER: Token = Token(usize::MAX - 3);
 
 /// The number of connections that the kernel queues until they are accepted.
 const BACKLOG: i32 = 1024;
-/// The minimum file descriptor numbers that `above_connections` tries for the listener, in order. It uses the
-/// first one that the open file limit allows.
+/// The minimum file descriptor numbers that `above_connections` tries for the listener, in order.
+/// It uses the first one that the open file limit allows.
 const LISTENER_DESCRIPTORS: [i32; 3] = [65_000, 4_000, 1_000];
 /// The `TCP_NOTSENT_LOWAT` that `limit_unsent` sets, in bytes.
 const UNSENT_BYTES: u32 = 128 << 10;
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
 const KEEPALIVE_PROBES: u32 = 3;
-/// The default `TCP_USER_TIMEOUT`. This option overrides the keep-alive probe count, so it equals the total
-/// keep-alive time: 5 s idle plus 3 probes 4 s apart.
+/// The default `TCP_USER_TIMEOUT`. This option overrides the keep-alive probe count, so it equals
+/// the total keep-alive time: 5 s idle plus 3 probes 4 s apart.
 #[cfg(target_os = "linux")]
 const USER_TIMEOUT: Duration = Duration::from_secs(17);
 
@@ -54,8 +55,8 @@ impl Port {
     /// Binds to `address` and starts listening.
     ///
     /// # Errors
-    /// Fails if the address is in use (`AddrInUse`), is not local (`AddrNotAvailable`), or is not permitted
-    /// (`PermissionDenied`).
+    /// Fails if the address is in use (`AddrInUse`), is not local (`AddrNotAvailable`), or is not
+    /// permitted (`PermissionDenied`).
     pub fn take(address: SocketAddr) -> io::Result<Self> {
         let socket = socket2::Socket::new(Domain::for_address(address), Type::STREAM, None)?;
         socket.set_nonblocking(true)?;
@@ -127,31 +128,39 @@ impl TcpDriver {
     }
 }
 
-/// Duplicates `file` to a descriptor number above those of connections. Returns `None` if the open file limit
-/// is too low.
+/// Duplicates `file` to a descriptor number above those of connections. Returns `None` if the open
+/// file limit is too low.
 ///
-/// Linux closes a killed process's descriptors from the highest number down. If the listener were closed
-/// last, peers would lose their connections first and redial immediately. A SYN that reaches a closing
-/// listener is dropped silently and only retransmitted after one second. If the listener is closed first, the
-/// redial is refused, and peers know immediately that the process is dead.
+/// Linux closes a killed process's descriptors from the highest number down. If the listener were
+/// closed last, peers would lose their connections first and redial immediately. A SYN that reaches
+/// a closing listener is dropped silently and only retransmitted after one second. If the listener
+/// is closed first, the redial is refused, and peers know immediately that the process is dead.
 pub fn above_connections(file: impl AsFd) -> Option<OwnedFd> {
-    LISTENER_DESCRIPTORS.iter().find_map(|least| rustix::io::fcntl_dupfd_cloexec(&file, *least).ok())
+    LISTENER_DESCRIPTORS
+        .iter()
+        .find_map(|least| rustix::io::fcntl_dupfd_cloexec(&file, *least).ok())
 }
 
 /// A non-blocking TCP connection, or one that was [accepted on a Unix socket](Self::accept_unix).
 #[derive(Debug)]
 pub struct TcpSocket {
     stream: TcpStream,
-    /// Whether `stream` is a Unix socket, which reads and writes alike but has no IP address and no TCP options.
+    /// Whether `stream` is a Unix socket, which reads and writes alike but has no IP address and no
+    /// TCP options.
     is_unix: bool,
 }
 
 impl TcpSocket {
-    /// Accepts a connection on a Unix socket, and registers it for events. It counts as one from 127.0.0.1.
+    /// Accepts a connection on a Unix socket, and registers it for events. It counts as one from
+    /// 127.0.0.1.
     ///
     /// # Errors
     /// Returns `WouldBlock` if no connection is waiting.
-    pub fn accept_unix(listener: &UnixListener, registry: &Registry, id: ConnectionId) -> io::Result<Self> {
+    pub fn accept_unix(
+        listener: &UnixListener,
+        registry: &Registry,
+        id: ConnectionId,
+    ) -> io::Result<Self> {
         let stream = OwnedFd::from(listener.accept()?.0).into();
         Self { stream, is_unix: true }.register(registry, token(id))
     }
@@ -164,8 +173,9 @@ impl TcpSocket {
         Self { stream: TcpStream::connect(address)?, is_unix: false }.register(registry, token)
     }
 
-    /// Makes writes block while the kernel holds 128 KiB that it has not transmitted, instead of several MiB.
-    /// The writer then sees the progress of a slow connection, and closing it discards the rest.
+    /// Makes writes block while the kernel holds 128 KiB that it has not transmitted, instead of
+    /// several MiB. The writer then sees the progress of a slow connection, and closing it discards
+    /// the rest.
     ///
     /// # Errors
     /// Fails if the operating system rejects the option.
@@ -176,7 +186,8 @@ impl TcpSocket {
         let options = SockRef::from(&self.stream);
         ignore_if_reset(cfg_select! {
             target_os = "linux" => options.set_tcp_notsent_lowat(UNSENT_BYTES),
-            // This limit also counts bytes in flight, so it slows down a link with a long round trip.
+            // This limit also counts bytes in flight, so it slows down a link with a long round
+            // trip.
             _ => options.set_send_buffer_size(UNSENT_BYTES as usize),
         })
     }
@@ -190,8 +201,8 @@ impl TcpSocket {
         Ok(self)
     }
 
-    /// Sets the socket's options, and registers it for events under `token`. Another event loop calls this for a
-    /// socket that has been [deregistered](Self::deregister).
+    /// Sets the socket's options, and registers it for events under `token`. Another event loop
+    /// calls this for a socket that has been [deregistered](Self::deregister).
     ///
     /// # Errors
     /// Fails if the operating system rejects an option, or mio cannot register the socket.
@@ -237,7 +248,11 @@ impl Socket for TcpSocket {
         Self::connect(&driver.registry, token(id), address)
     }
 
-    fn accept(driver: &mut TcpDriver, listener_kind: ListenerKind, id: ConnectionId) -> io::Result<Self> {
+    fn accept(
+        driver: &mut TcpDriver,
+        listener_kind: ListenerKind,
+        id: ConnectionId,
+    ) -> io::Result<Self> {
         let listeners = match listener_kind {
             ListenerKind::Main => driver.listeners.as_mut_slice(),
             ListenerKind::Http => driver.side.as_mut_slice(),
@@ -247,7 +262,8 @@ impl Socket for TcpSocket {
             // Take turns, so that a flood on one listener cannot starve the others.
             listeners.rotate_left(1);
             if !accepted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
-                return Self { stream: accepted?.0, is_unix: false }.register(&driver.registry, token(id));
+                return Self { stream: accepted?.0, is_unix: false }
+                    .register(&driver.registry, token(id));
             }
         }
         Err(io::ErrorKind::WouldBlock.into())
@@ -260,11 +276,18 @@ impl Socket for TcpSocket {
 
     fn is_at_loopback(&self) -> bool {
         self.is_unix
-            || self.stream.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback())
+            || self
+                .stream
+                .local_addr()
+                .is_ok_and(|address| address.ip().to_canonical().is_loopback())
     }
 
     fn peer_address(&self) -> Option<SocketAddr> {
-        if self.is_unix { Some((Ipv4Addr::LOCALHOST, 0).into()) } else { self.stream.peer_addr().ok() }
+        if self.is_unix {
+            Some((Ipv4Addr::LOCALHOST, 0).into())
+        } else {
+            self.stream.peer_addr().ok()
+        }
     }
 }
 
@@ -282,11 +305,16 @@ impl SocketIo for TcpSocket {
     }
 }
 
-/// Ignores the errors with which macOS rejects any option on a connection that was already refused or reset. The
-/// next use of the socket reports the real cause, which matters: a refused dial shows that a leader is dead.
+/// Ignores the errors with which macOS rejects any option on a connection that was already refused
+/// or reset. The next use of the socket reports the real cause, which matters: a refused dial shows
+/// that a leader is dead.
 fn ignore_if_reset(result: io::Result<()>) -> io::Result<()> {
     result.or_else(|error| match error.kind() {
-        io::ErrorKind::InvalidInput | io::ErrorKind::ConnectionReset if cfg!(target_os = "macos") => Ok(()),
+        io::ErrorKind::InvalidInput | io::ErrorKind::ConnectionReset
+            if cfg!(target_os = "macos") =>
+        {
+            Ok(())
+        }
         _ => Err(error),
     })
 }
@@ -295,13 +323,13 @@ fn token(id: ConnectionId) -> Token {
     Token(id.to_u64() as usize)
 }
 
-/// Returns whether a non-blocking connect has succeeded. A writable event can also mean failure, or be
-/// spurious, so this checks both the socket error and the peer address, as mio's `TcpStream::connect`
-/// documentation recommends.
+/// Returns whether a non-blocking connect has succeeded. A writable event can also mean failure, or
+/// be spurious, so this checks both the socket error and the peer address, as mio's
+/// `TcpStream::connect` documentation recommends.
 ///
-/// A connection to an unused local port can connect to itself if the kernel picks that port as the source
-/// port. This is reported as "connection refused", and the socket is set to close without TIME-WAIT.
-/// Otherwise it would block the node that needs the port for a minute.
+/// A connection to an unused local port can connect to itself if the kernel picks that port as the
+/// source port. This is reported as "connection refused", and the socket is set to close without
+/// TIME-WAIT. Otherwise it would block the node that needs the port for a minute.
 ///
 /// # Errors
 /// Returns the reason why the attempt failed.
@@ -317,19 +345,21 @@ pub fn finish_connect(socket: &impl AsFd) -> io::Result<bool> {
         }
         Ok(_) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotConnected => Ok(false),
-        // If the attempt has failed since the first check, macOS reports only an invalid argument here.
+        // If the attempt has failed since the first check, macOS reports only an invalid argument
+        // here.
         Err(error) => Err(socket.take_error()?.unwrap_or(error)),
     }
 }
 
-/// Converts a mio event to readiness flags. A socket error sets both `readable` and `writable`, so that the
-/// next read or write returns that error.
+/// Converts a mio event to readiness flags. A socket error sets both `readable` and `writable`, so
+/// that the next read or write returns that error.
 pub fn readiness(event: &Event) -> Readiness {
     Readiness {
         readable: event.is_readable() || event.is_read_closed() || event.is_error(),
         writable: event.is_writable() || event.is_write_closed() || event.is_error(),
         read_closed: event.is_read_closed(),
-        // kqueue also reports a local shutdown of the sending direction, after which reading must go on.
+        // kqueue also reports a local shutdown of the sending direction, after which reading must
+        // go on.
         write_closed: (event.is_write_closed() && event.is_read_closed()) || event.is_error(),
     }
 }
@@ -349,7 +379,8 @@ mod tests {
 
     fn address_where(is_free: impl Fn(&SocketAddr) -> bool) -> SocketAddr {
         let first = 15_000 + u16::try_from(std::process::id() % 10_000).unwrap();
-        let mut addresses = (first..30_000).map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+        let mut addresses =
+            (first..30_000).map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
         addresses.find(is_free).expect("a free port")
     }
 
@@ -357,12 +388,12 @@ mod tests {
         address_where(|address| StdListener::bind(address).is_ok())
     }
 
-    /// Returns a bound socket that is not listening, and its address. No other test can take the address
-    /// while the socket exists.
+    /// Returns a bound socket that is not listening, and its address. No other test can take the
+    /// address while the socket exists.
     fn bound() -> (socket2::Socket, SocketAddr) {
         let socket = socket2::Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
-        // Find a free port by binding this socket. It has no `SO_REUSEADDR`, so it skips ports that still
-        // have connections in TIME-WAIT.
+        // Find a free port by binding this socket. It has no `SO_REUSEADDR`, so it skips ports that
+        // still have connections in TIME-WAIT.
         let address = address_where(|address| socket.bind(&(*address).into()).is_ok());
         (socket, address)
     }
@@ -376,13 +407,16 @@ mod tests {
     }
 
     impl Loop {
-        /// Listens on a free port, retrying if another test takes the port between the probe and the bind.
+        /// Listens on a free port, retrying if another test takes the port between the probe and
+        /// the bind.
         fn new() -> Self {
             for _ in 0..20 {
                 let poll = Poll::new().unwrap();
                 let address = free_address();
                 let registry = poll.registry().try_clone().unwrap();
-                if let Ok(driver) = Port::take(address).and_then(|port| TcpDriver::listen(registry, port)) {
+                if let Ok(driver) =
+                    Port::take(address).and_then(|port| TcpDriver::listen(registry, port))
+                {
                     return Self { poll, driver, streams: Slab::new(), address };
                 }
             }
@@ -393,7 +427,8 @@ mod tests {
             ConnectionId { generation: 0, slot: self.streams.vacant_key() as u32 }
         }
 
-        /// Dispatches events to the streams until `done` returns true. Listener events only wake the loop.
+        /// Dispatches events to the streams until `done` returns true. Listener events only wake
+        /// the loop.
         fn wait(&mut self, mut done: impl FnMut(&mut Self) -> bool) {
             let mut events = Events::with_capacity(16);
             while !done(self) {
@@ -491,7 +526,8 @@ mod tests {
     #[test]
     fn dial_to_a_closed_port_is_refused() {
         let mut this = Loop::new();
-        // No other test can take the port of a connected socket. If it were only bound, macOS would ignore the dial.
+        // No other test can take the port of a connected socket. If it were only bound, macOS would
+        // ignore the dial.
         let (reserved, address) = bound();
         reserved.connect(&this.address.into()).unwrap();
         assert_eq!(this.dial(address).unwrap_err().kind(), ErrorKind::ConnectionRefused);

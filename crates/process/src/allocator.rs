@@ -1,31 +1,36 @@
-//! The memory allocator of the node and the gateway, and the thread that returns its free memory to the system.
+//! The memory allocator of the node and the gateway, and the thread that returns its free memory to
+//! the system.
 //!
-//! Linux frees a killed process's memory before it closes the sockets, and frees huge pages about 15 times faster
-//! than small ones. mimalloc asks for huge pages. Returning (*purging*) part of a huge page splits it, and the kernel
-//! repairs less than 2 MiB per second. So memory is purged only once a significant share of it is free, and never by
-//! the event loop, because purging 1 GiB of small pages takes over 100 ms.
+//! Linux frees a killed process's memory before it closes the sockets, and frees huge pages about
+//! 15 times faster than small ones. mimalloc asks for huge pages. Returning (*purging*) part of a
+//! huge page splits it, and the kernel repairs less than 2 MiB per second. So memory is purged only
+//! once a significant share of it is free, and never by the event loop, because purging 1 GiB of
+//! small pages takes over 100 ms.
 
 use std::ffi::c_long;
 use std::time::Duration;
 use std::{io, thread};
 
 pub use mimalloc::MiMalloc as Allocator;
-use mimalloc::sys::{mi_option_arena_purge_min_size, mi_option_page_max_reclaim, mi_option_purge_delay};
+use mimalloc::sys::{
+    mi_option_arena_purge_min_size, mi_option_page_max_reclaim, mi_option_purge_delay,
+};
 
 /// The interval between checks for free memory.
 const CHECK_PERIOD: Duration = Duration::from_millis(500);
-/// Free memory is purged once it exceeds this many bytes, and the peak use divided by `KEPT_DIVISOR`.
+/// Free memory is purged once it exceeds this many bytes, and the peak use divided by
+/// `KEPT_DIVISOR`.
 const KEPT_BYTES: u64 = 8 << 20;
 const KEPT_DIVISOR: u64 = 8;
-/// Every check purges while the heap exceeds this percentage of the memory limit. A node that is low on memory
-/// recovers below 80%, and free memory must not keep it above that.
+/// Every check purges while the heap exceeds this percentage of the memory limit. A node that is
+/// low on memory recovers below 80%, and free memory must not keep it above that.
 const SCARCE_PERCENT: u64 = 75;
-/// mimalloc's unit of memory, in KiB. By default it purges only whole huge pages, and then never purges the rest of
-/// a huge page that it has once split.
+/// mimalloc's unit of memory, in KiB. By default it purges only whole huge pages, and then never
+/// purges the rest of a huge page that it has once split.
 const PURGE_UNIT_KIB: c_long = 64;
 
-/// Starts the thread that returns free memory to the system, and stops other threads from doing so. `memory_bytes`
-/// is the process's memory limit, if it has one.
+/// Starts the thread that returns free memory to the system, and stops other threads from doing so.
+/// `memory_bytes` is the process's memory limit, if it has one.
 ///
 /// # Errors
 /// Fails if the operating system cannot create the thread.
@@ -33,13 +38,18 @@ pub fn start_purging(memory_bytes: Option<u64>) -> io::Result<()> {
     mimalloc::option_set(mi_option_purge_delay, c_long::MAX);
     mimalloc::option_set(mi_option_arena_purge_min_size, PURGE_UNIT_KIB);
     let scarce_bytes = memory_bytes.map_or(u64::MAX, |bytes| bytes / 100 * SCARCE_PERCENT);
-    thread::Builder::new().name("purge".to_owned()).spawn(move || purge_forever(scarce_bytes)).map(drop)
+    thread::Builder::new()
+        .name("purge".to_owned())
+        .spawn(move || purge_forever(scarce_bytes))
+        .map(drop)
 }
 
-/// Makes allocations fill the free space at the lowest addresses first. Copying the values that survive a large
-/// delete then packs them into a few huge pages. This costs about 6% more memory under random updates.
+/// Makes allocations fill the free space at the lowest addresses first. Copying the values that
+/// survive a large delete then packs them into a few huge pages. This costs about 6% more memory
+/// under random updates.
 pub fn prefer_low_addresses() {
-    // A thread would otherwise keep each page in which it frees a block, and fill those pages in random order.
+    // A thread would otherwise keep each page in which it frees a block, and fill those pages in
+    // random order.
     mimalloc::option_set(mi_option_page_max_reclaim, 0);
 }
 
@@ -67,14 +77,16 @@ struct Heap {
 impl Heap {
     /// Reads mimalloc's statistics, which its safe API offers only as JSON.
     fn measure() -> Option<Self> {
-        let statistics: serde_json::Value = serde_json::from_str(mimalloc::stats_json()?.as_str()).ok()?;
+        let statistics: serde_json::Value =
+            serde_json::from_str(mimalloc::stats_json()?.as_str()).ok()?;
         // Threads report in batches, so a small number can be negative for a while.
         let bytes = |name: &str| Some(statistics[name]["current"].as_i64()?.max(0).unsigned_abs());
         let used_bytes = bytes("malloc_normal")? + bytes("malloc_huge")?;
         Some(Self { used_bytes, unused_bytes: bytes("committed")?.saturating_sub(used_bytes) })
     }
 
-    /// Returns whether a purge is worth its cost. `peak_bytes` is the highest use seen since the last one.
+    /// Returns whether a purge is worth its cost. `peak_bytes` is the highest use seen since the
+    /// last one.
     fn needs_purge(&self, peak_bytes: u64, scarce_bytes: u64) -> bool {
         // The second condition detects a peak between two checks. Padding alone cannot satisfy it.
         peak_bytes - self.used_bytes > KEPT_BYTES.max(peak_bytes / KEPT_DIVISOR)
@@ -96,7 +108,8 @@ mod tests {
     #[test]
     fn purge_follows_a_large_drop_in_use_but_not_steady_churn() {
         let needs_purge = |peak: u64, used: u64, unused: u64| {
-            Heap { used_bytes: used << 20, unused_bytes: unused << 20 }.needs_purge(peak << 20, 1500 << 20)
+            Heap { used_bytes: used << 20, unused_bytes: unused << 20 }
+                .needs_purge(peak << 20, 1500 << 20)
         };
         assert!(!needs_purge(1000, 900, 400));
         assert!(needs_purge(1000, 850, 150));

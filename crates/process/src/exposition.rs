@@ -10,8 +10,8 @@ use crate::resources::{max_descriptors, open_descriptors, processor_time, reside
 const USUAL_BYTES: usize = 32 << 10;
 const NO_ERROR: &str = "writing to a String cannot fail";
 
-/// Builds a `/metrics` page, one metric family and its samples at a time. Nothing is escaped, so names and labels
-/// must hold only numbers and fixed strings.
+/// Builds a `/metrics` page, one metric family and its samples at a time. Nothing is escaped, so
+/// names and labels must hold only numbers and fixed strings.
 #[derive(Clone, Debug)]
 pub struct Exposition {
     text: String,
@@ -60,7 +60,8 @@ impl Exposition {
         }
     }
 
-    /// Writes a sample of the current family. `suffix` follows the family's name, and includes any labels.
+    /// Writes a sample of the current family. `suffix` follows the family's name, and includes any
+    /// labels.
     pub fn sample(&mut self, suffix: impl Display, value: impl Display) {
         self.text.push_str(&self.name);
         writeln!(self.text, "{suffix} {value}").expect(NO_ERROR);
@@ -71,7 +72,8 @@ impl Exposition {
         self.sample(format_args!("{{{label}=\"{of}\"}}"), value);
     }
 
-    /// Writes a histogram's buckets, sum and count. `labels` is empty, or formatted as `a="b",c="d"`.
+    /// Writes a histogram's buckets, sum and count. `labels` is empty, or formatted as
+    /// `a="b",c="d"`.
     pub fn histogram(&mut self, labels: &str, histogram: &Histogram) {
         let comma = if labels.is_empty() { "" } else { "," };
         for (bound, count) in histogram.cumulative_buckets() {
@@ -90,7 +92,8 @@ impl Exposition {
         self.text.push_str(&other.text);
     }
 
-    /// Adds the standard `process_` metrics, and returns the page. Omits a sample that the system does not report.
+    /// Adds the standard `process_` metrics, and returns the page. Omits a sample that the system
+    /// does not report.
     #[must_use]
     pub fn finish(mut self) -> String {
         self.prefix = "";
@@ -102,7 +105,11 @@ impl Exposition {
         for (name, help, value) in [
             ("process_resident_memory_bytes", "Resident memory of this process.", resident_bytes()),
             ("process_open_fds", "Open file descriptors of this process.", open_descriptors()),
-            ("process_max_fds", "Limit on the open file descriptors of this process.", max_descriptors()),
+            (
+                "process_max_fds",
+                "Limit on the open file descriptors of this process.",
+                max_descriptors(),
+            ),
         ] {
             self.family("gauge", name, help);
             if let Some(value) = value {

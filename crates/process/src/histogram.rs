@@ -1,10 +1,10 @@
-//! A latency histogram with fixed buckets. It is small enough to keep many of them, and maps directly to a
-//! Prometheus histogram.
+//! A latency histogram with fixed buckets. It is small enough to keep many of them, and maps
+//! directly to a Prometheus histogram.
 
 use std::time::Duration;
 
-/// Inclusive upper bounds of the default buckets, in nanoseconds: a 1-2-5 series from 50 us (fine enough to
-/// compare fast disks) to 5 s. Integer bounds keep recording cheap.
+/// Inclusive upper bounds of the default buckets, in nanoseconds: a 1-2-5 series from 50 us (fine
+/// enough to compare fast disks) to 5 s. Integer bounds keep recording cheap.
 const BOUNDS: [u64; 16] = [
     50_000,
     100_000,
@@ -24,7 +24,8 @@ const BOUNDS: [u64; 16] = [
     5_000_000_000,
 ];
 
-/// Returns bounds for [`Histogram::with_bounds`] that start at `first` nanoseconds, and double each time.
+/// Returns bounds for [`Histogram::with_bounds`] that start at `first` nanoseconds, and double each
+/// time.
 pub const fn doubling_bounds(first: u64) -> [u64; BOUNDS.len()] {
     let mut bounds = [first; _];
     let mut at = 1;
@@ -62,7 +63,8 @@ impl Histogram {
 
     /// Records `times` samples, each of duration `took`.
     pub fn record(&mut self, took: Duration, times: u64) {
-        let nanos = took.as_secs().saturating_mul(1_000_000_000).saturating_add(took.subsec_nanos().into());
+        let nanos =
+            took.as_secs().saturating_mul(1_000_000_000).saturating_add(took.subsec_nanos().into());
         let class = self.bounds.iter().take_while(|bound| nanos > **bound).count();
         self.counts[class] += times;
         self.nanos = self.nanos.saturating_add(nanos.saturating_mul(times));
@@ -102,7 +104,8 @@ mod tests {
         assert_eq!((&counts[..2], counts[15], histogram.count()), (&[2, 3][..], 3, 4));
         assert_eq!(histogram.sum(), Duration::from_nanos(6_000_150_001));
         assert_eq!(size_of::<Histogram>(), 160);
-        let bounds: Vec<u128> = histogram.cumulative_buckets().map(|(bound, _)| bound.as_micros()).collect();
+        let bounds: Vec<u128> =
+            histogram.cumulative_buckets().map(|(bound, _)| bound.as_micros()).collect();
         assert_eq!(bounds[..5], [50, 100, 200, 500, 1_000]);
         assert_eq!(bounds[13..], [1_000_000, 2_000_000, 5_000_000]);
     }

@@ -1,11 +1,13 @@
-//! What a server process needs from its operating system, and reports to it: logging, metrics, memory and
-//! signals.
+//! What a server process needs from its operating system, and reports to it: logging, metrics,
+//! memory and signals.
 //!
 //! This crate is not a stable API.
 
-// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic APIs.
+// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic
+// APIs.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
-// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has
+// exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod allocator;
@@ -27,13 +29,14 @@ use signal_hook::consts::SIGXFSZ;
 use signal_hook::flag;
 pub use streams::{stderr, stdin, stdout};
 
-/// Handles `SIGXFSZ`, so that exceeding the file size limit makes the write fail with an error. By default
-/// the signal would kill the process without a message.
+/// Handles `SIGXFSZ`, so that exceeding the file size limit makes the write fail with an error. By
+/// default the signal would kill the process without a message.
 pub fn ignore_file_size_signal() {
     _ = flag::register(SIGXFSZ, Arc::default());
 }
 
-/// Reports that a server has started: prints `line` to stdout, and notifies systemd if it started the process.
+/// Reports that a server has started: prints `line` to stdout, and notifies systemd if it started
+/// the process.
 pub fn announce_ready(line: &str) {
     log_writer::write_with_timeout(stdout, line);
     notify_systemd();

@@ -1,11 +1,11 @@
 //! Writes the log to stderr from a dedicated thread.
 //!
-//! Writing to a full pipe blocks, and a blocked leader would lose its leadership, a blocked gateway its
-//! callers' leases. So log lines go to the thread through a bounded queue. When the queue is full, lines are
-//! dropped and counted.
+//! Writing to a full pipe blocks, and a blocked leader would lose its leadership, a blocked gateway
+//! its callers' leases. So log lines go to the thread through a bounded queue. When the queue is
+//! full, lines are dropped and counted.
 //!
-//! A server's other output, such as the reason for a failed start, goes through [`write_with_timeout`], so a
-//! full pipe cannot keep the server from starting or exiting either.
+//! A server's other output, such as the reason for a failed start, goes through
+//! [`write_with_timeout`], so a full pipe cannot keep the server from starting or exiting either.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
@@ -22,8 +22,8 @@ use super::stderr;
 
 /// The maximum number of log lines waiting to be written.
 const QUEUE_LINES: usize = 4096;
-/// How long an exiting process waits for its log to be written. It outlasts a typical stall of the machine,
-/// so that the last line, which explains the exit, is not lost.
+/// How long an exiting process waits for its log to be written. It outlasts a typical stall of the
+/// machine, so that the last line, which explains the exit, is not lost.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 enum Order {
@@ -41,7 +41,8 @@ pub struct LogWriter {
     has_stderr: bool,
 }
 
-/// Starts the log thread and installs the logger. The filter comes from `RUST_LOG` and defaults to `info`.
+/// Starts the log thread and installs the logger. The filter comes from `RUST_LOG` and defaults to
+/// `info`.
 pub fn init() -> LogWriter {
     init_with(LevelFilter::Info, Format::Text, true, Vec::new())
 }
@@ -55,8 +56,8 @@ pub enum Format {
     Json,
 }
 
-/// Like [`init`], but writes each line to all `outputs`, and to stderr only if `has_stderr` is set. Logs up to `level`
-/// unless `RUST_LOG` is set.
+/// Like [`init`], but writes each line to all `outputs`, and to stderr only if `has_stderr` is set.
+/// Logs up to `level` unless `RUST_LOG` is set.
 pub fn init_with(
     level: LevelFilter,
     format: Format,
@@ -84,8 +85,8 @@ pub fn init_with(
         .init();
     if let Err(malformed) = filters {
         warn!(
-            "invalid RUST_LOG filter {malformed:?}, using info instead: expected LEVEL or MODULE=LEVEL, where LEVEL is \
-             off, error, warn, info, debug or trace"
+            "invalid RUST_LOG filter {malformed:?}, using info instead: expected LEVEL or \
+             MODULE=LEVEL, where LEVEL is off, error, warn, info, debug or trace"
         );
     }
     writer
@@ -112,17 +113,18 @@ pub fn write_with_timeout<W: Write + 'static>(stream: fn() -> W, line: &str) {
     });
     match spawned {
         Ok(_) => _ = is_done.recv_timeout(FLUSH_TIMEOUT),
-        // No thread could be spawned, so write on this thread. The line may be the error that reports the
-        // shortage of threads, so it must not be lost.
+        // No thread could be spawned, so write on this thread. The line may be the error that
+        // reports the shortage of threads, so it must not be lost.
         Err(_) => write(),
     }
 }
 
-/// Installs a panic hook that logs with a timeout. The default hook would block if stderr is a full pipe,
-/// and the panicked node would keep its port and its data directory lock.
+/// Installs a panic hook that logs with a timeout. The default hook would block if stderr is a full
+/// pipe, and the panicked node would keep its port and its data directory lock.
 fn report_panics(log: LogWriter) {
     panic::set_hook(Box::new(move |panic| {
-        let mut report = format!("thread '{}' {panic}", thread::current().name().unwrap_or("<unnamed>"));
+        let mut report =
+            format!("thread '{}' {panic}", thread::current().name().unwrap_or("<unnamed>"));
         let backtrace = Backtrace::capture();
         if backtrace.status() == BacktraceStatus::Captured {
             report = format!("{report}\n{backtrace}");
@@ -131,11 +133,12 @@ fn report_panics(log: LogWriter) {
     }));
 }
 
-/// Validates the `RUST_LOG` value `wanted`. Returns the filters to apply, or the first malformed part as the
-/// error.
+/// Validates the `RUST_LOG` value `wanted`. Returns the filters to apply, or the first malformed
+/// part as the error.
 ///
-/// Without this check, env_logger would take a mistyped level for a module name and then log nothing. It
-/// would also report other mistakes directly on stderr, which blocks if stderr is a full pipe.
+/// Without this check, env_logger would take a mistyped level for a module name and then log
+/// nothing. It would also report other mistakes directly on stderr, which blocks if stderr is a
+/// full pipe.
 fn check(wanted: &str) -> Result<&str, &str> {
     let (directives, pattern) = wanted.split_once('/').unwrap_or((wanted, ""));
     if pattern.contains('/') {
@@ -170,11 +173,12 @@ impl LogWriter {
     /// Waits up to one second for the queued lines to be written, and returns whether they were.
     pub fn flush(&self) -> bool {
         let (done, is_done) = mpsc::sync_channel(1);
-        self.queue.try_send(Order::Flush(done)).is_ok() && is_done.recv_timeout(FLUSH_TIMEOUT).is_ok()
+        self.queue.try_send(Order::Flush(done)).is_ok()
+            && is_done.recv_timeout(FLUSH_TIMEOUT).is_ok()
     }
 
-    /// Logs why a thread or the process fails, and waits for the log. If that has not put `reason` on stderr, also
-    /// prints it there, because a log file may be on the disk that has failed.
+    /// Logs why a thread or the process fails, and waits for the log. If that has not put `reason`
+    /// on stderr, also prints it there, because a log file may be on the disk that has failed.
     pub fn report_failure(&self, reason: &str) {
         // A full queue would drop the line.
         let is_flowing = self.flush();
@@ -187,7 +191,8 @@ impl LogWriter {
 }
 
 impl Write for LogWriter {
-    /// Queues one log line, or drops it if the queue is full. env_logger passes a complete line in each call.
+    /// Queues one log line, or drops it if the queue is full. env_logger passes a complete line in
+    /// each call.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let mut bytes = line.to_vec();
         if self.dropped > 0 {
@@ -216,17 +221,28 @@ mod tests {
     fn panic_reaches_each_output_and_stderr_once() {
         const NAME: &str = "terminal::log_writer::tests::panic_reaches_each_output_and_stderr_once";
         if let Ok(has_stderr) = env::var("PANICS_WITH_STDERR") {
-            init_with(LevelFilter::Info, Format::Json, has_stderr == "true", vec![Box::new(stdout())]);
+            init_with(
+                LevelFilter::Info,
+                Format::Json,
+                has_stderr == "true",
+                vec![Box::new(stdout())],
+            );
             panic!("on purpose");
         }
         // A process has only one logger, so this test runs itself again.
         for has_stderr in [false, true] {
             let mut again = Command::new(env::current_exe().unwrap());
-            again.arg(NAME).env("PANICS_WITH_STDERR", has_stderr.to_string()).env_remove("RUST_LOG");
+            again
+                .arg(NAME)
+                .env("PANICS_WITH_STDERR", has_stderr.to_string())
+                .env_remove("RUST_LOG");
             let output = again.output().unwrap();
             let [logged, printed] =
                 [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
-            assert!(logged.contains(r#"{"level":"error""#) && logged.contains(r"\non purpose"), "{logged}");
+            assert!(
+                logged.contains(r#"{"level":"error""#) && logged.contains(r"\non purpose"),
+                "{logged}"
+            );
             assert_eq!(printed.matches("on purpose").count(), 1, "{printed}");
             assert_eq!(printed.starts_with('{'), has_stderr, "{printed}");
         }

@@ -1,5 +1,5 @@
-//! Rate-limited warnings. A remote peer can repeat an error as often as it likes, so repeats of a line are
-//! suppressed.
+//! Rate-limited warnings. A remote peer can repeat an error as often as it likes, so repeats of a
+//! line are suppressed.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +13,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of distinct lines logged per `PERIOD`.
 const MAX_LINES: usize = 64;
 
-/// Rate-limits warnings. Warnings about unauthenticated peers have a separate limit, so that a flood of them
-/// cannot suppress a warning about this node or its cluster.
+/// Rate-limits warnings. Warnings about unauthenticated peers have a separate limit, so that a
+/// flood of them cannot suppress a warning about this node or its cluster.
 #[derive(Debug, Default)]
 pub struct RateLimitedLog {
     local: Lines,
@@ -28,7 +28,8 @@ impl RateLimitedLog {
         self.local.warn(now, line);
     }
 
-    /// Logs a warning about a condition that is usually transient, but only once the condition has persisted.
+    /// Logs a warning about a condition that is usually transient, but only once the condition has
+    /// persisted.
     pub fn warn_if_it_lasts(&mut self, now: Instant, line: String) {
         if self.passing.has_lasted(now, &line) {
             self.local.warn(now, line);
@@ -61,7 +62,8 @@ impl Lines {
     }
 }
 
-/// Warnings that are held back until they persist, with the times of their first and latest occurrence.
+/// Warnings that are held back until they persist, with the times of their first and latest
+/// occurrence.
 #[derive(Debug, Default)]
 struct Passing {
     seen: BTreeMap<String, (Instant, Instant)>,

@@ -14,8 +14,8 @@ pub(super) fn processor_time() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
-/// Returns the resident memory of this process in bytes, or `None` if `/proc` is not mounted. Reading `/proc`
-/// never waits for a disk, so the event loop may call this.
+/// Returns the resident memory of this process in bytes, or `None` if `/proc` is not mounted.
+/// Reading `/proc` never waits for a disk, so the event loop may call this.
 pub(super) fn resident_bytes() -> Option<u64> {
     status_bytes("VmRSS:")
 }
@@ -32,12 +32,13 @@ fn status_bytes(field: &str) -> Option<u64> {
     kib.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// Returns how many bytes this process has read from files and pipes, and how many it has written. Both are 0 if
-/// `/proc` is not mounted.
+/// Returns how many bytes this process has read from files and pipes, and how many it has written.
+/// Both are 0 if `/proc` is not mounted.
 pub fn transferred_bytes() -> [u64; 2] {
     let counts = std::fs::read_to_string("/proc/self/io").unwrap_or_default();
-    ["rchar: ", "wchar: "]
-        .map(|field| counts.lines().find_map(|line| line.strip_prefix(field)?.parse().ok()).unwrap_or(0))
+    ["rchar: ", "wchar: "].map(|field| {
+        counts.lines().find_map(|line| line.strip_prefix(field)?.parse().ok()).unwrap_or(0)
+    })
 }
 
 /// Returns whether the kernel may give this process transparent huge pages.
@@ -56,17 +57,21 @@ pub fn ignores_signal(signal: i32) -> bool {
     mask.map_or_else(|| shell_ignores_signal(signal), |mask| mask & (1 << (signal - 1)) != 0)
 }
 
-/// Returns whether a shell inherits `signal` as ignored, in which case POSIX does not let it trap the signal.
-/// This works without `/proc`, and without `sigaction`, which needs unsafe code.
+/// Returns whether a shell inherits `signal` as ignored, in which case POSIX does not let it trap
+/// the signal. This works without `/proc`, and without `sigaction`, which needs unsafe code.
 fn shell_ignores_signal(signal: i32) -> bool {
     let script = format!("trap 'exit 1' {signal}; kill -{signal} $$; exit 0");
-    Command::new("/bin/sh").args(["-c", &script]).output().is_ok_and(|output| output.status.success())
+    Command::new("/bin/sh")
+        .args(["-c", &script])
+        .output()
+        .is_ok_and(|output| output.status.success())
 }
 
 /// Returns the number of open file descriptors, or `None` if `/proc` cannot be read.
 pub(super) fn open_descriptors() -> Option<u64> {
     const DIRECTORY: &str = "/proc/self/fd";
-    // Since Linux 6.2, the directory's size is that number. A listing takes time for each descriptor, and opens one.
+    // Since Linux 6.2, the directory's size is that number. A listing takes time for each
+    // descriptor, and opens one.
     match std::fs::metadata(DIRECTORY).ok()?.len() {
         0 => (std::fs::read_dir(DIRECTORY).ok()?.count() as u64).checked_sub(1),
         count => Some(count),
@@ -78,8 +83,9 @@ pub(super) fn max_descriptors() -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
-/// Returns the most memory that this process may use, in bytes: that of the machine, or the limit of a container or
-/// systemd unit if it is lower. Like `/proc`, the cgroup file system never waits for a disk.
+/// Returns the most memory that this process may use, in bytes: that of the machine, or the limit
+/// of a container or systemd unit if it is lower. Like `/proc`, the cgroup file system never waits
+/// for a disk.
 pub fn memory_limit_bytes() -> u64 {
     let limit = cgroup_limit_bytes(|path| std::fs::read_to_string(path).ok());
     machine_bytes().min(limit.unwrap_or(u64::MAX))
@@ -92,15 +98,19 @@ fn machine_bytes() -> u64 {
     u64::from(machine.totalram).saturating_mul(machine.mem_unit.into())
 }
 
-/// Runs `sysctl`, because the system call needs unsafe code. If that fails, assumes the 8 GiB of a small laptop.
+/// Runs `sysctl`, because the system call needs unsafe code. If that fails, assumes the 8 GiB of a
+/// small laptop.
 #[cfg(not(target_os = "linux"))]
 fn machine_bytes() -> u64 {
     let output = Command::new("/usr/sbin/sysctl").args(["-n", "hw.memsize"]).output().ok();
-    output.and_then(|output| String::from_utf8_lossy(&output.stdout).trim().parse().ok()).unwrap_or(8 << 30)
+    output
+        .and_then(|output| String::from_utf8_lossy(&output.stdout).trim().parse().ok())
+        .unwrap_or(8 << 30)
 }
 
-/// Returns the lowest memory limit of this process's cgroup and its ancestors, or `None` if they have none. `read`
-/// returns the contents of a file. The formats are those of cgroups(7), for both versions of cgroups.
+/// Returns the lowest memory limit of this process's cgroup and its ancestors, or `None` if they
+/// have none. `read` returns the contents of a file. The formats are those of cgroups(7), for both
+/// versions of cgroups.
 fn cgroup_limit_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let memberships = read(Path::new("/proc/self/cgroup"))?;
     let limits = memberships.lines().filter_map(|line| {
@@ -111,7 +121,8 @@ fn cgroup_limit_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
             _ => return None,
         };
         // In a container, the root is the container's cgroup, whatever the path says.
-        let files = Path::new(group).ancestors().map(|group| Path::new(root).join(group).join(file));
+        let files =
+            Path::new(group).ancestors().map(|group| Path::new(root).join(group).join(file));
         files.filter_map(|file| read(&file)?.trim().parse().ok()).min()
     });
     limits.min()
@@ -123,9 +134,10 @@ mod tests {
 
     fn limit(memberships: &str, limits: &[(&str, &str)]) -> Option<u64> {
         cgroup_limit_bytes(|path| match path.strip_prefix("/sys/fs/cgroup") {
-            Ok(path) => {
-                limits.iter().find(|(name, _)| path == Path::new(name)).map(|(_, text)| format!("{text}\n"))
-            }
+            Ok(path) => limits
+                .iter()
+                .find(|(name, _)| path == Path::new(name))
+                .map(|(_, text)| format!("{text}\n")),
             Err(_) => Some(memberships.to_owned()),
         })
     }

@@ -1,4 +1,5 @@
-//! What the logs of slow calls in a node and in a gateway share: the threshold, the rate limit, and the form of a key.
+//! What the logs of slow calls in a node and in a gateway share: the threshold, the rate limit, and
+//! the form of a key.
 
 use std::fmt;
 
@@ -6,7 +7,8 @@ use kvstore_core::time::{Duration, Instant};
 
 /// The default of `--slow-call-ms`. etcd has the same threshold for a whole call.
 pub const DEFAULT_SLOW_CALL_MS: u32 = 300;
-/// The least time between two lines. One stall delays thousands of calls, which all have the same cause.
+/// The least time between two lines. One stall delays thousands of calls, which all have the same
+/// cause.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The most bytes of a key that are logged.
 const PREFIX_BYTES: usize = 40;
@@ -21,7 +23,8 @@ pub struct SlowLog {
 }
 
 impl SlowLog {
-    /// Creates a log of the calls that take at least `threshold`. With a threshold of zero, it logs nothing.
+    /// Creates a log of the calls that take at least `threshold`. With a threshold of zero, it logs
+    /// nothing.
     pub fn new(threshold: Duration) -> Self {
         Self { threshold, next_line_at: Instant::ZERO, omitted: 0 }
     }
@@ -40,18 +43,25 @@ impl SlowLog {
         self.next_line_at = now + INTERVAL;
         match std::mem::take(&mut self.omitted) {
             0 => log::warn!("slow call: {}", describe()),
-            omitted => log::warn!("slow call: {} ({omitted} more since the last such line)", describe()),
+            omitted => {
+                log::warn!("slow call: {} ({omitted} more since the last such line)", describe())
+            }
         }
     }
 }
 
 /// Describes a caller by its user name, if it has one, and its address.
-pub fn describe_caller(name: Option<impl fmt::Display>, address: Option<impl fmt::Display>) -> String {
-    let name = name.map(|name| format!("{} at ", name.to_string().escape_debug())).unwrap_or_default();
+pub fn describe_caller(
+    name: Option<impl fmt::Display>,
+    address: Option<impl fmt::Display>,
+) -> String {
+    let name =
+        name.map(|name| format!("{} at ", name.to_string().escape_debug())).unwrap_or_default();
     name + &address.map_or("an unknown address".to_owned(), |address| address.to_string())
 }
 
-/// The start of a key. Every call keeps one in case it turns out to be slow, so it needs no allocation.
+/// The start of a key. Every call keeps one in case it turns out to be slow, so it needs no
+/// allocation.
 ///
 /// It is displayed in quotes and with escapes, so that a key cannot forge a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,5 +1,5 @@
-//! Blocking wrappers for the standard streams. A parent process may pass in non-blocking pipes, on which
-//! reads and writes would otherwise fail with `WouldBlock`.
+//! Blocking wrappers for the standard streams. A parent process may pass in non-blocking pipes, on
+//! which reads and writes would otherwise fail with `WouldBlock`.
 
 use std::io::{self, ErrorKind, Read, Stderr, Stdin, Stdout, Write};
 use std::os::fd::AsFd;
@@ -28,20 +28,28 @@ pub fn stderr() -> BlockingStream<Stderr> {
 impl<S: AsFd> BlockingStream<S> {
     /// Returns whether the program was started with this stream closed.
     ///
-    /// Rust's runtime replaces a closed stream with `/dev/null`, opened for both reading and writing, whereas
-    /// a shell redirection opens it for only one. Some programs, such as Python, also pass a read-write
-    /// `/dev/null`. The two cases are indistinguishable, so error messages mention both.
+    /// Rust's runtime replaces a closed stream with `/dev/null`, opened for both reading and
+    /// writing, whereas a shell redirection opens it for only one. Some programs, such as Python,
+    /// also pass a read-write `/dev/null`. The two cases are indistinguishable, so error messages
+    /// mention both.
     pub fn was_closed(&self) -> bool {
-        let is_both = fcntl_getfl(&self.0).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDWR);
-        let devices = fstat(&self.0).and_then(|local| Ok((local.st_rdev, stat("/dev/null")?.st_rdev)));
+        let is_both =
+            fcntl_getfl(&self.0).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDWR);
+        let devices =
+            fstat(&self.0).and_then(|local| Ok((local.st_rdev, stat("/dev/null")?.st_rdev)));
         is_both && devices.is_ok_and(|(local, null)| local == null)
     }
 
-    fn when<T>(&mut self, ready: PollFlags, mut act: impl FnMut(&mut S) -> io::Result<T>) -> io::Result<T> {
+    fn when<T>(
+        &mut self,
+        ready: PollFlags,
+        mut act: impl FnMut(&mut S) -> io::Result<T>,
+    ) -> io::Result<T> {
         loop {
             match act(&mut self.0) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    // Wait until the stream is ready. If a signal interrupts the poll, the loop retries.
+                    // Wait until the stream is ready. If a signal interrupts the poll, the loop
+                    // retries.
                     _ = poll(&mut [PollFd::new(&self.0, ready)], None);
                 }
                 done => return done,

@@ -1,5 +1,5 @@
-//! Parses network addresses from user input. The canonical form is `HOST:PORT`, with an IPv6 address in
-//! brackets.
+//! Parses network addresses from user input. The canonical form is `HOST:PORT`, with an IPv6
+//! address in brackets.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6};
 
@@ -10,19 +10,20 @@ pub fn split_list(list: &str) -> impl Iterator<Item = &str> {
     list.split(|sign: char| sign == ',' || sign.is_whitespace()).filter(|part| !part.is_empty())
 }
 
-/// Parses `HOST:PORT`, or a bare `PORT` on `local_host`, into the canonical form. Returns `None` if `text` is
-/// neither.
+/// Parses `HOST:PORT`, or a bare `PORT` on `local_host`, into the canonical form. Returns `None` if
+/// `text` is neither.
 pub fn parse(text: &str, local_host: &str) -> Option<String> {
     match text.rsplit_once(':') {
-        // An IPv6 address without brackets is ambiguous: the end of `::1:9001` may or may not be a port.
+        // An IPv6 address without brackets is ambiguous: the end of `::1:9001` may or may not be a
+        // port.
         Some((host, _)) if host.contains(':') && !host.starts_with('[') => None,
         Some((host, port)) => join(host, port.parse().ok()?),
         None => join(local_host, text.parse().ok()?),
     }
 }
 
-/// Joins a host and a port in the canonical form. Returns `None` if the host is invalid or the port is 0.
-/// Brackets around an IPv6 address are optional.
+/// Joins a host and a port in the canonical form. Returns `None` if the host is invalid or the port
+/// is 0. Brackets around an IPv6 address are optional.
 pub fn join(host: &str, port: u16) -> Option<String> {
     let bare = bare(host);
     let in_brackets = format!("[{bare}]:{port}");
@@ -37,19 +38,21 @@ pub fn join(host: &str, port: u16) -> Option<String> {
 
 /// Returns whether `host` is an IPv6 address with an interface name, such as `fe80::1%eth0`.
 fn is_of_interface(host: &str) -> bool {
-    host.split_once('%').is_some_and(|(address, name)| address.parse::<Ipv6Addr>().is_ok() && is_word(name))
+    host.split_once('%')
+        .is_some_and(|(address, name)| address.parse::<Ipv6Addr>().is_ok() && is_word(name))
 }
 
-/// Returns whether `host` is a wildcard address such as `0.0.0.0` or `::`, which other machines cannot
-/// connect to. `0` counts too, because the system resolver reads it as `0.0.0.0`.
+/// Returns whether `host` is a wildcard address such as `0.0.0.0` or `::`, which other machines
+/// cannot connect to. `0` counts too, because the system resolver reads it as `0.0.0.0`.
 pub fn is_wildcard(host: &str) -> bool {
     bare(host) == "0" || address(host).is_some_and(|address| address.is_unspecified())
 }
 
-/// Returns whether `host` is a loopback address or `localhost`. Other names do not count, because what they
-/// resolve to can change.
+/// Returns whether `host` is a loopback address or `localhost`. Other names do not count, because
+/// what they resolve to can change.
 pub fn is_loopback(host: &str) -> bool {
-    host.eq_ignore_ascii_case("localhost") || address(host).is_some_and(|address| address.is_loopback())
+    host.eq_ignore_ascii_case("localhost")
+        || address(host).is_some_and(|address| address.is_loopback())
 }
 
 fn address(host: &str) -> Option<IpAddr> {
@@ -63,13 +66,15 @@ fn bare(host: &str) -> &str {
 
 /// Parses `HOST:PORT` into the canonical form, rejecting wildcard hosts.
 pub fn parse_reachable(text: &str) -> Option<String> {
-    parse(text, "").filter(|address| address.rsplit_once(':').is_some_and(|(host, _)| !is_wildcard(host)))
+    parse(text, "")
+        .filter(|address| address.rsplit_once(':').is_some_and(|(host, _)| !is_wildcard(host)))
 }
 
-/// Returns whether `host` is a plausible host name or a valid IPv4 address. A mistyped IPv4 address is
-/// rejected, because a node would otherwise keep trying to resolve it as a name.
+/// Returns whether `host` is a plausible host name or a valid IPv4 address. A mistyped IPv4 address
+/// is rejected, because a node would otherwise keep trying to resolve it as a name.
 fn is_name(host: &str) -> bool {
-    let looks_like_v4 = host.split('.').count() == 4 && host.chars().all(|sign| ".0123456789".contains(sign));
+    let looks_like_v4 =
+        host.split('.').count() == 4 && host.chars().all(|sign| ".0123456789".contains(sign));
     if looks_like_v4 {
         return host.parse::<Ipv4Addr>().is_ok();
     }
@@ -78,7 +83,8 @@ fn is_name(host: &str) -> bool {
     fits && is_word(host)
 }
 
-/// Returns whether `name` is not empty, and has only the characters of a host name or an interface name.
+/// Returns whether `name` is not empty, and has only the characters of a host name or an interface
+/// name.
 fn is_word(name: &str) -> bool {
     !name.is_empty() && name.chars().all(|sign| sign.is_alphanumeric() || "-._".contains(sign))
 }

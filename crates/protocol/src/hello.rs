@@ -17,8 +17,8 @@
 //!              | optionally, up to the end of the frame: the sender's PeerHello
 //! ```
 //!
-//! The client's and the server's hello are extensible: a later release may append fields, so their decoders
-//! ignore any bytes after the fields that they know.
+//! The client's and the server's hello are extensible: a later release may append fields, so their
+//! decoders ignore any bytes after the fields that they know.
 
 use kvstore_core::types::{
     BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision, Term,
@@ -45,8 +45,8 @@ impl Field for DialNumber {
 }
 
 impl DialNumber {
-    /// The placeholder that the accepting node sends in its hello, because only the node that opens a
-    /// connection assigns it a number.
+    /// The placeholder that the accepting node sends in its hello, because only the node that opens
+    /// a connection assigns it a number.
     pub const NONE: Self = Self(0);
 }
 
@@ -61,7 +61,8 @@ pub struct VotersAt {
 
 layout! { struct VotersAt { index, voters: UpTo<MAX_MEMBERS> } }
 
-/// The first message between two nodes. The node that dialled sends it, and the other responds with its own.
+/// The first message between two nodes. The node that dialled sends it, and the other responds with
+/// its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerHello {
     /// The sender's cluster, or `None` if it has not joined one yet.
@@ -72,31 +73,33 @@ pub struct PeerHello {
     pub incarnation: Incarnation,
     /// The sender's boot number, which increases each time it starts.
     pub boot: BootNumber,
-    /// The last index in the sender's durable log. It can decrease, but never below the commit index.
+    /// The last index in the sender's durable log. It can decrease, but never below the commit
+    /// index.
     pub last_index: LogIndex,
-    /// A random number that identifies this connection. The receiver verifies the sender by connecting to its
-    /// known address and asking whether the number is its own (a dial-back). Zero in the accepting node's
-    /// hello.
+    /// A random number that identifies this connection. The receiver verifies the sender by
+    /// connecting to its known address and asking whether the number is its own (a dial-back). Zero
+    /// in the accepting node's hello.
     pub dial: DialNumber,
     /// The `HOST:PORT` at which clients and peers reach the sender.
     pub advertise: String,
-    /// While a new cluster is forming, the nodes that the sender has exchanged hellos with, sorted by id. The
-    /// sender adds itself once all its configured peers have responded.
+    /// While a new cluster is forming, the nodes that the sender has exchanged hellos with, sorted
+    /// by id. The sender adds itself once all its configured peers have responded.
     pub met: Vec<Member>,
     /// A log index at which the sender was a member, or zero if it has not joined yet.
     pub joined: LogIndex,
     /// Whether the sender is a member whose log does not list it at `advertise`. If so, the
     /// node has either moved or was started from a copy of the member's data directory.
     pub has_moved: bool,
-    /// The latest set of voters that the sender knows to be committed, if any. The receiver checks that its
-    /// log has the same voters at that index.
+    /// The latest set of voters that the sender knows to be committed, if any. The receiver checks
+    /// that its log has the same voters at that index.
     pub committed_voters: Option<VotersAt>,
     /// The range of cluster versions that the sender supports.
     pub versions: VersionRange,
-    /// The key of the [`Proof`] that the sender has given on this connection, if any. It is not encoded: the receiver
-    /// fills it in.
+    /// The key of the [`Proof`] that the sender has given on this connection, if any. It is not
+    /// encoded: the receiver fills it in.
     pub key: Option<PublicKey>,
-    /// Whether that proof had a valid [endorsement](Proof::endorsement). The receiver fills this in too.
+    /// Whether that proof had a valid [endorsement](Proof::endorsement). The receiver fills this in
+    /// too.
     pub is_endorsed: bool,
 }
 
@@ -138,31 +141,34 @@ pub struct Process {
 
 layout! { struct Process { member, boot, advertise } }
 
-/// Proves that the sender has the private key of a data directory. The accepting node sends its proof in response to
-/// the first hello, and the dialling node responds with its own. Nodes of release 0.1 neither send nor receive one.
+/// Proves that the sender has the private key of a data directory. The accepting node sends its
+/// proof in response to the first hello, and the dialling node responds with its own. Nodes of
+/// release 0.1 neither send nor receive one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proof {
     /// The sender's key.
     pub key: PublicKey,
-    /// The accepting node, whose hello follows later and is not signed. The dialling node repeats it.
+    /// The accepting node, whose hello follows later and is not signed. The dialling node repeats
+    /// it.
     pub acceptor: Process,
-    /// A random number that the accepting node chooses, so that the dialling node's proof cannot be replayed. The
-    /// dialling node repeats it.
+    /// A random number that the accepting node chooses, so that the dialling node's proof cannot be
+    /// replayed. The dialling node repeats it.
     pub nonce: u128,
-    /// The Ed25519 signature of the sender's side, the first hello, the accepting node and its key, the nonce and the TLS
-    /// session.
+    /// The Ed25519 signature of the sender's side, the first hello, the accepting node and its key,
+    /// the nonce and the TLS session.
     pub signature: [u8; 64],
-    /// The HMAC-SHA256 of `key` under the [cluster's secret](kvstore_core::wire::entry::ClusterSecret), if the sender has that
-    /// secret. It is useless without the private key, so it need not be signed or hidden.
+    /// The HMAC-SHA256 of `key` under the
+    /// [cluster's secret](kvstore_core::wire::entry::ClusterSecret), if the sender has that secret.
+    /// It is useless without the private key, so it need not be signed or hidden.
     pub endorsement: Option<[u8; 32]>,
 }
 
 layout! { struct Proof { key, acceptor, nonce, signature, endorsement } }
 formats! { part Proof }
 
-/// A request that verifies who opened incoming connections. Each connection's hello carries a random dial
-/// number. A node connects back to the peer's known address and asks which of these numbers the peer sent.
-/// The request needs no authentication, because the numbers are unguessable.
+/// A request that verifies who opened incoming connections. Each connection's hello carries a
+/// random dial number. A node connects back to the peer's known address and asks which of these
+/// numbers the peer sent. The request needs no authentication, because the numbers are unguessable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DialBack {
     /// The id of the node that asks for the confirmation.
@@ -182,8 +188,8 @@ impl DialBack {
 layout! { struct DialBack { node, advertise, dials: UpTo<{ DialBack::MAX_DIALS }> } }
 formats! { part DialBack }
 
-/// The response to a [`DialBack`]: it lists which of the connections in question the responding node really
-/// opened. The connection that carries it is closed afterwards.
+/// The response to a [`DialBack`]: it lists which of the connections in question the responding
+/// node really opened. The connection that carries it is closed afterwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Confirmation {
     /// The id of the responding node.
@@ -192,8 +198,9 @@ pub struct Confirmation {
     pub incarnation: Incarnation,
     /// The responding node's boot number, which increases each time it starts.
     pub boot: BootNumber,
-    /// The confirmed connection numbers: those in the request that identify an open outgoing connection of
-    /// the responding node. A connection known to lead to a node other than the requester is not confirmed.
+    /// The confirmed connection numbers: those in the request that identify an open outgoing
+    /// connection of the responding node. A connection known to lead to a node other than the
+    /// requester is not confirmed.
     pub dials: Vec<DialNumber>,
 }
 
@@ -242,8 +249,8 @@ pub struct ServerHello {
     pub leader: Option<NodeId>,
     /// All members, including this node.
     pub members: Vec<MemberAddress>,
-    /// The cluster version, which determines the requests that the cluster supports. Zero if the node has not
-    /// joined a cluster yet.
+    /// The cluster version, which determines the requests that the cluster supports. Zero if the
+    /// node has not joined a cluster yet.
     pub cluster_version: u32,
 }
 
@@ -275,21 +282,23 @@ pub enum RejectReason {
     WrongCluster = 3,
     /// The rejected node's id is already used by the rejecting node or by another node.
     DuplicateId = 4,
-    /// The rejected node's boot number is lower than one seen before, so its data directory was rolled back.
+    /// The rejected node's boot number is lower than one seen before, so its data directory was
+    /// rolled back.
     OldBoot = 6,
     /// The rejecting node has reached its connection limit.
     Busy = 7,
     /// The two nodes' peer lists contradict each other.
     Contradiction = 8,
-    /// The rejected node's log is shorter than it is known to have been, so its data directory was rolled
-    /// back.
+    /// The rejected node's log is shorter than it is known to have been, so its data directory was
+    /// rolled back.
     StaleDirectory = 9,
-    /// The rejected node's identity could not be verified: the node at its known address did not confirm that
-    /// it opened this connection.
+    /// The rejected node's identity could not be verified: the node at its known address did not
+    /// confirm that it opened this connection.
     NotConfirmed = 10,
     /// The rejected node is not in the configuration: it was removed, or never added.
     Removed = 11,
-    /// The rejected node connected too early: the membership change that lets it join is still in progress.
+    /// The rejected node connected too early: the membership change that lets it join is still in
+    /// progress.
     Early = 12,
     /// The rejected node does not support the current cluster version.
     ClusterVersion = 13,
@@ -320,7 +329,8 @@ impl RejectReason {
     ];
 }
 
-/// The last frame on a rejected connection. It explains the rejection, so that the receiver can log it.
+/// The last frame on a rejected connection. It explains the rejection, so that the receiver can log
+/// it.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{}", self.line())]
 pub struct Reject {
@@ -328,12 +338,12 @@ pub struct Reject {
     pub reason: RejectReason,
     /// A human-readable line with the cause and a suggested fix.
     pub message: String,
-    /// For [`RejectReason::Removed`]: the index of the configuration that removed the rejected node, or zero
-    /// if the sender has no record of a removal. A node that joined after that index is not affected by the
-    /// removal.
+    /// For [`RejectReason::Removed`]: the index of the configuration that removed the rejected
+    /// node, or zero if the sender has no record of a removal. A node that joined after that index
+    /// is not affected by the removal.
     pub removed: Option<LogIndex>,
-    /// The rejecting node's hello. It is included if the rejected node must act on the rejection, so that it
-    /// can first verify who sent it.
+    /// The rejecting node's hello. It is included if the rejected node must act on the rejection,
+    /// so that it can first verify who sent it.
     pub sender: Option<Box<PeerHello>>,
 }
 
@@ -351,7 +361,8 @@ impl Reject {
         Self { removed: Some(index), ..Self::new(RejectReason::Removed, message) }
     }
 
-    /// Returns the message with control characters replaced by spaces, because it is untrusted input.
+    /// Returns the message with control characters replaced by spaces, because it is untrusted
+    /// input.
     pub fn line(&self) -> String {
         self.message.replace(char::is_control, " ")
     }
@@ -376,8 +387,16 @@ impl Reject {
         Ok(Self {
             reason,
             message: bytes.string("rejection message", Self::MAX_MESSAGE_BYTES)?,
-            removed: if reason == RejectReason::Removed { Some(LogIndex(bytes.u64()?)) } else { None },
-            sender: if bytes.remaining() > 0 { Some(Box::new(PeerHello::decode(bytes)?)) } else { None },
+            removed: if reason == RejectReason::Removed {
+                Some(LogIndex(bytes.u64()?))
+            } else {
+                None
+            },
+            sender: if bytes.remaining() > 0 {
+                Some(Box::new(PeerHello::decode(bytes)?))
+            } else {
+                None
+            },
         })
     }
 }

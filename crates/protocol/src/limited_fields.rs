@@ -18,7 +18,11 @@ impl Field<Bytes> for Key {
     #[inline]
     fn take(bytes: &mut Reader, _: &'static str) -> Result<Bytes, DecodeError> {
         let key = bytes.byte_string("key", MAX_KEY_BYTES)?;
-        if key.is_empty() { Err(DecodeError::Invalid("key: it must have 1 byte to 4 KiB")) } else { Ok(key) }
+        if key.is_empty() {
+            Err(DecodeError::Invalid("key: it must have 1 byte to 4 KiB"))
+        } else {
+            Ok(key)
+        }
     }
 }
 
@@ -37,8 +41,8 @@ impl Field<Bytes> for Value {
     }
 }
 
-/// The codec for a human-readable message. A message can list many addresses, so encoding truncates it to the
-/// receiver's limit.
+/// The codec for a human-readable message. A message can list many addresses, so encoding truncates
+/// it to the receiver's limit.
 pub(crate) struct Line;
 
 impl Field<String> for Line {

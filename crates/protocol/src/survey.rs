@@ -24,7 +24,8 @@ pub struct SurveyRequest {
 layout! { struct SurveyRequest { sender } }
 formats! { part SurveyRequest }
 
-/// Describes a node's log. The sender of a survey need not be a member, so this must not contain keys or values.
+/// Describes a node's log. The sender of a survey need not be a member, so this must not contain
+/// keys or values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SurveyResponse {
     /// The latest configuration in the log, or `None` if the log is empty.

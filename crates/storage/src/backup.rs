@@ -1,10 +1,10 @@
 //! Writes backup files atomically.
 //!
-//! A backup is written in three steps: (1) each chunk is written to a temporary file in the
-//! target directory; (2) the file is synced; (3) it is renamed and the directory is synced. A file with the
-//! final name is thus always complete, even after a crash. The next backup into the directory removes
-//! leftover temporary files. That is safe because no other program uses their suffix, and a running writer
-//! keeps its file locked.
+//! A backup is written in three steps: (1) each chunk is written to a temporary file in the target
+//! directory; (2) the file is synced; (3) it is renamed and the directory is synced. A file with
+//! the final name is thus always complete, even after a crash. The next backup into the directory
+//! removes leftover temporary files. That is safe because no other program uses their suffix, and a
+//! running writer keeps its file locked.
 
 use std::io;
 
@@ -80,15 +80,16 @@ impl<D: Disk> BackupWriter<D> {
     /// # Errors
     /// Fails if the file exists or the directory cannot be listed.
     pub fn check_name(disk: &mut D, name: &str, replace: bool) -> Result<(), BackupError> {
-        let names = disk.list().map_err(|cause| failed(disk, "list the directory of", name, cause))?;
+        let names =
+            disk.list().map_err(|cause| failed(disk, "list the directory of", name, cause))?;
         match !replace && names.iter().any(|other| other == name) {
             true => Err(BackupError::Exists { path: disk.path_of(name) }),
             false => Ok(()),
         }
     }
 
-    /// Starts a backup, and removes temporary files that interrupted backups left behind. If `may_replace` is set,
-    /// the finished backup replaces an existing file.
+    /// Starts a backup, and removes temporary files that interrupted backups left behind. If
+    /// `may_replace` is set, the finished backup replaces an existing file.
     ///
     /// # Errors
     /// Fails if another process is writing a backup with this name, or on an I/O error.
@@ -96,9 +97,11 @@ impl<D: Disk> BackupWriter<D> {
         let part = format!("{name}{UNFINISHED}");
         remove_leftovers(&mut disk, &part);
         let claimed = disk.claim(&part).map_err(|cause| failed(&disk, "create", &part, cause))?;
-        let Some(file) = claimed else { return Err(BackupError::InUse { path: disk.path_of(&part) }) };
-        // Sync the directory, so that after a power loss the file still has the temporary name that marks it
-        // as unfinished.
+        let Some(file) = claimed else {
+            return Err(BackupError::InUse { path: disk.path_of(&part) });
+        };
+        // Sync the directory, so that after a power loss the file still has the temporary name that
+        // marks it as unfinished.
         disk.sync_dir().map_err(|cause| failed(&disk, "sync the directory of", &part, cause))?;
         Ok(Self { disk, name: name.to_owned(), part, may_replace, file, written_bytes: 0 })
     }
@@ -118,7 +121,8 @@ impl<D: Disk> BackupWriter<D> {
         written.map_err(|cause| failed(&self.disk, "write", &self.part, cause))
     }
 
-    /// Syncs the backup, and gives it its final name. The caller must have verified that it is complete.
+    /// Syncs the backup, and gives it its final name. The caller must have verified that it is
+    /// complete.
     ///
     /// # Errors
     /// Fails if another file has taken the name in the meantime, or on an I/O error.
@@ -138,14 +142,15 @@ impl<D: Disk> BackupWriter<D> {
         disk.sync_dir().map_err(|cause| failed(disk, "sync the directory of", name, cause))
     }
 
-    /// Removes the temporary file. An error is ignored, because the original failure is the one to report.
+    /// Removes the temporary file. An error is ignored, because the original failure is the one to
+    /// report.
     pub fn abandon(mut self) {
         _ = self.disk.remove(&self.part);
     }
 }
 
-/// Removes the temporary files of interrupted backups, except the file named `local`. Skips files that a
-/// running writer has locked, and ignores errors.
+/// Removes the temporary files of interrupted backups, except the file named `local`. Skips files
+/// that a running writer has locked, and ignores errors.
 fn remove_leftovers(disk: &mut impl Disk, local: &str) {
     let names = disk.list().unwrap_or_default();
     for name in names.iter().filter(|name| name.ends_with(UNFINISHED) && *name != local) {
@@ -155,6 +160,11 @@ fn remove_leftovers(disk: &mut impl Disk, local: &str) {
     }
 }
 
-pub(super) fn failed(disk: &impl Disk, action: &'static str, name: &str, cause: io::Error) -> BackupError {
+pub(super) fn failed(
+    disk: &impl Disk,
+    action: &'static str,
+    name: &str,
+    cause: io::Error,
+) -> BackupError {
     BackupError::File { action, path: disk.path_of(name), cause }
 }

@@ -1,5 +1,5 @@
-//! A draft is a snapshot file that is still being written. The log does not depend on a draft, so running out
-//! of disk space while writing one is not fatal.
+//! A draft is a snapshot file that is still being written. The log does not depend on a draft, so
+//! running out of disk space while writing one is not fatal.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,12 +21,13 @@ pub(super) struct Draft<F> {
     /// The open file, or `None` until the first write creates it.
     file: Option<Arc<F>>,
     written_bytes: u64,
-    /// The last four bytes written. When a locally created snapshot is complete, they are the checksum of the
-    /// whole file.
+    /// The last four bytes written. When a locally created snapshot is complete, they are the
+    /// checksum of the whole file.
     checksum: u32,
     /// The bytes that remain to be written.
     source: Option<DraftSource>,
-    /// The name that the complete file gets. `None` until the last bytes of the file have been queued.
+    /// The name that the complete file gets. `None` until the last bytes of the file have been
+    /// queued.
     name: Option<String>,
 }
 
@@ -70,11 +71,11 @@ impl<F> Draft<F> {
         SnapshotId { index, term, bytes: self.written_bytes, checksum: self.checksum }
     }
 
-    /// Writes and syncs the next part of the snapshot file, and renames the file after the last part. Parts
-    /// are small because a sync of the log may have to wait for the sync of a part.
+    /// Writes and syncs the next part of the snapshot file, and renames the file after the last
+    /// part. Parts are small because a sync of the log may have to wait for the sync of a part.
     ///
-    /// Removes the file if fewer than `needed_bytes` are free for the rest of the snapshot and the log. Free
-    /// space is checked before every part, because other programs write to the same disk.
+    /// Removes the file if fewer than `needed_bytes` are free for the rest of the snapshot and the
+    /// log. Free space is checked before every part, because other programs write to the same disk.
     pub(super) fn write(
         mut self,
         disk: &mut impl Disk<File = F>,
@@ -112,7 +113,8 @@ impl<F> Draft<F> {
         while let Some(source) = self.source.as_mut().filter(|_| self.written_bytes < upto) {
             match source.next() {
                 Some(bytes) => {
-                    let offset = usize::try_from(self.written_bytes).expect("a file offset fits in usize");
+                    let offset =
+                        usize::try_from(self.written_bytes).expect("a file offset fits in usize");
                     wal::write(disk, UNFINISHED_SNAPSHOT, file, offset, &bytes)?;
                     self.written_bytes += bytes.len() as u64;
                     self.checksum = bytes.last_chunk().copied().map_or(0, u32::from_le_bytes);

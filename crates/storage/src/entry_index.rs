@@ -1,7 +1,7 @@
 //! Finds log entries in the segments, and reads them in the background.
 //!
-//! The index is sparse. It has one [`Span`] for each sixteenth of a segment (1 MiB by default) and for each
-//! truncation, however small the entries are. Recovery rebuilds it, so it is never stored.
+//! The index is sparse. It has one [`Span`] for each sixteenth of a segment (1 MiB by default) and
+//! for each truncation, however small the entries are. Recovery rebuilds it, so it is never stored.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,7 +20,8 @@ use super::state::StoredBatch;
 use super::wal::{self, segment_name};
 use super::{Storage, StorageEvent, WriteError};
 
-/// The maximum number of reads of entries in flight: one for the state machine and one for each other member.
+/// The maximum number of reads of entries in flight: one for the state machine and one for each
+/// other member.
 const MAX_READS: usize = MAX_MEMBERS;
 
 /// Consecutive records of one segment, which are read together.
@@ -44,8 +45,8 @@ impl Span {
 
 /// The locations of the log's entries.
 ///
-/// Invariant: `spans` is ascending by index. An entry is in the last span that starts at or before it. The records
-/// of a span may also contain later entries, which have been truncated.
+/// Invariant: `spans` is ascending by index. An entry is in the last span that starts at or before
+/// it. The records of a span may also contain later entries, which have been truncated.
 #[derive(Debug, Default)]
 pub(super) struct EntryIndex {
     spans: VecDeque<Span>,
@@ -54,9 +55,14 @@ pub(super) struct EntryIndex {
 }
 
 impl EntryIndex {
-    /// Records that the entries with these `indexes` are in the record at the offsets `bytes` of `segment`, and replace the log from their
-    /// first index on.
-    pub(super) fn add(&mut self, indexes: Range<LogIndex>, segment: &SegmentHeader, bytes: Range<usize>) {
+    /// Records that the entries with these `indexes` are in the record at the offsets `bytes` of
+    /// `segment`, and replace the log from their first index on.
+    pub(super) fn add(
+        &mut self,
+        indexes: Range<LogIndex>,
+        segment: &SegmentHeader,
+        bytes: Range<usize>,
+    ) {
         let salt = segment.salt();
         if indexes.is_empty() {
             return;
@@ -94,13 +100,18 @@ type Batches<'a> = &'a mut dyn Iterator<Item = Result<Vec<Entry>, WriteError>>;
 pub(super) type Replay = Box<dyn FnOnce(Batches<'_>) + Send>;
 
 impl EntryRead {
-    /// Returns a request for the entries from `from` on, up to about `max_bytes`. It is empty if the log lacks `from`.
+    /// Returns a request for the entries from `from` on, up to about `max_bytes`. It is empty if
+    /// the log lacks `from`.
     fn new(EntryIndex { spans, next }: &EntryIndex, from: LogIndex, max_bytes: u64) -> Self {
         let first = spans.partition_point(|span| span.first <= from).checked_sub(1);
         let Some(first) = first.filter(|_| from < *next) else { return Self(Vec::new()) };
-        let is_wanted = |at: &usize| spans[*at].bytes_before - spans[first].bytes_before < max_bytes;
+        let is_wanted =
+            |at: &usize| spans[*at].bytes_before - spans[first].bytes_before < max_bytes;
         let parts = (first..spans.len()).take_while(is_wanted).map(|at| {
-            (spans[at].clone(), from.max(spans[at].first)..spans.get(at + 1).map_or(*next, |span| span.first))
+            (
+                spans[at].clone(),
+                from.max(spans[at].first)..spans.get(at + 1).map_or(*next, |span| span.first),
+            )
         });
         Self(parts.collect())
     }
@@ -112,7 +123,8 @@ impl EntryRead {
     ) -> impl Iterator<Item = Result<Vec<Entry>, WriteError>> {
         self.0.iter().map(move |(span, indexes)| {
             let name = segment_name(span.salt.segment);
-            span.read(disk, &name, indexes).map_err(|cause| wal::failed(disk, "read", &name, &cause))
+            span.read(disk, &name, indexes)
+                .map_err(|cause| wal::failed(disk, "read", &name, &cause))
         })
     }
 
@@ -126,7 +138,12 @@ impl EntryRead {
 }
 
 impl Span {
-    fn read(&self, disk: &mut impl Disk, name: &str, indexes: &Range<LogIndex>) -> io::Result<Vec<Entry>> {
+    fn read(
+        &self,
+        disk: &mut impl Disk,
+        name: &str,
+        indexes: &Range<LogIndex>,
+    ) -> io::Result<Vec<Entry>> {
         let Span { salt, ref bytes, .. } = *self;
         let file = disk.open(name)?;
         let buffer = Bytes::from(disk::read_exact(disk, &file, bytes.start as u64, bytes.len())?);
@@ -136,8 +153,11 @@ impl Span {
             let rest = buffer.slice(offset - bytes.start..);
             let (kind, payload) = record_at(&rest, offset, salt).ok_or_else(|| damaged(offset))?;
             if kind == RecordKind::Batch {
-                let batch = StoredBatch::decode(rest.slice(payload.clone())).map_err(|_| damaged(offset))?;
-                entries.extend(batch.entries.into_iter().filter(|entry| indexes.contains(&entry.index)));
+                let batch = StoredBatch::decode(rest.slice(payload.clone()))
+                    .map_err(|_| damaged(offset))?;
+                entries.extend(
+                    batch.entries.into_iter().filter(|entry| indexes.contains(&entry.index)),
+                );
             }
             offset += record_bytes(payload.len());
         }
@@ -147,27 +167,32 @@ impl Span {
 
 fn damaged(offset: usize) -> io::Error {
     io::Error::other(format!(
-        "the record at offset {offset} is damaged (restart the node: it checks its files, and reports what to do)"
+        "the record at offset {offset} is damaged (restart the node: it checks its files, and \
+         reports what to do)"
     ))
 }
 
 impl<D: Disk> Storage<D> {
-    /// Starts to read the entry at index `from` and some that follow it, usually about a quarter of a segment.
-    /// [`StorageEvent::EntriesRead`] delivers them. A damaged record is fatal, like a failed write.
+    /// Starts to read the entry at index `from` and some that follow it, usually about a quarter of
+    /// a segment. [`StorageEvent::EntriesRead`] delivers them. A damaged record is fatal, like a
+    /// failed write.
     ///
-    /// Does nothing if that read is in flight, if too many reads are, or if the log does not have the entry. Repeat
-    /// the call in every turn until the entries arrive.
+    /// Does nothing if that read is in flight, if too many reads are, or if the log does not have
+    /// the entry. Repeat the call in every turn until the entries arrive.
     pub fn read_entries(&mut self, from: LogIndex) {
-        // A read takes two turns, so it must bring more than a turn can append, or the reader could fall further behind.
+        // A read takes two turns, so it must bring more than a turn can append, or the reader could
+        // fall further behind.
         let read = EntryRead::new(&self.index, from, self.segment_bytes() / 4);
-        if !read.0.is_empty() && self.entry_reads.len() < MAX_READS && self.entry_reads.insert(from) {
+        if !read.0.is_empty() && self.entry_reads.len() < MAX_READS && self.entry_reads.insert(from)
+        {
             self.begin(JobWork::ReadEntries(read));
         }
     }
 
-    /// Runs `replay` in the background on all entries from index `from` on, and returns the channel for its result. No
-    /// log write may be in flight. If `replay` fails, the error is logged and the channel is closed. That is not fatal,
-    /// because a segment may have been released in the meantime.
+    /// Runs `replay` in the background on all entries from index `from` on, and returns the channel
+    /// for its result. No log write may be in flight. If `replay` fails, the error is logged and
+    /// the channel is closed. That is not fatal, because a segment may have been released in the
+    /// meantime.
     pub fn replay_entries<T: Send + 'static>(
         &mut self,
         from: LogIndex,
@@ -190,15 +215,16 @@ impl<D: Disk> Storage<D> {
     ) -> Result<Option<StorageEvent>, WriteError> {
         let (span, indexes) = &read.0[0];
         self.entry_reads.remove(&indexes.start);
-        // A segment that was released during the read may have been renamed or overwritten, which is not damage.
+        // A segment that was released during the read may have been renamed or overwritten, which
+        // is not damage.
         if span.salt.segment < self.wal.oldest_segment() {
             return Ok(None);
         }
         self.write(|_, _| entries).map(|entries| Some(StorageEvent::EntriesRead(entries)))
     }
 
-    /// Returns an index after which the log's entries take up at most `max_bytes` on disk. It is the lowest such
-    /// index, to within a sixteenth of a segment or one batch.
+    /// Returns an index after which the log's entries take up at most `max_bytes` on disk. It is
+    /// the lowest such index, to within a sixteenth of a segment or one batch.
     pub fn index_before_last(&self, max_bytes: u64) -> LogIndex {
         let spans = &self.index.spans;
         let total_bytes = spans.back().map_or(0, Span::bytes_through);

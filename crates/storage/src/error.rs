@@ -8,10 +8,12 @@ use kvstore_core::wire::cluster_version::ClusterVersionError;
 use rustix::io::Errno;
 use thiserror::Error;
 
-/// A failed write or sync. It is never retried: the process must exit, and be restarted after the operator
-/// has fixed the cause.
+/// A failed write or sync. It is never retried: the process must exit, and be restarted after the
+/// operator has fixed the cause.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("cannot {action} {path}: {cause}; nothing can be stored safely until the node is restarted")]
+#[error(
+    "cannot {action} {path}: {cause}; nothing can be stored safely until the node is restarted"
+)]
 pub struct WriteError {
     /// The operation that failed, as a verb such as "sync".
     pub action: &'static str,
@@ -35,7 +37,10 @@ pub enum OpenError {
         pid: Option<u32>,
     },
     /// The path is not a directory, or cannot be read and written.
-    #[error("cannot use the directory {path}: {cause}; {hint}, or choose another directory (--data-dir)")]
+    #[error(
+        "cannot use the directory {path}: {cause}; {hint}, or choose another directory \
+         (--data-dir)"
+    )]
     Directory {
         /// The path of the data directory.
         path: String,
@@ -73,8 +78,8 @@ pub enum OpenError {
     },
     /// A file has a format version that this build cannot read.
     #[error(
-        "{path} has format version {version}, but this program supports only version {read}: use the \
-         kvstore release that wrote it"
+        "{path} has format version {version}, but this program supports only version {read}: use \
+         the kvstore release that wrote it"
     )]
     UnknownVersion {
         /// The path of the unreadable file.
@@ -94,8 +99,8 @@ pub enum OpenError {
     },
     /// A record has a valid checksum, but this build cannot decode it.
     #[error(
-        "{path} has a record at offset {offset} that is intact but cannot be decoded ({cause}): use \
-         the kvstore release that wrote it"
+        "{path} has a record at offset {offset} that is intact but cannot be decoded ({cause}): \
+         use the kvstore release that wrote it"
     )]
     NotUnderstood {
         /// The path of the file that contains the record.
@@ -107,10 +112,10 @@ pub enum OpenError {
     },
     /// Data that was durable is now corrupt or missing.
     #[error(
-        "{path} is damaged at offset {offset}: {what}. Acknowledged writes may be lost, so this node \
-         must not start; nothing was changed. Keep the directory, check the disk, and replace this \
-         node. If the other nodes are not a majority, restore the data from this \
-         directory (see \"Damage\" in docs/internals/formats.md)"
+        "{path} is damaged at offset {offset}: {what}. Acknowledged writes may be lost, so this \
+         node must not start; nothing was changed. Keep the directory, check the disk, and replace \
+         this node. If the other nodes are not a majority, restore the data from this directory \
+         (see \"Damage\" in docs/internals/formats.md)"
     )]
     Damaged {
         /// The path of the damaged file.
@@ -147,10 +152,13 @@ impl OpenError {
 pub(super) fn io_error_hint(cause: &io::Error) -> Option<&'static str> {
     match cause.kind() {
         ErrorKind::PermissionDenied => Some(
-            "run as the user who owns it, or change the owner with chown -R (in Kubernetes, set fsGroup)",
+            "run as the user who owns it, or change the owner with chown -R (in Kubernetes, set \
+             fsGroup)",
         ),
         ErrorKind::NotFound => Some("correct the path"),
-        ErrorKind::NotADirectory | ErrorKind::AlreadyExists => Some("move the file that is in the way"),
+        ErrorKind::NotADirectory | ErrorKind::AlreadyExists => {
+            Some("move the file that is in the way")
+        }
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Some("free some space"),
         ErrorKind::ReadOnlyFilesystem => Some("mount it for writing"),
         ErrorKind::FileTooLarge => Some("raise the limit on the size of files with `ulimit -f`"),

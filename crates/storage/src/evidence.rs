@@ -1,7 +1,8 @@
-//! Copies the snapshot and the log before a repair replaces them, so that an operator can inspect them later.
+//! Copies the snapshot and the log before a repair replaces them, so that an operator can inspect
+//! them later.
 //!
-//! Recovery ignores the copies, so a crash or an error during this work is harmless. Hard links would not do, because
-//! segment files are reused.
+//! Recovery ignores the copies, so a crash or an error during this work is harmless. Hard links
+//! would not do, because segment files are reused.
 
 use std::io;
 
@@ -12,12 +13,13 @@ use super::{Storage, StorageOptions, wal};
 
 /// The end of each copy's name.
 const SUFFIX: &str = ".quarantined";
-/// The copies may take at most one part in this many of the free space. The repair and the log need the rest.
+/// The copies may take at most one part in this many of the free space. The repair and the log need
+/// the rest.
 const FREE_SPACE_DIVISOR: u64 = 4;
 
 impl<D: Disk> Storage<D> {
-    /// Starts to replace any earlier copies with copies of the current files. The job logs its result. A snapshot that
-    /// begins later is written after the copies.
+    /// Starts to replace any earlier copies with copies of the current files. The job logs its
+    /// result. A snapshot that begins later is written after the copies.
     pub fn copy_for_inspection(&mut self) {
         self.begin(JobWork::CopyFiles);
     }
@@ -51,8 +53,12 @@ fn copy_files(disk: &mut impl Disk, options: StorageOptions) -> io::Result<u64> 
         let original = disk.open(name)?;
         let copy = disk.create(&format!("{name}{SUFFIX}"))?;
         for offset in (0..size).step_by(options.part_bytes() as usize) {
-            let part =
-                disk::read_exact(disk, &original, offset, options.part_bytes().min(size - offset) as usize)?;
+            let part = disk::read_exact(
+                disk,
+                &original,
+                offset,
+                options.part_bytes().min(size - offset) as usize,
+            )?;
             disk::write_all(disk, &copy, offset, &part)?;
             wal::sync(disk, options, name, &copy).map_err(io::Error::other)?;
         }

@@ -1,4 +1,5 @@
-//! Reports what a data directory contains and whether a node could start from it, without modifying it.
+//! Reports what a data directory contains and whether a node could start from it, without modifying
+//! it.
 //!
 //! [`inspect`] gets its verdict by running the read-only part of recovery. It also parses each file
 //! separately, with the same parsers, so that the report covers the files after a damaged one.
@@ -23,13 +24,14 @@ pub struct Inspection {
     pub segments: Vec<Result<SegmentReport, OpenError>>,
     /// All files that are not segments, sorted by name.
     pub files: Vec<FileReport>,
-    /// The state replayed from the readable part of the log, or `None` if there is no log. Its boot number is
-    /// that of the most recent start.
+    /// The state replayed from the readable part of the log, or `None` if there is no log. Its boot
+    /// number is that of the most recent start.
     pub recovered: Option<Recovered>,
     /// The id of the latest snapshot that the log refers to, if there is one.
     pub snapshot: Option<SnapshotId>,
-    /// Whether a node could start from this directory and, if not, the error that it would report. Success comes
-    /// with the incomplete write that recovery would drop from the last segment, if any.
+    /// Whether a node could start from this directory and, if not, the error that it would report.
+    /// Success comes with the incomplete write that recovery would drop from the last segment, if
+    /// any.
     pub verdict: Result<Option<TornTail>, OpenError>,
 }
 
@@ -76,7 +78,8 @@ pub enum FileUse {
     Key,
     /// The file is a preallocated blank file, and is kept to become a future log segment.
     Spare,
-    /// The file is a log segment that is no longer needed, and is kept to be reused for a future segment.
+    /// The file is a log segment that is no longer needed, and is kept to be reused for a future
+    /// segment.
     Recycled,
     /// The file is removed, because it is obsolete or a crash left it unfinished.
     Removed,
@@ -84,7 +87,8 @@ pub enum FileUse {
     Ignored,
 }
 
-/// The remains of a write that a crash interrupted. The write was never acknowledged, so it is safe to drop.
+/// The remains of a write that a crash interrupted. The write was never acknowledged, so it is safe
+/// to drop.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
     /// The path of the segment.
@@ -95,8 +99,8 @@ pub struct TornTail {
     pub bytes: u64,
 }
 
-/// Reads a data directory as recovery would, and reports the result. Writes nothing, so `disk` may be
-/// read-only. Assumes the same segment size as the previous start.
+/// Reads a data directory as recovery would, and reports the result. Writes nothing, so `disk` may
+/// be read-only. Assumes the same segment size as the previous start.
 pub fn inspect(disk: &mut impl Disk) -> Inspection {
     let numbers = recovery::segment_numbers(disk).unwrap_or_default();
     let segments = numbers.into_iter().map(|number| {
@@ -117,8 +121,8 @@ pub fn inspect(disk: &mut impl Disk) -> Inspection {
     Inspection { segments, files, recovered, snapshot, verdict }
 }
 
-/// Returns whether the directory is readable and its node has joined a cluster. Unlike [`inspect`], this does not keep the
-/// log in memory.
+/// Returns whether the directory is readable and its node has joined a cluster. Unlike [`inspect`],
+/// this does not keep the log in memory.
 pub fn has_joined(disk: &mut impl Disk) -> bool {
     let mut survey = None;
     // A directory that is partly damaged still shows whether its node has joined.
@@ -126,13 +130,18 @@ pub fn has_joined(disk: &mut impl Disk) -> bool {
     survey.is_some_and(|survey| survey.summary.state.join_record.is_some())
 }
 
-/// Infers the segment size of the node's last run from its spare (preallocated) files, which all have the
-/// configured size. The segments themselves are unreliable, because one may be enlarged for a big batch.
+/// Infers the segment size of the node's last run from its spare (preallocated) files, which all
+/// have the configured size. The segments themselves are unreliable, because one may be enlarged
+/// for a big batch.
 fn last_options(disk: &mut impl Disk) -> StorageOptions {
     let mut names = disk.list().unwrap_or_default();
     names.retain(|name| name == SPARE || is_recycled_name(name));
-    let sizes = names.iter().filter_map(|name| disk.open(name).and_then(|file| disk.size(&file)).ok());
-    StorageOptions { segment_bytes: sizes.max().unwrap_or(MAX_SEGMENT_BYTES), ..StorageOptions::default() }
+    let sizes =
+        names.iter().filter_map(|name| disk.open(name).and_then(|file| disk.size(&file)).ok());
+    StorageOptions {
+        segment_bytes: sizes.max().unwrap_or(MAX_SEGMENT_BYTES),
+        ..StorageOptions::default()
+    }
 }
 
 /// Runs the read-only part of recovery, to find out whether a node could start from this directory.
@@ -193,8 +202,9 @@ fn files(
     snapshot: Option<SnapshotId>,
     would_start: bool,
 ) -> Vec<FileReport> {
-    let useless =
-        recovery::sort_files(disk, options, snapshot).map(|sorted| sorted.useless).unwrap_or_default();
+    let useless = recovery::sort_files(disk, options, snapshot)
+        .map(|sorted| sorted.useless)
+        .unwrap_or_default();
     let mut names = disk.list().unwrap_or_default();
     names.retain(|name| wal::segment_number(name).is_none());
     names.sort_unstable();

@@ -1,9 +1,9 @@
 //! Disk work that runs in the background, so that the event loop does not block on it.
 //!
-//! A [`Job`] owns all the data that it needs. Except for a write of the log itself, it only modifies files that
-//! the log does not depend on yet, or no longer depends on.
-//! If a crash interrupts a job, the next start removes or finishes its work. Worker
-//! threads and the simulator run the same job code.
+//! A [`Job`] owns all the data that it needs. Except for a write of the log itself, it only
+//! modifies files that the log does not depend on yet, or no longer depends on. If a crash
+//! interrupts a job, the next start removes or finishes its work. Worker threads and the simulator
+//! run the same job code.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,9 +19,9 @@ use super::reading::SnapshotRead;
 use super::wal::{self, LogWrite, Obsolete};
 use super::{Disk, StorageOptions, WriteError, evidence, spares};
 
-/// A large file is freed in steps of this many bytes. Some file systems send a discard (TRIM) for each freed
-/// block, and log syncs must wait for it: up to 70 ms if 1 GiB is freed in one step, but only 5 ms with steps
-/// of this size.
+/// A large file is freed in steps of this many bytes. Some file systems send a discard (TRIM) for
+/// each freed block, and log syncs must wait for it: up to 70 ms if 1 GiB is freed in one step, but
+/// only 5 ms with steps of this size.
 const FREED_BYTES: u64 = 4 << 20;
 
 /// A unit of background work, started with [`Disk::begin`].
@@ -56,7 +56,8 @@ pub struct FinishedJob<F>(pub(super) Result<JobOutcome<F>, WriteError>);
 pub(super) enum JobWork<F> {
     /// Makes one log record durable.
     Log(LogWrite<F>),
-    /// Creates a spare (a preallocated file for a future log segment), syncing after every `part_bytes`.
+    /// Creates a spare (a preallocated file for a future log segment), syncing after every
+    /// `part_bytes`.
     MakeSpare { part_bytes: u64 },
     /// Removes obsolete files, or renames old log segments for reuse.
     Clear(Vec<Obsolete>),
@@ -88,8 +89,8 @@ pub(super) enum JobWork<F> {
 pub(super) enum JobOutcome<F> {
     /// A log record is durable in this file.
     Logged(F),
-    /// The job prepared the spare (preallocated) segment files named in `made`. If there are fewer than
-    /// `expected`, the disk is full.
+    /// The job prepared the spare (preallocated) segment files named in `made`. If there are fewer
+    /// than `expected`, the disk is full.
     Spares { expected: usize, made: Vec<String> },
     /// One more part of the snapshot file has been written and synced.
     Written(Draft<F>),
@@ -97,7 +98,8 @@ pub(super) enum JobOutcome<F> {
     NoSpaceForSnapshot,
     /// A chunk of a snapshot file, and the channel to deliver it on.
     Read(Sender<Bytes>, Bytes),
-    /// A read of log entries and its result. An error is fatal only if the log still has the segment.
+    /// A read of log entries and its result. An error is fatal only if the log still has the
+    /// segment.
     Entries(EntryRead, Result<Vec<Entry>, WriteError>),
     /// The job has no result to report.
     Nothing,
@@ -138,7 +140,9 @@ impl<F> Job<F> {
                 let made = wal::clear(disk, options, obsolete)?;
                 return Ok(JobOutcome::Spares { expected: made.len(), made });
             }
-            JobWork::Write { draft, needed_bytes } => return draft.write(disk, options, needed_bytes),
+            JobWork::Write { draft, needed_bytes } => {
+                return draft.write(disk, options, needed_bytes);
+            }
             JobWork::Read(extract) => return extract.read(disk),
             JobWork::ReadEntries(read) => return Ok(read.run(disk)),
             JobWork::Discard(draft) => draft.discard(disk, options)?,
@@ -158,7 +162,11 @@ impl<F> Job<F> {
 }
 
 /// Frees the blocks of an unlinked snapshot file in small steps.
-pub(super) fn free<D: Disk>(disk: &mut D, options: StorageOptions, file: &D::File) -> Result<(), WriteError> {
+pub(super) fn free<D: Disk>(
+    disk: &mut D,
+    options: StorageOptions,
+    file: &D::File,
+) -> Result<(), WriteError> {
     while disk.shorten(file, FREED_BYTES) {
         match wal::sync(disk, options, "", file) {
             Err(error) if !error.is_full => return Err(error),

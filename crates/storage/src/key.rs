@@ -8,8 +8,8 @@ pub(super) const KEY: &str = "key";
 pub(super) const UNFINISHED_KEY: &str = "key.tmp";
 
 impl<D: Disk> Storage<D> {
-    /// Returns the directory's private key. A directory that has none adopts `random`, which must be secret and
-    /// unguessable. On return, the key is durable.
+    /// Returns the directory's private key. A directory that has none adopts `random`, which must
+    /// be secret and unguessable. On return, the key is durable.
     ///
     /// # Errors
     /// Fails if the file cannot be read or written.

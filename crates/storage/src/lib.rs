@@ -1,39 +1,42 @@
 //! Durable storage: the write-ahead log, snapshots and crash recovery.
 //!
-//! Raft requires that "persistent state on all servers" is "updated on stable storage before responding to
-//! RPCs" (Figure 2 of the Raft paper). All such state is stored as records in a single **log**: the
-//! directory's identity and boot number, the term and vote, the entries, and the peers' high-water marks.
-//! Each turn of the event loop needs at most one record, one write and one sync, and there is no second file
-//! that could disagree with the log.
+//! Raft requires that "persistent state on all servers" is "updated on stable storage before
+//! responding to RPCs" (Figure 2 of the Raft paper). All such state is stored as records in a
+//! single **log**: the directory's identity and boot number, the term and vote, the entries, and
+//! the peers' high-water marks. Each turn of the event loop needs at most one record, one write and
+//! one sync, and there is no second file that could disagree with the log.
 //!
-//! The log is split into numbered, fixed-size **segments** (see `segment` for the format). A segment is made
-//! from a **spare**, a preallocated file (`spares`), so that a sync never has to update file metadata. Later
-//! records override earlier ones: new entries replace the log from their first index on, and a new hard state
-//! replaces the old one. Even a truncation is therefore an append.
+//! The log is split into numbered, fixed-size **segments** (see `segment` for the format). A
+//! segment is made from a **spare**, a preallocated file (`spares`), so that a sync never has to
+//! update file metadata. Later records override earlier ones: new entries replace the log from
+//! their first index on, and a new hard state replaces the old one. Even a truncation is therefore
+//! an append.
 //!
-//! Opening a directory reads the whole log (`recovery`). The log records how far it has been synced, which
-//! distinguishes a torn write from damage. A torn tail was never acknowledged and is dropped. Damage prevents
-//! the start, because a node that has lost part of its log could help to elect a leader that lacks committed
-//! entries.
+//! Opening a directory reads the whole log (`recovery`). The log records how far it has been
+//! synced, which distinguishes a torn write from damage. A torn tail was never acknowledged and is
+//! dropped. Damage prevents the start, because a node that has lost part of its log could help to
+//! elect a leader that lacks committed entries.
 //!
-//! **A failed write or sync is fatal.** After a failed sync, Linux marks the pages as clean, and the next
-//! sync succeeds without storing them. [`Storage`] therefore rejects all later calls and the process must
-//! exit. The next process rewrites every record that it can read but cannot prove to be durable. The one
-//! exception is a full disk during the write of a snapshot or a spare: the unfinished file is removed and the
-//! log continues.
+//! **A failed write or sync is fatal.** After a failed sync, Linux marks the pages as clean, and
+//! the next sync succeeds without storing them. [`Storage`] therefore rejects all later calls and
+//! the process must exit. The next process rewrites every record that it can read but cannot prove
+//! to be durable. The one exception is a full disk during the write of a snapshot or a spare: the
+//! unfinished file is removed and the log continues.
 //!
-//! A **snapshot** replaces the log up to an index (see `snapshot_file` for the format). Once a record refers
-//! to it, the older segments can be released and reused (`snapshots`). Until then, their entries can be read
-//! (`entry_index`). Every segment starts with a state record,
-//! so any segment can be the oldest. Checksums are salted with the segment number and the preceding record,
-//! so old data in a reused file is never mistaken for a record.
+//! A **snapshot** replaces the log up to an index (see `snapshot_file` for the format). Once a
+//! record refers to it, the older segments can be released and reused (`snapshots`). Until then,
+//! their entries can be read (`entry_index`). Every segment starts with a state record, so any
+//! segment can be the oldest. Checksums are salted with the segment number and the preceding
+//! record, so old data in a reused file is never mistaken for a record.
 //!
-//! One kind of damage cannot be detected. If power is lost before the next write or sync marker, damage to
-//! the last record looks like a torn write. Safety then depends on the other nodes.
+//! One kind of damage cannot be detected. If power is lost before the next write or sync marker,
+//! damage to the last record looks like a torn write. Safety then depends on the other nodes.
 
-// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic APIs.
+// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic
+// APIs.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
-// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has
+// exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod backup;
@@ -72,7 +75,9 @@ pub use jobs::{FinishedJob, Job, JobKind};
 use jobs::{JobOutcome, JobWork};
 use kvstore_core::types::{BootNumber, Incarnation, LogIndex, NodeId, Term};
 use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::entry::{Entry, HardState, HighWaterMark, JoinRecord, Member, Snapshot, SnapshotId};
+use kvstore_core::wire::entry::{
+    Entry, HardState, HighWaterMark, JoinRecord, Member, Snapshot, SnapshotId,
+};
 use kvstore_core::worker::Wake;
 pub use reading::OpenSnapshot;
 use recovery::ClassifiedFiles;
@@ -85,7 +90,8 @@ use snapshots::SnapshotInProgress;
 use state::{DurableState, LogSummary};
 use wal::{LogWrite, Obsolete, Wal};
 
-/// The default size of a log segment. `StorageOptions::for_log` chooses a smaller size for a small log.
+/// The default size of a log segment. `StorageOptions::for_log` chooses a smaller size for a small
+/// log.
 const MAX_SEGMENT_BYTES: u64 = 16 << 20;
 
 /// The memory for the most recent entries in [`Recovered::entries`], in bytes.
@@ -96,8 +102,8 @@ const RECOVERED_BYTES: usize = 4 << 20;
 pub struct StorageOptions {
     /// The size of new segments in bytes. It is rounded up to whole pages, with a minimum of four.
     pub segment_bytes: u64,
-    /// Whether writes are synced; false only with `--unsafe-no-fsync`. Without syncs, a machine crash can
-    /// damage the log or lose its end.
+    /// Whether writes are synced; false only with `--unsafe-no-fsync`. Without syncs, a machine
+    /// crash can damage the log or lose its end.
     pub sync: bool,
     /// The cluster versions that this build supports. A log with any other version is rejected.
     pub versions: VersionRange,
@@ -110,14 +116,14 @@ impl Default for StorageOptions {
 }
 
 impl StorageOptions {
-    /// Returns options for a log that is compacted at `log_bytes`. A segment is at most a quarter of that
-    /// size, so that compaction can release whole segments.
+    /// Returns options for a log that is compacted at `log_bytes`. A segment is at most a quarter
+    /// of that size, so that compaction can release whole segments.
     pub fn for_log(log_bytes: u64) -> Self {
         Self { segment_bytes: (log_bytes / 4).min(MAX_SEGMENT_BYTES), ..Self::default() }
     }
 
-    /// Returns how many bytes of a snapshot file to write between syncs. The amount is small, because a sync
-    /// of the log may have to wait for a sync of the snapshot.
+    /// Returns how many bytes of a snapshot file to write between syncs. The amount is small,
+    /// because a sync of the log may have to wait for a sync of the snapshot.
     fn part_bytes(self) -> u64 {
         self.segment_bytes / 16
     }
@@ -136,7 +142,8 @@ pub struct Recovered {
     pub node: NodeId,
     /// The random id that the directory was given when it was created.
     pub incarnation: Incarnation,
-    /// The boot number of this run, which increases each time the directory is opened. It is already durable.
+    /// The boot number of this run, which increases each time the directory is opened. It is
+    /// already durable.
     pub boot: BootNumber,
     /// The most recently stored term and vote.
     pub hard_state: HardState,
@@ -144,11 +151,12 @@ pub struct Recovered {
     pub snapshot: Option<RecoveredSnapshot>,
     /// The log entries after the snapshot, or from index 1 if there is none.
     ///
-    /// The log may not fit in memory, so [`Storage::open`] omits commands that precede the last 4 MiB, and
-    /// [`Storage::read_entries`] reads them later. It never omits the first entry of a term, or a command that this
-    /// program cannot decode. `inspect` omits nothing.
+    /// The log may not fit in memory, so [`Storage::open`] omits commands that precede the last
+    /// 4 MiB, and [`Storage::read_entries`] reads them later. It never omits the first entry of a
+    /// term, or a command that this program cannot decode. `inspect` omits nothing.
     pub entries: Vec<Entry>,
-    /// The furthest progress known for each peer, sorted by id. Used to detect a peer that was rolled back.
+    /// The furthest progress known for each peer, sorted by id. Used to detect a peer that was
+    /// rolled back.
     pub peers: Vec<(Member, HighWaterMark)>,
     /// The record of which cluster the directory has joined, or `None` if it has not joined one.
     pub join_record: Option<JoinRecord>,
@@ -166,14 +174,15 @@ pub struct RecoveredSnapshot {
 /// A result of background disk work that the caller must handle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StorageEvent {
-    /// The pending snapshot is complete and durable. It takes effect once [`Storage::save_snapshot`] or
-    /// [`Storage::install_snapshot`] records it in the log.
+    /// The pending snapshot is complete and durable. It takes effect once
+    /// [`Storage::save_snapshot`] or [`Storage::install_snapshot`] records it in the log.
     SnapshotWritten,
     /// The pending snapshot does not fit on the disk and was abandoned.
     NoSpaceForSnapshot,
     /// The next log segment does not fit on the disk.
     NoSpaceForSegment,
-    /// The contiguous entries that [`Storage::read_entries`] asked for. The log may have replaced them since.
+    /// The contiguous entries that [`Storage::read_entries`] asked for. The log may have replaced
+    /// them since.
     EntriesRead(Vec<Entry>),
 }
 
@@ -186,7 +195,8 @@ pub struct Batch<'a> {
     pub join_record: Option<JoinRecord>,
     /// New entries. They replace any stored entries from their first index on.
     pub entries: &'a [Entry],
-    /// The peers whose high-water mark (furthest known progress) has advanced, each with its new mark.
+    /// The peers whose high-water mark (furthest known progress) has advanced, each with its new
+    /// mark.
     pub peers: &'a [(Member, HighWaterMark)],
 }
 
@@ -233,8 +243,8 @@ pub struct Storage<D: Disk> {
     entry_reads: BTreeSet<LogIndex>,
     /// The snapshot that is being created locally or received from the leader.
     writing: Option<SnapshotInProgress<D::File>>,
-    /// Whether a background job is writing part of a snapshot file. That snapshot may have been abandoned
-    /// since the job started.
+    /// Whether a background job is writing part of a snapshot file. That snapshot may have been
+    /// abandoned since the job started.
     is_disk_writing: bool,
     /// The results of jobs that the disk ran synchronously.
     done: VecDeque<FinishedJob<D::File>>,
@@ -250,12 +260,12 @@ pub struct Storage<D: Disk> {
 }
 
 impl<D: Disk> Storage<D> {
-    /// Opens and recovers the data directory of `node`, initializing it if it is new. On return, the
-    /// recovered state and the new boot number are durable.
+    /// Opens and recovers the data directory of `node`, initializing it if it is new. On return,
+    /// the recovered state and the new boot number are durable.
     ///
-    /// `incarnation` must be random. A new directory adopts it as its id; otherwise it only determines how
-    /// much the boot number increases (see [`BootNumber::next`]). If this call is interrupted by a crash,
-    /// even on the first start, the next call completes the work.
+    /// `incarnation` must be random. A new directory adopts it as its id; otherwise it only
+    /// determines how much the boot number increases (see [`BootNumber::next`]). If this call is
+    /// interrupted by a crash, even on the first start, the next call completes the work.
     ///
     /// # Errors
     /// See [`OpenError`]. A directory that fails validation is not modified.
@@ -269,8 +279,9 @@ impl<D: Disk> Storage<D> {
         Self::open_any(disk, node, options, incarnation, None)
     }
 
-    /// Opens a directory into which the caller has just [restored](restore()) `snapshot`, and whose state it still has in
-    /// memory. The snapshot's file is not read, so [`RecoveredSnapshot::state`] is empty.
+    /// Opens a directory into which the caller has just [restored](restore()) `snapshot`, and whose
+    /// state it still has in memory. The snapshot's file is not read, so
+    /// [`RecoveredSnapshot::state`] is empty.
     ///
     /// # Errors
     /// See [`OpenError`].
@@ -284,8 +295,8 @@ impl<D: Disk> Storage<D> {
         Self::open_any(disk, member.id, options, member.incarnation, Some(known))
     }
 
-    /// Opens and recovers a data directory without checking for an unfinished restore, so that the restore
-    /// itself can use it.
+    /// Opens and recovers a data directory without checking for an unfinished restore, so that the
+    /// restore itself can use it.
     fn open_any(
         mut disk: D,
         node: NodeId,
@@ -295,17 +306,27 @@ impl<D: Disk> Storage<D> {
     ) -> Result<(Self, Recovered), OpenError> {
         let options = options.rounded();
         let mut survey = None;
-        recovery::survey(&mut disk, Some(node), options.versions, RECOVERED_BYTES, known, &mut survey)?;
+        recovery::survey(
+            &mut disk,
+            Some(node),
+            options.versions,
+            RECOVERED_BYTES,
+            known,
+            &mut survey,
+        )?;
         let snapshot = survey.as_ref().and_then(recovery::Survey::snapshot_id);
-        let ClassifiedFiles { spares, useless } = recovery::sort_files(&mut disk, options, snapshot)?;
-        // Remove old snapshots only after `resume` has synced the log. Until then, the log record that refers
-        // to the newer snapshot may not be durable, and a crash could make an old snapshot necessary again.
+        let ClassifiedFiles { spares, useless } =
+            recovery::sort_files(&mut disk, options, snapshot)?;
+        // Remove old snapshots only after `resume` has synced the log. Until then, the log record
+        // that refers to the newer snapshot may not be durable, and a crash could make an old
+        // snapshot necessary again.
         let (replaced, unfinished): (Vec<_>, Vec<_>) =
             useless.into_iter().partition(|name| is_snapshot_name(name));
         recovery::remove(&mut disk, &unfinished)?;
         let found = survey.as_mut().map(|survey| (survey.snapshot.take(), survey.take_entries()));
         let (snapshot, entries) = found.unwrap_or_default();
-        let index = survey.as_mut().map(|survey| std::mem::take(&mut survey.index)).unwrap_or_default();
+        let index =
+            survey.as_mut().map(|survey| std::mem::take(&mut survey.index)).unwrap_or_default();
         let (wal, summary) = match survey {
             Some(survey) => recovery::resume(&mut disk, options, survey, spares, incarnation.0)?,
             None => {
@@ -335,16 +356,16 @@ impl<D: Disk> Storage<D> {
         Ok((storage, recovered))
     }
 
-    /// Stores a batch atomically, with one write and one sync. Does nothing if the batch is empty. Once this
-    /// returns, the batch is durable and may be acknowledged.
+    /// Stores a batch atomically, with one write and one sync. Does nothing if the batch is empty.
+    /// Once this returns, the batch is durable and may be acknowledged.
     ///
     /// # Errors
     /// Fails if this or any earlier write or sync failed. The process must then exit.
     ///
     /// # Panics
-    /// Panics if the batch contradicts the stored state: a gap in the entries, a decreasing term, an entry
-    /// with a term above the hard state's, a second vote in one term, or an entry 1 that is not a
-    /// configuration. Also panics if a write is [in flight](Storage::is_writing).
+    /// Panics if the batch contradicts the stored state: a gap in the entries, a decreasing term,
+    /// an entry with a term above the hard state's, a second vote in one term, or an entry 1 that
+    /// is not a configuration. Also panics if a write is [in flight](Storage::is_writing).
     pub fn persist(&mut self, batch: &Batch<'_>) -> Result<(), WriteError> {
         if batch.is_empty() {
             return self.usable();
@@ -353,11 +374,13 @@ impl<D: Disk> Storage<D> {
         self.write_log(write)
     }
 
-    /// Starts to store a batch like [`Storage::persist`] followed by [`Storage::mark_synced`], but does not wait for
-    /// a slow disk. The batch is durable once [`Storage::is_writing`] returns `false`.
+    /// Starts to store a batch like [`Storage::persist`] followed by [`Storage::mark_synced`], but
+    /// does not wait for a slow disk. The batch is durable once [`Storage::is_writing`] returns
+    /// `false`.
     ///
     /// # Errors
-    /// The same as for [`Storage::persist`]. [`Storage::next_event`] returns an error that occurs later.
+    /// The same as for [`Storage::persist`]. [`Storage::next_event`] returns an error that occurs
+    /// later.
     ///
     /// # Panics
     /// The same as for [`Storage::persist`].
@@ -379,7 +402,8 @@ impl<D: Disk> Storage<D> {
         let payload = state::encode_batch(batch);
         let write = self.wal.begin_append(&self.summary, RecordKind::Batch, &payload);
         self.summary.apply(batch);
-        self.after_write = Some(AfterWrite::Index(indexes_of(batch.entries), record_bytes(payload.len())));
+        self.after_write =
+            Some(AfterWrite::Index(indexes_of(batch.entries), record_bytes(payload.len())));
         Ok(write)
     }
 
@@ -391,7 +415,8 @@ impl<D: Disk> Storage<D> {
     /// Starts a log write as a job, which a healthy disk completes before this call returns.
     fn begin_log_write(&mut self, write: LogWrite<D::File>) -> Result<(), WriteError> {
         let job = Job { options: self.wal.options(), work: JobWork::Log(write) };
-        let outcome = self.write(|_, disk| disk.begin(job).map(|finished| finished.0).transpose())?;
+        let outcome =
+            self.write(|_, disk| disk.begin(job).map(|finished| finished.0).transpose())?;
         if let Some(JobOutcome::Logged(file)) = outcome {
             self.on_logged(file);
         }
@@ -402,27 +427,32 @@ impl<D: Disk> Storage<D> {
         self.wal.on_written(file);
         let (segment, end) = self.wal.end();
         match self.after_write.take() {
-            Some(AfterWrite::Index(indexes, bytes)) => self.index.add(indexes, segment, end - bytes..end),
-            Some(AfterWrite::Snapshot { id, resets_log }) => self.on_snapshot_recorded(id, resets_log),
+            Some(AfterWrite::Index(indexes, bytes)) => {
+                self.index.add(indexes, segment, end - bytes..end)
+            }
+            Some(AfterWrite::Snapshot { id, resets_log }) => {
+                self.on_snapshot_recorded(id, resets_log)
+            }
             None => {}
         }
     }
 
-    /// Returns the index and term after which all entries are on disk, followed by those of the first entry of each
-    /// later term.
+    /// Returns the index and term after which all entries are on disk, followed by those of the
+    /// first entry of each later term.
     pub fn term_starts(&self) -> &[(LogIndex, Term)] {
         self.summary.term_starts()
     }
 
-    /// Drops the high-water mark (furthest known progress) of a removed member. The change is stored when the
-    /// next log segment is started.
+    /// Drops the high-water mark (furthest known progress) of a removed member. The change is
+    /// stored when the next log segment is started.
     pub fn forget(&mut self, member: Member) {
         self.summary.state.peers.remove(&member);
     }
 
-    /// Writes a small marker record that says how far the log is synced, unless the log already contains that
-    /// position. The marker itself is not synced, so this is cheap. Call this before acknowledging stored
-    /// data, so that recovery does not mistake damage to that data for an interrupted write.
+    /// Writes a small marker record that says how far the log is synced, unless the log already
+    /// contains that position. The marker itself is not synced, so this is cheap. Call this before
+    /// acknowledging stored data, so that recovery does not mistake damage to that data for an
+    /// interrupted write.
     ///
     /// # Errors
     /// The same as for [`Storage::persist`].
@@ -430,9 +460,9 @@ impl<D: Disk> Storage<D> {
         self.write(|wal, disk| wal.mark_synced(disk))
     }
 
-    /// Starts to preallocate the file for the next log segment, unless one is ready or in progress, or the
-    /// log has barely grown since startup. Call this in every turn of the event loop. A [`StorageEvent`]
-    /// reports a full disk.
+    /// Starts to preallocate the file for the next log segment, unless one is ready or in progress,
+    /// or the log has barely grown since startup. Call this in every turn of the event loop. A
+    /// [`StorageEvent`] reports a full disk.
     pub fn prepare_segment(&mut self) {
         if self.wal.wants_spare() {
             self.wal.spares().expect_one();
@@ -441,7 +471,8 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    /// Removes all spare (preallocated) segment files except one, to free space on a nearly full disk.
+    /// Removes all spare (preallocated) segment files except one, to free space on a nearly full
+    /// disk.
     pub fn give_back(&mut self) {
         let surplus = self.wal.spares().take_surplus();
         if !surplus.is_empty() {
@@ -449,8 +480,8 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    /// Moves disk jobs to background threads, if the disk supports that. `wake` is called when a job
-    /// completes; call [`Storage::next_event`] to get the result.
+    /// Moves disk jobs to background threads, if the disk supports that. `wake` is called when a
+    /// job completes; call [`Storage::next_event`] to get the result.
     ///
     /// # Errors
     /// Fails if a thread cannot be spawned.
@@ -458,8 +489,8 @@ impl<D: Disk> Storage<D> {
         self.disk.start_workers(wake)
     }
 
-    /// Returns whether a disk job ran synchronously and its result is waiting. Such a job does not wake the
-    /// event loop, so call [`Storage::next_event`] before sleeping.
+    /// Returns whether a disk job ran synchronously and its result is waiting. Such a job does not
+    /// wake the event loop, so call [`Storage::next_event`] before sleeping.
     pub fn has_news(&self) -> bool {
         !self.done.is_empty()
     }
@@ -471,7 +502,9 @@ impl<D: Disk> Storage<D> {
     pub fn next_event(&mut self) -> Result<Option<StorageEvent>, WriteError> {
         self.usable()?;
         self.close_replaced();
-        while let Some(FinishedJob(outcome)) = self.done.pop_front().or_else(|| self.disk.next_done()) {
+        while let Some(FinishedJob(outcome)) =
+            self.done.pop_front().or_else(|| self.disk.next_done())
+        {
             self.failed = outcome.as_ref().err().cloned();
             let event = match outcome? {
                 JobOutcome::Logged(file) => {
@@ -505,7 +538,8 @@ impl<D: Disk> Storage<D> {
     /// Starts a disk job, unless an earlier write has failed.
     fn begin(&mut self, work: JobWork<D::File>) {
         if self.failed.is_none() {
-            self.segment_jobs += usize::from(matches!(work, JobWork::MakeSpare { .. } | JobWork::Clear(_)));
+            self.segment_jobs +=
+                usize::from(matches!(work, JobWork::MakeSpare { .. } | JobWork::Clear(_)));
             let job = Job { options: self.wal.options(), work };
             self.done.extend(self.disk.begin(job));
         }
@@ -531,7 +565,11 @@ impl<D: Disk> Storage<D> {
     }
 }
 
-fn recovered(state: &DurableState, snapshot: Option<RecoveredSnapshot>, entries: Vec<Entry>) -> Recovered {
+fn recovered(
+    state: &DurableState,
+    snapshot: Option<RecoveredSnapshot>,
+    entries: Vec<Entry>,
+) -> Recovered {
     let DurableState { node, incarnation, boot, hard_state, join_record, .. } = *state;
     let peers = state.peers.clone().into_iter().collect();
     Recovered { node, incarnation, boot, hard_state, snapshot, entries, peers, join_record }

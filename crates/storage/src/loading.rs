@@ -1,7 +1,7 @@
 //! Reads a whole state from disk in the background, while the node is running.
 //!
-//! These jobs share a queue with the writing of snapshots. They therefore start only after an abandoned snapshot has
-//! been removed, and its clone of the state has been freed.
+//! These jobs share a queue with the writing of snapshots. They therefore start only after an
+//! abandoned snapshot has been removed, and its clone of the state has been freed.
 
 use std::io;
 use std::sync::mpsc::{self, Receiver};
@@ -20,11 +20,12 @@ const SLICE_BYTES: u64 = 256 << 10;
 /// The verified slices of a serialized state, or the reason why the next one cannot be read.
 type Slices<'a> = &'a mut dyn Iterator<Item = Result<Bytes, String>>;
 pub(super) type Decode = Box<dyn FnOnce(Slices<'_>) + Send>;
-pub(super) type Rebuild = Box<dyn FnOnce(Option<RecoveredSnapshot>, Vec<Entry>) -> Result<(), String> + Send>;
+pub(super) type Rebuild =
+    Box<dyn FnOnce(Option<RecoveredSnapshot>, Vec<Entry>) -> Result<(), String> + Send>;
 
 impl<D: Disk> Storage<D> {
-    /// Runs `decode` in the background on the state in the received snapshot, and returns the channel for its result.
-    /// Only one slice of the file is in memory at a time.
+    /// Runs `decode` in the background on the state in the received snapshot, and returns the
+    /// channel for its result. Only one slice of the file is in memory at a time.
     ///
     /// # Panics
     /// Panics if no snapshot has been received completely.
@@ -39,14 +40,18 @@ impl<D: Disk> Storage<D> {
         result
     }
 
-    /// Runs `rebuild` in the background on the current snapshot and the entries after it, and returns the channel for
-    /// its result. If it fails, the directory is damaged, and [`Storage::next_event`] returns the error.
+    /// Runs `rebuild` in the background on the current snapshot and the entries after it, and
+    /// returns the channel for its result. If it fails, the directory is damaged, and
+    /// [`Storage::next_event`] returns the error.
     pub fn reread<T: Send + 'static>(
         &mut self,
-        rebuild: impl FnOnce(Option<RecoveredSnapshot>, Vec<Entry>) -> Result<T, String> + Send + 'static,
+        rebuild: impl FnOnce(Option<RecoveredSnapshot>, Vec<Entry>) -> Result<T, String>
+        + Send
+        + 'static,
     ) -> Receiver<T> {
         let (sender, result) = mpsc::channel();
-        let rebuild = move |snapshot, entries| rebuild(snapshot, entries).map(|state| _ = sender.send(state));
+        let rebuild =
+            move |snapshot, entries| rebuild(snapshot, entries).map(|state| _ = sender.send(state));
         self.begin(JobWork::Reread(Box::new(rebuild)));
         result
     }
@@ -54,12 +59,15 @@ impl<D: Disk> Storage<D> {
 
 /// Passes the state in the snapshot file `id` to `decode`.
 pub(super) fn decode(disk: &mut impl Disk, id: SnapshotId, decode: Decode) {
-    let file = disk.open(&snapshot_name(id.index)).map_err(|cause| format!("cannot open its file: {cause}"));
+    let file = disk
+        .open(&snapshot_name(id.index))
+        .map_err(|cause| format!("cannot open its file: {cause}"));
     let mut check = SnapshotCheck::begin(Some(id));
     let parts = (0..id.bytes).step_by(SLICE_BYTES as usize).map(|offset| {
         let file = file.as_ref().map_err(String::clone)?;
-        let bytes = disk::read_exact(disk, file, offset, SLICE_BYTES.min(id.bytes - offset) as usize)
-            .map_err(|cause| format!("cannot read its file: {cause}"))?;
+        let bytes =
+            disk::read_exact(disk, file, offset, SLICE_BYTES.min(id.bytes - offset) as usize)
+                .map_err(|cause| format!("cannot read its file: {cause}"))?;
         check.feed(&bytes).map_err(|damage| damage.to_string())
     });
     decode(&mut parts.flat_map(|part: Result<Vec<Bytes>, String>| match part {
@@ -68,8 +76,8 @@ pub(super) fn decode(disk: &mut impl Disk, id: SnapshotId, decode: Decode) {
     }));
 }
 
-/// Passes the directory's snapshot and entries to `rebuild`. The event loop may be storing a vote meanwhile, so the end
-/// of the log can look damaged, which [`salvage()`] tolerates.
+/// Passes the directory's snapshot and entries to `rebuild`. The event loop may be storing a vote
+/// meanwhile, so the end of the log can look damaged, which [`salvage()`] tolerates.
 pub(super) fn reread(disk: &mut impl Disk, rebuild: Rebuild) -> Result<(), WriteError> {
     let found = salvage(disk).map_err(|error| error.to_string());
     let rebuilt = found.and_then(|found| rebuild(found.snapshot, found.entries));

@@ -13,14 +13,14 @@ use super::jobs::{JobOutcome, JobWork};
 use super::snapshot_file::{SnapshotCheck, SnapshotFileError, snapshot_name};
 use super::{Storage, WriteError, wal};
 
-/// The maximum number of snapshot reads in flight. The limit exceeds the number of readers, because one
-/// reader can have several reads in flight. On a slow disk, a transfer can start again before its first chunk
-/// has been read.
+/// The maximum number of snapshot reads in flight. The limit exceeds the number of readers, because
+/// one reader can have several reads in flight. On a slow disk, a transfer can start again before
+/// its first chunk has been read.
 const MAX_READS: usize = 64;
 
-/// A snapshot file that is open for reading. It remains readable after a newer snapshot has replaced it.
-/// Sequential reads from offset 0 are verified against the checksums, so that this node detects a damaged
-/// file instead of sending it to a follower.
+/// A snapshot file that is open for reading. It remains readable after a newer snapshot has
+/// replaced it. Sequential reads from offset 0 are verified against the checksums, so that this
+/// node detects a damaged file instead of sending it to a follower.
 #[derive(Debug)]
 pub struct OpenSnapshot<F> {
     file: Arc<F>,
@@ -58,8 +58,9 @@ impl<F> OpenSnapshot<F> {
         self.awaited.is_some()
     }
 
-    /// Verifies `bytes` if they directly follow the bytes verified so far. Other ranges are skipped: they are
-    /// retransmissions, or belong to a transfer that was resumed in the middle of the file.
+    /// Verifies `bytes` if they directly follow the bytes verified so far. Other ranges are
+    /// skipped: they are retransmissions, or belong to a transfer that was resumed in the middle of
+    /// the file.
     fn check(&mut self, offset: u64, bytes: &[u8]) -> Result<(), SnapshotFileError> {
         if offset == 0 {
             self.checked = SnapshotCheck::begin(Some(self.id));
@@ -79,8 +80,8 @@ impl<D: Disk> Storage<D> {
     /// Opens the current snapshot for reading in chunks. Returns `None` if there is no snapshot.
     ///
     /// # Errors
-    /// Fails if the file cannot be opened. The log depends on this file, so the process must exit as after a
-    /// failed write.
+    /// Fails if the file cannot be opened. The log depends on this file, so the process must exit
+    /// as after a failed write.
     pub fn open_snapshot(&mut self) -> Result<Option<OpenSnapshot<D::File>>, WriteError> {
         let Some(id) = self.summary.state.snapshot else { return Ok(None) };
         let file = self.snapshot_file(id.index);
@@ -90,8 +91,8 @@ impl<D: Disk> Storage<D> {
         Ok(Some(OpenSnapshot { file, id, awaited: None, checked: SnapshotCheck::default() }))
     }
 
-    /// Returns the shared handle to the snapshot file at `index`, opening the file if needed. The file stays
-    /// open until [`Storage::close_replaced`] closes it.
+    /// Returns the shared handle to the snapshot file at `index`, opening the file if needed. The
+    /// file stays open until [`Storage::close_replaced`] closes it.
     pub(super) fn snapshot_file(&mut self, index: LogIndex) -> io::Result<Arc<D::File>> {
         if let Some((_, file)) = self.opened.iter().find(|(opened, _)| *opened == index) {
             return Ok(Arc::clone(file));
@@ -101,9 +102,9 @@ impl<D: Disk> Storage<D> {
         Ok(file)
     }
 
-    /// Returns up to `max_bytes` of a snapshot file from `offset`, or an empty chunk at the end of the file.
-    /// Returns `None` while the background read is pending; repeat the call when a disk worker wakes the
-    /// event loop.
+    /// Returns up to `max_bytes` of a snapshot file from `offset`, or an empty chunk at the end of
+    /// the file. Returns `None` while the background read is pending; repeat the call when a disk
+    /// worker wakes the event loop.
     ///
     /// # Errors
     /// Fails if the file is damaged, or if an earlier disk operation has failed.
@@ -125,8 +126,8 @@ impl<D: Disk> Storage<D> {
                 snapshot.awaited = Some((offset, coming));
                 return Ok(None);
             }
-            // No read is in flight for this offset: either this is the first request, or the previous one was
-            // not started because the read queue was full.
+            // No read is in flight for this offset: either this is the first request, or the
+            // previous one was not started because the read queue was full.
             None | Some((Err(TryRecvError::Disconnected), _)) => {
                 let (to, coming) = mpsc::channel();
                 let file = Arc::clone(&snapshot.file);
@@ -142,8 +143,8 @@ impl<D: Disk> Storage<D> {
         let checked = snapshot.check(offset, &bytes);
         self.write(|_, disk| {
             checked.map_err(|damage| {
-                let hint = "restart the node: it checks whether the file on disk is damaged, and reports what \
-                     to do";
+                let hint = "restart the node: it checks whether the file on disk is damaged, and \
+                     reports what to do";
                 let name = snapshot_name(snapshot.id.index);
                 wal::failed(disk, "send", &name, &io::Error::other(format!("{damage} ({hint})")))
             })
@@ -151,8 +152,8 @@ impl<D: Disk> Storage<D> {
         Ok(Some(bytes))
     }
 
-    /// Closes one replaced snapshot that no reader or job uses any more. Freeing its blocks is slow, so a
-    /// background job does it.
+    /// Closes one replaced snapshot that no reader or job uses any more. Freeing its blocks is
+    /// slow, so a background job does it.
     pub(super) fn close_replaced(&mut self) {
         let current = self.summary.state.snapshot.map(|snapshot| snapshot.index);
         let is_unread = |(index, file): &(LogIndex, Arc<D::File>)| {

@@ -1,8 +1,8 @@
 //! Creates a data directory from restored state. The result is the first member of a new cluster.
 //!
-//! The directory is written through the normal storage code: a new log, and a snapshot that a record refers
-//! to. A marker file exists until the restore is complete. A node does not start in a directory with that
-//! marker, and another restore into it starts from scratch.
+//! The directory is written through the normal storage code: a new log, and a snapshot that a
+//! record refers to. A marker file exists until the restore is complete. A node does not start in a
+//! directory with that marker, and another restore into it starts from scratch.
 
 use bytes::Bytes;
 use kvstore_core::types::{Incarnation, NodeId};
@@ -11,7 +11,9 @@ use thiserror::Error;
 
 use super::backup::{self, BackupError};
 use super::disk::Disk;
-use super::{Batch, OpenError, Storage, StorageEvent, StorageOptions, WriteError, is_node_file_name};
+use super::{
+    Batch, OpenError, Storage, StorageEvent, StorageOptions, WriteError, is_node_file_name,
+};
 
 /// The name of the marker file that exists while a restore is incomplete.
 pub(super) const UNFINISHED_RESTORE: &str = "restore.part";
@@ -35,8 +37,9 @@ pub enum RestoreError {
     Full(String),
 }
 
-/// Turns an empty directory into the data directory of `node`. The configuration in `snapshot` must list
-/// `node`, with `incarnation`, as a voter. `state` yields the chunks of the serialized state machine.
+/// Turns an empty directory into the data directory of `node`. The configuration in `snapshot` must
+/// list `node`, with `incarnation`, as a voter. `state` yields the chunks of the serialized state
+/// machine.
 ///
 /// # Errors
 /// See [`RestoreError`]. A node cannot start from a partially restored directory.
@@ -50,10 +53,14 @@ pub fn restore(
 ) -> Result<(), RestoreError> {
     clear(&mut disk)?;
     let (mut storage, _) = Storage::open_any(disk, node, options, incarnation, None)?;
-    let join_record =
-        JoinRecord { cluster: snapshot.configuration.cluster, index: snapshot.index, removed: None };
+    let join_record = JoinRecord {
+        cluster: snapshot.configuration.cluster,
+        index: snapshot.index,
+        removed: None,
+    };
     let hard_state = HardState { term: snapshot.term, voted_for: None };
-    let batch = Batch { hard_state: Some(hard_state), join_record: Some(join_record), ..Batch::default() };
+    let batch =
+        Batch { hard_state: Some(hard_state), join_record: Some(join_record), ..Batch::default() };
     storage.persist(&batch)?;
     storage.write_snapshot(snapshot, 0, state);
     while storage.next_event()? != Some(StorageEvent::SnapshotWritten) {
@@ -71,12 +78,13 @@ pub fn restore(
     Ok(done.map_err(|cause| backup::failed(&disk, "remove", UNFINISHED_RESTORE, cause))?)
 }
 
-/// Checks that the directory is empty, and creates the file that marks a restore as unfinished. If that file
-/// already exists, removes the data files that the interrupted restore left behind.
+/// Checks that the directory is empty, and creates the file that marks a restore as unfinished. If
+/// that file already exists, removes the data files that the interrupted restore left behind.
 fn clear(disk: &mut impl Disk) -> Result<(), BackupError> {
     let names = disk.list().map_err(|cause| backup::failed(disk, "list", "", cause))?;
     let is_begun = names.iter().any(|name| name == UNFINISHED_RESTORE);
-    let is_nothing = |name: &&String| NOTHING.contains(&name.as_str()) || is_begun && is_node_file_name(name);
+    let is_nothing =
+        |name: &&String| NOTHING.contains(&name.as_str()) || is_begun && is_node_file_name(name);
     if let Some(name) = names.iter().find(|name| !is_nothing(name)) {
         return Err(BackupError::NotEmpty { path: disk.path_of(""), holds: name.clone() });
     }

@@ -1,14 +1,14 @@
 //! Reads what is left of a damaged data directory, for `kvstore restore`. Nothing is written.
 //!
-//! Normal recovery fails at the first damage, because a node must not vote after it has lost data. A restore
-//! starts a new cluster and needs only the data: one intact snapshot (or none), and every entry after it.
-//! This module therefore collects all readable records, including those after the damage, and replays them on
-//! top of each intact snapshot.
+//! Normal recovery fails at the first damage, because a node must not vote after it has lost data.
+//! A restore starts a new cluster and needs only the data: one intact snapshot (or none), and every
+//! entry after it. This module therefore collects all readable records, including those after the
+//! damage, and replays them on top of each intact snapshot.
 //!
-//! A lost record may have appended entries or replaced them. The loss is harmless only if a later record
-//! proves that the replayed entries are correct. A record proves this if it rewrites the log from the
-//! snapshot on. It also proves this if it names a replayed entry by index and term (Raft's Log Matching
-//! Property).
+//! A lost record may have appended entries or replaced them. The loss is harmless only if a later
+//! record proves that the replayed entries are correct. A record proves this if it rewrites the log
+//! from the snapshot on. It also proves this if it names a replayed entry by index and term (Raft's
+//! Log Matching Property).
 
 use bytes::Bytes;
 use kvstore_core::types::{LogIndex, Term};
@@ -42,8 +42,8 @@ pub struct Loss {
     pub damage: Damage,
     /// The index of the last entry that was salvaged.
     pub last_kept: LogIndex,
-    /// The highest index that the log is known to have reached. If the end of the log is damaged, it may have
-    /// had more entries.
+    /// The highest index that the log is known to have reached. If the end of the log is damaged,
+    /// it may have had more entries.
     pub last_known: LogIndex,
 }
 
@@ -58,7 +58,8 @@ pub struct Damage {
 
 /// The effect that one record, or its loss, has on the log entries.
 enum Change {
-    /// The record's entries replace the log from the first entry's index on. The list is never empty.
+    /// The record's entries replace the log from the first entry's index on. The list is never
+    /// empty.
     Append(Vec<Entry>),
     /// The log ends with the entry of this index and term.
     EndsAt(LogIndex, Term),
@@ -69,26 +70,26 @@ enum Change {
 /// The readable part of the log.
 #[derive(Default)]
 struct ReadableLog {
-    /// The changes to the log in the order written. Each comes with its file and offset, which are reported
-    /// as the damage if the change cannot be replayed.
+    /// The changes to the log in the order written. Each comes with its file and offset, which are
+    /// reported as the damage if the change cannot be replayed.
     changes: Vec<(Change, Damage)>,
     /// The ids of all snapshots that readable records refer to.
     named: Vec<SnapshotId>,
     /// The number of the last record whose header was readable.
     last_record: u64,
-    /// The file and offset just past the last readable record, reported as the damage if records are missing
-    /// before the next segment.
+    /// The file and offset just past the last readable record, reported as the damage if records
+    /// are missing before the next segment.
     end: Option<Damage>,
-    /// The checksum salt expected for the next segment, derived from the last readable record. Used if that
-    /// segment's header page is damaged.
+    /// The checksum salt expected for the next segment, derived from the last readable record. Used
+    /// if that segment's header page is damaged.
     next_salt: Option<Salt>,
 }
 
 /// Returns as much of a directory's data as can be read without skipping an entry.
 ///
 /// # Errors
-/// Fails if the operating system cannot read a file, or if an intact file has a format that this program does
-/// not support.
+/// Fails if the operating system cannot read a file, or if an intact file has a format that this
+/// program does not support.
 pub fn salvage(disk: &mut impl Disk) -> Result<Salvaged, OpenError> {
     let mut remains = ReadableLog::default();
     for number in segment_numbers(disk)? {
@@ -106,21 +107,24 @@ pub fn salvage(disk: &mut impl Disk) -> Result<Salvaged, OpenError> {
         match read_snapshot(disk, &name) {
             Ok((snapshot, id)) if id.index == index && !remains.contradicts(id) => {
                 let candidate = remains.replay(Some(snapshot));
-                // A snapshot that no record names may hold a wrong state, so it is used only if it saves more data.
+                // A snapshot that no record names may hold a wrong state, so it is used only if it
+                // saves more data.
                 let wins_tie = candidate.rank() == best.rank() && remains.named.contains(&id);
                 if candidate.rank() > best.rank() || wins_tie {
                     best = candidate;
                 }
             }
-            Ok(_) => newest_damaged = Some((index, Damage { path: disk.path_of(&name), offset: 0 })),
+            Ok(_) => {
+                newest_damaged = Some((index, Damage { path: disk.path_of(&name), offset: 0 }))
+            }
             Err(OpenError::Damaged { path, offset, .. }) => {
                 newest_damaged = Some((index, Damage { path, offset }));
             }
             Err(error) => return Err(error),
         }
     }
-    // If a damaged snapshot has a higher index than the last salvaged entry, report that snapshot as the
-    // cause of the data loss.
+    // If a damaged snapshot has a higher index than the last salvaged entry, report that snapshot
+    // as the cause of the data loss.
     let last_kept = best.last_index();
     if let Some((index, damage)) = newest_damaged.filter(|(index, _)| *index > last_kept) {
         let last_known = best.loss.map_or(index, |loss| loss.last_known.max(index));
@@ -140,8 +144,8 @@ impl Salvaged {
         self.entries.last().map_or(self.base().0, |entry| entry.index)
     }
 
-    /// Returns a sort key for choosing the best result. The higher last index wins; on a tie, the result
-    /// without data loss wins.
+    /// Returns a sort key for choosing the best result. The higher last index wins; on a tie, the
+    /// result without data loss wins.
     fn rank(&self) -> (LogIndex, bool) {
         (self.last_index(), self.loss.is_none())
     }
@@ -172,27 +176,32 @@ impl ReadableLog {
             None => guess_salt(&bytes, number, self.next_salt),
         };
         let belongs_here = |salt: &Salt| {
-            salt.segment == number && self.next_salt.is_none_or(|next| next.incarnation == salt.incarnation)
+            salt.segment == number
+                && self.next_salt.is_none_or(|next| next.incarnation == salt.incarnation)
         };
         let Some(salt) = salt.filter(belongs_here) else {
             self.changes.push((Change::Unknown, at(0)));
             return Ok(());
         };
 
-        let scan = scan_past_damage(&bytes, salt, header.as_ref().map_or(0, |header| header.synced_upto));
+        let scan =
+            scan_past_damage(&bytes, salt, header.as_ref().map_or(0, |header| header.synced_upto));
         let mut end = PAGE_BYTES;
         for record in &scan.records {
             if record.header.link.number.checked_sub(1) != Some(self.last_record) {
-                // If the gap comes before this segment's first record, report the damage at the end of the
-                // previous segment, where the missing records were.
+                // If the gap comes before this segment's first record, report the damage at the end
+                // of the previous segment, where the missing records were.
                 let earlier = self.end.take().filter(|_| record.offset == PAGE_BYTES);
                 self.changes.push((Change::Unknown, earlier.unwrap_or_else(|| at(end))));
             }
             let change = match &record.payload {
                 Some(payload) => self
                     .decode(record.header.kind, Bytes::copy_from_slice(&bytes[payload.clone()]))
-                    .map_err(|cause| OpenError::not_understood(path.clone(), record.offset as u64, cause))?,
-                // The payload is damaged. Only batch records hold entries, so other kinds can be skipped.
+                    .map_err(|cause| {
+                        OpenError::not_understood(path.clone(), record.offset as u64, cause)
+                    })?,
+                // The payload is damaged. Only batch records hold entries, so other kinds can be
+                // skipped.
                 None => (record.header.kind == RecordKind::Batch).then_some(Change::Unknown),
             };
             self.changes.extend(change.map(|change| (change, at(record.offset))));
@@ -208,17 +217,20 @@ impl ReadableLog {
         Ok(())
     }
 
-    /// Decodes an intact record into its effect on the log entries. Returns `None` if it has no such effect.
+    /// Decodes an intact record into its effect on the log entries. Returns `None` if it has no
+    /// such effect.
     fn decode(&mut self, kind: RecordKind, payload: Bytes) -> Result<Option<Change>, DecodeError> {
         Ok(match kind {
             RecordKind::State => {
-                let DurableState { last: (index, term), snapshot, .. } = DurableState::decode(payload)?;
+                let DurableState { last: (index, term), snapshot, .. } =
+                    DurableState::decode(payload)?;
                 self.named.extend(snapshot);
                 Some(Change::EndsAt(index, term))
             }
             RecordKind::Batch => {
                 let entries = StoredBatch::decode(payload)?.entries;
-                let is_contiguous = entries.is_sorted_by(|a, b| a.index.0.checked_add(1) == Some(b.index.0));
+                let is_contiguous =
+                    entries.is_sorted_by(|a, b| a.index.0.checked_add(1) == Some(b.index.0));
                 match entries.first() {
                     None => None,
                     Some(first) if first.index > LogIndex::ZERO && is_contiguous => {
@@ -262,22 +274,25 @@ impl ReadableLog {
                 Change::Append(entries) => {
                     last_known = entries[entries.len() - 1].index;
                     let previous = entries[0].index.prev();
-                    // The batch continues the replayed log if no record was lost in between. It also does so
-                    // if its first entry has the same term as the preceding replayed entry. One leader then
-                    // created both entries, so the earlier replayed entries are correct too (Log Matching).
-                    let follows =
-                        log.holds(previous, entries[0].term) || gap.is_none() && previous <= log.last_index();
+                    // The batch continues the replayed log if no record was lost in between. It
+                    // also does so if its first entry has the same term as the preceding replayed
+                    // entry. One leader then created both entries, so the earlier replayed entries
+                    // are correct too (Log Matching).
+                    let follows = log.holds(previous, entries[0].term)
+                        || gap.is_none() && previous <= log.last_index();
                     if follows {
                         log.truncate_after(previous);
-                        log.entries.extend(entries.iter().filter(|entry| entry.index > base).cloned());
+                        log.entries
+                            .extend(entries.iter().filter(|entry| entry.index > base).cloned());
                     }
                     follows
                 }
             };
             gap = if follows { None } else { gap.or(Some(place)) };
         }
-        // Entries with a term below the snapshot's are stale. Installing the snapshot discarded them, but the
-        // log record of that installation may be lost, or may never have been written.
+        // Entries with a term below the snapshot's are stale. Installing the snapshot discarded
+        // them, but the log record of that installation may be lost, or may never have been
+        // written.
         if log.entries.first().is_some_and(|first| first.term < base_term) {
             log.entries.clear();
         }

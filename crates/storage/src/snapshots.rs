@@ -4,15 +4,16 @@
 //!
 //! 1. The file is written and synced in parts, under a temporary name.
 //! 2. The file is renamed and the directory is synced.
-//! 3. A log record identifies the file by size and checksum, and says that it replaces the log up to its
-//!    index.
-//! 4. The previous snapshot is released. The older segments follow when the caller no longer wants their entries.
+//! 3. A log record identifies the file by size and checksum, and says that it replaces the log up
+//!    to its index.
+//! 4. The previous snapshot is released. The older segments follow when the caller no longer wants
+//!    their entries.
 //!
-//! A crash between two steps leaves either an unreferenced file or obsolete segments, and the next process
-//! cleans up both.
+//! A crash between two steps leaves either an unreferenced file or obsolete segments, and the next
+//! process cleans up both.
 //!
-//! The event loop blocks only for step 3 of a received snapshot. Steps 1 and 2 are background jobs ([`super::jobs`]) whose
-//! completion is reported by [`StorageEvent::SnapshotWritten`].
+//! The event loop blocks only for step 3 of a received snapshot. Steps 1 and 2 are background jobs
+//! ([`super::jobs`]) whose completion is reported by [`StorageEvent::SnapshotWritten`].
 
 use std::sync::mpsc::{self, Receiver};
 use std::sync::{Arc, Weak};
@@ -31,8 +32,8 @@ use super::snapshot_file::{self, SnapshotCheck, SnapshotFileError, snapshot_name
 use super::wal::{LogWrite, Obsolete};
 use super::{AfterWrite, JobKind, Storage, StorageEvent, WriteError};
 
-/// A node stops accepting snapshot chunks once this many received bytes are waiting to be written to disk.
-/// The last accepted chunk may exceed the limit.
+/// A node stops accepting snapshot chunks once this many received bytes are waiting to be written
+/// to disk. The last accepted chunk may exceed the limit.
 const MAX_WAITING_BYTES: usize = 4 << 20;
 
 /// The snapshot that is being created locally or received from the leader.
@@ -65,8 +66,8 @@ impl<F> SnapshotInProgress<F> {
         Self { content, expected_bytes, taken_bytes: 0, waiting: Vec::new(), draft: Some(draft) }
     }
 
-    /// Verifies the next received bytes and queues them for writing. Returns the chunks of serialized state
-    /// that are now complete.
+    /// Verifies the next received bytes and queues them for writing. Returns the chunks of
+    /// serialized state that are now complete.
     fn receive(&mut self, bytes: Bytes) -> Result<Vec<Bytes>, SnapshotFileError> {
         let Content::Partial(id, check) = &mut self.content else {
             panic!("received snapshot bytes while no transfer is in progress")
@@ -80,8 +81,8 @@ impl<F> SnapshotInProgress<F> {
         Ok(payloads)
     }
 
-    /// Passes the received bytes to the draft (the unfinished snapshot file). If the draft then has bytes to
-    /// write, removes and returns it for a disk job.
+    /// Passes the received bytes to the draft (the unfinished snapshot file). If the draft then has
+    /// bytes to write, removes and returns it for a disk job.
     fn take_draft(&mut self) -> Option<Draft<F>> {
         let draft = self.draft.as_mut()?;
         if !draft.has_more() && !draft.is_named() && !self.waiting.is_empty() {
@@ -114,7 +115,8 @@ impl<D: Disk> Storage<D> {
         let mut draft = Draft::new();
         let name = snapshot_name(snapshot.index);
         draft.give(Box::new(snapshot_file::encode(&snapshot, state)), Some(name));
-        self.writing = Some(SnapshotInProgress::new(Content::Local(snapshot), expected_bytes, draft));
+        self.writing =
+            Some(SnapshotInProgress::new(Content::Local(snapshot), expected_bytes, draft));
         self.continue_writing();
     }
 
@@ -125,24 +127,26 @@ impl<D: Disk> Storage<D> {
         self.writing = Some(SnapshotInProgress::new(content, id.bytes, Draft::new()));
     }
 
-    /// Returns whether more received snapshot bytes can be queued. This applies back-pressure when the disk
-    /// is slow.
+    /// Returns whether more received snapshot bytes can be queued. This applies back-pressure when
+    /// the disk is slow.
     pub fn can_receive(&self) -> bool {
         let waiting = self.writing.iter().flat_map(|writing| &writing.waiting);
         waiting.map(Bytes::len).sum::<usize>() < MAX_WAITING_BYTES
     }
 
-    /// Queues the next bytes of a received snapshot without blocking, and returns the verified chunks of
-    /// serialized state that are now complete. A [`StorageEvent`] reports when the whole file is durable, or
-    /// that the disk is full.
+    /// Queues the next bytes of a received snapshot without blocking, and returns the verified
+    /// chunks of serialized state that are now complete. A [`StorageEvent`] reports when the whole
+    /// file is durable, or that the disk is full.
     ///
     /// # Errors
-    /// Fails, and abandons the snapshot, if the bytes are damaged or do not match the announced snapshot.
+    /// Fails, and abandons the snapshot, if the bytes are damaged or do not match the announced
+    /// snapshot.
     ///
     /// # Panics
     /// Panics if no snapshot is being received, or if it is already complete.
     pub fn write_received(&mut self, bytes: Bytes) -> Result<Vec<Bytes>, SnapshotFileError> {
-        let received = self.writing.as_mut().expect("a snapshot transfer is in progress").receive(bytes);
+        let received =
+            self.writing.as_mut().expect("a snapshot transfer is in progress").receive(bytes);
         match received {
             Ok(_) => self.continue_writing(),
             Err(_) => self.abandon_snapshot(),
@@ -155,15 +159,16 @@ impl<D: Disk> Storage<D> {
         if let Content::Whole(id, _) = self.writing.as_ref()?.content { Some(id) } else { None }
     }
 
-    /// Starts to record the completed local snapshot in the log. The record is durable once [`Storage::is_writing`]
-    /// returns `false`. The entries that it covers stay readable until [`Storage::release_log`] releases them.
+    /// Starts to record the completed local snapshot in the log. The record is durable once
+    /// [`Storage::is_writing`] returns `false`. The entries that it covers stay readable until
+    /// [`Storage::release_log`] releases them.
     ///
     /// # Errors
     /// The same as for [`Storage::persist`].
     ///
     /// # Panics
-    /// Panics if [`StorageEvent::SnapshotWritten`] has not been reported, if the snapshot does not match
-    /// this log, or if a log write is in flight.
+    /// Panics if [`StorageEvent::SnapshotWritten`] has not been reported, if the snapshot does not
+    /// match this log, or if a log write is in flight.
     pub fn save_snapshot(&mut self) -> Result<(SnapshotId, Snapshot), WriteError> {
         let (id, snapshot) = self.take_written();
         let write = self.record_snapshot(id, false)?;
@@ -171,15 +176,16 @@ impl<D: Disk> Storage<D> {
         Ok((id, snapshot))
     }
 
-    /// Records the completed snapshot and discards the whole log. The next entry is the one after the
-    /// snapshot.
+    /// Records the completed snapshot and discards the whole log. The next entry is the one after
+    /// the snapshot.
     ///
     /// # Errors
     /// The same as for [`Storage::persist`].
     ///
     /// # Panics
-    /// Panics if [`StorageEvent::SnapshotWritten`] has not been reported, if the snapshot is not newer than
-    /// the current one, if its term is above the hard state's, or if a log write is in flight.
+    /// Panics if [`StorageEvent::SnapshotWritten`] has not been reported, if the snapshot is not
+    /// newer than the current one, if its term is above the hard state's, or if a log write is in
+    /// flight.
     pub fn install_snapshot(&mut self) -> Result<(SnapshotId, Snapshot), WriteError> {
         let (id, snapshot) = self.take_written();
         let write = self.record_snapshot(id, true)?;
@@ -189,8 +195,9 @@ impl<D: Disk> Storage<D> {
         Ok((id, snapshot))
     }
 
-    /// Does the same as [`Storage::save_snapshot`], but blocks until the record is durable. A received snapshot needs
-    /// this if the log has its last entry, so that the later entries are kept.
+    /// Does the same as [`Storage::save_snapshot`], but blocks until the record is durable. A
+    /// received snapshot needs this if the log has its last entry, so that the later entries are
+    /// kept.
     ///
     /// # Errors
     /// The same as for [`Storage::persist`].
@@ -202,21 +209,24 @@ impl<D: Disk> Storage<D> {
     }
 
     fn take_written(&mut self) -> (SnapshotId, Snapshot) {
-        let Some(SnapshotInProgress { content, draft: Some(draft), .. }) = self.writing.take() else {
+        let Some(SnapshotInProgress { content, draft: Some(draft), .. }) = self.writing.take()
+        else {
             panic!("there is no written snapshot to record");
         };
         assert!(draft.is_named(), "the snapshot must be completely written before it is recorded");
         match content {
             Content::Local(snapshot) => (draft.id(&snapshot), snapshot),
             Content::Whole(id, snapshot) => (id, snapshot),
-            Content::Partial(..) => unreachable!("a partial snapshot never has its final file name"),
+            Content::Partial(..) => {
+                unreachable!("a partial snapshot never has its final file name")
+            }
         }
     }
 
     /// Abandons the pending snapshot, if any, and removes its file.
     pub fn abandon_snapshot(&mut self) {
-        // If a disk job is writing the file right now, `on_part_written` removes the file when that job
-        // completes.
+        // If a disk job is writing the file right now, `on_part_written` removes the file when that
+        // job completes.
         if let Some(draft) = self.writing.take().and_then(|writing| writing.draft) {
             self.discard(draft);
         }
@@ -229,7 +239,8 @@ impl<D: Disk> Storage<D> {
         self.begin(JobWork::Discard(draft));
     }
 
-    /// Starts a job for the next part of the snapshot, unless one is running or there is nothing to write.
+    /// Starts a job for the next part of the snapshot, unless one is running or there is nothing to
+    /// write.
     fn continue_writing(&mut self) {
         let Some(writing) = self.writing.as_mut().filter(|_| !self.is_disk_writing) else { return };
         let Some(draft) = writing.take_draft() else { return };
@@ -243,7 +254,10 @@ impl<D: Disk> Storage<D> {
     }
 
     /// Handles the completion of a snapshot write job. `draft` is `None` if the disk was full.
-    pub(super) fn on_part_written(&mut self, draft: Option<Draft<D::File>>) -> Option<StorageEvent> {
+    pub(super) fn on_part_written(
+        &mut self,
+        draft: Option<Draft<D::File>>,
+    ) -> Option<StorageEvent> {
         self.is_disk_writing = false;
         let event = match (self.writing.as_mut().filter(|writing| writing.draft.is_none()), draft) {
             (Some(writing), Some(draft)) => {
@@ -266,15 +280,16 @@ impl<D: Disk> Storage<D> {
         event
     }
 
-    /// Drops a large value on a background thread, so that freeing it does not stall the event loop. If that thread
-    /// has fallen far behind, the value is dropped immediately instead.
+    /// Drops a large value on a background thread, so that freeing it does not stall the event
+    /// loop. If that thread has fallen far behind, the value is dropped immediately instead.
     pub fn drop_in_background(&mut self, unwanted: impl Send + 'static) {
         // Dropping this job has the same effect as running it.
         self.begin(JobWork::Compute(JobKind::Drops, Box::new(move || drop(unwanted))));
     }
 
-    /// Runs `work` on a background thread, and returns the channel for its result. The event loop is woken when the
-    /// result is ready. The queue of jobs is short, so the caller must limit how many it starts.
+    /// Runs `work` on a background thread, and returns the channel for its result. The event loop
+    /// is woken when the result is ready. The queue of jobs is short, so the caller must limit how
+    /// many it starts.
     pub fn run_in_background<T: Send + 'static>(
         &mut self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -282,7 +297,8 @@ impl<D: Disk> Storage<D> {
         self.run_as(JobKind::Compute, work)
     }
 
-    /// Does the same as [`run_in_background`](Self::run_in_background), on the thread for jobs of this `kind`.
+    /// Does the same as [`run_in_background`](Self::run_in_background), on the thread for jobs of
+    /// this `kind`.
     pub fn run_as<T: Send + 'static>(
         &mut self,
         kind: JobKind,
@@ -294,8 +310,8 @@ impl<D: Disk> Storage<D> {
         result
     }
 
-    /// Returns whether a snapshot of `bytes` and one more log segment fit on the disk. Returns `true` if the
-    /// free space is unknown.
+    /// Returns whether a snapshot of `bytes` and one more log segment fit on the disk. Returns
+    /// `true` if the free space is unknown.
     pub fn has_space_for(&mut self, bytes: u64) -> bool {
         let needed_bytes = self.reserve_bytes(bytes, 1);
         self.free_bytes().is_none_or(|free| free >= needed_bytes)
@@ -306,13 +322,14 @@ impl<D: Disk> Storage<D> {
         self.disk.free_space().ok()
     }
 
-    /// Returns how many more bytes the log can hold, in its existing files and in `free_bytes` of free space.
+    /// Returns how many more bytes the log can hold, in its existing files and in `free_bytes` of
+    /// free space.
     pub fn log_capacity_bytes(&self, free_bytes: u64) -> u64 {
         self.wal.capacity_bytes(free_bytes)
     }
 
-    /// Returns the disk space that is about to be freed: the remaining size of replaced or abandoned
-    /// snapshots that have no readers.
+    /// Returns the disk space that is about to be freed: the remaining size of replaced or
+    /// abandoned snapshots that have no readers.
     pub fn freeing_bytes(&mut self) -> u64 {
         let files = self.freeing.iter().filter_map(Weak::upgrade);
         files.filter_map(|file| self.disk.size(&file).ok()).sum()
@@ -325,17 +342,22 @@ impl<D: Disk> Storage<D> {
         self.freeing.push(file);
     }
 
-    /// Returns the additional disk space needed for a snapshot of `snapshot_bytes` and for `segments` more
-    /// log segments. Space already taken by preallocated segment files and by the pending snapshot is
-    /// subtracted.
+    /// Returns the additional disk space needed for a snapshot of `snapshot_bytes` and for
+    /// `segments` more log segments. Space already taken by preallocated segment files and by the
+    /// pending snapshot is subtracted.
     pub fn reserve_bytes(&self, snapshot_bytes: u64, segments: u64) -> u64 {
-        let missing_bytes = (segments * self.segment_bytes()).saturating_sub(self.wal.spare_bytes());
+        let missing_bytes =
+            (segments * self.segment_bytes()).saturating_sub(self.wal.spare_bytes());
         let taken_bytes = self.writing.as_ref().map_or(0, |writing| writing.taken_bytes);
         snapshot_bytes.saturating_sub(taken_bytes).saturating_add(missing_bytes)
     }
 
     /// Returns the write that appends the record for a snapshot whose file is durable.
-    fn record_snapshot(&mut self, id: SnapshotId, resets_log: bool) -> Result<LogWrite<D::File>, WriteError> {
+    fn record_snapshot(
+        &mut self,
+        id: SnapshotId,
+        resets_log: bool,
+    ) -> Result<LogWrite<D::File>, WriteError> {
         self.usable()?;
         let contradiction = self.summary.snapshot_contradiction(&id, resets_log);
         assert!(contradiction.is_none(), "this must never be recorded: {contradiction:?}");
@@ -345,7 +367,8 @@ impl<D: Disk> Storage<D> {
         Ok(write)
     }
 
-    /// Makes the snapshot `id` the current one now that its record is durable, and releases the previous snapshot.
+    /// Makes the snapshot `id` the current one now that its record is durable, and releases the
+    /// previous snapshot.
     pub(super) fn on_snapshot_recorded(&mut self, id: SnapshotId, resets_log: bool) {
         let Some(before) = self.summary.apply_snapshot(id, resets_log) else { return };
         let name = snapshot_name(before.index);
@@ -364,11 +387,12 @@ impl<D: Disk> Storage<D> {
         self.begin(work);
     }
 
-    /// Releases the log segments whose entries are all at or below `upto` and covered by the current snapshot. Some
-    /// files are kept for reuse as future segments, and the rest are removed.
+    /// Releases the log segments whose entries are all at or below `upto` and covered by the
+    /// current snapshot. Some files are kept for reuse as future segments, and the rest are
+    /// removed.
     ///
-    /// Does nothing while the disk is far behind with earlier releases, or while a log write is in flight, which may be
-    /// creating the segment that follows them. Repeat the call in every turn.
+    /// Does nothing while the disk is far behind with earlier releases, or while a log write is in
+    /// flight, which may be creating the segment that follows them. Repeat the call in every turn.
     pub fn release_log(&mut self, upto: LogIndex) {
         const MAX_JOBS: usize = 16;
         if self.segment_jobs >= MAX_JOBS || self.is_writing() {

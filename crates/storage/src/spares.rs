@@ -1,4 +1,5 @@
-//! Spares: preallocated files that become log segments. A spare is either blank or a recycled segment.
+//! Spares: preallocated files that become log segments. A spare is either blank or a recycled
+//! segment.
 //!
 //! A background job ([`super::jobs`]) prepares the next spare long before the log needs it.
 
@@ -9,15 +10,15 @@ use super::{Disk, StorageOptions, WriteError};
 pub(super) const SPARE: &str = "spare.wal";
 /// The temporary name of a spare (preallocated) segment file while it is being filled with zeroes.
 pub(super) const UNFINISHED_SPARE: &str = "spare.tmp";
-/// The maximum number of spare (preallocated) segment files. Beyond it, old segments are removed instead of
-/// kept for reuse.
+/// The maximum number of spare (preallocated) segment files. Beyond it, old segments are removed
+/// instead of kept for reuse.
 const MAX_SPARES: usize = 4;
-/// The default number of bytes written between syncs while a segment file is preallocated. It is small
-/// because log syncs on the same disk may have to wait for such a sync: with 1 MiB, one put in a hundred took
-/// 50% longer while nodes joined.
+/// The default number of bytes written between syncs while a segment file is preallocated. It is
+/// small because log syncs on the same disk may have to wait for such a sync: with 1 MiB, one put
+/// in a hundred took 50% longer while nodes joined.
 const PART_BYTES: u64 = 256 << 10;
-/// The maximum number of times that `PART_BYTES` is doubled. At this value, preallocating a 16 MiB file takes
-/// four syncs.
+/// The maximum number of times that `PART_BYTES` is doubled. At this value, preallocating a 16 MiB
+/// file takes four syncs.
 const MAX_HURRY: u32 = 4;
 static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
@@ -29,7 +30,9 @@ pub(super) fn recycled_name(segment: u64) -> String {
 /// Returns whether `name` is the name of an old segment file that is kept for reuse.
 pub(super) fn is_recycled_name(name: &str) -> bool {
     let number = name.strip_prefix("spare-").and_then(|name| name.strip_suffix(".wal"));
-    number.and_then(|number| number.parse().ok()).is_some_and(|number| recycled_name(number) == name)
+    number
+        .and_then(|number| number.parse().ok())
+        .is_some_and(|number| recycled_name(number) == name)
 }
 
 /// Tracks a data directory's spares: the preallocated files that will become log segments.
@@ -38,18 +41,21 @@ pub(super) struct Spares {
     ready: Vec<String>,
     /// The number of spare (preallocated) segment files that disk jobs are still preparing.
     coming: usize,
-    /// How many times [`PART_BYTES`] is doubled to get the bytes written between syncs. It increases when a
-    /// preallocated file is not ready in time, so that the next one needs fewer syncs and is ready sooner.
+    /// How many times [`PART_BYTES`] is doubled to get the bytes written between syncs. It
+    /// increases when a preallocated file is not ready in time, so that the next one needs fewer
+    /// syncs and is ready sooner.
     hurry: u32,
 }
 
 impl Spares {
-    /// Returns the number of spare (preallocated) segment files, including those still being prepared.
+    /// Returns the number of spare (preallocated) segment files, including those still being
+    /// prepared.
     pub(super) fn len(&self) -> usize {
         self.ready.len() + self.coming
     }
 
-    /// Returns whether another spare (preallocated) segment file may be kept without exceeding `MAX_SPARES`.
+    /// Returns whether another spare (preallocated) segment file may be kept without exceeding
+    /// `MAX_SPARES`.
     pub(super) fn is_below_limit(&self) -> bool {
         self.len() < MAX_SPARES
     }
@@ -64,8 +70,8 @@ impl Spares {
         PART_BYTES << self.hurry
     }
 
-    /// Records that a job that was to prepare `expected` spare segment files has produced the files in
-    /// `made`.
+    /// Records that a job that was to prepare `expected` spare segment files has produced the files
+    /// in `made`.
     pub(super) fn on_made(&mut self, expected: usize, made: Vec<String>) {
         self.coming -= expected;
         self.ready.extend(made);
@@ -76,28 +82,31 @@ impl Spares {
         self.ready.push(name);
     }
 
-    /// Adjusts the preallocation speed when the log moves to a new segment. If no preallocated file is ready,
-    /// the next one is written with fewer syncs; otherwise the number of syncs moves back towards the
-    /// default.
+    /// Adjusts the preallocation speed when the log moves to a new segment. If no preallocated file
+    /// is ready, the next one is written with fewer syncs; otherwise the number of syncs moves back
+    /// towards the default.
     pub(super) fn on_roll(&mut self) {
         let is_late = self.ready.is_empty();
-        self.hurry = if is_late { MAX_HURRY.min(self.hurry + 2) } else { self.hurry.saturating_sub(1) };
+        self.hurry =
+            if is_late { MAX_HURRY.min(self.hurry + 2) } else { self.hurry.saturating_sub(1) };
     }
 
-    /// Removes and returns the name of a spare (preallocated) segment file that is ready, if there is one.
+    /// Removes and returns the name of a spare (preallocated) segment file that is ready, if there
+    /// is one.
     pub(super) fn take(&mut self) -> Option<String> {
         self.ready.pop()
     }
 
-    /// Removes and returns the names of all ready spare (preallocated) files except one, which is kept for
-    /// the next segment.
+    /// Removes and returns the names of all ready spare (preallocated) files except one, which is
+    /// kept for the next segment.
     pub(super) fn take_surplus(&mut self) -> Vec<String> {
         self.ready.split_off(self.ready.len().min(1))
     }
 }
 
-/// Preallocates a zero-filled segment file and returns its name, or `None` if the disk is full. The whole
-/// file is written and synced, so that later syncs do not have to allocate blocks or update its size.
+/// Preallocates a zero-filled segment file and returns its name, or `None` if the disk is full. The
+/// whole file is written and synced, so that later syncs do not have to allocate blocks or update
+/// its size.
 pub(super) fn make(
     disk: &mut impl Disk,
     options: StorageOptions,
@@ -108,7 +117,8 @@ pub(super) fn make(
             rename(disk, options, UNFINISHED_SPARE, SPARE)?;
             Ok(Some(SPARE.to_owned()))
         }
-        // The disk is full. Remove the partial file: it holds no log data, and the log may need its space.
+        // The disk is full. Remove the partial file: it holds no log data, and the log may need its
+        // space.
         Err(full) if full.is_full => remove(disk, UNFINISHED_SPARE).map(|()| None),
         Err(error) => Err(error),
     }
@@ -119,7 +129,13 @@ fn fill(disk: &mut impl Disk, options: StorageOptions, part_bytes: u64) -> Resul
     for start in (0..options.segment_bytes).step_by(part_bytes as usize) {
         let end = options.segment_bytes.min(start + part_bytes) as usize;
         for offset in (start as usize..end).step_by(ZEROES.len()) {
-            write(disk, UNFINISHED_SPARE, &file, offset, &ZEROES[..ZEROES.len().min(end - offset)])?;
+            write(
+                disk,
+                UNFINISHED_SPARE,
+                &file,
+                offset,
+                &ZEROES[..ZEROES.len().min(end - offset)],
+            )?;
         }
         sync(disk, options, UNFINISHED_SPARE, &file)?;
     }

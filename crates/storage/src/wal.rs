@@ -1,16 +1,18 @@
 //! Appends to the write-ahead log, with one write and one sync per record.
 //!
-//! [`Wal`] decides which bytes go where, and returns them as a [`LogWrite`], which any thread can carry out.
+//! [`Wal`] decides which bytes go where, and returns them as a [`LogWrite`], which any thread can
+//! carry out.
 //!
-//! Segment files are preallocated, because a sync is cheap only if no size, block allocation or name changes.
-//! A new segment starts as a **spare** (see `spares`). Its header page, a state record and the record that
-//! did not fit into the previous segment are written and synced, and only then is the file renamed. The start
-//! of a segment is therefore always complete, and any error there is damage rather than a torn write. A
-//! segment that a snapshot covers is recycled as a spare.
+//! Segment files are preallocated, because a sync is cheap only if no size, block allocation or
+//! name changes. A new segment starts as a **spare** (see `spares`). Its header page, a state
+//! record and the record that did not fit into the previous segment are written and synced, and
+//! only then is the file renamed. The start of a segment is therefore always complete, and any
+//! error there is damage rather than a torn write. A segment that a snapshot covers is recycled as
+//! a spare.
 //!
-//! The next spare is requested as soon as the last one is used. If it is still not ready in time, the disk is
-//! very slow, and allocating a full segment would stall the log. It then continues in a small
-//! segment that is created on demand, which gives the spare time to finish.
+//! The next spare is requested as soon as the last one is used. If it is still not ready in time,
+//! the disk is very slow, and allocating a full segment would stall the log. It then continues in a
+//! small segment that is created on demand, which gives the spare time to finish.
 
 use std::collections::VecDeque;
 use std::io;
@@ -21,21 +23,21 @@ use kvstore_core::wire::Writer;
 use super::disk::{self, Disk};
 use super::error::io_error_hint;
 use super::segment::{
-    PAGE_BYTES, RecordKind, RecordLink, SegmentHeader, header_checksum, page_ceil, page_floor, put_record,
-    record_bytes,
+    PAGE_BYTES, RecordKind, RecordLink, SegmentHeader, header_checksum, page_ceil, page_floor,
+    put_record, record_bytes,
 };
 use super::spares::{SPARE, Spares, recycled_name};
 use super::state::LogSummary;
 use super::{StorageOptions, WriteError};
 
-/// The temporary name of a segment that is created on demand, because no preallocated file is ready or a
-/// batch is too large for one.
+/// The temporary name of a segment that is created on demand, because no preallocated file is ready
+/// or a batch is too large for one.
 pub(super) const UNFINISHED_SEGMENT: &str = "large.tmp";
 /// The size of a segment that is created on demand because no preallocated file is ready.
 const SMALL_BYTES: u64 = 1 << 20;
-/// After startup, preallocating the next segment is delayed until the log has grown by this many bytes, or
-/// the active segment has only this many left. Startup often coincides with elections and membership changes,
-/// whose syncs should not have to wait for the preallocation.
+/// After startup, preallocating the next segment is delayed until the log has grown by this many
+/// bytes, or the active segment has only this many left. Startup often coincides with elections and
+/// membership changes, whose syncs should not have to wait for the preallocation.
 const GROWTH_BYTES: usize = 128 << 10;
 
 /// Returns the file name for a segment number.
@@ -60,9 +62,9 @@ pub(super) struct RecordChain {
 
 /// The segment that records are appended to.
 ///
-/// Invariant: `tail` holds the bytes between the last page boundary and `offset`. Every write starts with
-/// those bytes and covers whole pages. A partly filled page therefore never has to be read back from disk.
-/// Whole-page writes also erase stale data after the last record.
+/// Invariant: `tail` holds the bytes between the last page boundary and `offset`. Every write
+/// starts with those bytes and covers whole pages. A partly filled page therefore never has to be
+/// read back from disk. Whole-page writes also erase stale data after the last record.
 #[derive(Debug)]
 pub(super) struct Active<F> {
     /// The open file, or `None` while a [`LogWrite`] has it.
@@ -75,8 +77,8 @@ pub(super) struct Active<F> {
     pub(super) tail: Tail,
 }
 
-/// The durable bytes at the start of the log's last page. They can stay in memory for hours before they are written
-/// again, so a checksum keeps a flipped bit from replacing the good copy on disk.
+/// The durable bytes at the start of the log's last page. They can stay in memory for hours before
+/// they are written again, so a checksum keeps a flipped bit from replacing the good copy on disk.
 #[derive(Debug)]
 pub(super) struct Tail {
     bytes: Vec<u8>,
@@ -100,8 +102,9 @@ pub(super) enum Obsolete {
     File(String),
 }
 
-/// Removes obsolete files or renames them for reuse, and returns the new names of the renamed files. Syncs
-/// the directory after each file, so that a crash cannot leave a gap in the segment numbers.
+/// Removes obsolete files or renames them for reuse, and returns the new names of the renamed
+/// files. Syncs the directory after each file, so that a crash cannot leave a gap in the segment
+/// numbers.
 pub(super) fn clear(
     disk: &mut impl Disk,
     options: StorageOptions,
@@ -155,9 +158,10 @@ impl<F> LogWrite<F> {
     ) -> Result<F, WriteError> {
         let (file, name) = match self.target {
             Target::Active(file) => (file, self.name.as_str()),
-            Target::Spare(ref name) => {
-                (disk.open(name).map_err(|cause| failed(disk, "open", name, &cause))?, name.as_str())
-            }
+            Target::Spare(ref name) => (
+                disk.open(name).map_err(|cause| failed(disk, "open", name, &cause))?,
+                name.as_str(),
+            ),
             Target::New => (create(disk, UNFINISHED_SEGMENT)?, UNFINISHED_SEGMENT),
         };
         write(disk, name, &file, self.offset, &self.bytes)?;
@@ -175,8 +179,8 @@ impl<F> LogWrite<F> {
 /// The write-ahead log, open for appending.
 ///
 /// Invariants:
-/// - At most one [`LogWrite`] is in flight. The fields describe the log as it will be after that write, and nothing
-///   else may change the log's files until then.
+/// - At most one [`LogWrite`] is in flight. The fields describe the log as it will be after that
+///   write, and nothing else may change the log's files until then.
 /// - `marked <= synced <= chain.last`, and the log never claims that an unsynced record is durable.
 /// - Every segment keeps its last page free for a marker, which records how far the log is synced.
 #[derive(Debug)]
@@ -186,14 +190,14 @@ pub(super) struct Wal<F> {
     chain: RecordChain,
     /// All records up to this number are durable.
     synced: u64,
-    /// The highest record number that the log on disk itself reports as synced, in a record header or a sync
-    /// marker.
+    /// The highest record number that the log on disk itself reports as synced, in a record header
+    /// or a sync marker.
     marked: u64,
     spares: Spares,
     /// The offset in the active segment at which preallocation of the next segment file starts.
     spare_wanted_from: usize,
-    /// The headers of all segments, from the oldest to the active one. They determine when a snapshot makes a segment
-    /// obsolete, and whether its file can then be reused.
+    /// The headers of all segments, from the oldest to the active one. They determine when a
+    /// snapshot makes a segment obsolete, and whether its file can then be reused.
     held: VecDeque<SegmentHeader>,
 }
 
@@ -205,7 +209,8 @@ impl<F> Wal<F> {
         summary: &LogSummary,
         mut spares: Spares,
     ) -> Result<Self, WriteError> {
-        let opening = Opening { options, segment: 1, chain: RecordChain { checksum: 0, last: 0 }, synced: 0 };
+        let opening =
+            Opening { options, segment: 1, chain: RecordChain { checksum: 0, last: 0 }, synced: 0 };
         let (mut active, chain, write) = opening.begin(&mut spares, summary, None);
         active.file = Some(write.run(disk, options)?);
         let synced = if options.sync { chain.last } else { 0 };
@@ -213,8 +218,8 @@ impl<F> Wal<F> {
         Ok(Self::resume(options, active, chain, synced, spares, held))
     }
 
-    /// Reopens a log for appending. `synced` is the last record known to be durable, and `held` lists the
-    /// segments.
+    /// Reopens a log for appending. `synced` is the last record known to be durable, and `held`
+    /// lists the segments.
     pub(super) fn resume(
         options: StorageOptions,
         active: Active<F>,
@@ -238,14 +243,14 @@ impl<F> Wal<F> {
         &mut self.spares
     }
 
-    /// Returns whether it is time to preallocate a file for the next segment. A write in flight may still need the
-    /// name of the previous spare.
+    /// Returns whether it is time to preallocate a file for the next segment. A write in flight may
+    /// still need the name of the previous spare.
     pub(super) fn wants_spare(&self) -> bool {
         !self.is_writing() && self.spares.len() == 0 && self.active.offset >= self.spare_wanted_from
     }
 
-    /// Returns the disk space used by spare (preallocated) segment files, including those still being
-    /// prepared.
+    /// Returns the disk space used by spare (preallocated) segment files, including those still
+    /// being prepared.
     pub(super) fn spare_bytes(&self) -> u64 {
         self.spares.len() as u64 * self.options.segment_bytes
     }
@@ -254,8 +259,8 @@ impl<F> Wal<F> {
     pub(super) fn capacity_bytes(&self, free_bytes: u64) -> u64 {
         let active_bytes =
             self.active.header.size_bytes.saturating_sub((self.active.offset + PAGE_BYTES) as u64);
-        // Without a preallocated file, the log grows one small segment at a time, so round the free space
-        // down to whole small segments.
+        // Without a preallocated file, the log grows one small segment at a time, so round the free
+        // space down to whole small segments.
         let usable_bytes = free_bytes - free_bytes % self.options.segment_bytes.min(SMALL_BYTES);
         usable_bytes.saturating_add(active_bytes + self.spare_bytes())
     }
@@ -270,8 +275,8 @@ impl<F> Wal<F> {
         (&self.active.header, self.active.offset)
     }
 
-    /// Releases the oldest segments that have no entry beyond `upto`, and decides which
-    /// files to reuse. A segment is released if the next segment starts at index `upto + 1` or earlier.
+    /// Releases the oldest segments that have no entry beyond `upto`, and decides which files to
+    /// reuse. A segment is released if the next segment starts at index `upto + 1` or earlier.
     pub(super) fn release(&mut self, upto: LogIndex) -> Vec<Obsolete> {
         let mut released = Vec::new();
         while self.held.get(1).is_some_and(|next| next.first_index <= upto.next()) {
@@ -287,12 +292,12 @@ impl<F> Wal<F> {
         released
     }
 
-    /// Rewrites and syncs `records`, the bytes of the active segment from offset `from` to the end of the
-    /// log.
+    /// Rewrites and syncs `records`, the bytes of the active segment from offset `from` to the end
+    /// of the log.
     ///
-    /// The previous process may have exited after a failed sync. The records are then readable from the page
-    /// cache, but may not be on disk. The kernel considers those pages already written, so another sync would
-    /// skip them. Only writing the records again makes them durable.
+    /// The previous process may have exited after a failed sync. The records are then readable from
+    /// the page cache, but may not be on disk. The kernel considers those pages already written, so
+    /// another sync would skip them. Only writing the records again makes them durable.
     pub(super) fn rewrite(
         &mut self,
         disk: &mut impl Disk<File = F>,
@@ -327,7 +332,8 @@ impl<F> Wal<F> {
         self.active.file = Some(file);
     }
 
-    /// Returns the write that appends one record, in a new segment if it does not fit or the [`Tail`] is damaged.
+    /// Returns the write that appends one record, in a new segment if it does not fit or the
+    /// [`Tail`] is damaged.
     pub(super) fn begin_append(
         &mut self,
         summary: &LogSummary,
@@ -362,8 +368,8 @@ impl<F> Wal<F> {
         self.write_active(start, bytes)
     }
 
-    /// Writes a marker record that says how far the log is synced, unless the log already contains that
-    /// position. The marker itself is not synced.
+    /// Writes a marker record that says how far the log is synced, unless the log already contains
+    /// that position. The marker itself is not synced.
     pub(super) fn mark_synced(&mut self, disk: &mut impl Disk<File = F>) -> Result<(), WriteError> {
         if !self.is_writing()
             && let Some((offset, page)) = self.next_marker()
@@ -374,16 +380,19 @@ impl<F> Wal<F> {
         Ok(())
     }
 
-    /// Returns the offset and the page of the marker for the last record, unless the log needs none. The caller must
-    /// write it once that record is synced.
+    /// Returns the offset and the page of the marker for the last record, unless the log needs
+    /// none. The caller must write it once that record is synced.
     pub(super) fn next_marker(&mut self) -> Option<(usize, Vec<u8>)> {
         if self.marked == self.synced {
             return None;
         }
         let offset = page_ceil(self.active.offset);
         let mut out = Writer::with_capacity(PAGE_BYTES);
-        let link =
-            RecordLink { previous: self.chain.checksum, number: self.chain.last, synced_upto: self.synced };
+        let link = RecordLink {
+            previous: self.chain.checksum,
+            number: self.chain.last,
+            synced_upto: self.synced,
+        };
         put_record(&mut out, (self.active.header.salt(), offset), link, RecordKind::Marker, &[]);
         self.marked = self.synced;
         Some((offset, padded_to_page(out)))
@@ -391,7 +400,8 @@ impl<F> Wal<F> {
 
     fn roll(&mut self, summary: &LogSummary, record: (RecordKind, &[u8])) -> LogWrite<F> {
         let segment = self.active.header.segment + 1;
-        let opening = Opening { options: self.options, segment, chain: self.chain, synced: self.synced };
+        let opening =
+            Opening { options: self.options, segment, chain: self.chain, synced: self.synced };
         self.spares.on_roll();
         self.spare_wanted_from = 0;
         let (active, chain, write) = opening.begin(&mut self.spares, summary, Some(record));
@@ -421,8 +431,9 @@ struct Opening {
 }
 
 impl Opening {
-    /// Returns the new segment, and the write that fills it with the header page, a state record and `record`.
-    /// The write creates a new file if no preallocated one is ready or the data does not fit.
+    /// Returns the new segment, and the write that fills it with the header page, a state record
+    /// and `record`. The write creates a new file if no preallocated one is ready or the data does
+    /// not fit.
     fn begin<F>(
         &self,
         spares: &mut Spares,
@@ -432,7 +443,8 @@ impl Opening {
         let state = summary.state.encode();
         let mut records = vec![(RecordKind::State, &state[..])];
         records.extend(record);
-        let end = PAGE_BYTES + records.iter().map(|(_, payload)| record_bytes(payload.len())).sum::<usize>();
+        let end = PAGE_BYTES
+            + records.iter().map(|(_, payload)| record_bytes(payload.len())).sum::<usize>();
         let needed_bytes = (page_ceil(end) + PAGE_BYTES) as u64;
         let segment_bytes = self.options.segment_bytes;
         let spare = if needed_bytes <= segment_bytes { spares.take() } else { None };
@@ -468,15 +480,22 @@ impl Opening {
         }
     }
 
-    fn encode(&self, header: &SegmentHeader, records: &[(RecordKind, &[u8])]) -> (Vec<u8>, RecordChain) {
+    fn encode(
+        &self,
+        header: &SegmentHeader,
+        records: &[(RecordKind, &[u8])],
+    ) -> (Vec<u8>, RecordChain) {
         let page = header.encode();
         let mut chain = RecordChain { checksum: header_checksum(&page), last: self.chain.last };
         let mut out = Writer::new();
         out.put(&page);
         for (kind, payload) in records {
             let place = (header.salt(), out.len());
-            let link =
-                RecordLink { previous: chain.checksum, number: chain.last + 1, synced_upto: self.synced };
+            let link = RecordLink {
+                previous: chain.checksum,
+                number: chain.last + 1,
+                synced_upto: self.synced,
+            };
             chain = RecordChain {
                 checksum: put_record(&mut out, place, link, *kind, payload),
                 last: link.number,
@@ -503,7 +522,8 @@ pub(super) fn write<D: Disk>(
     offset: usize,
     bytes: &[u8],
 ) -> Result<(), WriteError> {
-    disk::write_all(disk, file, offset as u64, bytes).map_err(|cause| failed(disk, "write", name, &cause))
+    disk::write_all(disk, file, offset as u64, bytes)
+        .map_err(|cause| failed(disk, "write", name, &cause))
 }
 
 pub(super) fn sync<D: Disk>(
@@ -519,7 +539,9 @@ pub(super) fn sync<D: Disk>(
 /// Removes a file that the log does not depend on. A missing file is not an error.
 pub(super) fn remove(disk: &mut impl Disk, name: &str) -> Result<(), WriteError> {
     match disk.remove(name) {
-        Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(failed(disk, "remove", name, &cause)),
+        Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
+            Err(failed(disk, "remove", name, &cause))
+        }
         _ => Ok(()),
     }
 }
@@ -541,7 +563,12 @@ pub(super) fn rename(
 }
 
 /// Builds the error for a failed disk operation, with a hint if the cause has an obvious fix.
-pub(super) fn failed(disk: &impl Disk, action: &'static str, name: &str, cause: &io::Error) -> WriteError {
+pub(super) fn failed(
+    disk: &impl Disk,
+    action: &'static str,
+    name: &str,
+    cause: &io::Error,
+) -> WriteError {
     let is_full = matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
     let hint = io_error_hint(cause).map(|hint| format!(" ({hint} first)")).unwrap_or_default();
     WriteError { action, path: disk.path_of(name), cause: format!("{cause}{hint}"), is_full }

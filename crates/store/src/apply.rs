@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvstore_core::types::account::Account;
-use kvstore_core::types::{ClientId, ClusterId, ClusterTime, LeaseId, LogIndex, Revision, Sequence};
+use kvstore_core::types::{
+    ClientId, ClusterId, ClusterTime, LeaseId, LogIndex, Revision, Sequence,
+};
 use kvstore_core::wire::entry::{Entry, Payload};
 use kvstore_protocol::client::properties::Effect;
 use kvstore_protocol::client::users::{Author, UserCommand};
@@ -17,7 +19,8 @@ use super::store::Pair;
 use super::txn::{self, Plan, Step};
 use super::{Applied, StateMachine, check_write};
 
-/// The approximate cost of expiring one session, in the unit of `work_bytes`: bytes of data processed.
+/// The approximate cost of expiring one session, in the unit of `work_bytes`: bytes of data
+/// processed.
 const SESSION_WORK_BYTES: u64 = 4 << 10;
 /// The approximate cost of renewing one lease, in the same unit.
 const LEASE_WORK_BYTES: u64 = 2 << 10;
@@ -50,19 +53,20 @@ enum Report {
 struct Caller<'a> {
     account: Account,
     author: Author,
-    /// The key prefixes that the client may write, or `None` if no lease needs to be checked against them.
+    /// The key prefixes that the client may write, or `None` if no lease needs to be checked
+    /// against them.
     writable: Option<&'a [Bytes]>,
 }
 
 impl StateMachine {
     /// Applies the command in the next log entry.
     ///
-    /// An entry that changes many keys returns [`Applied::InProgress`]. Call [`StateMachine::resume`] until it
-    /// is complete.
+    /// An entry that changes many keys returns [`Applied::InProgress`]. Call
+    /// [`StateMachine::resume`] until it is complete.
     ///
     /// # Panics
-    /// If `index` is not the next index, which means that this state was built from a different log. Also if the
-    /// previous entry is still in progress.
+    /// If `index` is not the next index, which means that this state was built from a different
+    /// log. Also if the previous entry is still in progress.
     pub fn apply(&mut self, index: LogIndex, timestamp: ClusterTime, command: Command) -> Applied {
         let timestamp = timestamp.max(self.cluster_time);
         match command {
@@ -77,7 +81,8 @@ impl StateMachine {
                 write,
             ),
             Command::UserWrite(mut account, author, prefixes, write) => {
-                // A named session belongs to its account, and several users can share a certificate.
+                // A named session belongs to its account, and several users can share a
+                // certificate.
                 if matches!(write.client, ClientId::Named(_))
                     && let Ok(Some(user)) = self.users.name_of(&author)
                 {
@@ -102,12 +107,16 @@ impl StateMachine {
                 let ttls_ms = ids.iter().map(|id| state.leases.renew(*id, timestamp)).collect();
                 Ok(Report::Known(Applied::Renewed { ttls_ms }))
             }),
-            Command::SetStorageLimits(limits) => self.execute(index, timestamp, Plan::default(), |state| {
-                state.storage_limits = limits;
-                Ok(Report::Known(Applied::LimitsSet))
-            }),
+            Command::SetStorageLimits(limits) => {
+                self.execute(index, timestamp, Plan::default(), |state| {
+                    state.storage_limits = limits;
+                    Ok(Report::Known(Applied::LimitsSet))
+                })
+            }
             Command::ExpireLeases => self.expire_lease(index, timestamp, timestamp),
-            Command::ExpireLeasesBefore(time) => self.expire_lease(index, timestamp, time.min(timestamp)),
+            Command::ExpireLeasesBefore(time) => {
+                self.expire_lease(index, timestamp, time.min(timestamp))
+            }
         }
     }
 
@@ -118,16 +127,26 @@ impl StateMachine {
         command: UserCommand,
     ) -> Applied {
         self.advance(index, timestamp);
-        let count = if let UserCommand::RenewTokens { tokens, .. } = &command { tokens.len() } else { 1 };
+        let count =
+            if let UserCommand::RenewTokens { tokens, .. } = &command { tokens.len() } else { 1 };
         self.other_work_bytes += count as u64 * TOKEN_WORK_BYTES;
         match self.users.apply(timestamp, command) {
-            Ok(()) => Applied::Written { revision: self.revision(), outcome: Outcome::Done, cached: false },
+            Ok(()) => Applied::Written {
+                revision: self.revision(),
+                outcome: Outcome::Done,
+                cached: false,
+            },
             Err(error) => Applied::Rejected(error.into()),
         }
     }
 
     /// Ends the lease with the earliest deadline, if that is before `cutoff`.
-    fn expire_lease(&mut self, index: LogIndex, timestamp: ClusterTime, cutoff: ClusterTime) -> Applied {
+    fn expire_lease(
+        &mut self,
+        index: LogIndex,
+        timestamp: ClusterTime,
+        cutoff: ClusterTime,
+    ) -> Applied {
         let expired = self.leases.expired(cutoff).next().filter(|_| !self.has_unfinished_move());
         let plan = expired.map(|id| Plan::end_lease(&self.leases, id)).unwrap_or_default();
         self.execute(index, timestamp, plan, |_| Ok(Report::Known(Applied::LeaseExpired(expired))))
@@ -137,7 +156,12 @@ impl StateMachine {
     ///
     /// # Panics
     /// Under the same conditions as [`StateMachine::apply`].
-    pub fn apply_fully(&mut self, index: LogIndex, timestamp: ClusterTime, command: Command) -> Applied {
+    pub fn apply_fully(
+        &mut self,
+        index: LogIndex,
+        timestamp: ClusterTime,
+        command: Command,
+    ) -> Applied {
         let applied = self.apply(index, timestamp, command);
         let applied = self.resume(u64::MAX).unwrap_or(applied);
         self.release_history(self.revision().next());
@@ -147,25 +171,33 @@ impl StateMachine {
     /// Applies the next log entry completely, and discards its result.
     ///
     /// # Panics
-    /// If the entry's command cannot be decoded, and under the same conditions as [`StateMachine::apply`].
+    /// If the entry's command cannot be decoded, and under the same conditions as
+    /// [`StateMachine::apply`].
     pub fn replay(&mut self, entry: &Entry) {
         let Entry { index, timestamp, .. } = *entry;
         match &entry.payload {
-            Payload::Configuration(next) => self.apply_configuration(index, timestamp, next.cluster),
+            Payload::Configuration(next) => {
+                self.apply_configuration(index, timestamp, next.cluster)
+            }
             Payload::NoOp { .. } => self.advance(index, timestamp),
             Payload::Command(command) => {
-                let command = Command::decode(command.clone()).expect("stored commands have been validated");
+                let command =
+                    Command::decode(command.clone()).expect("stored commands have been validated");
                 self.apply_fully(index, timestamp, command);
             }
         }
     }
 
-    /// Applies a write from the log of another store to a state that was imported from that store. This uses neither
-    /// a log index nor a session.
+    /// Applies a write from the log of another store to a state that was imported from that store.
+    /// This uses neither a log index nor a session.
     ///
     /// # Errors
     /// Fails, and changes nothing, if `author` would get an error for this write.
-    pub fn apply_imported(&mut self, author: &Author, operation: Operation) -> Result<(), RequestError> {
+    pub fn apply_imported(
+        &mut self,
+        author: &Author,
+        operation: Operation,
+    ) -> Result<(), RequestError> {
         let client = ClientId::Ephemeral { born: self.cluster_time, nonce: 0 };
         let write = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
         check_write(&write)?;
@@ -183,12 +215,18 @@ impl StateMachine {
     ///
     /// # Panics
     /// Under the same conditions as [`StateMachine::apply`].
-    pub fn apply_configuration(&mut self, index: LogIndex, timestamp: ClusterTime, cluster: ClusterId) {
+    pub fn apply_configuration(
+        &mut self,
+        index: LogIndex,
+        timestamp: ClusterTime,
+        cluster: ClusterId,
+    ) {
         self.advance(index, timestamp);
         self.cluster = cluster;
     }
 
-    /// Advances the index and the cluster time past an entry that changes nothing else, such as a no-op.
+    /// Advances the index and the cluster time past an entry that changes nothing else, such as a
+    /// no-op.
     ///
     /// # Panics
     /// Under the same conditions as [`StateMachine::apply`].
@@ -196,18 +234,21 @@ impl StateMachine {
         assert!(!self.is_busy(), "the previous entry is still in progress");
         assert_eq!(index, self.index.next(), "entries must be applied in order");
         self.index = index;
-        // Only a faulty leader sends a lower timestamp, but a follower cannot always check that before it stores the entry.
+        // Only a faulty leader sends a lower timestamp, but a follower cannot always check that
+        // before it stores the entry.
         self.cluster_time = timestamp.max(self.cluster_time);
     }
 
-    /// Returns whether an entry is in progress. Until it is complete, the keys must not be read and the state must not be
-    /// saved. The index, the revision, the digest and the history's changes are those from before the entry.
+    /// Returns whether an entry is in progress. Until it is complete, the keys must not be read and
+    /// the state must not be saved. The index, the revision, the digest and the history's changes
+    /// are those from before the entry.
     pub fn is_busy(&self) -> bool {
         self.unfinished.is_some()
     }
 
-    /// Continues the entry in progress for about `work_bytes` of work, and at least one key. Returns its
-    /// result once it is complete, and `None` before that or if no entry is in progress.
+    /// Continues the entry in progress for about `work_bytes` of work, and at least one key.
+    /// Returns its result once it is complete, and `None` before that or if no entry is in
+    /// progress.
     pub fn resume(&mut self, work_bytes: u64) -> Option<Applied> {
         let mut entry = self.unfinished.take()?;
         if self.perform_steps(&entry.plan, &mut entry.done, work_bytes) {
@@ -217,20 +258,22 @@ impl StateMachine {
         None
     }
 
-    /// Takes the oldest revision from which the results of the last entry will be read, if its outcome was an
-    /// [`Outcome::Outline`]. That revision may already be compacted.
+    /// Takes the oldest revision from which the results of the last entry will be read, if its
+    /// outcome was an [`Outcome::Outline`]. That revision may already be compacted.
     pub fn take_revision_of_results(&mut self) -> Option<Revision> {
         self.revision_of_results.take()
     }
 
-    /// Stops retaining the compacted changes before `revision`. Returns their memory, which is freed when it is dropped.
-    /// That can take long, so an event loop should leave large amounts to another thread.
+    /// Stops retaining the compacted changes before `revision`. Returns their memory, which is
+    /// freed when it is dropped. That can take long, so an event loop should leave large amounts to
+    /// another thread.
     pub fn release_history(&mut self, revision: Revision) -> impl Send + use<> {
         self.keyspace.history.release(revision)
     }
 
-    /// Moves the pairs from `first` onwards to new allocations, at most a few megabytes of them. Returns the key from which
-    /// to continue, or `None` after the last. This changes nothing that a client or another node can observe.
+    /// Moves the pairs from `first` onwards to new allocations, at most a few megabytes of them.
+    /// Returns the key from which to continue, or `None` after the last. This changes nothing that
+    /// a client or another node can observe.
     pub fn reallocate(&mut self, first: &[u8]) -> Option<Vec<u8>> {
         self.keyspace.store.reallocate_leaf(first)
     }
@@ -247,7 +290,8 @@ impl StateMachine {
             Operation::ChangeUsers(_) => self.users.table.work_bytes(),
             _ => 0,
         };
-        // A write that is denied leaves no result in its session, so its client can retry it after a new login.
+        // A write that is denied leaves no result in its session, so its client can retry it after
+        // a new login.
         if let Err(error) =
             check_write(&write).and_then(|()| Ok(self.authorize_write(&caller.author, &write)?))
         {
@@ -263,7 +307,13 @@ impl StateMachine {
         let budget = plan.budget.rest();
         self.execute(index, timestamp, plan, |state| {
             let receipt = Receipt { revision, summary };
-            match state.sessions.record(caller.account, &write, &receipt, timestamp, state.quota_bytes()) {
+            match state.sessions.record(
+                caller.account,
+                &write,
+                &receipt,
+                timestamp,
+                state.quota_bytes(),
+            ) {
                 SessionCheck::New => Ok(Report::Written(write.operation, receipt, budget)),
                 SessionCheck::Recorded(receipt) => {
                     Err(state.written(&write.operation, receipt, true, budget))
@@ -274,7 +324,11 @@ impl StateMachine {
     }
 
     /// Decides what `write` would do if it is new.
-    fn plan(&self, &Caller { account, writable, .. }: &Caller<'_>, write: &Write) -> (Plan, Summary) {
+    fn plan(
+        &self,
+        &Caller { account, writable, .. }: &Caller<'_>,
+        write: &Write,
+    ) -> (Plan, Summary) {
         let done = |step| (Plan::of(step), Summary::Done);
         let unchanged = |summary| (Plan::default(), summary);
         let put = |key: &Bytes, value: &Bytes| {
@@ -287,22 +341,28 @@ impl StateMachine {
                 unchanged(Summary::Failed(StoreError::Following))
             }
             Operation::Put { key, value } => put(key, value),
-            Operation::Delete { key } if store.pair(key).is_some() => done(Step::Delete(key.clone())),
-            Operation::CompareAndSet { key, expected, new } => match store.pair(key).map(|pair| pair.value) {
-                current if current == expected.as_deref() => put(key, new),
-                current => unchanged(Summary::mismatch(current)),
-            },
+            Operation::Delete { key } if store.pair(key).is_some() => {
+                done(Step::Delete(key.clone()))
+            }
+            Operation::CompareAndSet { key, expected, new } => {
+                match store.pair(key).map(|pair| pair.value) {
+                    current if current == expected.as_deref() => put(key, new),
+                    current => unchanged(Summary::mismatch(current)),
+                }
+            }
             Operation::Txn(txn) => {
                 Plan::txn(&self.keyspace, txn, &mut |id| self.leases.check_access(id, writable))
             }
-            // Closing the writer's session always succeeds, because this write first opens that session if it
-            // does not exist.
+            // Closing the writer's session always succeeds, because this write first opens that
+            // session if it does not exist.
             Operation::CloseSession { client }
                 if *client == write.client || self.sessions.is_open(client) =>
             {
                 done(Step::CloseSession(client.clone()))
             }
-            Operation::Delete { .. } | Operation::CloseSession { .. } => unchanged(Summary::NotFound),
+            Operation::Delete { .. } | Operation::CloseSession { .. } => {
+                unchanged(Summary::NotFound)
+            }
             &Operation::GrantLease { id, ttl_ms, caller } => {
                 let payer = Payer { account, caller };
                 let has_capacity = self.leases.check_capacity(payer, self.max_leases_in_quota());
@@ -329,8 +389,8 @@ impl StateMachine {
         }
     }
 
-    /// Advances to the next entry and calls `begin`, which returns `Err` with the entry's result if the plan
-    /// must not run. Otherwise performs the plan, or a part of it if it is large.
+    /// Advances to the next entry and calls `begin`, which returns `Err` with the entry's result if
+    /// the plan must not run. Otherwise performs the plan, or a part of it if it is large.
     fn execute(
         &mut self,
         index: LogIndex,
@@ -354,7 +414,8 @@ impl StateMachine {
         self.finish(report)
     }
 
-    /// Continues `plan` after `done` steps, for about `work_bytes` of work. Returns whether it is complete.
+    /// Continues `plan` after `done` steps, for about `work_bytes` of work. Returns whether it is
+    /// complete.
     fn perform_steps(&mut self, plan: &Plan, done: &mut usize, work_bytes: u64) -> bool {
         let end = self.work_bytes().saturating_add(work_bytes);
         while let Some(step) = plan.steps.get(*done) {
@@ -366,7 +427,8 @@ impl StateMachine {
         *done == plan.steps.len()
     }
 
-    /// Performs `step`, or its next part if it deletes several keys. Returns whether the step is complete.
+    /// Performs `step`, or its next part if it deletes several keys. Returns whether the step is
+    /// complete.
     fn perform(&mut self, step: &Step) -> bool {
         match step {
             Step::Put { key, value, lease } => self.put_key(key, value, *lease),
@@ -378,7 +440,8 @@ impl StateMachine {
             }
             &Step::DeleteLeased(id) => {
                 let first = self.leases.keys(id).next().expect("the lease has a key").clone();
-                return self.delete_some(&first, self.leases.key_count(id), |pair| pair.lease == id);
+                return self
+                    .delete_some(&first, self.leases.key_count(id), |pair| pair.lease == id);
             }
             Step::GrantLease { id, ttl_ms, payer } => {
                 self.leases.grant(*id, *ttl_ms, *payer, self.cluster_time)
@@ -388,7 +451,9 @@ impl StateMachine {
             Step::SetLeaseLimit(max_leases) => self.leases.limit = *max_leases,
             Step::Compact(revision) => self.keyspace.history.compact(*revision),
             &Step::SetHistoryLimit(max_bytes) => self.keyspace.history.limits.max_bytes = max_bytes,
-            &Step::SetHistoryAge(max_age_ms) => self.keyspace.history.limits.max_age_ms = max_age_ms,
+            &Step::SetHistoryAge(max_age_ms) => {
+                self.keyspace.history.limits.max_age_ms = max_age_ms
+            }
             Step::Follow(owner, step) => self.follow(*owner, step),
             Step::CloseSession(client) => self.sessions.close(client, self.cluster_time),
         }
@@ -403,7 +468,8 @@ impl StateMachine {
         }
     }
 
-    /// Deletes some of the `count` keys from `first` onwards that pass `filter`. Returns whether it has deleted them all.
+    /// Deletes some of the `count` keys from `first` onwards that pass `filter`. Returns whether it
+    /// has deleted them all.
     pub(super) fn delete_some(
         &mut self,
         first: &[u8],
@@ -420,7 +486,8 @@ impl StateMachine {
                 _ => runs.push((pair.lease, pair.key.to_vec(), 1)),
             }
         });
-        runs.into_iter().for_each(|(lease, first, length)| self.leases.detach(lease, &first, length));
+        runs.into_iter()
+            .for_each(|(lease, first, length)| self.leases.detach(lease, &first, length));
         count == 0
     }
 
@@ -431,8 +498,10 @@ impl StateMachine {
             Report::Known(applied) => applied,
             Report::Written(operation, receipt, budget) => {
                 let applied = self.written(&operation, receipt, false, budget);
-                if let (Operation::Txn(txn), Applied::Written { outcome: Outcome::Outline(outline), .. }) =
-                    (&operation, &applied)
+                if let (
+                    Operation::Txn(txn),
+                    Applied::Written { outcome: Outcome::Outline(outline), .. },
+                ) = (&operation, &applied)
                 {
                     let before = Revision(self.revision().0 - u64::from(outline.changed_key()));
                     self.revision_of_results = Some(txn::oldest_read(txn, before));

@@ -1,4 +1,5 @@
-//! Builds a state machine from the keys and leases of another store, with their revisions unchanged.
+//! Builds a state machine from the keys and leases of another store, with their revisions
+//! unchanged.
 
 use kvstore_core::types::{LeaseId, LogIndex, Revision};
 use kvstore_core::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
@@ -29,7 +30,8 @@ pub enum BuildError {
     Contradiction(&'static str),
 }
 
-/// Builds a state without history or sessions. Add all leases first, and then the keys in ascending order.
+/// Builds a state without history or sessions. Add all leases first, and then the keys in ascending
+/// order.
 ///
 /// The state is at log index 1 and cluster time 0, and each lease has its whole TTL left.
 pub struct StateBuilder(StateMachine);
@@ -37,7 +39,8 @@ pub struct StateBuilder(StateMachine);
 impl StateBuilder {
     /// Starts an empty state at `revision`, or at [`Revision::FIRST`] if that is higher.
     pub fn new(revision: Revision) -> Self {
-        let mut state = StateMachine { index: LogIndex(1), ..StateMachine::new(SessionLimits::STANDARD) };
+        let mut state =
+            StateMachine { index: LogIndex(1), ..StateMachine::new(SessionLimits::STANDARD) };
         let revision = revision.max(Revision::FIRST);
         state.keyspace.restart_history(revision);
         Self(state)
@@ -62,7 +65,8 @@ impl StateBuilder {
     /// Adds a key with its value and metadata.
     ///
     /// # Errors
-    /// Fails if the pair is too large, is out of order, has impossible metadata or has an unknown lease.
+    /// Fails if the pair is too large, is out of order, has impossible metadata or has an unknown
+    /// lease.
     pub fn add_pair(&mut self, pair: &KeyValue) -> Result<(), BuildError> {
         let KeyValue { ref key, ref value, create_revision, mod_revision, version, lease } = *pair;
         if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
@@ -71,7 +75,9 @@ impl StateBuilder {
         if value.len() > MAX_VALUE_BYTES {
             return Err(BuildError::ValueSize(value.len()));
         }
-        if version == 0 || ![Revision::FIRST, create_revision, mod_revision, self.0.revision()].is_sorted() {
+        if version == 0
+            || ![Revision::FIRST, create_revision, mod_revision, self.0.revision()].is_sorted()
+        {
             return Err(BuildError::Contradiction("its version or its revisions are impossible"));
         }
         if lease != LeaseId::NONE && !self.0.leases.contains(lease) {
@@ -84,8 +90,8 @@ impl StateBuilder {
         Ok(())
     }
 
-    /// Returns the state. If it has many leases, its limit is raised to twice their number, so that clients can still
-    /// be granted more.
+    /// Returns the state. If it has many leases, its limit is raised to twice their number, so that
+    /// clients can still be granted more.
     #[must_use]
     pub fn finish(mut self) -> StateMachine {
         self.0.leases.limit = DEFAULT_MAX_LEASES.max(2 * self.0.leases.len() as u64);

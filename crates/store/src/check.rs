@@ -7,20 +7,20 @@ use bytes::Bytes;
 use kvstore_core::types::{ClientId, Sequence};
 use kvstore_core::wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
 use kvstore_protocol::client::{
-    KeyRange, MAX_BOUND_BYTES, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, Op, Operation, RangeEnd, RequestError,
-    StoreError, Txn, Write,
+    KeyRange, MAX_BOUND_BYTES, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, Op, Operation, RangeEnd,
+    RequestError, StoreError, Txn, Write,
 };
 
 use super::store::{Span, Spans};
 
 /// Validates a write without looking at the state.
 ///
-/// The leader calls this before proposing, to keep invalid writes out of the log. Applying calls it again,
-/// because the entry may come from any leader.
+/// The leader calls this before proposing, to keep invalid writes out of the log. Applying calls it
+/// again, because the entry may come from any leader.
 ///
 /// # Errors
-/// The errors of [`check_txn`], [`StoreError::TtlOutOfRange`], and [`RequestError::TooLarge`] if a key or
-/// value exceeds its limit. [`RequestError::Malformed`] if:
+/// The errors of [`check_txn`], [`StoreError::TtlOutOfRange`], and [`RequestError::TooLarge`] if a
+/// key or value exceeds its limit. [`RequestError::Malformed`] if:
 /// - the sequence number is 0 or the key is empty,
 /// - the write acknowledges its own response, which the client cannot have received, or
 /// - a named session closes itself (a retry would reopen it).
@@ -31,7 +31,8 @@ pub fn check_write(write: &Write) -> Result<(), RequestError> {
     }
     if write.acknowledged > write.sequence {
         return malformed(
-            "the acknowledged number exceeds the write's sequence number: a write cannot acknowledge itself",
+            "the acknowledged number exceeds the write's sequence number: a write cannot \
+             acknowledge itself",
         );
     }
     match write.operation.key().map(Bytes::len) {
@@ -44,10 +45,14 @@ pub fn check_write(write: &Write) -> Result<(), RequestError> {
             check_write_size(&write.operation, MAX_VALUE_BYTES)
         }
         Operation::Txn(txn) => check_txn(txn),
-        Operation::CloseSession { client: local @ ClientId::Named(_) } if *local == write.client => {
+        Operation::CloseSession { client: local @ ClientId::Named(_) }
+            if *local == write.client =>
+        {
             malformed("a named session cannot close itself: close it using a different client id")
         }
-        Operation::GrantLease { ttl_ms, .. } if !(MIN_LEASE_TTL_MS..=MAX_LEASE_TTL_MS).contains(ttl_ms) => {
+        Operation::GrantLease { ttl_ms, .. }
+            if !(MIN_LEASE_TTL_MS..=MAX_LEASE_TTL_MS).contains(ttl_ms) =>
+        {
             Err(RequestError::Store(StoreError::TtlOutOfRange))
         }
         Operation::Delete { .. }
@@ -81,8 +86,9 @@ pub fn check_write_size(operation: &Operation, limit: usize) -> Result<(), Reque
 /// Validates both branches of a transaction without looking at the state.
 ///
 /// # Errors
-/// [`RequestError::TooLarge`] if a key or the whole transaction is too large. [`RequestError::Store`] if the
-/// transaction has too many operations or levels, has an empty key, or could write a key twice.
+/// [`RequestError::TooLarge`] if a key or the whole transaction is too large.
+/// [`RequestError::Store`] if the transaction has too many operations or levels, has an empty key,
+/// or could write a key twice.
 pub fn check_txn(txn: &Txn) -> Result<(), RequestError> {
     txn.check_limits().map_err(RequestError::Store)?;
     check_size("transaction", txn.payload_bytes(), MAX_REQUEST_BYTES)?;
@@ -91,23 +97,29 @@ pub fn check_txn(txn: &Txn) -> Result<(), RequestError> {
 
 /// Rejects a range that consists of the empty key.
 pub fn check_not_empty(keys: &KeyRange) -> Result<(), StoreError> {
-    if keys.end == RangeEnd::Single && keys.start.is_empty() { Err(StoreError::EmptyKey) } else { Ok(()) }
+    if keys.end == RangeEnd::Single && keys.start.is_empty() {
+        Err(StoreError::EmptyKey)
+    } else {
+        Ok(())
+    }
 }
 
 fn check_keys(keys: &KeyRange) -> Result<(), RequestError> {
     check_not_empty(keys).map_err(RequestError::Store)?;
     match &keys.end {
         RangeEnd::Single => check_size("key", keys.start.len(), MAX_KEY_BYTES),
-        RangeEnd::Before(end) => check_size("range bound", keys.start.len().max(end.len()), MAX_BOUND_BYTES),
+        RangeEnd::Before(end) => {
+            check_size("range bound", keys.start.len().max(end.len()), MAX_BOUND_BYTES)
+        }
         RangeEnd::Unbounded => check_size("range bound", keys.start.len(), MAX_BOUND_BYTES),
     }
 }
 
 fn check_size(what: &str, bytes: usize, limit: usize) -> Result<(), RequestError> {
     match bytes > limit {
-        true => {
-            Err(RequestError::TooLarge(format!("the {what} has {bytes} bytes, but the limit is {limit}")))
-        }
+        true => Err(RequestError::TooLarge(format!(
+            "the {what} has {bytes} bytes, but the limit is {limit}"
+        ))),
         false => Ok(()),
     }
 }
@@ -153,17 +165,19 @@ impl<'a> Writes<'a> {
         Ok(writes)
     }
 
-    /// Orders two sets by size. Merging the smaller into the larger avoids copying a deeply nested transaction's
-    /// keys once per level.
+    /// Orders two sets by size. Merging the smaller into the larger avoids copying a deeply nested
+    /// transaction's keys once per level.
     fn larger_first(self, other: Self) -> (Self, Self) {
         let size = |writes: &Self| writes.puts.len() + writes.deletes.len();
         if size(&self) >= size(&other) { (self, other) } else { (other, self) }
     }
 
-    /// Adds the writes of one more operation. Deletes may overlap each other, but a put may overlap nothing.
+    /// Adds the writes of one more operation. Deletes may overlap each other, but a put may overlap
+    /// nothing.
     fn add(&mut self, puts: &[&'a [u8]], deletes: Vec<Span>) -> Result<(), RequestError> {
         let covers_a_put = |span: &Span| {
-            let mut later = self.puts.range::<[u8], _>((Bound::Included(&span.start[..]), Bound::Unbounded));
+            let mut later =
+                self.puts.range::<[u8], _>((Bound::Included(&span.start[..]), Bound::Unbounded));
             later.next().is_some_and(|key| span.end.is_after(key))
         };
         if puts.iter().any(|key| self.puts.contains(key) || self.deletes.contains(key))

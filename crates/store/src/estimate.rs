@@ -1,18 +1,19 @@
 //! Predicts the work of a request before it runs, so that a node can decide when to run it.
 //!
-//! An estimate is in the unit of [`StateMachine::work_bytes`]. It errs on the high side: it counts both branches
-//! of a transaction, and assumes that no compare fails early. It only affects scheduling, so nodes need not agree
-//! on it.
+//! An estimate is in the unit of [`StateMachine::work_bytes`]. It errs on the high side: it counts
+//! both branches of a transaction, and assumes that no compare fails early. It only affects
+//! scheduling, so nodes need not agree on it.
 //!
-//! Two costs are left out, because the limits on bytes cover them. One is the request's own keys and values. The
-//! other is freeing the values that it replaces or deletes, each of which was sent once and is freed once.
+//! Two costs are left out, because the limits on bytes cover them. One is the request's own keys
+//! and values. The other is freeing the values that it replaces or deletes, each of which was sent
+//! once and is freed once.
 
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_core::wire::MAX_VALUE_BYTES;
 use kvstore_protocol::client::properties::Subject;
 use kvstore_protocol::client::{
-    CompareTarget, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, Op, Operation, Range, RangeEnd, RequestBody, SortTarget,
-    Txn, Write,
+    CompareTarget, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, Op, Operation, Range, RangeEnd, RequestBody,
+    SortTarget, Txn, Write,
 };
 
 use super::StateMachine;
@@ -22,20 +23,22 @@ use super::txn::fixed_work_bytes;
 
 /// One estimate reads the sizes of at most this many pairs. Beyond that, it takes samples.
 const MAX_MEASURED_PAIRS: usize = 512;
-/// The number of evenly spaced samples of a range that is too long to measure. The largest stands for all its pairs.
+/// The number of evenly spaced samples of a range that is too long to measure. The largest stands
+/// for all its pairs.
 const SAMPLED_PAIRS: usize = 8;
 /// Sorting makes examining a pair about this many times as expensive.
 const SORT_FACTOR: u64 = 4;
 
 impl StateMachine {
-    /// Estimates the work of applying `operation` after earlier entries have created up to `new_keys` keys.
-    /// Returns 0 if the work is in proportion to the size of the request.
+    /// Estimates the work of applying `operation` after earlier entries have created up to
+    /// `new_keys` keys. Returns 0 if the work is in proportion to the size of the request.
     pub fn estimate_write(&self, operation: &Operation, new_keys: u64) -> u64 {
         match operation {
             Operation::Txn(txn) => Estimate { new_keys, ..Estimate::new(self) }.of_txn(txn),
             Operation::RevokeLease { id } => self.estimate_lease_end(*id),
             Operation::ChangeUsers(_) => self.users.table.work_bytes(),
-            // A compaction takes logarithmic time, and leaves freeing much memory to another thread.
+            // A compaction takes logarithmic time, and leaves freeing much memory to another
+            // thread.
             Operation::Compact { .. }
             | Operation::SetHistoryLimit { .. }
             | Operation::SetHistoryAge { .. }
@@ -54,18 +57,22 @@ impl StateMachine {
         self.leases.key_count(id) as u64 * PAIR_WORK_BYTES
     }
 
-    /// Estimates the work of serving `read`. For a retried write, that is the work of computing its results again.
+    /// Estimates the work of serving `read`. For a retried write, that is the work of computing its
+    /// results again.
     pub fn estimate_read(&self, read: &RequestBody) -> u64 {
         match read.properties().subject {
             Subject::Range(range) | Subject::Page(range) => Estimate::new(self).of_page(range),
             Subject::Txn(txn) => Estimate::new(self).of_txn(txn),
             Subject::Write(write @ Write { operation: Operation::Txn(txn), .. }) => {
-                let revision = self.sessions.recorded(write).map_or(Revision(0), |receipt| receipt.revision);
+                let revision =
+                    self.sessions.recorded(write).map_or(Revision(0), |receipt| receipt.revision);
                 Estimate { revision, ..Estimate::new(self) }.of_txn(txn)
             }
             Subject::Lease(id, Some(_)) => self.leases.key_count(*id) as u64 * EXAMINED_KEY_BYTES,
             // The check of a user's permissions examines a key of each lease.
-            Subject::Leases if self.users.is_enabled() => self.leases.len() as u64 * EXAMINED_KEY_BYTES,
+            Subject::Leases if self.users.is_enabled() => {
+                self.leases.len() as u64 * EXAMINED_KEY_BYTES
+            }
             Subject::Leases => (self.leases.len() * size_of::<LeaseId>()) as u64,
             Subject::Write(_) | Subject::Key(_) | Subject::Watch(_) | Subject::Lease(_, None) => 0,
             Subject::Renewal(_) | Subject::Users(_) | Subject::Status | Subject::Admin => 0,
@@ -86,7 +93,8 @@ struct Estimate<'a> {
     examined_bytes: u64,
     /// The size of the stored values that puts without a value write again.
     rewritten_bytes: u64,
-    /// The numbers of keys that are put and deleted, and of ranges that must look through those changes.
+    /// The numbers of keys that are put and deleted, and of ranges that must look through those
+    /// changes.
     puts: u64,
     deletes: u64,
     ranges: u64,
@@ -139,7 +147,8 @@ impl<'a> Estimate<'a> {
     fn add_txn(&mut self, txn: &Txn) {
         let store = &self.state.keyspace.store;
         for compare in txn.compares.iter().filter(|compare| compare.keys.end != RangeEnd::Single) {
-            let compared = if let CompareTarget::Value(value) = &compare.target { value.len() } else { 0 };
+            let compared =
+                if let CompareTarget::Value(value) = &compare.target { value.len() } else { 0 };
             self.examined_bytes += self
                 .examine(store.ranks(&compare.keys), compared.max(SKIPPED_VALUE_BYTES))
                 + self.new_keys * EXAMINED_KEY_BYTES;
@@ -153,7 +162,8 @@ impl<'a> Estimate<'a> {
                 Op::Put(put) => {
                     self.puts += 1;
                     if put.value.is_none() {
-                        self.rewritten_bytes += store.pair(&put.key).map_or(0, |pair| pair.len() as u64);
+                        self.rewritten_bytes +=
+                            store.pair(&put.key).map_or(0, |pair| pair.len() as u64);
                     }
                 }
                 Op::Delete(delete) if delete.keys.end == RangeEnd::Single => self.deletes += 1,
@@ -171,16 +181,25 @@ impl<'a> Estimate<'a> {
         let reads_values = copies_values || range.sort == SortTarget::Value;
         let value_bytes = if reads_values { MAX_VALUE_BYTES } else { SKIPPED_VALUE_BYTES };
         self.examined_bytes += if range.keys.end == RangeEnd::Single {
-            self.state.keyspace.store.pair(&range.keys.start).map_or(0, |pair| bytes_read(pair, value_bytes))
+            self.state
+                .keyspace
+                .store
+                .pair(&range.keys.start)
+                .map_or(0, |pair| bytes_read(pair, value_bytes))
         } else {
             let ranks = self.ranks_read_by(range);
             let limit = usize::try_from(range.limit).unwrap_or(usize::MAX);
-            // Only the pairs within the limit are copied. Which ones they are is unknown, so the first stand for them.
-            let (value_bytes, copied) =
-                match copies_values && range.sort != SortTarget::Value && (1..ranks.len()).contains(&limit) {
-                    true => (SKIPPED_VALUE_BYTES, self.sample(first(ranks.clone(), limit), MAX_VALUE_BYTES)),
-                    false => (value_bytes, 0),
-                };
+            // Only the pairs within the limit are copied. Which ones they are is unknown, so the
+            // first stand for them.
+            let (value_bytes, copied) = match copies_values
+                && range.sort != SortTarget::Value
+                && (1..ranks.len()).contains(&limit)
+            {
+                true => {
+                    (SKIPPED_VALUE_BYTES, self.sample(first(ranks.clone(), limit), MAX_VALUE_BYTES))
+                }
+                false => (value_bytes, 0),
+            };
             let factor = if range.sort == SortTarget::Key { 1 } else { SORT_FACTOR };
             self.examine(ranks, value_bytes) * factor + copied + self.new_keys * EXAMINED_KEY_BYTES
         };
@@ -205,25 +224,36 @@ impl<'a> Estimate<'a> {
         let ranks = self.state.keyspace.store.ranks(&range.keys);
         match usize::try_from(range.limit) {
             Ok(limit) if (1..ranks.len()).contains(&limit) && is_in_store_order(range) => {
-                if range.descending { ranks.end - limit..ranks.end } else { ranks.start..ranks.start + limit }
+                if range.descending {
+                    ranks.end - limit..ranks.end
+                } else {
+                    ranks.start..ranks.start + limit
+                }
             }
             _ => ranks,
         }
     }
 
-    /// Returns the work of examining the pairs with these ranks, and up to `value_bytes` of each value.
+    /// Returns the work of examining the pairs with these ranks, and up to `value_bytes` of each
+    /// value.
     fn examine(&mut self, ranks: std::ops::Range<usize>, value_bytes: usize) -> u64 {
         let count = ranks.len();
         let bytes = if count <= self.measurable {
             self.measurable -= count;
-            self.state.keyspace.store.ascending(ranks).map(|pair| bytes_read(pair, value_bytes)).sum()
+            self.state
+                .keyspace
+                .store
+                .ascending(ranks)
+                .map(|pair| bytes_read(pair, value_bytes))
+                .sum()
         } else {
             self.sample(ranks, value_bytes)
         };
         count as u64 * EXAMINED_KEY_BYTES + bytes
     }
 
-    /// Returns about how many bytes the pairs with these ranks have, counting up to `value_bytes` of each value.
+    /// Returns about how many bytes the pairs with these ranks have, counting up to `value_bytes`
+    /// of each value.
     fn sample(&self, ranks: std::ops::Range<usize>, value_bytes: usize) -> u64 {
         let store = &self.state.keyspace.store;
         let count = ranks.len();
@@ -240,7 +270,8 @@ fn first(ranks: std::ops::Range<usize>, count: usize) -> std::ops::Range<usize> 
     ranks.start..ranks.start + ranks.len().min(count)
 }
 
-/// Returns whether `range` can stop after its first pairs, because it neither sorts nor filters them.
+/// Returns whether `range` can stop after its first pairs, because it neither sorts nor filters
+/// them.
 fn is_in_store_order(range: &Range) -> bool {
     range.sort == SortTarget::Key && [range.create, range.modified] == [Default::default(); 2]
 }

@@ -1,12 +1,13 @@
 //! The lease table: granting, renewing and expiring leases, and the keys that are attached to them.
 //!
-//! Leases are replicated state. A deadline is the timestamp of the granting or renewing log entry plus the
-//! TTL, and a lease expires only when an `ExpireLeases` entry has a later timestamp. So every node expires
-//! the same leases at the same entry, and the log order decides a race between a renewal and an expiry. The
-//! replica's `leases` module explains why those timestamps never make a lease end early.
+//! Leases are replicated state. A deadline is the timestamp of the granting or renewing log entry
+//! plus the TTL, and a lease expires only when an `ExpireLeases` entry has a later timestamp. So
+//! every node expires the same leases at the same entry, and the log order decides a race between a
+//! renewal and an expiry. The replica's `leases` module explains why those timestamps never make a
+//! lease end early.
 //!
-//! A lease whose deadline has passed can still be renewed until it is removed. Its keys still exist then, and
-//! the renewal keeps them.
+//! A lease whose deadline has passed can still be renewed until it is removed. Its keys still exist
+//! then, and the renewal keeps them.
 //!
 //! Leases have no owner. The account that granted a lease only pays for its slot in the table.
 
@@ -29,7 +30,8 @@ const LEASE_ID_DOMAIN: u64 = 21;
 pub struct LeaseRecord {
     /// The lease's id, which is never [`LeaseId::NONE`].
     pub id: LeaseId,
-    /// How long the lease lives after its grant or its last renewal, in milliseconds of cluster time.
+    /// How long the lease lives after its grant or its last renewal, in milliseconds of cluster
+    /// time.
     pub ttl_ms: u64,
     /// The last cluster time at which the lease cannot expire.
     pub deadline: ClusterTime,
@@ -43,7 +45,8 @@ layout! { struct LeaseRecord { id, ttl_ms, deadline, payer } }
 pub(crate) struct Payer {
     /// The identity that granted the lease.
     pub(crate) account: Account,
-    /// The caller for which it did so. Any client can name any caller, so this only divides the share of `account`.
+    /// The caller for which it did so. Any client can name any caller, so this only divides the
+    /// share of `account`.
     pub(crate) caller: Caller,
 }
 
@@ -56,10 +59,11 @@ impl Payer {
     /// Returns the nested shares, outermost first, each with the account that has it.
     fn shares(self) -> impl Iterator<Item = (Account, Share)> {
         let accounts = [self.account, self.caller.client, self.caller.connection];
-        let shares = accounts.into_iter().enumerate().scan(Share::default(), |share, (depth, account)| {
-            share[depth] = account;
-            Some((account, *share))
-        });
+        let shares =
+            accounts.into_iter().enumerate().scan(Share::default(), |share, (depth, account)| {
+                share[depth] = account;
+                Some((account, *share))
+            });
         shares.filter(|(account, _)| *account != Account::ANONYMOUS)
     }
 }
@@ -68,8 +72,9 @@ impl Payer {
 ///
 /// Invariants:
 /// - `deadlines` has exactly one item per lease, and `grants` counts the leases in each share.
-/// - `attachments` has exactly one item per stored key that has a lease. It is derived from the keys, so it
-///   is not part of snapshots or digests. `attached_bytes` is the sum of their `attachment_bytes`.
+/// - `attachments` has exactly one item per stored key that has a lease. It is derived from the
+///   keys, so it is not part of snapshots or digests. `attached_bytes` is the sum of their
+///   `attachment_bytes`.
 /// - `digest` is the wrapping sum of the hashes of all leases.
 #[derive(Clone)]
 pub struct Leases {
@@ -158,12 +163,14 @@ impl Leases {
 
     /// Returns whether every key of a lease starts with one of `prefixes`.
     ///
-    /// The search skips all keys under a matching prefix in one step, so its cost depends on the number of
-    /// prefixes and not on the number of keys.
+    /// The search skips all keys under a matching prefix in one step, so its cost depends on the
+    /// number of prefixes and not on the number of keys.
     pub fn has_keys_only_within(&self, id: LeaseId, prefixes: &[Bytes]) -> bool {
         let mut start = Bytes::new();
         while let Some(key) = self.keys_from(id, start).next() {
-            let Some(prefix) = prefixes.iter().find(|prefix| key.starts_with(prefix)) else { return false };
+            let Some(prefix) = prefixes.iter().find(|prefix| key.starts_with(prefix)) else {
+                return false;
+            };
             // If the prefix has only 0xFF bytes, all later keys start with it too.
             let Some(last) = prefix.iter().rposition(|byte| *byte < u8::MAX) else { return true };
             start = [&prefix[..last], &[prefix[last] + 1]].concat().into();
@@ -176,21 +183,31 @@ impl Leases {
         self.deadlines.iter().next().map(|deadline| deadline.0.plus(Duration::from_millis(1)))
     }
 
-    /// Returns the leases that have expired at `timestamp`, in order of deadline. An `ExpireLeases` entry
-    /// removes only the first, so that it creates at most one revision like every other entry.
+    /// Returns the leases that have expired at `timestamp`, in order of deadline. An `ExpireLeases`
+    /// entry removes only the first, so that it creates at most one revision like every other
+    /// entry.
     ///
-    /// The comparison is strict because timestamps are rounded down: two that differ by exactly the TTL may
-    /// have been taken almost a millisecond less than the TTL apart.
+    /// The comparison is strict because timestamps are rounded down: two that differ by exactly the
+    /// TTL may have been taken almost a millisecond less than the TTL apart.
     pub fn expired(&self, timestamp: ClusterTime) -> impl Iterator<Item = LeaseId> {
-        self.deadlines.iter().take_while(move |deadline| deadline.0 < timestamp).map(|deadline| deadline.1)
+        self.deadlines
+            .iter()
+            .take_while(move |deadline| deadline.0 < timestamp)
+            .map(|deadline| deadline.1)
     }
 
-    /// Checks that a caller may attach a key to a lease, or revoke it. `writable` lists the key prefixes that
-    /// the caller may write, or is `None` if it may write every key.
-    pub(super) fn check_access(&self, id: LeaseId, writable: Option<&[Bytes]>) -> Result<(), StoreError> {
+    /// Checks that a caller may attach a key to a lease, or revoke it. `writable` lists the key
+    /// prefixes that the caller may write, or is `None` if it may write every key.
+    pub(super) fn check_access(
+        &self,
+        id: LeaseId,
+        writable: Option<&[Bytes]>,
+    ) -> Result<(), StoreError> {
         match writable {
             _ if !self.contains(id) => Err(StoreError::LeaseNotFound(id)),
-            Some(prefixes) if !self.has_keys_only_within(id, prefixes) => Err(StoreError::LeaseForbidden(id)),
+            Some(prefixes) if !self.has_keys_only_within(id, prefixes) => {
+                Err(StoreError::LeaseForbidden(id))
+            }
             _ => Ok(()),
         }
     }
@@ -200,7 +217,8 @@ impl Leases {
         self.attached_bytes
     }
 
-    /// Rejects a grant if the table is full or has `max_leases`, or `payer` has used one of its shares.
+    /// Rejects a grant if the table is full or has `max_leases`, or `payer` has used one of its
+    /// shares.
     pub(super) fn check_capacity(&self, payer: Payer, max_leases: u64) -> Result<(), StoreError> {
         let limit = self.limit.min(max_leases);
         let free = limit.saturating_sub(self.len() as u64);
@@ -210,10 +228,11 @@ impl Leases {
         if allowance == 0 { Err(StoreError::TooManyLeases { limit }) } else { Ok(()) }
     }
 
-    /// Returns the id for a new lease: `requested`, or an unused positive id if that is [`LeaseId::NONE`].
+    /// Returns the id for a new lease: `requested`, or an unused positive id if that is
+    /// [`LeaseId::NONE`].
     ///
-    /// The id is a hash of the cluster and the log index of the grant. A client that outlives its cluster
-    /// therefore never renews a lease that another client holds in the next one.
+    /// The id is a hash of the cluster and the log index of the grant. A client that outlives its
+    /// cluster therefore never renews a lease that another client holds in the next one.
     pub(super) fn new_id(
         &self,
         requested: LeaseId,
@@ -228,11 +247,13 @@ impl Leases {
             };
         }
         let hash = Hash64::new(LEASE_ID_DOMAIN).bytes(&cluster.0.to_le_bytes()).number(index.0);
-        let mut ids = (0..).map(|attempt| LeaseId((hash.number(attempt).finish() >> 1).cast_signed()));
+        let mut ids =
+            (0..).map(|attempt| LeaseId((hash.number(attempt).finish() >> 1).cast_signed()));
         Ok(ids.find(|id| *id != LeaseId::NONE && !self.contains(*id)).expect("most ids are unused"))
     }
 
-    /// Returns a hash of the limit and all leases. It does not depend on the order in which they were granted.
+    /// Returns a hash of the limit and all leases. It does not depend on the order in which they
+    /// were granted.
     pub fn digest(&self) -> u64 {
         Hash64::new(LEASE_DOMAIN).number(self.limit).number(self.digest).finish()
     }
@@ -267,10 +288,14 @@ impl Leases {
     /// If `id` did not come from [`Leases::new_id`].
     pub(super) fn grant(&mut self, id: LeaseId, ttl_ms: u64, payer: Payer, timestamp: ClusterTime) {
         let deadline = timestamp.plus(Duration::from_millis(ttl_ms));
-        assert!(self.insert(LeaseRecord { id, ttl_ms, deadline, payer }), "the lease id {id} is not free");
+        assert!(
+            self.insert(LeaseRecord { id, ttl_ms, deadline, payer }),
+            "the lease id {id} is not free"
+        );
     }
 
-    /// Adds a lease, for example one read from a snapshot. Returns `false` if its id is invalid or in use.
+    /// Adds a lease, for example one read from a snapshot. Returns `false` if its id is invalid or
+    /// in use.
     pub(super) fn insert(&mut self, lease: LeaseRecord) -> bool {
         if lease.id == LeaseId::NONE || self.contains(lease.id) {
             return false;
@@ -286,10 +311,14 @@ impl Leases {
         true
     }
 
-    /// Restarts the TTL of a lease at `timestamp`. Returns the TTL, or `None` if the lease does not exist.
+    /// Restarts the TTL of a lease at `timestamp`. Returns the TTL, or `None` if the lease does not
+    /// exist.
     pub(super) fn renew(&mut self, id: LeaseId, timestamp: ClusterTime) -> Option<u64> {
         let before = *self.get(id)?;
-        let after = LeaseRecord { deadline: timestamp.plus(Duration::from_millis(before.ttl_ms)), ..before };
+        let after = LeaseRecord {
+            deadline: timestamp.plus(Duration::from_millis(before.ttl_ms)),
+            ..before
+        };
         self.records.insert(after);
         self.deadlines.remove(&Deadline(before.deadline, id));
         self.deadlines.insert(Deadline(after.deadline, id));
@@ -297,7 +326,8 @@ impl Leases {
         Some(after.ttl_ms)
     }
 
-    /// Removes a lease, if it exists. The caller must delete the lease's keys as part of the same log entry.
+    /// Removes a lease, if it exists. The caller must delete the lease's keys as part of the same
+    /// log entry.
     pub(super) fn remove(&mut self, id: LeaseId) {
         let Some(lease) = self.records.remove(&id) else { return };
         self.deadlines.remove(&Deadline(lease.deadline, id));
@@ -321,7 +351,8 @@ impl Leases {
         }
     }
 
-    /// Detaches `count` consecutive keys from a lease, starting with `first`. Does nothing for [`LeaseId::NONE`].
+    /// Detaches `count` consecutive keys from a lease, starting with `first`. Does nothing for
+    /// [`LeaseId::NONE`].
     pub(super) fn detach(&mut self, id: LeaseId, first: &[u8], mut count: usize) {
         if id == LeaseId::NONE {
             return;
@@ -343,7 +374,8 @@ impl Leases {
         }
     }
 
-    /// Consumes the table and returns the leaves that hold its leases, in order of id, for a snapshot.
+    /// Consumes the table and returns the leaves that hold its leases, in order of id, for a
+    /// snapshot.
     pub(super) fn into_leaves(self) -> Leaves<Vec<LeaseRecord>> {
         self.records.into_leaves()
     }
@@ -352,8 +384,14 @@ impl Leases {
 impl LeaseRecord {
     pub(super) fn hash(&self) -> u64 {
         let Payer { account, caller: Caller { client, connection } } = self.payer;
-        let fields =
-            [self.id.0.cast_unsigned(), self.ttl_ms, self.deadline.0, account.0, client.0, connection.0];
+        let fields = [
+            self.id.0.cast_unsigned(),
+            self.ttl_ms,
+            self.deadline.0,
+            account.0,
+            client.0,
+            connection.0,
+        ];
         fields.into_iter().fold(Hash64::new(LEASE_DOMAIN), Hash64::number).finish()
     }
 }
@@ -426,8 +464,10 @@ mod tests {
     #[test]
     fn callers_divide_the_share_of_their_proxy() {
         let mut leases = Leases { limit: 4096, ..Leases::default() };
-        // One connection, another of the same client, another client, and the first caller named by another identity.
-        let taken = [[1, 1, 1], [1, 1, 2], [1, 2, 3], [2, 1, 1]].map(|accounts| fill(&mut leases, accounts));
+        // One connection, another of the same client, another client, and the first caller named by
+        // another identity.
+        let taken = [[1, 1, 1], [1, 1, 2], [1, 2, 3], [2, 1, 1]]
+            .map(|accounts| fill(&mut leases, accounts));
         assert_eq!(taken, [3375, 210, 224, 236]);
         (1..=4096).for_each(|id| leases.remove(LeaseId(id)));
         assert_eq!(leases.grants.len(), 0);
@@ -443,7 +483,8 @@ mod tests {
         }
     }
 
-    /// Generates short byte strings from a small alphabet, so that they often are prefixes of each other.
+    /// Generates short byte strings from a small alphabet, so that they often are prefixes of each
+    /// other.
     fn bytes(min_length: usize) -> impl Strategy<Value = Bytes> {
         let byte = prop::sample::select(vec![0, 1, 254, 255]);
         prop::collection::vec(byte, min_length..4).prop_map(Bytes::from)

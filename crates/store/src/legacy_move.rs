@@ -1,17 +1,20 @@
-//! Replays the log entries of a *live move*, with which release 0.1 mirrored a running etcd (the *source*).
+//! Replays the log entries of a *live move*, with which release 0.1 mirrored a running etcd (the
+//! *source*).
 //!
-//! The move has been removed, and a leader accepts no new [`FollowStep`]. This module exists only so that a directory
-//! that a move has filled still starts. It must reach exactly the state that release 0.1 reached, including which steps
-//! failed, because a member that replays the log compares its digest with members that have loaded a snapshot.
+//! The move has been removed, and a leader accepts no new [`FollowStep`]. This module exists only
+//! so that a directory that a move has filled still starts. It must reach exactly the state that
+//! release 0.1 reached, including which steps failed, because a member that replays the log
+//! compares its digest with members that have loaded a snapshot.
 //!
 //! Between the first step and the last, ordinary writes fail, and these rules apply:
 //!
-//! - **Leases do not expire.** An expiry here would create a revision that the source does not have. A lease that a pair
-//!   names is created with a provisional TTL, because it may have ended in the source before its pair arrives.
-//! - **Changes are staged** in a second store until their revision is complete. So a revision can span any number of
-//!   entries, and sending a part again does no harm.
-//! - **The history does not age,** until one whole history age after the end. The source's clients resume their watches
-//!   here, from any revision that the source still has.
+//! - **Leases do not expire.** An expiry here would create a revision that the source does not
+//!   have. A lease that a pair names is created with a provisional TTL, because it may have ended
+//!   in the source before its pair arrives.
+//! - **Changes are staged** in a second store until their revision is complete. So a revision can
+//!   span any number of entries, and sending a part again does no harm.
+//! - **The history does not age,** until one whole history age after the end. The source's clients
+//!   resume their watches here, from any revision that the source still has.
 
 use kvstore_core::time::Duration;
 use kvstore_core::types::{LeaseId, Revision};
@@ -27,7 +30,8 @@ use super::txn::{Plan, Step};
 
 /// The TTL of a lease until the owner sets the real one.
 const PROVISIONAL_TTL_MS: u64 = 60_000;
-/// The highest revision or version that a source may have. Counting on from there never overflows etcd's `int64`.
+/// The highest revision or version that a source may have. Counting on from there never overflows
+/// etcd's `int64`.
 const MAX_NUMBER: u64 = 1 << 62;
 
 // Queries.
@@ -37,8 +41,8 @@ impl StateMachine {
         self.following.as_deref()
     }
 
-    /// Returns whether a move has begun but not ended. The data may then be incomplete, so clients can neither read nor
-    /// change it.
+    /// Returns whether a move has begun but not ended. The data may then be incomplete, so clients
+    /// can neither read nor change it.
     pub fn has_unfinished_move(&self) -> bool {
         self.following().is_some_and(|following| following.stage != FollowStage::Ended)
     }
@@ -47,7 +51,8 @@ impl StateMachine {
     pub(super) fn is_history_ageing(&self) -> bool {
         let max_age = Duration::from_millis(self.changes().limits.max_age_ms);
         self.following().is_none_or(|following| {
-            following.stage == FollowStage::Ended && self.cluster_time.since(following.reported_at) >= max_age
+            following.stage == FollowStage::Ended
+                && self.cluster_time.since(following.reported_at) >= max_age
         })
     }
 }
@@ -82,10 +87,12 @@ impl StateMachine {
             (FollowStep::Apply { after, changes, .. }, Following | Switching) => {
                 *after == self.revision() && self.continues_history(changes)
             }
-            (FollowStep::SetLeases(leases), Following | Switching) => leases.iter().all(|(id, ttl_ms)| {
-                *id != LeaseId::NONE
-                    && (*ttl_ms == 0 || (MIN_LEASE_TTL_MS..=MAX_LEASE_TTL_MS).contains(ttl_ms))
-            }),
+            (FollowStep::SetLeases(leases), Following | Switching) => {
+                leases.iter().all(|(id, ttl_ms)| {
+                    *id != LeaseId::NONE
+                        && (*ttl_ms == 0 || (MIN_LEASE_TTL_MS..=MAX_LEASE_TTL_MS).contains(ttl_ms))
+                })
+            }
             (FollowStep::Enter(Following), Copying | Following | Switching)
             | (FollowStep::Enter(Switching), Following | Switching | Sealed)
             | (FollowStep::Enter(Ended), Sealed) => true,
@@ -108,7 +115,11 @@ impl StateMachine {
         let max_step = u64::from(!self.has_staged());
         changes.first().is_none_or(|first| first.mod_revision == next)
             && changes.is_sorted_by(|earlier, later| {
-                later.mod_revision.0.checked_sub(earlier.mod_revision.0).is_some_and(|step| step <= max_step)
+                later
+                    .mod_revision
+                    .0
+                    .checked_sub(earlier.mod_revision.0)
+                    .is_some_and(|step| step <= max_step)
             })
             && changes.iter().all(|change| change.version == 0 || is_possible(change))
     }
@@ -144,7 +155,10 @@ impl StateMachine {
             }
             FollowStep::Copy(pairs) => {
                 for pair in pairs {
-                    assert!(self.keyspace.store.push(Pair::of(pair)), "the plan has checked the order");
+                    assert!(
+                        self.keyspace.store.push(Pair::of(pair)),
+                        "the plan has checked the order"
+                    );
                     self.attach_followed(pair.lease, &pair.key);
                 }
             }
@@ -196,7 +210,8 @@ impl StateMachine {
         let mut revisions = changes.chunk_by(|a, b| a.mod_revision == b.mod_revision).peekable();
         while let Some(revision) = revisions.next() {
             for change in revision {
-                // The quota does not limit deletes, so only those that have an effect may take memory.
+                // The quota does not limit deletes, so only those that have an effect may take
+                // memory.
                 if change.version > 0 {
                     self.staged.set(Pair::of(change), |_, _| ());
                 } else if [&self.keyspace.store, &self.staged]
@@ -267,9 +282,9 @@ impl StateMachine {
 pub(super) fn revision_after(step: &FollowStep, current: Revision) -> Revision {
     match step {
         FollowStep::Restart { revision } => *revision,
-        FollowStep::Apply { changes, is_partial, .. } => {
-            changes.last().map_or(current, |last| Revision(last.mod_revision.0 - u64::from(*is_partial)))
-        }
+        FollowStep::Apply { changes, is_partial, .. } => changes
+            .last()
+            .map_or(current, |last| Revision(last.mod_revision.0 - u64::from(*is_partial))),
         _ => current,
     }
 }

@@ -1,43 +1,47 @@
 //! The replicated state machine: the key-value data, its history, and the sessions that make writes
 //! exactly-once.
 //!
-//! The state is a function of the log. Every node applies the same entries in the same order and reaches the
-//! same state, so nothing here reads a clock, draws a random number, or depends on the order of a hash map.
-//! Time comes from the timestamps that the leader puts in the entries. [`StateMachine::digest`] checks that
-//! two nodes at the same log index agree.
+//! The state is a function of the log. Every node applies the same entries in the same order and
+//! reaches the same state, so nothing here reads a clock, draws a random number, or depends on the
+//! order of a hash map. Time comes from the timestamps that the leader puts in the entries.
+//! [`StateMachine::digest`] checks that two nodes at the same log index agree.
 //!
 //! # Applying a write
 //!
-//! The state machine first plans the write (see `txn/mod.rs`). The client's session then checks for a
-//! duplicate and records a summary of the outcome (see the table in `sessions/mod.rs`). Only then is the data
-//! changed, so a rejected write has no effect on it.
+//! The state machine first plans the write (see `txn/mod.rs`). The client's session then checks for
+//! a duplicate and records a summary of the outcome (see the table in `sessions/mod.rs`). Only then
+//! is the data changed, so a rejected write has no effect on it.
 //!
-//! A compare-and-set mismatch and a delete of a missing key are recorded too. A retry must get the same
-//! result even if the data has changed since.
+//! A compare-and-set mismatch and a delete of a missing key are recorded too. A retry must get the
+//! same result even if the data has changed since.
 //!
 //! # Bounded work
 //!
-//! An entry that changes many keys is applied over several calls, and nothing reads the keys until it is complete.
-//! A request examines at most [`MAX_EXAMINED`] keys and changes. `estimate.rs` predicts the work of a request, so
-//! that the replica can keep expensive ones from delaying the others.
+//! An entry that changes many keys is applied over several calls, and nothing reads the keys until
+//! it is complete. A request examines at most [`MAX_EXAMINED`] keys and changes. `estimate.rs`
+//! predicts the work of a request, so that the replica can keep expensive ones from delaying the
+//! others.
 //!
 //! # Responding without a log entry
 //!
-//! A leader may respond to a retry immediately if its result is recorded, because a recorded result is
-//! committed. (A named session needs a linearizable read first, since a closed name can be reused.) The
-//! leader must not reject a write based on the current state, because an entry that is still in flight could
-//! change that state. So [`StateMachine::recorded`] returns only results, and [`check_write`] inspects only
-//! the request.
+//! A leader may respond to a retry immediately if its result is recorded, because a recorded result
+//! is committed. (A named session needs a linearizable read first, since a closed name can be
+//! reused.) The leader must not reject a write based on the current state, because an entry that is
+//! still in flight could change that state. So [`StateMachine::recorded`] returns only results, and
+//! [`check_write`] inspects only the request.
 //!
 //! # Snapshots
 //!
-//! All state is stored in copy-on-write trees and chunks. Cloning the state machine copies only pointers, and the clone
-//! does not see later changes. [`SnapshotWriter`] serializes such a clone on another thread while the event
-//! loop keeps applying entries. [`SnapshotReader`] rebuilds the state incrementally as the bytes arrive.
+//! All state is stored in copy-on-write trees and chunks. Cloning the state machine copies only
+//! pointers, and the clone does not see later changes. [`SnapshotWriter`] serializes such a clone
+//! on another thread while the event loop keeps applying entries. [`SnapshotReader`] rebuilds the
+//! state incrementally as the bytes arrive.
 
-// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic APIs.
+// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic
+// APIs.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
-// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has
+// exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod apply;
@@ -84,7 +88,8 @@ pub use txn::oldest_read;
 pub use users::MAX_TOKENS;
 pub use users::Users;
 
-/// The seed for the digest of the whole state. Each kind of hashed object has a different seed (domain).
+/// The seed for the digest of the whole state. Each kind of hashed object has a different seed
+/// (domain).
 const STATE_DOMAIN: u64 = 5;
 
 /// The result of applying a command. For a write, it becomes the response to the client.
@@ -108,7 +113,8 @@ pub enum Applied {
     },
     /// A `RenewLeases` entry was applied.
     Renewed {
-        /// The TTL of each lease in the entry, in milliseconds, or `None` for a lease that does not exist.
+        /// The TTL of each lease in the entry, in milliseconds, or `None` for a lease that does not
+        /// exist.
         ttls_ms: Vec<Option<u64>>,
     },
     /// An `ExpireLeases` entry ended this lease, or none if no lease had expired.
@@ -137,7 +143,8 @@ pub struct Recorded {
 /// - `cluster_time` is the timestamp of the last entry, and never decreases.
 #[derive(Clone)]
 pub struct StateMachine {
-    /// The cluster's id, or 0 before the first configuration. It makes lease ids differ between clusters.
+    /// The cluster's id, or 0 before the first configuration. It makes lease ids differ between
+    /// clusters.
     cluster: ClusterId,
     index: LogIndex,
     cluster_time: ClusterTime,
@@ -148,7 +155,8 @@ pub struct StateMachine {
     storage_limits: StorageLimits,
     /// What a live move by release 0.1 has left. See [`legacy_move`].
     following: Option<Box<Following>>,
-    /// The changes so far of the next revision of the followed store. A pair with version 0 stands for a deletion.
+    /// The changes so far of the next revision of the followed store. A pair with version 0 stands
+    /// for a deletion.
     staged: Store,
     // The remaining fields are local: they are in neither snapshots nor the digest.
     /// The part of `work_bytes` that the store does not count.
@@ -181,13 +189,14 @@ impl StateMachine {
         }
     }
 
-    /// Returns the id of the cluster that this state comes from, or 0 if it was imported or is empty.
+    /// Returns the id of the cluster that this state comes from, or 0 if it was imported or is
+    /// empty.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// Returns the state with which the new cluster `cluster` starts when it is restored from this one. It has no
-    /// history and no tokens, is at `revision`, and follows no other store.
+    /// Returns the state with which the new cluster `cluster` starts when it is restored from this
+    /// one. It has no history and no tokens, is at `revision`, and follows no other store.
     ///
     /// # Panics
     /// If `revision` is below the current one.
@@ -207,8 +216,8 @@ impl StateMachine {
         clone
     }
 
-    /// Returns the whole state, and leaves an empty one with the same cluster, index, revision, time, quota, users and
-    /// following state.
+    /// Returns the whole state, and leaves an empty one with the same cluster, index, revision,
+    /// time, quota, users and following state.
     pub fn take_data(&mut self, limits: SessionLimits) -> Self {
         let Self { cluster, cluster_time, storage_limits, .. } = *self;
         let index = self.index();
@@ -248,8 +257,8 @@ impl StateMachine {
 
     /// Returns the total work done by applying entries, measured in bytes processed.
     ///
-    /// Entry size is a poor measure of work: a small entry can delete a large value or expire a thousand
-    /// sessions.
+    /// Entry size is a poor measure of work: a small entry can delete a large value or expire a
+    /// thousand sessions.
     pub fn work_bytes(&self) -> u64 {
         self.keyspace.store.work_bytes() + self.other_work_bytes
     }
@@ -261,18 +270,18 @@ impl StateMachine {
 
     /// Returns the first page of `range`, with the exact number of keys in the whole range.
     ///
-    /// The page stays within the response limits of [`kvstore_protocol::client`], unless a single pair exceeds
-    /// them. It is empty only if no pair matches, or only the count was requested.
+    /// The page stays within the response limits of [`kvstore_protocol::client`], unless a single
+    /// pair exceeds them. It is empty only if no pair matches, or only the count was requested.
     ///
     /// # Errors
-    /// If the key is empty, the revision is compacted or in the future, or the read would examine more than
-    /// [`MAX_EXAMINED`] keys and changes.
+    /// If the key is empty, the revision is compacted or in the future, or the read would examine
+    /// more than [`MAX_EXAMINED`] keys and changes.
     pub fn range(&self, range: &Range) -> Result<RangeResult, StoreError> {
         self.range_counted(range, usize::MAX, &mut 0)
     }
 
-    /// Does the same as [`StateMachine::range`], and adds the work that it takes to `work_bytes`. Fails if the
-    /// page exceeds `max_bytes`.
+    /// Does the same as [`StateMachine::range`], and adds the work that it takes to `work_bytes`.
+    /// Fails if the page exceeds `max_bytes`.
     pub fn range_counted(
         &self,
         range: &Range,
@@ -282,7 +291,8 @@ impl StateMachine {
         self.readable().range(range, self.oldest_revision(), max_bytes, work_bytes)
     }
 
-    /// Does the same as [`StateMachine::range_counted`], but also reads a compacted revision if the history retains it.
+    /// Does the same as [`StateMachine::range_counted`], but also reads a compacted revision if the
+    /// history retains it.
     pub fn retained_range(
         &self,
         range: &Range,
@@ -301,18 +311,19 @@ impl StateMachine {
         &self.keyspace
     }
 
-    /// Runs a read-only transaction. Returns [`ResponseBody::Txn`], in which all ranges are complete, or
-    /// [`ResponseBody::Outline`].
+    /// Runs a read-only transaction. Returns [`ResponseBody::Txn`], in which all ranges are
+    /// complete, or [`ResponseBody::Outline`].
     ///
     /// # Errors
-    /// The errors of [`check_txn`]. [`RequestError::Store`] if a revision is unavailable or the compares examine
-    /// too many keys, and [`RequestError::Malformed`] if the transaction can write.
+    /// The errors of [`check_txn`]. [`RequestError::Store`] if a revision is unavailable or the
+    /// compares examine too many keys, and [`RequestError::Malformed`] if the transaction can
+    /// write.
     pub fn read(&self, txn: &Txn) -> Result<ResponseBody, RequestError> {
         self.read_counted(txn, usize::MAX, &mut 0)
     }
 
-    /// Does the same as [`StateMachine::read`], and adds the work that it takes to `work_bytes`. Returns only
-    /// the outline if the pairs exceed `max_bytes`.
+    /// Does the same as [`StateMachine::read`], and adds the work that it takes to `work_bytes`.
+    /// Returns only the outline if the pairs exceed `max_bytes`.
     pub fn read_counted(
         &self,
         txn: &Txn,
@@ -334,7 +345,8 @@ impl StateMachine {
             other => unreachable!("a transaction cannot end with {other:?}"),
         };
         let mut budget = plan.budget.rest().limited_to(max_bytes);
-        let results = txn::results(&self.keyspace, txn, self.revision(), false, &trace, &mut budget);
+        let results =
+            txn::results(&self.keyspace, txn, self.revision(), false, &trace, &mut budget);
         *work_bytes += budget.work_bytes();
         Ok(results.map_or_else(ResponseBody::Outline, ResponseBody::Txn))
     }
@@ -381,7 +393,8 @@ impl StateMachine {
         const FILE_OVERHEAD_BYTES: u64 = 8 << 10;
         let pairs = self.keyspace.store.stored_bytes() + self.staged.stored_bytes();
         let following = self.following().map_or(0, |following| to_bytes(following).len() as u64);
-        let sessions = self.sessions.kept_bytes() + SESSION_OVERHEAD_BYTES * self.sessions.count() as u64;
+        let sessions =
+            self.sessions.kept_bytes() + SESSION_OVERHEAD_BYTES * self.sessions.count() as u64;
         let closed = CLOSED_ID_BYTES * self.sessions.ended.len() as u64;
         // Pairs and changes take fewer bytes in a snapshot than they count as stored.
         FILE_OVERHEAD_BYTES
@@ -394,17 +407,18 @@ impl StateMachine {
             + closed
     }
 
-    /// Returns whether `write` has a recorded result or is the entry in progress, without computing that result.
+    /// Returns whether `write` has a recorded result or is the entry in progress, without computing
+    /// that result.
     pub fn is_recorded(&self, write: &Write) -> bool {
         self.sessions.recorded(write).is_some()
     }
 
-    /// Returns the recorded result of `write`, so that a retry can get its response without a new log entry.
-    /// A transaction's results are recomputed from the history, and are an [`Outcome::Outline`] if it is gone.
-    /// Adds the work that this takes to `work_bytes`.
+    /// Returns the recorded result of `write`, so that a retry can get its response without a new
+    /// log entry. A transaction's results are recomputed from the history, and are an
+    /// [`Outcome::Outline`] if it is gone. Adds the work that this takes to `work_bytes`.
     ///
-    /// `None` proves nothing: the write may be new, in flight, or one that its session will reject. Only
-    /// [`StateMachine::apply`] can decide.
+    /// `None` proves nothing: the write may be new, in flight, or one that its session will reject.
+    /// Only [`StateMachine::apply`] can decide.
     pub fn recorded(&self, write: &Write, work_bytes: &mut u64) -> Option<Recorded> {
         // The session already has the receipt of an entry in progress.
         let receipt = self.sessions.recorded(write).filter(|_| !self.is_busy())?.clone();
@@ -430,24 +444,32 @@ impl StateMachine {
 
     /// Returns the current usage of the limits on sessions and leases, for `status`.
     pub fn resources(&self) -> Vec<ResourceUsage> {
-        self.sessions.resources(self.quota_bytes()).into_iter().chain([self.leases.resource()]).collect()
+        self.sessions
+            .resources(self.quota_bytes())
+            .into_iter()
+            .chain([self.leases.resource()])
+            .collect()
     }
 
-    /// Returns a hash of all pairs as they were at `revision`, where 0 means now. Adds the work to `work_bytes`.
+    /// Returns a hash of all pairs as they were at `revision`, where 0 means now. Adds the work to
+    /// `work_bytes`.
     ///
     /// # Errors
     /// If the revision is compacted or in the future.
     pub fn hash_at(&self, revision: Revision, work_bytes: &mut u64) -> Result<u64, StoreError> {
-        Ok(Hash64::new(STATE_DOMAIN).number(self.keyspace.digest_at(revision, work_bytes)?).finish())
+        Ok(Hash64::new(STATE_DOMAIN)
+            .number(self.keyspace.digest_at(revision, work_bytes)?)
+            .finish())
     }
 
-    /// Returns the cluster time at which the leader should next propose an `ExpireSessions` entry. That
-    /// time may be in the past.
+    /// Returns the cluster time at which the leader should next propose an `ExpireSessions` entry.
+    /// That time may be in the past.
     ///
-    /// A proposal is due as soon as a session or token has outlived its lifetime. One is also due after a quarter of
-    /// the session lifetime without any entry, to keep the log's timestamps close to the leader's clock.
-    /// Clients create their ids from that clock, but a new leader resumes from the log's last timestamp. If
-    /// the two were far apart, the new leader would reject those ids as too far in the future.
+    /// A proposal is due as soon as a session or token has outlived its lifetime. One is also due
+    /// after a quarter of the session lifetime without any entry, to keep the log's timestamps
+    /// close to the leader's clock. Clients create their ids from that clock, but a new leader
+    /// resumes from the log's last timestamp. If the two were far apart, the new leader would
+    /// reject those ids as too far in the future.
     pub fn next_expiry(&self) -> ClusterTime {
         let idle = self.cluster_time.plus(self.sessions.limits.lifetime / 4);
         self.sessions

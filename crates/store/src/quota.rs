@@ -1,11 +1,12 @@
 //! The quota: how stored data is measured, and which writes it rejects.
 //!
-//! **Live** data is the current keys, values and leases. It may grow up to the quota, and the history gets what is
-//! left. The quota is replicated state, so every node rejects the same writes. A write that does not grow the live
-//! data is never rejected, even if the quota has been lowered below that data.
+//! **Live** data is the current keys, values and leases. It may grow up to the quota, and the
+//! history gets what is left. The quota is replicated state, so every node rejects the same writes.
+//! A write that does not grow the live data is never rejected, even if the quota has been lowered
+//! below that data.
 //!
-//! The staged changes of a [live move](super::legacy_move) count as live data. Until their revision is complete, they
-//! may exceed the quota by the size of the pairs that they replace.
+//! The staged changes of a [live move](super::legacy_move) count as live data. Until their revision
+//! is complete, they may exceed the quota by the size of the pairs that they replace.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +20,8 @@ use super::txn::{Plan, Step};
 
 /// What a lease counts: its record, its deadline, and its shares of the lease table.
 pub(super) const LEASE_BYTES: u64 = 192;
-/// The history may always use this fraction of the quota. Without any history, a full store would end its watches.
+/// The history may always use this fraction of the quota. Without any history, a full store would
+/// end its watches.
 const MIN_HISTORY_DIVISOR: u64 = 32;
 /// The store counts as full only with less than this fraction of the quota left.
 const FULL_DIVISOR: u64 = 8;
@@ -35,8 +37,8 @@ impl StateMachine {
         self.storage_limits.quota_bytes
     }
 
-    /// Returns what the current keys, values and leases count towards the quota, in bytes. It is close to the memory
-    /// that they use.
+    /// Returns what the current keys, values and leases count towards the quota, in bytes. It is
+    /// close to the memory that they use.
     pub fn live_bytes(&self) -> u64 {
         let pairs = self.keyspace.store.stored_bytes() + self.staged.stored_bytes();
         pairs + LEASE_BYTES * self.leases.len() as u64 + self.leases.attached_bytes()
@@ -52,7 +54,8 @@ impl StateMachine {
         self.live_bytes() + self.changes().bytes()
     }
 
-    /// Returns whether the quota has no space for the largest usual write. Smaller writes may still fit.
+    /// Returns whether the quota has no space for the largest usual write. Smaller writes may still
+    /// fit.
     pub fn is_full(&self) -> bool {
         self.free_quota_bytes() < (USUAL_FRAME_BYTES as u64).min(self.quota_bytes() / FULL_DIVISOR)
     }
@@ -67,7 +70,8 @@ impl StateMachine {
         left_bytes.min(self.storage_limits.history_bytes)
     }
 
-    /// Returns how many leases fit half of the quota. With more, deleting every key might not make space for writes.
+    /// Returns how many leases fit half of the quota. With more, deleting every key might not make
+    /// space for writes.
     pub(super) fn max_leases_in_quota(&self) -> u64 {
         self.quota_bytes() / 2 / LEASE_BYTES
     }
@@ -84,10 +88,14 @@ impl StateMachine {
         if missing_bytes == 0 {
             return Ok(());
         }
-        // The search stops once enough is freed, so its cost depends on the puts and not on the size of a delete.
+        // The search stops once enough is freed, so its cost depends on the puts and not on the
+        // size of a delete.
         let mut suffices = |freed: Pair<'_>| {
-            missing_bytes =
-                missing_bytes.saturating_sub(quota::pair_bytes(freed.key, freed.value, freed.lease));
+            missing_bytes = missing_bytes.saturating_sub(quota::pair_bytes(
+                freed.key,
+                freed.value,
+                freed.lease,
+            ));
             missing_bytes == 0
         };
         let store = &self.keyspace.store;
@@ -96,14 +104,19 @@ impl StateMachine {
             Step::DeleteAll(span) => store.within(span).any(&mut suffices),
             Step::Follow(_, step) => {
                 let keys: BTreeSet<_> = step.pairs().iter().map(|pair| &pair.key).collect();
-                // A stored pair counts as freed only for the first part of a revision that replaces it.
+                // A stored pair counts as freed only for the first part of a revision that replaces
+                // it.
                 keys.into_iter()
                     .filter_map(|key| self.staged.pair(key).or(store.pair(key)))
                     .any(&mut suffices)
             }
             _ => false,
         });
-        if fits { Ok(()) } else { Err(StoreError::QuotaExceeded { quota_bytes: self.quota_bytes() }) }
+        if fits {
+            Ok(())
+        } else {
+            Err(StoreError::QuotaExceeded { quota_bytes: self.quota_bytes() })
+        }
     }
 
     /// Returns the most that `step` adds to the live data, in bytes.
@@ -113,7 +126,8 @@ impl StateMachine {
         if let FollowStep::SetLeases(ttls) = step {
             leases.extend(ttls.iter().filter(|(_, ttl_ms)| *ttl_ms > 0).map(|(id, _)| *id));
         }
-        let new_leases = leases.into_iter().filter(|id| *id != LeaseId::NONE && !self.leases.contains(*id));
+        let new_leases =
+            leases.into_iter().filter(|id| *id != LeaseId::NONE && !self.leases.contains(*id));
         puts.map(|pair| quota::pair_bytes(&pair.key, &pair.value, pair.lease)).sum::<u64>()
             + LEASE_BYTES * new_leases.count() as u64
     }

@@ -1,5 +1,5 @@
-//! Serializes and deserializes the state machine incrementally, so that only a small slice of a snapshot is
-//! in memory at a time.
+//! Serializes and deserializes the state machine incrementally, so that only a small slice of a
+//! snapshot is in memory at a time.
 //!
 //! ```text
 //! snapshot:  item | item | ... | end
@@ -28,16 +28,17 @@
 //! `forgotten` is the latest creation time of any ephemeral id that had a session and is no longer
 //! remembered.
 //!
-//! A shared value is written once. If a change in the history put it, the later pair that has it omits it, and the
-//! reader shares it again.
+//! A shared value is written once. If a change in the history put it, the later pair that has it
+//! omits it, and the reader shares it again.
 //!
-//! The order is: header, limits, source, changes, key-value pairs, staged pairs, users, tokens, leases, ephemeral sessions, named
-//! sessions, closed ids, end. Each group is sorted, so two nodes at the same index produce identical bytes. Checksums are left to the storage
-//! and network layers. The final digest verifies that the rebuilt state equals the original.
+//! The order is: header, limits, source, changes, key-value pairs, staged pairs, users, tokens,
+//! leases, ephemeral sessions, named sessions, closed ids, end. Each group is sorted, so two nodes
+//! at the same index produce identical bytes. Checksums are left to the storage and network layers.
+//! The final digest verifies that the rebuilt state equals the original.
 //!
-//! The writer consumes its clone of the state leaf by leaf, so memory that only the clone holds is freed
-//! early. It also hashes every item again, and so [detects](SnapshotWriter::is_corrupt) memory that has changed
-//! since it was written.
+//! The writer consumes its clone of the state leaf by leaf, so memory that only the clone holds is
+//! freed early. It also hashes every item again, and so [detects](SnapshotWriter::is_corrupt)
+//! memory that has changed since it was written.
 
 use std::num::Wrapping;
 use std::sync::Arc;
@@ -83,12 +84,14 @@ const BATCH_BYTES: usize = 8 << 10;
 
 /// Serializes a clone of the state machine, one slice at a time.
 pub struct SnapshotWriter {
-    /// The history, until it is written, with the revision of the last change and the number written of that revision.
+    /// The history, until it is written, with the revision of the last change and the number
+    /// written of that revision.
     changes: Option<(History, Revision, u32)>,
     /// The first revision that has changes in the history, or else the next revision.
     first_change: Revision,
     pairs: Leaves<KeyValues>,
-    /// The leaf that is being written, and the position of its next pair. A leaf can refer to many megabytes of values.
+    /// The leaf that is being written, and the position of its next pair. A leaf can refer to many
+    /// megabytes of values.
     leaf: Option<(SharedLeaf<KeyValues>, usize)>,
     staged: Store,
     /// The number of staged pairs that have been written.
@@ -102,18 +105,20 @@ pub struct SnapshotWriter {
     sessions: SessionLeaves,
     closed_ids: Leaves<Vec<ClosedId>>,
     written: SnapshotTrailer,
-    /// The sum of all items' hashes according to the state's digests, minus the hashes of the items written so far.
-    /// Each item is hashed after it is copied, so a bit that flips before the copy cannot go unnoticed.
+    /// The sum of all items' hashes according to the state's digests, minus the hashes of the items
+    /// written so far. Each item is hashed after it is copied, so a bit that flips before the copy
+    /// cannot go unnoticed.
     unwritten: Wrapping<u64>,
-    /// Bytes that have been encoded but not yet returned. They are moved to `pending` only when less than a slice is
-    /// left, so that a large value is not copied for each of its slices.
+    /// Bytes that have been encoded but not yet returned. They are moved to `pending` only when
+    /// less than a slice is left, so that a large value is not copied for each of its slices.
     rest: Bytes,
     /// The bytes that the next slices are being encoded into. They follow `rest`.
     pending: Writer,
     is_ended: bool,
 }
 
-/// The counts and digest in a snapshot's last item, with which the reader verifies the rebuilt state.
+/// The counts and digest in a snapshot's last item, with which the reader verifies the rebuilt
+/// state.
 #[derive(PartialEq)]
 struct SnapshotTrailer {
     pairs: u64,
@@ -189,8 +194,8 @@ impl SnapshotWriter {
         }
     }
 
-    /// Returns the next `slice_bytes` bytes, or `None` when the snapshot is complete. Only the last slice may
-    /// be shorter.
+    /// Returns the next `slice_bytes` bytes, or `None` when the snapshot is complete. Only the last
+    /// slice may be shorter.
     ///
     /// # Panics
     /// If `slice_bytes` is 0.
@@ -206,8 +211,8 @@ impl SnapshotWriter {
         (!self.rest.is_empty()).then(|| self.rest.split_to(slice_bytes.min(self.rest.len())))
     }
 
-    /// Returns whether the state's contents contradict its digest, in which case the slices must be discarded. This is
-    /// known only once the last slice has been returned.
+    /// Returns whether the state's contents contradict its digest, in which case the slices must be
+    /// discarded. This is known only once the last slice has been returned.
     pub fn is_corrupt(&self) -> bool {
         self.is_ended && self.unwritten.0 != 0
     }
@@ -220,7 +225,9 @@ impl SnapshotWriter {
             *written = if change.revision() == *revision { *written + 1 } else { 1 };
             *revision = change.revision();
             if *written == 1 {
-                put_item(&mut self.pending, REVISION, |out| put(&(*revision, change.timestamp()), out));
+                put_item(&mut self.pending, REVISION, |out| {
+                    put(&(*revision, change.timestamp()), out)
+                });
             }
             let hashes = put_item(&mut self.pending, CHANGE, |out| {
                 let previous = with_length(out, |out| {
@@ -228,7 +235,8 @@ impl SnapshotWriter {
                 });
                 [previous, change.pair().map(|pair| put_pair(out, pair, revision.next()))]
             });
-            self.unwritten -= History::hash_change((*revision, *written - 1), change.timestamp(), hashes);
+            self.unwritten -=
+                History::hash_change((*revision, *written - 1), change.timestamp(), hashes);
             if self.pending.len() >= end {
                 return;
             }
@@ -243,8 +251,9 @@ impl SnapshotWriter {
         if let Some((leaf, mut at)) = self.leaf.take().or_else(|| Some((self.pairs.next()?, 0))) {
             let end = self.pending.len() + BATCH_BYTES;
             while at < leaf.len() && self.pending.len() < end {
-                self.unwritten -=
-                    put_item(&mut self.pending, PAIR, |out| put_pair(out, leaf.pair(at), self.first_change));
+                self.unwritten -= put_item(&mut self.pending, PAIR, |out| {
+                    put_pair(out, leaf.pair(at), self.first_change)
+                });
                 at += 1;
                 self.written.pairs += 1;
             }
@@ -314,7 +323,8 @@ fn with_length<T>(out: &mut Writer, content: impl FnOnce(&mut Writer) -> T) -> T
     result
 }
 
-/// Writes a stored pair, and returns its hash. It omits a shared value that was put at or after `omitted_from`.
+/// Writes a stored pair, and returns its hash. It omits a shared value that was put at or after
+/// `omitted_from`.
 fn put_pair(out: &mut Writer, pair: Pair<'_>, omitted_from: Revision) -> u64 {
     let is_omitted = pair.shared.is_some() && pair.mod_revision >= omitted_from;
     out.u8(is_omitted.into());
@@ -323,8 +333,8 @@ fn put_pair(out: &mut Writer, pair: Pair<'_>, omitted_from: Revision) -> u64 {
     if is_omitted { pair.hashed().hash } else { pair.recomputed_hash() }
 }
 
-/// Decodes what [`put_pair`] wrote. Returns the pair with the owner of its value, which is in `history` if the value was
-/// omitted.
+/// Decodes what [`put_pair`] wrote. Returns the pair with the owner of its value, which is in
+/// `history` if the value was omitted.
 fn take_pair<'a>(
     bytes: &'a [u8],
     omitted_from: Revision,
@@ -338,24 +348,32 @@ fn take_pair<'a>(
         _ => return None,
     };
     // With any other flag, this node could not read its own next snapshot.
-    ((*flag == 1) == (shared.is_some() && pair.mod_revision >= omitted_from)).then_some((pair, shared))
+    ((*flag == 1) == (shared.is_some() && pair.mod_revision >= omitted_from))
+        .then_some((pair, shared))
 }
 
 /// Returns the first revision that has changes in `history`, or else the next revision.
 fn first_change(history: &History) -> Revision {
-    history.since(history.watchable(), 0).next().map_or(history.newest().next(), |change| change.revision())
+    history
+        .since(history.watchable(), 0)
+        .next()
+        .map_or(history.newest().next(), |change| change.revision())
 }
 
 /// An error in decoding a snapshot of the state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SnapshotError {
     /// The snapshot has a format version that this program does not support.
-    #[error("the snapshot's state has format version {0}, but this program reads only version {VERSION}")]
+    #[error(
+        "the snapshot's state has format version {0}, but this program reads only version \
+         {VERSION}"
+    )]
     UnknownVersion(u32),
     /// An item of the snapshot, such as a key-value pair or a session, could not be decoded.
     #[error("cannot decode the snapshot's state: {0}")]
     Item(#[from] DecodeError),
-    /// Each item of the snapshot is valid, but together they are inconsistent, for example out of order.
+    /// Each item of the snapshot is valid, but together they are inconsistent, for example out of
+    /// order.
     #[error("the snapshot's state is inconsistent: {0}")]
     Contradiction(&'static str),
 }
@@ -400,8 +418,8 @@ impl SnapshotReader {
         let mut rest = &bytes[..];
         while let Some(item) = next_item(&mut rest)? {
             match item.split_first() {
-                // Pairs and changes are the most common items, so copy them directly into the state, without a
-                // temporary buffer.
+                // Pairs and changes are the most common items, so copy them directly into the
+                // state, without a temporary buffer.
                 Some((&PAIR, pair)) => self.take_pair(pair)?,
                 Some((&CHANGE, change)) => self.take_change(change)?,
                 Some((&STAGED, pair)) => self.take_staged(pair)?,
@@ -424,14 +442,17 @@ impl SnapshotReader {
         Ok(self.state)
     }
 
-    /// Returns the rebuilt state machine, which must be at the `index` in the header of the snapshot's file.
+    /// Returns the rebuilt state machine, which must be at the `index` in the header of the
+    /// snapshot's file.
     ///
     /// # Errors
     /// If [`Self::finish`] fails, or the state is at another index.
     pub fn finish_at(self, index: LogIndex) -> Result<StateMachine, SnapshotError> {
         let state = self.finish()?;
         if state.index() != index {
-            return Err(SnapshotError::Contradiction("its index differs from the one in the header"));
+            return Err(SnapshotError::Contradiction(
+                "its index differs from the one in the header",
+            ));
         }
         Ok(state)
     }
@@ -448,12 +469,16 @@ impl SnapshotReader {
             }
             CLOSED => {
                 if !self.state.sessions.add_closed(take(item, "id")?) {
-                    return Err(SnapshotError::Contradiction("it contains a duplicate closed session"));
+                    return Err(SnapshotError::Contradiction(
+                        "it contains a duplicate closed session",
+                    ));
                 }
             }
             LEASE => {
                 if !self.state.leases.insert(take(item, "lease")?) {
-                    return Err(SnapshotError::Contradiction("it contains an invalid or duplicate lease id"));
+                    return Err(SnapshotError::Contradiction(
+                        "it contains an invalid or duplicate lease id",
+                    ));
                 }
             }
             USERS => self.state.users.table = Arc::new(Table::new(take(item, "users")?)),
@@ -464,11 +489,14 @@ impl SnapshotReader {
                 let revision = Revision(item.u64()?);
                 let timestamp = ClusterTime(item.u64()?);
                 let history = self.state.changes();
-                let is_later = |((last, count), time)| count > 0 && last < revision && time <= timestamp;
+                let is_later =
+                    |((last, count), time)| count > 0 && last < revision && time <= timestamp;
                 if !(history.watchable()..=history.newest()).contains(&revision)
                     || !self.next_change.is_none_or(is_later)
                 {
-                    return Err(SnapshotError::Contradiction("a revision in its history is out of order"));
+                    return Err(SnapshotError::Contradiction(
+                        "a revision in its history is out of order",
+                    ));
                 }
                 self.first_change = self.first_change.min(revision);
                 self.next_change = Some(((revision, 0), timestamp));
@@ -514,23 +542,26 @@ impl SnapshotReader {
     fn take_change<'a>(&mut self, change: &'a [u8]) -> Result<(), SnapshotError> {
         self.check_place(CHANGE)?;
         let history = &mut self.state.keyspace.history;
-        let pairs = change
-            .split_first_chunk()
-            .and_then(|(length, pairs)| pairs.split_at_checked(u32::from_le_bytes(*length) as usize));
-        let (Some((position, timestamp)), Some((previous, new))) = (&mut self.next_change, pairs) else {
+        let pairs = change.split_first_chunk().and_then(|(length, pairs)| {
+            pairs.split_at_checked(u32::from_le_bytes(*length) as usize)
+        });
+        let (Some((position, timestamp)), Some((previous, new))) = (&mut self.next_change, pairs)
+        else {
             return Err(DecodeError::Invalid("change").into());
         };
         let take = |pair: &'a [u8], omitted_from| match pair {
             [] => Ok(None),
-            pair => take_pair(pair, omitted_from, history).map(Some).ok_or(DecodeError::Invalid("change")),
+            pair => take_pair(pair, omitted_from, history)
+                .map(Some)
+                .ok_or(DecodeError::Invalid("change")),
         };
         let pairs = [take(previous, self.first_change)?, take(new, position.0.next())?];
         if matches!(pairs, [None, None]) {
             return Err(DecodeError::Invalid("change").into());
         }
-        let pairs = pairs
-            .each_ref()
-            .map(|pair| pair.as_ref().map(|(pair, shared)| pair.with_shared(shared.as_ref()).hashed()));
+        let pairs = pairs.each_ref().map(|pair| {
+            pair.as_ref().map(|(pair, shared)| pair.with_shared(shared.as_ref()).hashed())
+        });
         history.append(*position, *timestamp, pairs);
         position.1 += 1;
         Ok(())
@@ -544,7 +575,8 @@ impl SnapshotReader {
         self.state.index = LogIndex(item.u64()?);
         self.state.cluster_time = ClusterTime(item.u64()?);
         self.state.sessions = Sessions::new(self.state.sessions.limits, ClusterTime(item.u64()?));
-        let [revision, compacted, watchable] = [item.u64()?, item.u64()?, item.u64()?].map(Revision);
+        let [revision, compacted, watchable] =
+            [item.u64()?, item.u64()?, item.u64()?].map(Revision);
         let oldest = compacted.max(Revision::FIRST);
         if revision < oldest
             || revision.0 > i64::MAX.cast_unsigned()
@@ -564,7 +596,8 @@ impl SnapshotReader {
     }
 }
 
-/// Splits the first length-prefixed snapshot item off `bytes`. Returns `None` if the item is incomplete.
+/// Splits the first length-prefixed snapshot item off `bytes`. Returns `None` if the item is
+/// incomplete.
 fn next_item<'a>(bytes: &mut &'a [u8]) -> Result<Option<&'a [u8]>, DecodeError> {
     let Some((length, rest)) = bytes.split_first_chunk() else { return Ok(None) };
     let length = u32::from_le_bytes(*length) as usize;

@@ -13,8 +13,8 @@ use crate::setup::{program, run};
 /// The name of the revocation list in a directory of certificates.
 pub const REVOCATION_LIST: &str = "revoked.crl";
 
-/// Fills `directory` with a CA, certificates for `node-1` to `node-3` at 127.0.0.1 and for the client `root`, and an
-/// empty revocation list.
+/// Fills `directory` with a CA, certificates for `node-1` to `node-3` at 127.0.0.1 and for the
+/// client `root`, and an empty revocation list.
 pub fn certify(directory: &Path) -> Result<()> {
     for node in 1..=3 {
         // The guide's example for nginx verifies this name.
@@ -33,16 +33,19 @@ pub fn issue(directory: &Path, words: &str) -> Result<()> {
     Ok(())
 }
 
-/// Replaces the revocation list with one of the current certificates of `names`. Servers do not check its signature.
+/// Replaces the revocation list with one of the current certificates of `names`. Servers do not
+/// check its signature.
 pub fn revoke(directory: &Path, names: &[&str]) -> Result<()> {
-    let serial =
-        |name: &&str| Ok(credential(directory, name)?.certificate().context("no certificate")?.serial);
+    let serial = |name: &&str| {
+        Ok(credential(directory, name)?.certificate().context("no certificate")?.serial)
+    };
     let serials = names.iter().map(serial).collect::<Result<Vec<_>>>()?;
     let list = TestCa::new().revocation_list(&Vec::from_iter(serials.iter().map(String::as_str)));
     Ok(fs::write(directory.join(REVOCATION_LIST), list)?)
 }
 
-/// Returns the options with which a node or gateway serves as `name`, and takes common names as users.
+/// Returns the options with which a node or gateway serves as `name`, and takes common names as
+/// users.
 pub fn listen_options(directory: &Path, name: &str) -> Vec<String> {
     let mut options = options(directory, name, ["--trusted-ca-file", "--cert-file", "--key-file"]);
     options.push(format!("--client-crl-file={}", directory.join(REVOCATION_LIST).display()));
@@ -57,13 +60,22 @@ pub fn dial_options(directory: &Path, name: &str) -> Vec<String> {
 
 fn options(directory: &Path, name: &str, flags: [&str; 3]) -> Vec<String> {
     let files = ["ca.crt".to_owned(), format!("{name}.crt"), format!("{name}.key")];
-    flags.iter().zip(files).map(|(flag, file)| format!("{flag}={}", directory.join(file).display())).collect()
+    flags
+        .iter()
+        .zip(files)
+        .map(|(flag, file)| format!("{flag}={}", directory.join(file).display()))
+        .collect()
 }
 
 /// Returns the files of the client `name`.
 pub fn files(directory: &Path, name: &str) -> CredentialFiles {
     let file = |extension| Some(directory.join(format!("{name}.{extension}")));
-    CredentialFiles { ca: Some(directory.join("ca.crt")), cert: file("crt"), key: file("key"), crl: None }
+    CredentialFiles {
+        ca: Some(directory.join("ca.crt")),
+        cert: file("crt"),
+        key: file("key"),
+        crl: None,
+    }
 }
 
 /// Reads the credential of the client `name`.

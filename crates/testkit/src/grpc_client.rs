@@ -1,6 +1,8 @@
-//! A blocking gRPC client for etcd's API, with which tests and benches call both etcd and the gateway.
+//! A blocking gRPC client for etcd's API, with which tests and benches call both etcd and the
+//! gateway.
 //!
-//! It polls `h2` itself, on one non-blocking socket, so the connection makes progress only while a method runs.
+//! It polls `h2` itself, on one non-blocking socket, so the connection makes progress only while a
+//! method runs.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::marker::PhantomData;
@@ -31,7 +33,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const PREFIX_BYTES: usize = 5;
 /// The unread bytes that the server may send on one stream.
 const STREAM_WINDOW: u32 = 1 << 20;
-/// The unread bytes that the server may send on all streams, so that a few unread streams do not block the rest.
+/// The unread bytes that the server may send on all streams, so that a few unread streams do not
+/// block the rest.
 const CONNECTION_WINDOW: u32 = 128 << 20;
 
 /// The limits of a [`GrpcClient`].
@@ -39,7 +42,8 @@ const CONNECTION_WINDOW: u32 = 128 << 20;
 pub struct ClientLimits {
     /// How long the client waits for the server in any one step. The default is 60 s.
     pub timeout: Duration,
-    /// A larger response fails its call with [`Code::RESOURCE_EXHAUSTED`]. By default, there is no limit.
+    /// A larger response fails its call with [`Code::RESOURCE_EXHAUSTED`]. By default, there is no
+    /// limit.
     pub response_bytes: usize,
 }
 
@@ -72,18 +76,20 @@ impl TlsFiles {
     /// Reads the files.
     fn load(&self) -> anyhow::Result<ClientConfig> {
         #[expect(deprecated, reason = "the nodes also use `ring`, which builds much faster")]
-        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(self.roots()?);
+        let builder =
+            ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+                .with_safe_default_protocol_versions()?
+                .with_root_certificates(self.roots()?);
         let mut config = match &self.certificate {
             None => builder.with_no_client_auth(),
             Some(certificate) => {
                 let path = self.key.as_ref().unwrap_or(certificate);
-                let key = PrivateKeyDer::from_pem_file(path)
-                    .with_context(|| format!("cannot read a private key from {}", path.display()))?;
-                builder
-                    .with_client_auth_cert(read_certificates(certificate)?, key)
-                    .with_context(|| format!("cannot use the certificate in {}", certificate.display()))?
+                let key = PrivateKeyDer::from_pem_file(path).with_context(|| {
+                    format!("cannot read a private key from {}", path.display())
+                })?;
+                builder.with_client_auth_cert(read_certificates(certificate)?, key).with_context(
+                    || format!("cannot use the certificate in {}", certificate.display()),
+                )?
             }
         };
         config.alpn_protocols = vec![b"h2".to_vec()];
@@ -129,8 +135,8 @@ impl GrpcClient {
     /// Connects to `url`, which is `http://host:port`, or `https://host:port` together with `tls`.
     ///
     /// # Errors
-    /// Fails if the URL or a file is invalid, or if the server is unreachable. A failed TLS handshake may instead
-    /// fail the first call.
+    /// Fails if the URL or a file is invalid, or if the server is unreachable. A failed TLS
+    /// handshake may instead fail the first call.
     pub fn connect(url: &str, tls: Option<&TlsFiles>) -> anyhow::Result<Self> {
         Self::connect_with(url, tls, ClientLimits::default())
     }
@@ -139,17 +145,24 @@ impl GrpcClient {
     ///
     /// # Errors
     /// See [`connect`](Self::connect).
-    pub fn connect_with(url: &str, tls: Option<&TlsFiles>, limits: ClientLimits) -> anyhow::Result<Self> {
+    pub fn connect_with(
+        url: &str,
+        tls: Option<&TlsFiles>,
+        limits: ClientLimits,
+    ) -> anyhow::Result<Self> {
         let (scheme, host, port) = split_url(url)?;
         let origin = format!("{scheme}://{host}:{port}");
         let host = host.trim_matches(['[', ']']);
         let session = match (&*scheme, tls) {
             ("http", None) => None,
-            ("http", Some(_)) => bail!("{url} does not use TLS, but certificates were given: use https://"),
-            (_, None) => bail!("{url} uses TLS, but no CA certificate was given"),
-            (_, Some(files)) => {
-                Some(ClientConnection::new(Arc::new(files.load()?), ServerName::try_from(host.to_owned())?)?)
+            ("http", Some(_)) => {
+                bail!("{url} does not use TLS, but certificates were given: use https://")
             }
+            (_, None) => bail!("{url} uses TLS, but no CA certificate was given"),
+            (_, Some(files)) => Some(ClientConnection::new(
+                Arc::new(files.load()?),
+                ServerName::try_from(host.to_owned())?,
+            )?),
         };
 
         let cannot_connect = || format!("cannot connect to {url}");
@@ -163,10 +176,14 @@ impl GrpcClient {
             Some(session) => Socket(Box::new(StreamOwned::new(session, tcp))),
         };
         let mut builder = h2::client::Builder::new();
-        builder.initial_window_size(STREAM_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
+        builder
+            .initial_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW);
         let mut handshake = Box::pin(builder.handshake(socket));
         let (requests, connection) = executor
-            .block_on(limits.timeout, |context| handshake.as_mut().poll(context).map_err(unavailable))
+            .block_on(limits.timeout, |context| {
+                handshake.as_mut().poll(context).map_err(unavailable)
+            })
             .unwrap_or_else(|| Err(timed_out(limits.timeout)))
             .map_err(|status| anyhow::Error::msg(status.message))
             .with_context(cannot_connect)?;
@@ -194,11 +211,16 @@ impl GrpcClient {
         self.finish(stream)
     }
 
-    /// Starts a call with one request, without waiting for its response. Many calls can then share one round trip.
+    /// Starts a call with one request, without waiting for its response. Many calls can then share
+    /// one round trip.
     ///
     /// # Errors
     /// See [`open_with`](Self::open_with).
-    pub fn start<R: Rpc>(&mut self, request: &R, metadata: &[(&str, &str)]) -> Result<Stream<R>, Status> {
+    pub fn start<R: Rpc>(
+        &mut self,
+        request: &R,
+        metadata: &[(&str, &str)],
+    ) -> Result<Stream<R>, Status> {
         let mut stream = self.open_with::<R>(metadata)?;
         stream.requests.send_data(frame(request)?, true).map_err(unavailable)?;
         Ok(stream)
@@ -216,7 +238,8 @@ impl GrpcClient {
         response.ok_or(Status::new(Code::INTERNAL, "the call ended without a response"))
     }
 
-    /// Starts a call. The server learns of it with the next [`send`](Self::send) or [`receive`](Self::receive).
+    /// Starts a call. The server learns of it with the next [`send`](Self::send) or
+    /// [`receive`](Self::receive).
     ///
     /// # Errors
     /// Returns [`Code::UNAVAILABLE`] if the connection has failed.
@@ -230,18 +253,22 @@ impl GrpcClient {
     /// Also fails if `metadata` is not valid in a header.
     pub fn open_with<R: Rpc>(&mut self, metadata: &[(&str, &str)]) -> Result<Stream<R>, Status> {
         let mut head = http::Request::post(format!("{}{}", self.origin, R::METHOD.grpc_path()));
-        for (name, value) in [("content-type", "application/grpc"), ("te", "trailers")].iter().chain(metadata)
+        for (name, value) in
+            [("content-type", "application/grpc"), ("te", "trailers")].iter().chain(metadata)
         {
             head = head.header(*name, *value);
         }
-        let head = head.body(()).map_err(|error| Status::new(Code::INVALID_ARGUMENT, error.to_string()))?;
+        let head = head
+            .body(())
+            .map_err(|error| Status::new(Code::INVALID_ARGUMENT, error.to_string()))?;
         self.drive(|requests, context| requests.poll_ready(context).map_err(unavailable))?;
         let (response, requests) = self.requests.send_request(head, false).map_err(unavailable)?;
         let responses = Responses::Head(response);
         Ok(Stream { requests, responses, received: BytesMut::new(), method: PhantomData })
     }
 
-    /// Sends a request without waiting. What the server does not accept yet is sent during later method calls.
+    /// Sends a request without waiting. What the server does not accept yet is sent during later
+    /// method calls.
     ///
     /// # Errors
     /// Returns [`Code::UNAVAILABLE`] if the call or the connection has ended.
@@ -254,13 +281,17 @@ impl GrpcClient {
     ///
     /// # Errors
     /// Returns the server's status, or [`Code::UNAVAILABLE`] if the connection fails or times out.
-    pub fn receive<R: Rpc>(&mut self, stream: &mut Stream<R>) -> Result<Option<R::Response>, Status> {
+    pub fn receive<R: Rpc>(
+        &mut self,
+        stream: &mut Stream<R>,
+    ) -> Result<Option<R::Response>, Status> {
         if !self.wait_for(stream, self.limits.timeout)? {
             return Err(timed_out(self.limits.timeout));
         }
         if let Some(length) = stream.complete_length() {
             stream.received.advance(PREFIX_BYTES);
-            let malformed = |error| Status::new(Code::INTERNAL, format!("malformed response: {error}"));
+            let malformed =
+                |error| Status::new(Code::INTERNAL, format!("malformed response: {error}"));
             return R::Response::decode(stream.received.split_to(length).freeze())
                 .map(Some)
                 .map_err(malformed);
@@ -274,16 +305,29 @@ impl GrpcClient {
         }
     }
 
-    /// Waits until [`receive`](Self::receive) would not block. Returns `false` if nothing arrives for `timeout`.
+    /// Waits until [`receive`](Self::receive) would not block. Returns `false` if nothing arrives
+    /// for `timeout`.
     ///
     /// # Errors
     /// Fails if the connection fails, or if the response is too large.
-    pub fn wait_for<R>(&mut self, stream: &mut Stream<R>, timeout: Duration) -> Result<bool, Status> {
-        while stream.complete_length().is_none() && !matches!(stream.responses, Responses::Ended(_)) {
-            if let Some(length) = stream.next_length().filter(|length| *length > self.limits.response_bytes) {
-                return Err(Status::new(Code::RESOURCE_EXHAUSTED, format!("a response has {length} bytes")));
+    pub fn wait_for<R>(
+        &mut self,
+        stream: &mut Stream<R>,
+        timeout: Duration,
+    ) -> Result<bool, Status> {
+        while stream.complete_length().is_none() && !matches!(stream.responses, Responses::Ended(_))
+        {
+            if let Some(length) =
+                stream.next_length().filter(|length| *length > self.limits.response_bytes)
+            {
+                return Err(Status::new(
+                    Code::RESOURCE_EXHAUSTED,
+                    format!("a response has {length} bytes"),
+                ));
             }
-            match self.drive_for(timeout, |_, context| stream.poll_advance(context).map_err(unavailable)) {
+            match self
+                .drive_for(timeout, |_, context| stream.poll_advance(context).map_err(unavailable))
+            {
                 Some(result) => result?,
                 None => return Ok(false),
             }
@@ -338,7 +382,9 @@ impl<R> Stream<R> {
                 self.responses = match status_in(&head.headers) {
                     Some(result) => Responses::Ended(result),
                     None if head.status.is_success() => Responses::Body(body),
-                    None => Responses::Ended(Err(unavailable(format!("HTTP status {}", head.status)))),
+                    None => {
+                        Responses::Ended(Err(unavailable(format!("HTTP status {}", head.status))))
+                    }
                 };
             }
             Responses::Body(body) => {
@@ -347,7 +393,8 @@ impl<R> Stream<R> {
                     body.flow_control().release_capacity(data.len())?;
                 } else {
                     let trailers = std::task::ready!(body.poll_trailers(context))?;
-                    let missing = Err(Status::new(Code::INTERNAL, "the call ended without a status"));
+                    let missing =
+                        Err(Status::new(Code::INTERNAL, "the call ended without a status"));
                     self.responses =
                         Responses::Ended(trailers.as_ref().and_then(status_in).unwrap_or(missing));
                 }
@@ -368,16 +415,24 @@ fn timed_out(timeout: Duration) -> Status {
 
 /// Returns the scheme, host and port of `url`.
 fn split_url(url: &str) -> anyhow::Result<(String, String, u16)> {
-    let parts = |uri: Uri| Some((uri.scheme_str()?.to_owned(), uri.host()?.to_owned(), uri.port_u16()?));
-    let parts = url.parse().ok().and_then(parts).filter(|(scheme, ..)| scheme == "http" || scheme == "https");
-    parts.with_context(|| format!("{url} is not a valid URL: expected http://HOST:PORT or https://HOST:PORT"))
+    let parts =
+        |uri: Uri| Some((uri.scheme_str()?.to_owned(), uri.host()?.to_owned(), uri.port_u16()?));
+    let parts = url
+        .parse()
+        .ok()
+        .and_then(parts)
+        .filter(|(scheme, ..)| scheme == "http" || scheme == "https");
+    parts.with_context(|| {
+        format!("{url} is not a valid URL: expected http://HOST:PORT or https://HOST:PORT")
+    })
 }
 
 /// Connects to the first address of `name` that accepts within `timeout`.
 fn dial(name: impl ToSocketAddrs, timeout: Duration) -> io::Result<TcpStream> {
     let none = Err(io::Error::other("the name has no address"));
-    name.to_socket_addrs()?
-        .fold(none, |result, address| result.or_else(|_| TcpStream::connect_timeout(&address, timeout)))
+    name.to_socket_addrs()?.fold(none, |result, address| {
+        result.or_else(|_| TcpStream::connect_timeout(&address, timeout))
+    })
 }
 
 /// Encodes a message with its gRPC prefix.
@@ -405,7 +460,8 @@ fn percent_decode(mut text: &[u8]) -> String {
     let mut decoded = Vec::new();
     while let Some((&first, rest)) = text.split_first() {
         let digits = rest.get(..2).filter(|_| first == b'%');
-        let escaped = digits.and_then(|digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 16).ok());
+        let escaped =
+            digits.and_then(|digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 16).ok());
         decoded.push(escaped.unwrap_or(first));
         text = if escaped.is_some() { &rest[2..] } else { rest };
     }
@@ -466,7 +522,8 @@ trait ReadWrite: Read + Write + Send {}
 
 impl<T: Read + Write + Send> ReadWrite for T {}
 
-/// A non-blocking socket, with or without TLS. It ignores wakers, because [`Executor`] waits for its readiness.
+/// A non-blocking socket, with or without TLS. It ignores wakers, because [`Executor`] waits for
+/// its readiness.
 struct Socket(Box<dyn ReadWrite>);
 
 fn pending_if_blocked<T>(result: io::Result<T>) -> Poll<io::Result<T>> {
@@ -482,12 +539,17 @@ impl AsyncRead for Socket {
         _: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        pending_if_blocked(self.0.read(buffer.initialize_unfilled())).map_ok(|count| buffer.advance(count))
+        pending_if_blocked(self.0.read(buffer.initialize_unfilled()))
+            .map_ok(|count| buffer.advance(count))
     }
 }
 
 impl AsyncWrite for Socket {
-    fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         pending_if_blocked(self.0.write(bytes))
     }
 

@@ -11,12 +11,14 @@ use crate::setup::run;
 /// The bearer token of a user with all permissions.
 pub const TOKEN: &str = "test-token";
 
-/// Returns the command for a kube-apiserver that listens on a loopback port and stores its objects at
-/// `etcd_url`. Writes its files to `directory`, including `cert.pem`, which its clients must trust. Needs
-/// `openssl`.
+/// Returns the command for a kube-apiserver that listens on a loopback port and stores its objects
+/// at `etcd_url`. Writes its files to `directory`, including `cert.pem`, which its clients must
+/// trust. Needs `openssl`.
 pub fn apiserver_command(directory: &Path, port: u16, etcd_url: &str) -> Result<Command> {
     let mut openssl = Command::new("openssl");
-    openssl.current_dir(directory).args("req -x509 -newkey rsa:2048 -nodes -subj /CN=test".split(' '));
+    openssl
+        .current_dir(directory)
+        .args("req -x509 -newkey rsa:2048 -nodes -subj /CN=test".split(' '));
     openssl.args("-addext subjectAltName=IP:127.0.0.1 -keyout key.pem -out cert.pem".split(' '));
     let output = run(openssl, b"")?;
     ensure!(output.status == 0, "{output:?}");

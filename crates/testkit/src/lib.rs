@@ -1,7 +1,7 @@
 //! Code shared by the test suites, the benches and the fuzz targets of kvstore.
 //!
-//! This crate has no tests of its own. They are in `tests/components`, so that a plain `cargo test` runs
-//! them.
+//! This crate has no tests of its own. They are in `tests/components`, so that a plain `cargo test`
+//! runs them.
 
 #![expect(missing_docs, reason = "this crate is not published")]
 
@@ -37,8 +37,9 @@ use anyhow::Result;
 
 /// Ends the calling test, because it cannot run on this machine.
 ///
-/// Rust's test harness cannot skip a test that has started, and a test that returned would count as passed. This
-/// function therefore panics, with a message that `make test-all` recognises and reports as a skip.
+/// Rust's test harness cannot skip a test that has started, and a test that returned would count as
+/// passed. This function therefore panics, with a message that `make test-all` recognises and
+/// reports as a skip.
 pub fn skip(reason: &str) -> ! {
     panic!("SKIPPED: {reason}");
 }
@@ -50,7 +51,9 @@ pub fn skip_for_missing(name: &str) -> ! {
 
 /// Returns the path of the program `name`, or `None` if it is not in `PATH`.
 pub fn find_program(name: &str) -> Option<PathBuf> {
-    env::split_paths(&env::var_os("PATH")?).map(|directory| directory.join(name)).find(|path| path.is_file())
+    env::split_paths(&env::var_os("PATH")?)
+        .map(|directory| directory.join(name))
+        .find(|path| path.is_file())
 }
 
 /// Skips the calling test unless the program `name` is in `PATH`.
@@ -60,13 +63,15 @@ pub fn require_program(name: &str) {
     }
 }
 
-/// Lets `fill` write the contents of `directory` once for all tests of this run, which may be separate processes.
+/// Lets `fill` write the contents of `directory` once for all tests of this run, which may be
+/// separate processes.
 ///
 /// # Errors
 /// Returns the error of `fill` or of the file system. The next caller then tries again.
 pub fn fill_once_per_run(directory: &Path, fill: impl FnOnce() -> Result<()>) -> Result<()> {
     // In a container, each run can have the same process id.
-    static PROCESS: LazyLock<String> = LazyLock::new(|| format!("{} {:?}", process::id(), SystemTime::now()));
+    static PROCESS: LazyLock<String> =
+        LazyLock::new(|| format!("{} {:?}", process::id(), SystemTime::now()));
     let run = env::var("NEXTEST_RUN_ID").unwrap_or_else(|_| PROCESS.clone());
     let last_run = directory.with_extension("run");
     fs::create_dir_all(directory.parent().expect("the directory is not the root"))?;
@@ -93,7 +98,8 @@ pub const ETCD_VERSION: &str = "3.5.16";
 pub fn check_etcd() -> Result<(), String> {
     let has_version = |(program, argument)| {
         let output = Command::new(program).arg(argument).output().map(|output| output.stdout);
-        String::from_utf8_lossy(&output.unwrap_or_default()).contains(&format!(": {ETCD_VERSION}\n"))
+        String::from_utf8_lossy(&output.unwrap_or_default())
+            .contains(&format!(": {ETCD_VERSION}\n"))
     };
     if [("etcd", "--version"), ("etcdctl", "version")].into_iter().all(has_version) {
         return Ok(());
@@ -106,12 +112,14 @@ pub fn require_etcd() {
     check_etcd().unwrap_or_else(|reason| skip(&reason));
 }
 
-/// Returns the path of the `kvstore` or `kv_client` binary that cargo built for the running test or bench.
+/// Returns the path of the `kvstore` or `kv_client` binary that cargo built for the running test or
+/// bench.
 pub fn binary(name: &str) -> PathBuf {
     if let Some(path) = env::var_os(format!("CARGO_BIN_EXE_{name}")) {
         return path.into();
     }
-    // The test was started without cargo, for example in a debugger. It is in `target/PROFILE/deps`.
+    // The test was started without cargo, for example in a debugger. It is in
+    // `target/PROFILE/deps`.
     let test = env::current_exe().expect("the path of the running test");
     test.parent().expect("a file is in a directory").with_file_name(name)
 }

@@ -7,8 +7,8 @@ use std::rc::Rc;
 
 use kvstore_storage::Disk;
 
-/// A handle to an in-memory directory. Clones refer to the same directory; `copy` creates an independent,
-/// copy-on-write one.
+/// A handle to an in-memory directory. Clones refer to the same directory; `copy` creates an
+/// independent, copy-on-write one.
 #[derive(Clone, Debug, Default)]
 pub struct Memory(Rc<RefCell<Directory>>);
 

@@ -85,14 +85,16 @@ impl Network {
         self.0.borrow().pipes.len()
     }
 
-    /// Resets the connection with index `pipe` at both ends, as a firewall might. Data in flight is lost.
+    /// Resets the connection with index `pipe` at both ends, as a firewall might. Data in flight is
+    /// lost.
     pub fn reset(&self, pipe: usize) {
         let mut state = self.0.borrow_mut();
         for side in 0..2 {
             let end = &mut state.pipes[pipe][side];
             end.arrived.clear();
             (end.is_other_gone, end.is_reset, end.is_gone) = (true, true, true);
-            let gone = Readiness { readable: true, writable: true, read_closed: true, write_closed: true };
+            let gone =
+                Readiness { readable: true, writable: true, read_closed: true, write_closed: true };
             state.notify(pipe, side, gone);
         }
     }
@@ -114,14 +116,16 @@ impl Network {
         self.0.borrow_mut().listeners.entry(address).or_default().errors.extend(errors);
     }
 
-    /// Returns the socket events for `host` since the last call, and whether its listener has become
-    /// readable.
+    /// Returns the socket events for `host` since the last call, and whether its listener has
+    /// become readable.
     pub fn take_events(&self, host: SocketAddr) -> (Vec<(ConnectionId, Readiness)>, bool) {
         let mut state = self.0.borrow_mut();
-        let (local, others) = std::mem::take(&mut state.events).into_iter().partition(|e| e.host == host);
+        let (local, others) =
+            std::mem::take(&mut state.events).into_iter().partition(|e| e.host == host);
         state.events = others;
         let local: Vec<SocketEvent> = local;
-        let is_ready = state.listeners.get_mut(&host).is_some_and(|l| std::mem::take(&mut l.is_ready));
+        let is_ready =
+            state.listeners.get_mut(&host).is_some_and(|l| std::mem::take(&mut l.is_ready));
         (local.into_iter().map(|event| (event.id, event.readiness)).collect(), is_ready)
     }
 
@@ -171,7 +175,11 @@ impl Socket for MemorySocket {
         let mut state = host.network.0.borrow_mut();
         state.pipes[socket.pipe][0].owner = Some((host.address, id));
         let read_closed = state.pipes[socket.pipe][0].is_other_gone;
-        state.notify(socket.pipe, 0, Readiness { writable: true, read_closed, ..Readiness::default() });
+        state.notify(
+            socket.pipe,
+            0,
+            Readiness { writable: true, read_closed, ..Readiness::default() },
+        );
         drop(state);
         Ok(socket)
     }
@@ -208,7 +216,11 @@ impl SocketIo for MemorySocket {
             *byte = arrived;
         }
         if was_full {
-            state.notify(self.pipe, 1 - self.side, Readiness { writable: true, ..Readiness::default() });
+            state.notify(
+                self.pipe,
+                1 - self.side,
+                Readiness { writable: true, ..Readiness::default() },
+            );
         }
         Ok(count)
     }
@@ -224,7 +236,11 @@ impl SocketIo for MemorySocket {
         if count == 0 {
             return would_block();
         }
-        state.notify(self.pipe, 1 - self.side, Readiness { readable: true, ..Readiness::default() });
+        state.notify(
+            self.pipe,
+            1 - self.side,
+            Readiness { readable: true, ..Readiness::default() },
+        );
         Ok(count)
     }
 }
@@ -238,8 +254,12 @@ impl Drop for MemorySocket {
         let other = &mut state.pipes[self.pipe][1 - self.side];
         other.is_other_gone = true;
         other.is_reset |= had_unread;
-        let readiness =
-            Readiness { readable: true, read_closed: true, write_closed: had_unread, ..Readiness::default() };
+        let readiness = Readiness {
+            readable: true,
+            read_closed: true,
+            write_closed: had_unread,
+            ..Readiness::default()
+        };
         state.notify(self.pipe, 1 - self.side, readiness);
     }
 }

@@ -1,9 +1,9 @@
-//! TCP proxies that inject network faults between nodes: partitions, delays and resets, separately for each
-//! direction.
+//! TCP proxies that inject network faults between nodes: partitions, delays and resets, separately
+//! for each direction.
 //!
-//! Each node advertises the address of its proxy. The proxy reads the first frame of a connection to learn
-//! which node dialled, and applies the faults for that pair of nodes. All clients and browsers share one more
-//! link to each node.
+//! Each node advertises the address of its proxy. The proxy reads the first frame of a connection
+//! to learn which node dialled, and applies the faults for that pair of nodes. All clients and
+//! browsers share one more link to each node.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -22,13 +22,15 @@ use rand::RngExt;
 
 /// The maximum size of one read. Each read is delayed and forwarded as one chunk.
 const CHUNK_BYTES: usize = 64 << 10;
-/// The maximum number of chunks in flight in one direction. Beyond it, the sender experiences back-pressure.
+/// The maximum number of chunks in flight in one direction. Beyond it, the sender experiences
+/// back-pressure.
 const MAX_CHUNKS_IN_FLIGHT: usize = 64;
 
 /// The faults that apply to one direction of the traffic between two nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct LinkConditions {
-    /// Holds back all data without reporting an error. The data is delivered when the partition heals.
+    /// Holds back all data without reporting an error. The data is delivered when the partition
+    /// heals.
     pub cut: bool,
     /// Resets open connections, and new ones as soon as they are established.
     pub resets: bool,
@@ -70,7 +72,8 @@ enum Direction {
 struct ProxyLink {
     state: Mutex<ProxyLinkState>,
     changed: Condvar,
-    /// The number of chunks that were held back or delayed, plus the number of connections that were reset.
+    /// The number of chunks that were held back or delayed, plus the number of connections that
+    /// were reset.
     disturbed: AtomicU64,
 }
 
@@ -124,15 +127,16 @@ impl ProxyLink {
     }
 }
 
-/// Aborts a connection. Shutting down the read side wakes the relay threads, which then close the socket. The
-/// zero linger time makes that close send a TCP reset.
+/// Aborts a connection. Shutting down the read side wakes the relay threads, which then close the
+/// socket. The zero linger time makes that close send a TCP reset.
 fn reset(stream: &TcpStream) {
     // Ignore errors: the connection may be closed already.
     let _ = socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO));
     let _ = stream.shutdown(Shutdown::Read);
 }
 
-/// Prepares a cluster and its cleanup helper, and routes the traffic between the nodes through a mesh.
+/// Prepares a cluster and its cleanup helper, and routes the traffic between the nodes through a
+/// mesh.
 pub fn prepare_with_links(program: &Path, nodes: usize) -> Result<(Cluster, Mesh, Cleaner)> {
     let mesh = Mesh::new(nodes)?;
     let (cluster, cleaner) = prepare(program, nodes, |node, _| mesh.options(node))?;
@@ -148,11 +152,13 @@ pub struct Mesh {
     links: ProxyLinks,
 }
 
-/// The links, indexed by the dialling node and then by the accepting node. The last dialler is the clients.
+/// The links, indexed by the dialling node and then by the accepting node. The last dialler is the
+/// clients.
 type ProxyLinks = Vec<Vec<Arc<ProxyLink>>>;
 
 impl Mesh {
-    /// Reserves a proxy port for each of `nodes` nodes. Nothing is relayed until [`Mesh::connect`] is called.
+    /// Reserves a proxy port for each of `nodes` nodes. Nothing is relayed until [`Mesh::connect`]
+    /// is called.
     pub fn new(nodes: usize) -> Result<Self> {
         let links = (0..=nodes).map(|_| (0..nodes).map(|_| Arc::default()).collect()).collect();
         Ok(Self { ports: free_ports(nodes)?, links })
@@ -163,9 +169,11 @@ impl Mesh {
         self.ports[node].address()
     }
 
-    /// Returns the `--peers` and `--advertise` options that route a node's peer traffic through the proxies.
+    /// Returns the `--peers` and `--advertise` options that route a node's peer traffic through the
+    /// proxies.
     pub fn options(&self, node: usize) -> Vec<String> {
-        let others = (0..self.ports.len()).filter(|other| *other != node).map(|other| self.listener(other));
+        let others =
+            (0..self.ports.len()).filter(|other| *other != node).map(|other| self.listener(other));
         let others = others.collect::<Vec<_>>().join(",");
         vec!["--peers".to_owned(), others, "--advertise".to_owned(), self.listener(node)]
     }
@@ -174,7 +182,8 @@ impl Mesh {
     pub fn connect(&self, endpoint: impl Fn(usize) -> String) -> Result<()> {
         for node in 0..self.ports.len() {
             let links = self.links.iter().map(|links| Arc::clone(&links[node])).collect();
-            let listener = TcpListener::bind(self.listener(node)).context("cannot listen on a free port")?;
+            let listener =
+                TcpListener::bind(self.listener(node)).context("cannot listen on a free port")?;
             relay(listener, endpoint(node), links);
         }
         Ok(())
@@ -186,9 +195,14 @@ impl Mesh {
         self.links[to][from].set(Direction::Backward, conditions);
     }
 
-    /// Sets the faults for the data that clients send to `node`, and for the data that it sends back. This affects
-    /// only clients that use the address of the node's proxy.
-    pub fn set_for_clients(&self, node: usize, requests: LinkConditions, responses: LinkConditions) {
+    /// Sets the faults for the data that clients send to `node`, and for the data that it sends
+    /// back. This affects only clients that use the address of the node's proxy.
+    pub fn set_for_clients(
+        &self,
+        node: usize,
+        requests: LinkConditions,
+        responses: LinkConditions,
+    ) {
         let link = &self.links[self.ports.len()][node];
         link.set(Direction::Forward, requests);
         link.set(Direction::Backward, responses);
@@ -202,15 +216,15 @@ impl Mesh {
         }
     }
 
-    /// Returns the number of data chunks that were delayed or held back, plus the number of connections that
-    /// were reset.
+    /// Returns the number of data chunks that were delayed or held back, plus the number of
+    /// connections that were reset.
     pub fn disturbed(&self) -> u64 {
         self.links.iter().flatten().map(|link| link.disturbed.load(Ordering::Relaxed)).sum()
     }
 }
 
-/// Spawns a thread that relays each connection on `listener` to `target`, with the faults that are configured
-/// for the node that opened the connection.
+/// Spawns a thread that relays each connection on `listener` to `target`, with the faults that are
+/// configured for the node that opened the connection.
 fn relay(listener: TcpListener, target: String, links: Vec<Arc<ProxyLink>>) {
     thread::spawn(move || {
         for inbound in listener.incoming().flatten() {
@@ -227,8 +241,8 @@ fn relay(listener: TcpListener, target: String, links: Vec<Arc<ProxyLink>>) {
     });
 }
 
-/// Connects to `target` and spawns the relay threads for both directions. `first` holds the bytes already
-/// read from `inbound`.
+/// Connects to `target` and spawns the relay threads for both directions. `first` holds the bytes
+/// already read from `inbound`.
 fn join(inbound: TcpStream, first: Vec<u8>, target: &str, link: &Arc<ProxyLink>) -> Result<()> {
     link.wait_until_healed(Direction::Forward);
     let outbound = TcpStream::connect(target)?;
@@ -244,9 +258,10 @@ fn join(inbound: TcpStream, first: Vec<u8>, target: &str, link: &Arc<ProxyLink>)
     state.connections.push(ends.clone());
     drop(state);
     let [inbound, outbound] = &ends;
-    for (from, to, way, read) in
-        [(inbound, outbound, Direction::Forward, first), (outbound, inbound, Direction::Backward, Vec::new())]
-    {
+    for (from, to, way, read) in [
+        (inbound, outbound, Direction::Forward, first),
+        (outbound, inbound, Direction::Backward, Vec::new()),
+    ] {
         let (sender, receiver) = sync_channel(MAX_CHUNKS_IN_FLIGHT);
         let from = Arc::clone(from);
         let to = Arc::clone(to);
@@ -261,8 +276,8 @@ fn join(inbound: TcpStream, first: Vec<u8>, target: &str, link: &Arc<ProxyLink>)
 /// A chunk of data and the time at which to deliver it.
 type Chunk = (Instant, Vec<u8>);
 
-/// Reads from a socket until it closes, and queues each chunk with its delivery time. The bytes in `read` are
-/// queued first.
+/// Reads from a socket until it closes, and queues each chunk with its delivery time. The bytes in
+/// `read` are queued first.
 fn read_chunks(
     from: &TcpStream,
     read: Vec<u8>,
@@ -299,8 +314,8 @@ fn write_chunks(mut to: &TcpStream, pieces: &Receiver<Chunk>, way: Direction, li
     link.wait_until_healed(way);
     let mut state = link.lock();
     let is_this = |ends: &[Arc<TcpStream>; 2]| ends.iter().any(|end| std::ptr::eq(&**end, to));
-    // A connection that was reset is no longer in `connections`. Skip it, because a graceful shutdown would
-    // send a FIN instead of the reset.
+    // A connection that was reset is no longer in `connections`. Skip it, because a graceful
+    // shutdown would send a FIN instead of the reset.
     if let Some(at) = state.connections.iter().position(is_this) {
         let ends = state.connections.swap_remove(at);
         // Ignore errors: either socket may be closed already.

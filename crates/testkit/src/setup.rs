@@ -46,22 +46,22 @@ pub fn with_options(mut arguments: Vec<String>, options: &[&str]) -> Vec<String>
     arguments
 }
 
-/// Starts a cluster with the [`CALM`] timeouts and waits until it is ready. Node 1, at index 0, is the
-/// leader.
+/// Starts a cluster with the [`CALM`] timeouts and waits until it is ready. Node 1, at index 0, is
+/// the leader.
 pub fn bootstrapped(nodes: usize) -> Result<Cluster> {
     bootstrapped_with(nodes, &CALM)
 }
 
-/// Like `bootstrapped`, but with the given options. With the default timeouts, a pause of the machine may
-/// elect another leader; use [`running`] in that case.
+/// Like `bootstrapped`, but with the given options. With the default timeouts, a pause of the
+/// machine may elect another leader; use [`running`] in that case.
 pub fn bootstrapped_with(nodes: usize, options: &[&str]) -> Result<Cluster> {
     let (cluster, leader) = run_all(prepared_with(nodes, options)?, nodes)?;
     ensure!(leader == 0, "node 1 should bootstrap and lead first, but node {} leads", leader + 1);
     Ok(cluster)
 }
 
-/// Starts a cluster with the default timeouts, and returns it with the index of its leader. A pause of the
-/// machine that exceeds the election timeout can cause an election at any time.
+/// Starts a cluster with the default timeouts, and returns it with the index of its leader. A pause
+/// of the machine that exceeds the election timeout can cause an election at any time.
 pub fn running(nodes: usize) -> Result<(Cluster, usize)> {
     run_all(prepared(nodes)?, nodes)
 }
@@ -83,21 +83,25 @@ pub fn client_of(cluster: &Cluster, nodes: &[usize], timeout: Duration) -> Resul
     Ok(Client::connect(Options::new(endpoints).with_timeout(timeout))?)
 }
 
-/// Sends SIGSTOP to a node and waits until it has stopped, because it could otherwise still send a response.
+/// Sends SIGSTOP to a node and waits until it has stopped, because it could otherwise still send a
+/// response.
 pub fn stop(cluster: &Cluster, node: usize) -> Result<()> {
     freeze(cluster.pid(node)?)
 }
 
-/// Sends SIGSTOP to a child process, and waits until it has stopped or exited. The signal reaches one thread, and the
-/// others keep running until that one is scheduled.
+/// Sends SIGSTOP to a child process, and waits until it has stopped or exited. The signal reaches
+/// one thread, and the others keep running until that one is scheduled.
 pub fn freeze(pid: Pid) -> Result<()> {
     kill_process(pid, Signal::STOP)?;
-    let options =
-        WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    let options = WaitIdOptions::STOPPED
+        | WaitIdOptions::EXITED
+        | WaitIdOptions::NOHANG
+        | WaitIdOptions::NOWAIT;
     eventually("a process that has stopped", || waitid(WaitId::Pid(pid), options).ok()?.map(drop))
 }
 
-/// Calls `look` every 5 ms until it returns a value. Fails with the description `what` after `TIMEOUT`.
+/// Calls `look` every 5 ms until it returns a value. Fails with the description `what` after
+/// `TIMEOUT`.
 pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> Result<T> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -131,7 +135,11 @@ impl ProcessOutput {
 }
 
 /// Runs `kv_client` against a node, with a default timeout of 20 s.
-pub fn kv_client<A: AsRef<OsStr>>(cluster: &Cluster, node: usize, arguments: &[A]) -> Result<ProcessOutput> {
+pub fn kv_client<A: AsRef<OsStr>>(
+    cluster: &Cluster,
+    node: usize,
+    arguments: &[A],
+) -> Result<ProcessOutput> {
     let mut command = Command::new(binary("kv_client"));
     command.args(["--port", &cluster.port(node).to_string()]).args(arguments);
     if arguments.iter().all(|argument| argument.as_ref() != "--timeout-ms") {
@@ -145,8 +153,8 @@ pub fn kv(cluster: &Cluster, node: usize, words: &str) -> Result<ProcessOutput> 
     kv_client(cluster, node, &words.split(' ').collect::<Vec<_>>())
 }
 
-/// Returns the JSON response of one specific node. Retries if another node responded, which happens when a
-/// pause of the machine makes the client switch nodes.
+/// Returns the JSON response of one specific node. Retries if another node responded, which happens
+/// when a pause of the machine makes the client switch nodes.
 pub fn answered_by(cluster: &Cluster, node: usize, words: &str) -> Result<serde_json::Value> {
     eventually(&format!("an answer of node {} itself to {words}", node + 1), || {
         let object = kv(cluster, node, words).ok()?.json();
@@ -166,8 +174,8 @@ pub fn voters(cluster: &Cluster, node: usize) -> Result<Vec<u64>> {
         .collect())
 }
 
-/// Runs a program to completion, and kills it after `TIMEOUT`. Its stdin and stdout are non-blocking, as when
-/// inherited from an event loop, so it must handle `WouldBlock`.
+/// Runs a program to completion, and kills it after `TIMEOUT`. Its stdin and stdout are
+/// non-blocking, as when inherited from an event loop, so it must handle `WouldBlock`.
 pub fn run(mut command: Command, stdin: &[u8]) -> Result<ProcessOutput> {
     let ((its_input, mut input), (output, its_output)) = (std::io::pipe()?, std::io::pipe()?);
     for pipe in [its_input.as_fd(), its_output.as_fd()] {
@@ -184,7 +192,8 @@ pub fn run(mut command: Command, stdin: &[u8]) -> Result<ProcessOutput> {
     drop(input);
     let status = eventually(&format!("the end of {line}"), || child.0.try_wait().ok().flatten())?;
     let stdout = stdout.join().expect("reading does not panic");
-    let stderr = String::from_utf8_lossy(&stderr.join().expect("reading does not panic")).into_owned();
+    let stderr =
+        String::from_utf8_lossy(&stderr.join().expect("reading does not panic")).into_owned();
     Ok(ProcessOutput { status: status.code().context("ended by a signal")?, stdout, stderr })
 }
 
@@ -207,16 +216,16 @@ fn gather(mut stream: impl Read + Send + 'static) -> thread::JoinHandle<Vec<u8>>
     })
 }
 
-/// Runs `kvstore` as an unprivileged user if the test runs as root, and as the current user otherwise. The
-/// binary is copied into `directory`, which must be accessible to all users.
+/// Runs `kvstore` as an unprivileged user if the test runs as root, and as the current user
+/// otherwise. The binary is copied into `directory`, which must be accessible to all users.
 pub fn as_another<A: AsRef<OsStr>>(
     directory: &Path,
     arguments: impl IntoIterator<Item = A>,
 ) -> Result<ProcessOutput> {
     let copy = directory.join("program");
     if !copy.exists() {
-        // Copy in another process: a file cannot be executed while a fork of this process has it open for
-        // writing.
+        // Copy in another process: a file cannot be executed while a fork of this process has it
+        // open for writing.
         let mut command = Command::new("cp");
         command.arg(program()).arg(&copy);
         ensure!(run(command, b"")?.status == 0, "the program cannot be copied");

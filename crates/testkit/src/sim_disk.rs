@@ -1,10 +1,11 @@
 //! An in-memory disk that injects failures, on demand and deterministically from a seed.
 //!
-//! Each file has a durable image, a list of unsynced writes, and a cache, which is what reads return. A sync
-//! moves the writes into the image. On a power cut, each unsynced write is independently kept, lost, cut at a
-//! byte or sector, kept in some sectors, or replaced by zeroes where it extended the file. Directory changes
-//! may also be lost until the directory is synced. Killing the process leaves the cache intact. After a
-//! failed sync, later syncs do not retry its writes, and reads may return the old or the new data.
+//! Each file has a durable image, a list of unsynced writes, and a cache, which is what reads
+//! return. A sync moves the writes into the image. On a power cut, each unsynced write is
+//! independently kept, lost, cut at a byte or sector, kept in some sectors, or replaced by zeroes
+//! where it extended the file. Directory changes may also be lost until the directory is synced.
+//! Killing the process leaves the cache intact. After a failed sync, later syncs do not retry its
+//! writes, and reads may return the old or the new data.
 
 mod inode;
 
@@ -32,8 +33,8 @@ pub enum Fault {
     NextSync,
     /// Only the next file sync fails, with `StorageFull`, as can happen with delayed allocation.
     NextSyncFull,
-    /// The process crashes at the n-th operation, which may or may not take effect. It and all later
-    /// operations fail.
+    /// The process crashes at the n-th operation, which may or may not take effect. It and all
+    /// later operations fail.
     Crash(u64),
 }
 
@@ -53,11 +54,11 @@ pub struct SimDisk {
     jobs: Rc<RefCell<Jobs>>,
 }
 
-/// Background jobs. Each runs when it is submitted, but its completion is reported only when the test calls
-/// `end_job`, and never if the process exits first.
+/// Background jobs. Each runs when it is submitted, but its completion is reported only when the
+/// test calls `end_job`, and never if the process exits first.
 ///
-/// A log write is different. It completes immediately or, if it is slow, does not run before `end_job`, so that a
-/// crash can still lose it.
+/// A log write is different. It completes immediately or, if it is slow, does not run before
+/// `end_job`, so that a crash can still lose it.
 #[derive(Debug, Default)]
 struct Jobs {
     /// Whether workers were started. Until then, jobs complete immediately.
@@ -125,7 +126,8 @@ impl SimDisk {
         Self { machine: Rc::new(RefCell::new(machine)), jobs: Rc::default() }
     }
 
-    /// Returns an independent copy of the disk with unlimited capacity. Unlinked files are not copied.
+    /// Returns an independent copy of the disk with unlimited capacity. Unlinked files are not
+    /// copied.
     pub fn fork(&self, seed: u64) -> Self {
         let machine = self.machine.borrow();
         let named = machine.named();
@@ -178,8 +180,8 @@ impl SimDisk {
         (machine.operations, machine.syncs)
     }
 
-    /// Simulates the exit of the process that uses the disk: invalidates its open files, drops its jobs, and
-    /// clears the fault. A slow log write gets as far as a random one of its operations.
+    /// Simulates the exit of the process that uses the disk: invalidates its open files, drops its
+    /// jobs, and clears the fault. A slow log write gets as far as a random one of its operations.
     pub fn end_process(&self, end: End) {
         if let Some(write) = self.jobs.take().log_write {
             let operation = self.machine.borrow_mut().rng.random_range(0..5);
@@ -190,15 +192,16 @@ impl SimDisk {
         machine.process += 1;
         machine.fault = Fault::None;
         let named = machine.named();
-        let nameless = machine.inodes.iter_mut().enumerate().filter(|(inode, _)| !named.contains(inode));
+        let nameless =
+            machine.inodes.iter_mut().enumerate().filter(|(inode, _)| !named.contains(inode));
         nameless.for_each(|(_, inode)| *inode = Inode::default());
         if end == End::PowerCut {
             machine.cut_power();
         }
     }
 
-    /// Sets whether further log writes stay in flight until `end_job`. It applies once the workers are started, and until
-    /// the process exits.
+    /// Sets whether further log writes stay in flight until `end_job`. It applies once the workers
+    /// are started, and until the process exits.
     pub fn set_log_slow(&self, is_slow: bool) {
         self.jobs.borrow_mut().is_log_slow = is_slow;
     }
@@ -209,7 +212,8 @@ impl SimDisk {
         jobs.log_write.is_some() || jobs.done.iter().any(|(kind, _)| *kind == JobKind::Log)
     }
 
-    /// Runs a job whose syncs do not block the event loop. Returns its result and its number of syncs.
+    /// Runs a job whose syncs do not block the event loop. Returns its result and its number of
+    /// syncs.
     fn run_aside(&self, job: Job<SimFile>) -> (FinishedJob<SimFile>, u64) {
         self.machine.borrow_mut().aside_syncs = Some(0);
         let done = job.run(&mut self.clone());
@@ -252,7 +256,11 @@ impl SimDisk {
     pub fn put(&self, name: &str, content: Vec<u8>) {
         let mut machine = self.machine.borrow_mut();
         let inode = machine.inodes.len();
-        machine.inodes.push(Inode { durable: content.clone(), cache: content, pending: Vec::new() });
+        machine.inodes.push(Inode {
+            durable: content.clone(),
+            cache: content,
+            pending: Vec::new(),
+        });
         machine.names.insert(name.to_owned(), inode);
         machine.durable_names.insert(name.to_owned(), inode);
     }
@@ -479,7 +487,11 @@ impl Disk for SimDisk {
     fn free_space(&mut self) -> io::Result<u64> {
         let machine = &mut *self.machine.borrow_mut();
         machine.begin().1?;
-        if machine.is_secret { Err(io::ErrorKind::Unsupported.into()) } else { Ok(machine.free_bytes()) }
+        if machine.is_secret {
+            Err(io::ErrorKind::Unsupported.into())
+        } else {
+            Ok(machine.free_bytes())
+        }
     }
 
     fn path_of(&self, name: &str) -> String {

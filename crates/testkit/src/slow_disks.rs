@@ -1,7 +1,8 @@
 //! Delays the syncs of real processes, by a time that can change while they run.
 //!
-//! The launcher in `slow_disks.c` intercepts the system calls in the kernel. `LD_PRELOAD` would miss those of etcd,
-//! because Go does not use libc, and attaching `strace` would also slow down every other system call.
+//! The launcher in `slow_disks.c` intercepts the system calls in the kernel. `LD_PRELOAD` would
+//! miss those of etcd, because Go does not use libc, and attaching `strace` would also slow down
+//! every other system call.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,7 +23,8 @@ impl SlowDisks {
     /// Compiles the launcher into `directory`, which also holds the files that control it.
     ///
     /// # Errors
-    /// Fails if there is no C compiler, or if the kernel is older than Linux 5.19 or forbids seccomp filters.
+    /// Fails if there is no C compiler, or if the kernel is older than Linux 5.19 or forbids
+    /// seccomp filters.
     pub fn new(directory: &Path) -> Result<Self> {
         let source = directory.join("slow_disks.c");
         fs::write(&source, include_str!("slow_disks.c"))?;
@@ -32,12 +34,16 @@ impl SlowDisks {
         for mut command in [compile, disks.wrap(0, &Command::new("true"))] {
             let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
             let reason = String::from_utf8_lossy(&output.stderr);
-            ensure!(output.status.success(), "cannot delay syncs, which needs Linux 5.19 or later: {reason}");
+            ensure!(
+                output.status.success(),
+                "cannot delay syncs, which needs Linux 5.19 or later: {reason}"
+            );
         }
         Ok(disks)
     }
 
-    /// Returns a command with the program, arguments and variables of `command`, whose syncs have the delay of `node`.
+    /// Returns a command with the program, arguments and variables of `command`, whose syncs have
+    /// the delay of `node`.
     pub fn wrap(&self, node: usize, command: &Command) -> Command {
         let mut wrapped = Command::new(self.directory.join(LAUNCHER));
         wrapped.args([self.file("delay", node), self.file("count", node)]);
@@ -51,7 +57,8 @@ impl SlowDisks {
         wrapped
     }
 
-    /// Adds `delay` to each sync of `node`, instead of the previous delay. This includes the syncs that are waiting.
+    /// Adds `delay` to each sync of `node`, instead of the previous delay. This includes the syncs
+    /// that are waiting.
     ///
     /// # Errors
     /// Returns the error of the file system.

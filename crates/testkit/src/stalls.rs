@@ -9,8 +9,8 @@ const NAP: Duration = Duration::from_millis(5);
 /// A sleep that takes longer than this is reported as a stall.
 const NOTICED: Duration = Duration::from_millis(20);
 
-/// A thread that sleeps in a loop and records each sleep that overruns, which means that the whole machine
-/// paused. Dropping this value stops the thread.
+/// A thread that sleeps in a loop and records each sleep that overruns, which means that the whole
+/// machine paused. Dropping this value stops the thread.
 pub struct StallWatch {
     stop: Sender<()>,
     found: Receiver<Stall>,
@@ -30,7 +30,8 @@ impl StallWatch {
         Self { stop, found, stalls: Vec::new() }
     }
 
-    /// Returns the longest stall reported so far that overlaps the interval from `since` to `until`.
+    /// Returns the longest stall reported so far that overlaps the interval from `since` to
+    /// `until`.
     pub fn longest(&mut self, since: Instant, until: Instant) -> Duration {
         self.stalls.extend(self.found.try_iter());
         let touches = |stall: &&Stall| stall.ended >= since && stall.ended <= until + stall.length;

@@ -35,8 +35,15 @@ pub struct Written {
 }
 
 impl Writers {
-    /// Starts `count` writers, whose keys begin with `prefix`. A call may take as long as `timeout`.
-    pub fn start(cluster: &Cluster, nodes: usize, count: usize, prefix: &str, timeout: Duration) -> Self {
+    /// Starts `count` writers, whose keys begin with `prefix`. A call may take as long as
+    /// `timeout`.
+    pub fn start(
+        cluster: &Cluster,
+        nodes: usize,
+        count: usize,
+        prefix: &str,
+        timeout: Duration,
+    ) -> Self {
         let shared = Arc::new(Shared::default());
         let endpoints: Vec<String> = (0..nodes).map(|node| cluster.endpoint(node)).collect();
         let writer = |number| {
@@ -53,7 +60,9 @@ impl Writers {
     pub fn wait_for(&self, more: usize) -> Result<()> {
         let acknowledged = || self.shared.acknowledged.load(Ordering::SeqCst);
         let goal = acknowledged() + more;
-        eventually(&format!("{goal} acknowledged writes"), || (acknowledged() >= goal).then_some(()))
+        eventually(&format!("{goal} acknowledged writes"), || {
+            (acknowledged() >= goal).then_some(())
+        })
     }
 
     /// Stops the writers and returns their results.
@@ -106,9 +115,14 @@ pub fn check_nothing_is_lost(cluster: &Cluster, node: usize, written: &Written) 
     let client = crate::setup::client_of(cluster, &[node], TIMEOUT)?;
     let pairs = client.range(Range::new(KeyRange::prefix("")))?.value.pairs;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let found: Acknowledged = pairs.iter().map(|pair| (text(&pair.key), text(&pair.value))).collect();
-    let lost: Vec<&String> =
-        written.acknowledged.iter().filter(|(k, v)| found.get(*k) != Some(v)).map(|(k, _)| k).collect();
+    let found: Acknowledged =
+        pairs.iter().map(|pair| (text(&pair.key), text(&pair.value))).collect();
+    let lost: Vec<&String> = written
+        .acknowledged
+        .iter()
+        .filter(|(k, v)| found.get(*k) != Some(v))
+        .map(|(k, _)| k)
+        .collect();
     ensure!(lost.is_empty(), "node {} has lost acknowledged writes: {lost:?}", node + 1);
     Ok(())
 }

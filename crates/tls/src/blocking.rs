@@ -36,8 +36,10 @@ impl<S: Read + Write> BlockingTls<S> {
     fn receive(&mut self) -> io::Result<bool> {
         let mut cipher = [0; MAX_RECORD_BYTES];
         let count = if self.tls.has_ended() { 0 } else { self.socket.read(&mut cipher)? };
-        let result =
-            self.tls.open(&cipher[..count], &mut self.plain).and_then(|()| self.tls.respond(&mut self.plain));
+        let result = self
+            .tls
+            .open(&cipher[..count], &mut self.plain)
+            .and_then(|()| self.tls.respond(&mut self.plain));
         result.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         Ok(count > 0)
     }

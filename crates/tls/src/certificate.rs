@@ -1,4 +1,5 @@
-//! Reads the fields of an X.509 certificate that `rustls` does not expose. Nothing here verifies a signature.
+//! Reads the fields of an X.509 certificate that `rustls` does not expose. Nothing here verifies a
+//! signature.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,7 +10,8 @@ use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate, X509Version};
 
 /// How long before a certificate expires the warnings start: 30 days.
 pub const NOTICE_SECONDS: i64 = 30 * 24 * 60 * 60;
-/// The most characters of a name that a message quotes. An unauthenticated peer can send names of any length.
+/// The most characters of a name that a message quotes. An unauthenticated peer can send names of
+/// any length.
 const MAX_NAME_CHARS: usize = 120;
 
 /// The side of a connection that a certificate identifies.
@@ -47,7 +49,8 @@ pub struct Certificate {
     /// Whether the certificate is marked as a CA's.
     pub is_ca: bool,
     pub(super) is_version_1: bool,
-    /// How many CAs may stand between this certificate and a leaf, or `None` if it may not sign certificates.
+    /// How many CAs may stand between this certificate and a leaf, or `None` if it may not sign
+    /// certificates.
     pub(super) max_cas_below: Option<usize>,
     may_connect: bool,
     may_serve: bool,
@@ -61,10 +64,13 @@ impl Certificate {
         let is_version_1 = parsed.version() == X509Version::V1;
         // Version 1 has no extensions, so a root of that version cannot be marked as a CA.
         let is_ca = parsed.is_ca() || is_version_1 && parsed.subject() == parsed.issuer();
-        let may_sign = is_ca && parsed.key_usage().ok()?.is_none_or(|usage| usage.value.key_cert_sign());
-        let path_length = parsed.basic_constraints().ok()?.and_then(|basic| basic.value.path_len_constraint);
+        let may_sign =
+            is_ca && parsed.key_usage().ok()?.is_none_or(|usage| usage.value.key_cert_sign());
+        let path_length =
+            parsed.basic_constraints().ok()?.and_then(|basic| basic.value.path_len_constraint);
         let purposes = parsed.extended_key_usage().ok()?.map(|usage| usage.value);
-        let common_name = parsed.subject().iter_common_name().last().and_then(|name| name.as_str().ok());
+        let common_name =
+            parsed.subject().iter_common_name().last().and_then(|name| name.as_str().ok());
         Some(Self {
             der: der.clone().into_owned(),
             subject: shorten(parsed.subject().to_string()),
@@ -75,7 +81,8 @@ impl Certificate {
             expires: parsed.validity().not_after.timestamp(),
             is_ca,
             is_version_1,
-            max_cas_below: may_sign.then_some(path_length.map_or(usize::MAX, |limit| limit as usize)),
+            max_cas_below: may_sign
+                .then_some(path_length.map_or(usize::MAX, |limit| limit as usize)),
             may_connect: purposes.is_none_or(|purposes| purposes.any || purposes.client_auth),
             may_serve: purposes.is_none_or(|purposes| purposes.any || purposes.server_auth),
         })
@@ -96,15 +103,21 @@ impl Certificate {
             .is_ok_and(|leaf| leaf.verify_is_valid_for_subject_name(&name).is_ok())
     }
 
-    /// Returns why the certificate is not valid at `now`, in seconds since 1970, worded to follow its description.
+    /// Returns why the certificate is not valid at `now`, in seconds since 1970, worded to follow
+    /// its description.
     pub(super) fn validity_error(&self, now: i64) -> Option<String> {
         if now > self.expires {
-            return Some(format!("expired on {}: replace it with a renewed one", day(self.expires)));
+            return Some(format!(
+                "expired on {}: replace it with a renewed one",
+                day(self.expires)
+            ));
         }
-        (now < self.begins).then(|| format!("is not valid before {}: check the clocks", day(self.begins)))
+        (now < self.begins)
+            .then(|| format!("is not valid before {}: check the clocks", day(self.begins)))
     }
 
-    /// Returns a warning if the certificate has expired at `now`, or expires within [`NOTICE_SECONDS`].
+    /// Returns a warning if the certificate has expired at `now`, or expires within
+    /// [`NOTICE_SECONDS`].
     pub fn expiry_warning(&self, now: i64) -> Option<String> {
         let verb = if self.expires > now { "is valid until" } else { "expired on" };
         (self.expires.saturating_sub(now) < NOTICE_SECONDS)
@@ -119,7 +132,8 @@ impl fmt::Display for Certificate {
     }
 }
 
-/// Parses exactly one DER certificate. Trailing bytes are an error, because they could be a second certificate.
+/// Parses exactly one DER certificate. Trailing bytes are an error, because they could be a second
+/// certificate.
 pub(super) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
     match X509Certificate::from_der(der) {
         Ok(([], certificate)) => Some(certificate),
@@ -129,7 +143,8 @@ pub(super) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
 
 /// Formats an encoded serial number in hexadecimal, without leading zeros.
 pub(super) fn serial_text(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xf]).skip_while(|digit| *digit == 0);
+    let digits =
+        bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xf]).skip_while(|digit| *digit == 0);
     digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
@@ -137,5 +152,8 @@ pub(super) fn serial_text(bytes: &[u8]) -> String {
 #[must_use]
 pub fn day(seconds: i64) -> String {
     let time = ASN1Time::from_timestamp(seconds);
-    time.map_or_else(|_| "an out-of-range date".to_owned(), |time| time.to_datetime().date().to_string())
+    time.map_or_else(
+        |_| "an out-of-range date".to_owned(),
+        |time| time.to_datetime().date().to_string(),
+    )
 }

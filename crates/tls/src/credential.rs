@@ -1,5 +1,5 @@
-//! A process's certificate, its private key, and the CAs that it trusts. Clients, gateways and members all use this one
-//! type, with different [roles](Role).
+//! A process's certificate, its private key, and the CAs that it trusts. Clients, gateways and
+//! members all use this one type, with different [roles](Role).
 
 use std::io;
 use std::path::PathBuf;
@@ -21,9 +21,11 @@ use super::{NODE_PROTOCOL, Tls, host_of, provider, revoked, unix_now};
 /// The paths of a credential's files, in the formats that etcd and OpenSSL use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CredentialFiles {
-    /// The trusted CAs, in PEM format. Without this file, the system's CAs verify the servers that are dialled.
+    /// The trusted CAs, in PEM format. Without this file, the system's CAs verify the servers that
+    /// are dialled.
     pub ca: Option<PathBuf>,
-    /// The certificate to present, followed by any intermediate CAs, in PEM format. A client may have none.
+    /// The certificate to present, followed by any intermediate CAs, in PEM format. A client may
+    /// have none.
     pub cert: Option<PathBuf>,
     /// The private key of `cert`, in PEM format.
     pub key: Option<PathBuf>,
@@ -41,8 +43,8 @@ pub enum Role {
     Gateway,
     /// It dials and accepts the other members of its cluster.
     Peer,
-    /// Like `Peer`, on a port that also serves clients. Health probes have no certificate, so the handshake succeeds
-    /// without one, and only [`Tls::identify`] fails.
+    /// Like `Peer`, on a port that also serves clients. Health probes have no certificate, so the
+    /// handshake succeeds without one, and only [`Tls::identify`] fails.
     Node,
 }
 
@@ -59,7 +61,8 @@ pub struct Policy {
     pub allowed_hosts: Vec<String>,
     /// Whether a dialled server may present any certificate. TLS then only encrypts.
     pub trusts_any_server: bool,
-    /// The files of the certificate and the key for dials, if they differ from those of the listener.
+    /// The files of the certificate and the key for dials, if they differ from those of the
+    /// listener.
     pub dialling_files: Option<[PathBuf; 2]>,
 }
 
@@ -70,8 +73,8 @@ pub struct CredentialError(String);
 
 /// The CAs that a process trusts, and the certificate that it presents. Clones share the same data.
 ///
-/// Only [`read`](Self::read) and [`from_pem`](Self::from_pem) are part of the client's stable API. The other methods
-/// serve this project's programs.
+/// Only [`read`](Self::read) and [`from_pem`](Self::from_pem) are part of the client's stable API.
+/// The other methods serve this project's programs.
 #[derive(Clone, Debug)]
 pub struct Credential(pub(super) Arc<Shared>);
 
@@ -84,8 +87,8 @@ pub(super) struct Shared {
     pub(super) sources: Mutex<Vec<Source>>,
 }
 
-/// A part of a credential that has its own files. The parts are reloaded separately, so that a damaged one cannot
-/// delay a renewal or a revocation in another.
+/// A part of a credential that has its own files. The parts are reloaded separately, so that a
+/// damaged one cannot delay a renewal or a revocation in another.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Part {
     Cas,
@@ -108,8 +111,9 @@ pub(super) struct Loaded {
 impl Credential {
     /// Reads a client's credential.
     ///
-    /// A thread reads the files again every two seconds. The client then switches to a renewed certificate, and
-    /// disconnects from a server that is no longer trusted. While a file is unusable, its last contents stay in force.
+    /// A thread reads the files again every two seconds. The client then switches to a renewed
+    /// certificate, and disconnects from a server that is no longer trusted. While a file is
+    /// unusable, its last contents stay in force.
     ///
     /// # Errors
     /// Fails if a file is unusable, or if the certificate has expired or does not match the key.
@@ -117,12 +121,15 @@ impl Credential {
         Self::open(files, Policy::default())
     }
 
-    /// Parses a client's credential from PEM text: the trusted CAs, and a certificate with its key. `None` means the
-    /// system's CAs, and no certificate.
+    /// Parses a client's credential from PEM text: the trusted CAs, and a certificate with its key.
+    /// `None` means the system's CAs, and no certificate.
     ///
     /// # Errors
     /// See [`read`](Self::read).
-    pub fn from_pem(ca: Option<&str>, certificate: Option<(&str, &str)>) -> Result<Self, CredentialError> {
+    pub fn from_pem(
+        ca: Option<&str>,
+        certificate: Option<(&str, &str)>,
+    ) -> Result<Self, CredentialError> {
         Self::parse(ca, certificate, Policy::default())
     }
 
@@ -134,7 +141,11 @@ impl Credential {
         let certificate = match (&files.cert, &files.key) {
             (Some(cert), Some(key)) => Some(vec![cert.clone(), key.clone()]),
             (None, None) => None,
-            _ => return Err(CredentialError("a certificate and its key must be given together".to_owned())),
+            _ => {
+                return Err(CredentialError(
+                    "a certificate and its key must be given together".to_owned(),
+                ));
+            }
         };
         let parts = [
             (Part::Cas, files.ca.clone().map(|path| vec![path])),
@@ -187,14 +198,19 @@ impl Credential {
             loaded.check_local().map_err(CredentialError)?;
         }
         let current = Mutex::new(Arc::new(loaded));
-        Ok(Self(Arc::new(Shared { current, last_error: Mutex::default(), sources: Mutex::new(sources) })))
+        Ok(Self(Arc::new(Shared {
+            current,
+            last_error: Mutex::default(),
+            sources: Mutex::new(sources),
+        })))
     }
 
     pub(super) fn loaded(&self) -> Arc<Loaded> {
         lock(&self.0.current).clone()
     }
 
-    /// Starts TLS on a connection to the `HOST:PORT` in `address`. The server's certificate must be valid for that host.
+    /// Starts TLS on a connection to the `HOST:PORT` in `address`. The server's certificate must be
+    /// valid for that host.
     ///
     /// # Errors
     /// Fails if no certificate could name the host.
@@ -212,10 +228,12 @@ impl Credential {
         };
         // A resumed session would skip the certificate check.
         config.resumption = Resumption::disabled();
-        // In TLS 1.2, two sessions can have the same channel binding unless they use the extended master secret.
+        // In TLS 1.2, two sessions can have the same channel binding unless they use the extended
+        // master secret.
         config.require_ems = true;
         if loaded.verifier.policy.role != Role::Client {
-            // An HTTP server would otherwise abort the handshake, and the caller could not report what runs there.
+            // An HTTP server would otherwise abort the handshake, and the caller could not report
+            // what runs there.
             config.alpn_protocols = vec![NODE_PROTOCOL.to_vec(), b"http/1.1".to_vec()];
         }
         let connection = ClientConnection::new(Arc::new(config), host).map_err(io::Error::other)?;
@@ -240,7 +258,8 @@ impl Credential {
         config.send_tls13_tickets = 0;
         config.session_storage = Arc::new(NoServerSessionStorage {});
         if loaded.verifier.policy.role == Role::Gateway {
-            // curl offers both, and JSON is served only over HTTP/1.1. gRPC clients offer only `h2`.
+            // curl offers both, and JSON is served only over HTTP/1.1. gRPC clients offer only
+            // `h2`.
             config.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
         }
         Tls::accepted(config, self.clone(), loaded)
@@ -258,11 +277,13 @@ impl Credential {
         self.loaded().certificate.as_ref().map(|certificate| certificate.leaf().clone())
     }
 
-    /// Returns the first to expire among the presented certificates and the CAs that they depend on.
+    /// Returns the first to expire among the presented certificates and the CAs that they depend
+    /// on.
     #[must_use]
     pub fn first_to_expire(&self) -> Option<Certificate> {
         let loaded = self.loaded();
-        let presented = || loaded.certificate.iter().chain(&loaded.dialling).flat_map(|local| &local.chain);
+        let presented =
+            || loaded.certificate.iter().chain(&loaded.dialling).flat_map(|local| &local.chain);
         let cas = self.cas();
         let issuers = presented().filter_map(|certificate| {
             cas.iter().filter(|ca| ca.subject == certificate.issuer).max_by_key(|ca| ca.expires)
@@ -270,8 +291,8 @@ impl Credential {
         presented().chain(issuers).min_by_key(|certificate| certificate.expires).cloned()
     }
 
-    /// Returns the certificates in the CA file, except those for which it also has a renewed one. A listener requires
-    /// client certificates unless the result is empty.
+    /// Returns the certificates in the CA file, except those for which it also has a renewed one. A
+    /// listener requires client certificates unless the result is empty.
     #[must_use]
     pub fn cas(&self) -> Vec<Certificate> {
         let verifier = &self.loaded().verifier;
@@ -281,7 +302,8 @@ impl Credential {
         verifier.cas.newest().map(|ca| ca.certificate.clone()).collect()
     }
 
-    /// Returns whether a client's DER-encoded certificate is accepted at `now`, in seconds since 1970. For fuzzing.
+    /// Returns whether a client's DER-encoded certificate is accepted at `now`, in seconds
+    /// since 1970. For fuzzing.
     #[cfg(feature = "test-util")]
     pub fn accepts_client(&self, certificate: &[u8], now: i64) -> bool {
         self.loaded().verifier.verify(Side::Client, &certificate.into(), &[], None, now).is_ok()
@@ -307,8 +329,10 @@ impl Loaded {
                 let cas = TrustedCas::parse(&files[0])?;
                 self.removals += u64::from(!cas.trusts_all_of(&self.verifier.cas));
                 let verifier = Arc::make_mut(&mut self.verifier);
-                verifier.subjects =
-                    cas.newest().map(|ca| DistinguishedName::in_sequence(&ca.anchor.subject)).collect();
+                verifier.subjects = cas
+                    .newest()
+                    .map(|ca| DistinguishedName::in_sequence(&ca.anchor.subject))
+                    .collect();
                 verifier.cas = Arc::new(cas);
             }
             Part::Revocations => {
@@ -331,15 +355,17 @@ impl Loaded {
         }
     }
 
-    /// Checks that another member with the same CAs would accept this member's certificates. It checks nothing for a
-    /// client or a gateway, whose certificates may come from a CA that only their peers trust.
+    /// Checks that another member with the same CAs would accept this member's certificates. It
+    /// checks nothing for a client or a gateway, whose certificates may come from a CA that only
+    /// their peers trust.
     pub(super) fn check_local(&self) -> Result<(), String> {
         if matches!(self.verifier.policy.role, Role::Client | Role::Gateway) {
             return Ok(());
         }
         for side in [Side::Server, Side::Client] {
             if let Some(local) = self.presented_by(side) {
-                let result = self.verifier.cas.verify(side, local.leaf(), &local.chain[1..], unix_now());
+                let result =
+                    self.verifier.cas.verify(side, local.leaf(), &local.chain[1..], unix_now());
                 result.map_err(|why| {
                     format!("the other members would reject this one, because {}", why.message)
                 })?;

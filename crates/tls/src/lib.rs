@@ -1,13 +1,17 @@
 //! TLS with ordinary X.509 certificates, for nodes, gateways and clients.
 //!
-//! A [`Credential`] holds a process's certificate and the CAs that it trusts, and follows their files. It starts a
-//! [`Tls`] for each connection, which is a state machine that converts bytes and does no socket I/O.
+//! A [`Credential`] holds a process's certificate and the CAs that it trusts, and follows their
+//! files. It starts a [`Tls`] for each connection, which is a state machine that converts bytes and
+//! does no socket I/O.
 //!
-//! A certificate proves only names: a server's hosts, and a client's common name. It grants no permissions.
+//! A certificate proves only names: a server's hosts, and a client's common name. It grants no
+//! permissions.
 
-// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic APIs.
+// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic
+// APIs.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
-// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has
+// exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod blocking;
@@ -63,7 +67,10 @@ pub enum TlsError {
     #[error("the peer does not use TLS: use it on both sides or on neither")]
     Plain,
     /// The two sides have no TLS version, cipher suite or key exchange in common.
-    #[error("the peer must support TLS 1.2 or 1.3 with X25519 or P-256, and AES-GCM or ChaCha20 ({0:?})")]
+    #[error(
+        "the peer must support TLS 1.2 or 1.3 with X25519 or P-256, and AES-GCM or ChaCha20 \
+         ({0:?})"
+    )]
     Incompatible(rustls::PeerIncompatible),
     /// The peer violated the TLS protocol.
     #[error("TLS failed: {0}")]
@@ -75,7 +82,9 @@ impl From<rustls::Error> for TlsError {
         match error {
             rustls::Error::AlertReceived(alert) => Self::Rejected(describe_alert(alert).to_owned()),
             rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => Self::Plain,
-            rustls::Error::InvalidCertificate(error) => Self::Certificate(verifier::take_reason(&error)),
+            rustls::Error::InvalidCertificate(error) => {
+                Self::Certificate(verifier::take_reason(&error))
+            }
             rustls::Error::PeerIncompatible(why) => Self::Incompatible(why),
             error => Self::Protocol(error),
         }
@@ -104,12 +113,12 @@ pub fn provider() -> Arc<CryptoProvider> {
     CryptoProvider::get_default().unwrap_or_else(|| &RING).clone()
 }
 
-/// Returns the `ring` provider. It is deprecated because it has no post-quantum key exchange, but the
-/// alternative takes several times as long to build as the rest of the project.
+/// Returns the `ring` provider. It is deprecated because it has no post-quantum key exchange, but
+/// the alternative takes several times as long to build as the rest of the project.
 #[expect(deprecated)]
 fn ring_provider() -> CryptoProvider {
-    // Omit P-384 from the default key exchange groups. It is ten times slower than X25519 and P-256, and adds
-    // no security when the certificates provide only 128 bits.
+    // Omit P-384 from the default key exchange groups. It is ten times slower than X25519 and
+    // P-256, and adds no security when the certificates provide only 128 bits.
     let kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1];
     CryptoProvider { kx_groups, ..ring::default_provider() }
 }
@@ -120,7 +129,9 @@ fn describe_alert(alert: AlertDescription) -> &'static str {
         AlertDescription::CertificateExpired => {
             "the peer reports that a certificate has expired or is not valid yet"
         }
-        AlertDescription::UnknownCA => "the peer does not trust the CA that signed this certificate",
+        AlertDescription::UnknownCA => {
+            "the peer does not trust the CA that signed this certificate"
+        }
         AlertDescription::DecryptError => {
             "the peer does not trust the CA or signature algorithm of this certificate, or the \
              private key does not match: see the peer's log"
@@ -132,13 +143,15 @@ fn describe_alert(alert: AlertDescription) -> &'static str {
         AlertDescription::CertificateRevoked => {
             "the peer reports that this certificate was revoked: request a new one"
         }
-        AlertDescription::CertificateRequired => "the peer requires a certificate: pass one, with its key",
+        AlertDescription::CertificateRequired => {
+            "the peer requires a certificate: pass one, with its key"
+        }
         AlertDescription::BadCertificate | AlertDescription::CertificateUnknown => {
             "the peer does not accept this certificate: see the peer's log for the reason"
         }
         AlertDescription::ProtocolVersion | AlertDescription::HandshakeFailure => {
-            "the peer has no TLS version, cipher or key type in common with this side: use TLS 1.2 or 1.3, and \
-             P-256, P-384, Ed25519 or RSA keys"
+            "the peer has no TLS version, cipher or key type in common with this side: use TLS 1.2 \
+             or 1.3, and P-256, P-384, Ed25519 or RSA keys"
         }
         _ => "the peer closed the connection with a TLS alert",
     }
@@ -162,8 +175,8 @@ pub struct Tls {
 enum HandshakeState {
     /// The server is waiting for the TLS `ClientHello`, which can be parsed without cryptography.
     Greeting(Acceptor, Arc<ServerConfig>),
-    /// The TLS `ClientHello` has arrived and waits for [`Tls::respond`]. The buffer holds any bytes that
-    /// followed it.
+    /// The TLS `ClientHello` has arrived and waits for [`Tls::respond`]. The buffer holds any bytes
+    /// that followed it.
     Greeted(Box<Accepted>, Arc<ServerConfig>, Vec<u8>),
     /// The handshake is in progress or complete.
     Open(Connection),
@@ -198,12 +211,14 @@ impl Tls {
         }
     }
 
-    /// Converts a `rustls` error. An alert is only a one-byte code, so this adds which certificate was presented.
+    /// Converts a `rustls` error. An alert is only a one-byte code, so this adds which certificate
+    /// was presented.
     fn explain(&self, error: rustls::Error) -> TlsError {
         match (error.into(), self.loaded.presented_by(self.side)) {
             (TlsError::Rejected(alert), Some(local)) => {
                 let leaf = local.leaf();
-                let invalid = local.chain.iter().find_map(|one| Some((one, one.validity_error(unix_now())?)));
+                let invalid =
+                    local.chain.iter().find_map(|one| Some((one, one.validity_error(unix_now())?)));
                 let details = match invalid {
                     Some((certificate, why)) => format!("{certificate} {why}"),
                     None => format!("presented {leaf}, issued by {:?}", leaf.issuer),
@@ -216,12 +231,12 @@ impl Tls {
         }
     }
 
-    /// Decrypts the bytes in `cipher` and appends the plaintext to `plain`. All decrypted data is returned by
-    /// this call; none stays buffered.
+    /// Decrypts the bytes in `cipher` and appends the plaintext to `plain`. All decrypted data is
+    /// returned by this call; none stays buffered.
     ///
     /// # Errors
-    /// Any error is fatal to the connection. If [`Tls::has_output`] is true afterwards, an alert remains to
-    /// be sent to the peer.
+    /// Any error is fatal to the connection. If [`Tls::has_output`] is true afterwards, an alert
+    /// remains to be sent to the peer.
     pub fn open(&mut self, mut cipher: &[u8], plain: &mut BytesMut) -> Result<(), TlsError> {
         while !cipher.is_empty() && !self.has_ended {
             match &mut self.state {
@@ -231,7 +246,8 @@ impl Tls {
                     break;
                 }
                 HandshakeState::Greeting(acceptor, config) => {
-                    if let Err(error) = feed(self.records.next(&mut cipher), |bytes| acceptor.read_tls(bytes))
+                    if let Err(error) =
+                        feed(self.records.next(&mut cipher), |bytes| acceptor.read_tls(bytes))
                     {
                         return Err(self.fail(error, None));
                     }
@@ -239,10 +255,13 @@ impl Tls {
                         Ok(None) => {}
                         Ok(Some(accepted)) => {
                             let protocols = accepted.client_hello().alpn();
-                            self.claims_to_be_node =
-                                protocols.is_some_and(|mut names| names.any(|name| name == NODE_PROTOCOL));
-                            self.state =
-                                HandshakeState::Greeted(Box::new(accepted), config.clone(), Vec::new());
+                            self.claims_to_be_node = protocols
+                                .is_some_and(|mut names| names.any(|name| name == NODE_PROTOCOL));
+                            self.state = HandshakeState::Greeted(
+                                Box::new(accepted),
+                                config.clone(),
+                                Vec::new(),
+                            );
                         }
                         Err((error, alert)) => return Err(self.fail(error, Some(alert))),
                     }
@@ -279,13 +298,15 @@ impl Tls {
     /// See [`Tls::open`].
     pub fn respond(&mut self, plain: &mut BytesMut) -> Result<(), TlsError> {
         match std::mem::replace(&mut self.state, HandshakeState::Failed(Vec::new())) {
-            HandshakeState::Greeted(accepted, config, early) => match accepted.into_connection(config) {
-                Ok(connection) => {
-                    self.state = HandshakeState::open(connection.into());
-                    self.open(&early, plain)
+            HandshakeState::Greeted(accepted, config, early) => {
+                match accepted.into_connection(config) {
+                    Ok(connection) => {
+                        self.state = HandshakeState::open(connection.into());
+                        self.open(&early, plain)
+                    }
+                    Err((error, alert)) => Err(self.fail(error, Some(alert))),
                 }
-                Err((error, alert)) => Err(self.fail(error, Some(alert))),
-            },
+            }
             state => {
                 self.state = state;
                 Ok(())
@@ -307,8 +328,8 @@ impl Tls {
         matches!(self.state, HandshakeState::Greeted(..))
     }
 
-    /// Returns whether the next step of an incoming handshake needs public-key cryptography, which takes a
-    /// fraction of a millisecond, or a few with a large RSA key.
+    /// Returns whether the next step of an incoming handshake needs public-key cryptography, which
+    /// takes a fraction of a millisecond, or a few with a large RSA key.
     pub fn is_costly(&self) -> bool {
         match &self.state {
             HandshakeState::Greeted(..) => true,
@@ -317,13 +338,14 @@ impl Tls {
         }
     }
 
-    /// Returns whether the peer announced through ALPN that it is a node. This is not authenticated, so any
-    /// client can announce it.
+    /// Returns whether the peer announced through ALPN that it is a node. This is not
+    /// authenticated, so any client can announce it.
     pub fn claims_to_be_node(&self) -> bool {
         self.claims_to_be_node
     }
 
-    /// Encrypts `plain` and appends the records to `cipher`, after any pending handshake messages or alerts.
+    /// Encrypts `plain` and appends the records to `cipher`, after any pending handshake messages
+    /// or alerts.
     pub fn seal(&mut self, plain: &[u8], cipher: &mut impl Write) {
         match &mut self.state {
             HandshakeState::Open(connection) => {
@@ -337,7 +359,8 @@ impl Tls {
         }
     }
 
-    /// Returns whether handshake messages or alerts are waiting to be sent. [`Tls::seal`] writes them.
+    /// Returns whether handshake messages or alerts are waiting to be sent. [`Tls::seal`] writes
+    /// them.
     pub fn has_output(&self) -> bool {
         match &self.state {
             HandshakeState::Open(connection) => connection.wants_write(),
@@ -346,20 +369,21 @@ impl Tls {
         }
     }
 
-    /// Returns whether plaintext can be encrypted: the handshake is complete and the connection has not
-    /// failed.
+    /// Returns whether plaintext can be encrypted: the handshake is complete and the connection has
+    /// not failed.
     pub fn may_seal(&self) -> bool {
         self.established().is_some()
     }
 
-    /// Returns how many bytes of an incomplete record are buffered. They cannot be decrypted until the rest
-    /// arrives.
+    /// Returns how many bytes of an incomplete record are buffered. They cannot be decrypted until
+    /// the rest arrives.
     pub fn arriving(&self) -> usize {
         self.records.arrived
     }
 
-    /// Returns the estimated CPU cost of decrypting all records so far, as an equivalent number of bytes.
-    /// Small records count as more than their size, because each record has a fixed overhead.
+    /// Returns the estimated CPU cost of decrypting all records so far, as an equivalent number of
+    /// bytes. Small records count as more than their size, because each record has a fixed
+    /// overhead.
     pub fn work(&self) -> usize {
         self.records.work
     }
@@ -395,9 +419,13 @@ impl HandshakeState {
     }
 }
 
-/// Feeds a whole or partial TLS record to `connection` and appends the decrypted data to `plain`. Data
-/// decrypted before an error is appended too.
-fn open(connection: &mut Connection, record: &[u8], plain: &mut BytesMut) -> Result<IoState, rustls::Error> {
+/// Feeds a whole or partial TLS record to `connection` and appends the decrypted data to `plain`.
+/// Data decrypted before an error is appended too.
+fn open(
+    connection: &mut Connection,
+    record: &[u8],
+    plain: &mut BytesMut,
+) -> Result<IoState, rustls::Error> {
     feed(record, |bytes| connection.read_tls(bytes))?;
     let result = connection.process_new_packets();
     let mut reader = connection.reader();
@@ -416,7 +444,8 @@ fn write(connection: &mut Connection, cipher: &mut impl Write) {
     }
 }
 
-/// Passes all of `record` to `read_tls`, which fails if a handshake message exceeds the size limit of `rustls`.
+/// Passes all of `record` to `read_tls`, which fails if a handshake message exceeds the size limit
+/// of `rustls`.
 fn feed(
     mut record: &[u8],
     mut read_tls: impl FnMut(&mut &[u8]) -> io::Result<usize>,

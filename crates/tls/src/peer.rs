@@ -18,7 +18,8 @@ pub(super) struct PeerNames {
 }
 
 impl Tls {
-    /// Returns what the client of an accepted connection has proven. If the listener has no CA file, that is nothing.
+    /// Returns what the client of an accepted connection has proven. If the listener has no CA
+    /// file, that is nothing.
     ///
     /// # Errors
     /// Returns the message for the client if its certificate is missing, or is no longer accepted.
@@ -27,7 +28,8 @@ impl Tls {
         if !verifier.has_ca_file() {
             return Ok(Certified::default());
         }
-        let peer = self.peer_names().ok_or("a client certificate is required: pass one, with its key")?;
+        let peer =
+            self.peer_names().ok_or("a client certificate is required: pass one, with its key")?;
         self.recheck()?;
         let account = match &peer.common_name {
             Some(name) => Account::of_user(name),
@@ -37,12 +39,12 @@ impl Tls {
         Ok(Certified { account, user })
     }
 
-    /// Checks that no reload since the start of this connection has withdrawn the trust in its peer. It needs no
-    /// cryptography, so it can run for many connections in one turn.
+    /// Checks that no reload since the start of this connection has withdrawn the trust in its
+    /// peer. It needs no cryptography, so it can run for many connections in one turn.
     ///
     /// # Errors
-    /// Returns the reason to close the connection. If a CA was removed, that applies to every earlier connection,
-    /// because the CA of each is not recorded.
+    /// Returns the reason to close the connection. If a CA was removed, that applies to every
+    /// earlier connection, because the CA of each is not recorded.
     pub fn recheck(&self) -> Result<(), &'static str> {
         let current = self.credential.loaded();
         if current.removals != self.loaded.removals {
@@ -63,7 +65,8 @@ impl Tls {
         }
     }
 
-    /// Returns whether a new dial with `credential` would differ: it is another credential, or has a new certificate.
+    /// Returns whether a new dial with `credential` would differ: it is another credential, or has
+    /// a new certificate.
     pub fn is_outdated(&self, credential: &Credential) -> bool {
         let current = credential.loaded();
         let [then, now] =
@@ -71,17 +74,24 @@ impl Tls {
         !Arc::ptr_eq(&self.credential.0, &credential.0) || then != now
     }
 
-    /// Returns whether the peer has presented a trusted server's certificate for the host of the `HOST:PORT` in
-    /// `address`. That is never true of a client's certificate, or of one that the handshake did not verify.
+    /// Returns whether the peer has presented a trusted server's certificate for the host of the
+    /// `HOST:PORT` in `address`. That is never true of a client's certificate, or of one that the
+    /// handshake did not verify.
     pub fn peer_serves(&self, address: &str) -> bool {
         let Some([leaf, shown @ ..]) = self.peer_chain() else { return false };
-        self.loaded.verifier.verify(Side::Server, leaf, shown, Some(host_of(address)), unix_now()).is_ok()
+        self.loaded
+            .verifier
+            .verify(Side::Server, leaf, shown, Some(host_of(address)), unix_now())
+            .is_ok()
     }
 
-    /// Returns a value that is the same at both ends of this session and differs in every other (RFC 9266), or `None`
-    /// during the handshake. A signature that covers it cannot be passed on to another connection.
+    /// Returns a value that is the same at both ends of this session and differs in every other
+    /// (RFC 9266), or `None` during the handshake. A signature that covers it cannot be passed on
+    /// to another connection.
     pub fn channel_binding(&self) -> Option<[u8; 32]> {
-        self.established()?.export_keying_material([0; 32], b"EXPORTER-Channel-Binding", Some(&[])).ok()
+        self.established()?
+            .export_keying_material([0; 32], b"EXPORTER-Channel-Binding", Some(&[]))
+            .ok()
     }
 
     pub(super) fn established(&self) -> Option<&Connection> {
@@ -101,7 +111,10 @@ impl Tls {
         let read = || {
             let chain = shown.iter().map(Certificate::read).collect::<Option<Vec<_>>>()?;
             let common_name = chain.first()?.common_name.clone();
-            Some(PeerNames { common_name, serials: chain.into_iter().map(|one| one.serial).collect() })
+            Some(PeerNames {
+                common_name,
+                serials: chain.into_iter().map(|one| one.serial).collect(),
+            })
         };
         self.peer_names.get_or_init(read).as_ref()
     }

@@ -1,7 +1,8 @@
-//! Tracks TLS record boundaries and estimates the cost of decrypting each record, neither of which rustls
-//! exposes.
+//! Tracks TLS record boundaries and estimates the cost of decrypting each record, neither of which
+//! rustls exposes.
 //!
-//! Counting bytes alone would underestimate the cost: a 27-byte key update takes as long as decrypting 4 KiB.
+//! Counting bytes alone would underestimate the cost: a 27-byte key update takes as long as
+//! decrypting 4 KiB.
 
 use rustls::{Error, PeerMisbehaved};
 
@@ -10,24 +11,26 @@ const HEADER_BYTES: usize = 5;
 pub const MAX_RECORD_BYTES: usize = HEADER_BYTES + (16 << 10) + 256;
 /// The minimum decryption cost counted for one TLS record, as an equivalent number of bytes.
 const LEAST_WORK: usize = 512;
-/// The extra cost counted for a TLS record without plaintext, such as a key update, as an equivalent number
-/// of bytes.
+/// The extra cost counted for a TLS record without plaintext, such as a key update, as an
+/// equivalent number of bytes.
 const EMPTY_RECORD_WORK: usize = 4 << 10;
-/// The most bytes of TLS records without plaintext that a peer may send before the connection fails. Each
-/// plaintext byte received allows one more byte. A well-behaved peer sends such a record (a key update) only
-/// once in millions of records.
+/// The most bytes of TLS records without plaintext that a peer may send before the connection
+/// fails. Each plaintext byte received allows one more byte. A well-behaved peer sends such a
+/// record (a key update) only once in millions of records.
 const MAX_EMPTY_BYTES: usize = 4 << 10;
 /// The minimum that a record without plaintext counts towards `MAX_EMPTY_BYTES`.
 const MIN_EMPTY_BYTES: usize = 1 << 10;
 
-/// Splits the incoming bytes of a connection into TLS records and estimates the cost of decrypting them.
+/// Splits the incoming bytes of a connection into TLS records and estimates the cost of decrypting
+/// them.
 #[derive(Debug, Default)]
 pub(super) struct Records {
     /// The header of the current record, which may be incomplete.
     header: [u8; HEADER_BYTES],
     /// The number of bytes received of the current record.
     pub(super) arrived: usize,
-    /// The estimated cost of decrypting all complete records so far, as an equivalent number of bytes.
+    /// The estimated cost of decrypting all complete records so far, as an equivalent number of
+    /// bytes.
     pub(super) work: usize,
     empty_bytes: usize,
 }
@@ -55,8 +58,8 @@ impl Records {
         HEADER_BYTES + usize::from(u16::from_be_bytes([high, low]))
     }
 
-    /// Updates the counters after the bytes last returned by `next` have been decrypted. `said` is the number
-    /// of plaintext bytes that they produced, or `None` during the handshake.
+    /// Updates the counters after the bytes last returned by `next` have been decrypted. `said` is
+    /// the number of plaintext bytes that they produced, or `None` during the handshake.
     ///
     /// # Errors
     /// Fails if the peer has sent too many records without plaintext.

@@ -1,4 +1,5 @@
-//! Keeps a credential up to date with its files, so that certificates can be renewed or revoked without a restart.
+//! Keeps a credential up to date with its files, so that certificates can be renewed or revoked
+//! without a restart.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -20,8 +21,8 @@ const MAX_FILE_BYTES: u64 = 16 << 20;
 
 static GENERATION: AtomicU64 = AtomicU64::new(0);
 
-/// Returns a number that changes whenever a credential of this process does. An event loop must then call
-/// [`Tls::recheck`](super::Tls::recheck) for its open connections.
+/// Returns a number that changes whenever a credential of this process does. An event loop must
+/// then call [`Tls::recheck`](super::Tls::recheck) for its open connections.
 pub fn generation() -> u64 {
     GENERATION.load(Ordering::Acquire)
 }
@@ -41,9 +42,14 @@ pub(super) struct Source {
 
 impl Source {
     /// Reads the files at `paths`, and sets `part` in `loaded`.
-    pub(super) fn open(part: Part, paths: Vec<PathBuf>, loaded: &mut Loaded) -> Result<Self, String> {
+    pub(super) fn open(
+        part: Part,
+        paths: Vec<PathBuf>,
+        loaded: &mut Loaded,
+    ) -> Result<Self, String> {
         // The process may change its working directory later.
-        let paths: Vec<_> = paths.into_iter().map(|path| path::absolute(&path).unwrap_or(path)).collect();
+        let paths: Vec<_> =
+            paths.into_iter().map(|path| path::absolute(&path).unwrap_or(path)).collect();
         let contents = read_all(&paths)?;
         let result = loaded.set(part, &contents);
         let source = Self { part, paths, in_force: Ok(contents), found: None };
@@ -51,8 +57,8 @@ impl Source {
         Ok(source)
     }
 
-    /// Returns `current` with the changed part once two consecutive reads agree, because a partly written file can
-    /// look valid.
+    /// Returns `current` with the changed part once two consecutive reads agree, because a partly
+    /// written file can look valid.
     pub(super) fn reload(&mut self, current: &Loaded) -> Result<Option<Loaded>, String> {
         let before = self.found.take();
         let contents = read_all(&self.paths);
@@ -106,8 +112,8 @@ pub(super) fn start(credential: &Credential) -> io::Result<()> {
 }
 
 impl Credential {
-    /// Reads the files, and applies each change that the previous read has also found. It blocks, and the credential's
-    /// own thread calls it every [`RELOAD_PERIOD`].
+    /// Reads the files, and applies each change that the previous read has also found. It blocks,
+    /// and the credential's own thread calls it every [`RELOAD_PERIOD`].
     pub fn reload(&self) {
         let mut sources = lock(&self.0.sources);
         let mut errors = Vec::new();
@@ -122,7 +128,9 @@ impl Credential {
                     }
                 }
                 Ok(None) => {}
-                Err(why) => errors.push(format!("cannot reload {why}; the previous contents stay in force")),
+                Err(why) => {
+                    errors.push(format!("cannot reload {why}; the previous contents stay in force"))
+                }
             }
         }
         let previous = std::mem::replace(&mut *lock(&self.0.last_error), errors.join(". "));
@@ -144,7 +152,8 @@ impl Credential {
         let mut certificates = self.cas();
         let local = self.first_to_expire().filter(|first| !certificates.contains(first));
         certificates.extend(local);
-        let warnings = certificates.iter().filter_map(|certificate| certificate.expiry_warning(unix_now()));
+        let warnings =
+            certificates.iter().filter_map(|certificate| certificate.expiry_warning(unix_now()));
         for warning in warnings.chain([self.last_error()]).filter(|warning| !warning.is_empty()) {
             log::warn!("{warning}");
         }

@@ -9,8 +9,8 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer};
 use super::certificate::serial_text;
 use super::pem;
 
-/// Returns the serial numbers in one CRL in DER format, or in any number of them in PEM format. The operator supplies
-/// the file, so its issuer, signature and dates are not checked.
+/// Returns the serial numbers in one CRL in DER format, or in any number of them in PEM format. The
+/// operator supplies the file, so its issuer, signature and dates are not checked.
 ///
 /// # Errors
 /// Returns the reason if the file has no list, or a damaged one.
@@ -28,7 +28,8 @@ pub(super) fn read_serials(bytes: &[u8]) -> Result<BTreeSet<String>, &'static st
     let mut serials = BTreeSet::new();
     for der in &lists {
         let Ok(([], list)) = CertificateRevocationList::from_der(der) else { return Err(DAMAGED) };
-        serials.extend(list.iter_revoked_certificates().map(|entry| serial_text(entry.raw_serial())));
+        serials
+            .extend(list.iter_revoked_certificates().map(|entry| serial_text(entry.raw_serial())));
     }
     Ok(serials)
 }

@@ -1,15 +1,15 @@
 //! Verifies a chain of certificates against the trusted CAs, and explains a rejection.
 //!
-//! `webpki` judges the chain. Certificates for etcd were made for Go's `crypto/x509`, so two kinds that common recipes
-//! produce are accepted without it:
+//! `webpki` judges the chain. Certificates for etcd were made for Go's `crypto/x509`, so two kinds
+//! that common recipes produce are accepted without it:
 //!
 //! * A certificate that is itself trusted. `openssl req -x509` makes these.
-//! * An X.509 version 1 certificate that a trusted CA has signed directly. `openssl x509 -req` before OpenSSL 3.2
-//!   makes these, unless it is given extensions.
+//! * An X.509 version 1 certificate that a trusted CA has signed directly. `openssl x509 -req`
+//!   before OpenSSL 3.2 makes these, unless it is given extensions.
 //!
-//! Like Go, and unlike `webpki`, this module also enforces the validity, usages and path length of a trusted CA, and
-//! the key usage of each signer. Otherwise the holder of a certificate that was issued with `CA:TRUE` by mistake could
-//! sign one for any name.
+//! Like Go, and unlike `webpki`, this module also enforces the validity, usages and path length of
+//! a trusted CA, and the key usage of each signer. Otherwise the holder of a certificate that was
+//! issued with `CA:TRUE` by mistake could sign one for any name.
 
 use std::time::Duration;
 
@@ -22,9 +22,9 @@ use x509_parser::oid_registry::{OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA};
 use super::certificate::{Certificate, Side, parse};
 use super::{pem, provider};
 
-const UNSUPPORTED_SIGNATURE: &str = "has an unsupported signature: its CA must have a P-256, P-384, Ed25519 or RSA key \
-    (2048 bits or more), and sign with SHA-256 or better. If it does, that CA is not trusted, and only shares a trusted \
-    one's name";
+const UNSUPPORTED_SIGNATURE: &str = "has an unsupported signature: its CA must have a P-256, \
+     P-384, Ed25519 or RSA key (2048 bits or more), and sign with SHA-256 or better. If it does, \
+     that CA is not trusted, and only shares a trusted one's name";
 
 /// Why a certificate was rejected.
 #[derive(Debug)]
@@ -36,7 +36,8 @@ pub(super) struct Untrusted {
 }
 
 impl Untrusted {
-    /// Returns a rejection with the alert `bad_certificate`, which refers the peer's operator to the local log.
+    /// Returns a rejection with the alert `bad_certificate`, which refers the peer's operator to
+    /// the local log.
     pub(super) fn other(message: String) -> Self {
         Self { error: CertificateError::BadEncoding, message }
     }
@@ -72,37 +73,47 @@ impl TrustedCas {
         pem::certificates(text)?.into_iter().map(Trusted::new).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Loads the operating system's CAs, or those that `SSL_CERT_FILE` and `SSL_CERT_DIR` name. Skips unusable ones.
+    /// Loads the operating system's CAs, or those that `SSL_CERT_FILE` and `SSL_CERT_DIR` name.
+    /// Skips unusable ones.
     pub(super) fn of_system() -> Self {
         let found = rustls_native_certs::load_native_certs();
         for error in found.errors {
             log::warn!("cannot read all of the system's CAs: {error}");
         }
-        Self(found.certs.iter().filter_map(|der| Trusted::new(Certificate::read(der)?).ok()).collect())
+        Self(
+            found
+                .certs
+                .iter()
+                .filter_map(|der| Trusted::new(Certificate::read(der)?).ok())
+                .collect(),
+        )
     }
 
     /// Returns the trusted certificates, except those for which a renewed one is also trusted.
     pub(super) fn newest(&self) -> impl Iterator<Item = &Trusted> {
         self.0.iter().filter(|old| {
-            let renews =
-                |new: &Trusted| new.anchor == old.anchor && new.certificate.expires > old.certificate.expires;
+            let renews = |new: &Trusted| {
+                new.anchor == old.anchor && new.certificate.expires > old.certificate.expires
+            };
             !self.0.iter().any(renews)
         })
     }
 
-    /// Returns whether these CAs include all of `other`. A CA that was renewed with the same name and key counts as
-    /// the same CA.
+    /// Returns whether these CAs include all of `other`. A CA that was renewed with the same name
+    /// and key counts as the same CA.
     pub(super) fn trusts_all_of(&self, other: &Self) -> bool {
         let keeps = |new: &Trusted, old: &Trusted| {
             new.anchor == old.anchor
-                && [Side::Client, Side::Server].iter().all(|side| new.may_sign(*side) == old.may_sign(*side))
+                && [Side::Client, Side::Server]
+                    .iter()
+                    .all(|side| new.may_sign(*side) == old.may_sign(*side))
                 && new.certificate.max_cas_below >= old.certificate.max_cas_below
         };
         other.0.iter().all(|old| self.0.iter().any(|new| keeps(new, old)))
     }
 
-    /// Verifies that `leaf`, presented with the CAs in `shown`, identifies `side` at `now`, in seconds since 1970. It
-    /// checks neither host names nor revocations.
+    /// Verifies that `leaf`, presented with the CAs in `shown`, identifies `side` at `now`, in
+    /// seconds since 1970. It checks neither host names nor revocations.
     pub(super) fn verify(
         &self,
         side: Side,
@@ -114,7 +125,8 @@ impl TrustedCas {
         if self.0.iter().any(|trusted| trusted.certificate.der == leaf.der) {
             return Ok(());
         }
-        let is_usable = |ca: &&Trusted| ca.may_sign(side) && ca.certificate.validity_error(now).is_none();
+        let is_usable =
+            |ca: &&Trusted| ca.may_sign(side) && ca.certificate.validity_error(now).is_none();
         let cas: Vec<&Trusted> = self.0.iter().filter(is_usable).collect();
         let result = if leaf.is_version_1 && shown.iter().all(|ca| ca.subject == ca.issuer) {
             verify_version_1(leaf, &cas)
@@ -138,7 +150,8 @@ impl TrustedCas {
                 return Untrusted { error: CertificateError::UnknownIssuer, message };
             }
             Error::CertExpired { .. } | Error::CertNotValidYet { .. }
-                if let Some((ca, why)) = shown.iter().find_map(|ca| Some((ca, ca.validity_error(now)?))) =>
+                if let Some((ca, why)) =
+                    shown.iter().find_map(|ca| Some((ca, ca.validity_error(now)?))) =>
             {
                 let message = format!("{leaf} depends on {ca}, which {why}");
                 return Untrusted { error: CertificateError::Expired, message };
@@ -158,7 +171,9 @@ impl TrustedCas {
             Error::PathLenConstraintViolated => {
                 "depends on a CA with more CAs below it than its pathlen allows"
             }
-            Error::NameConstraintViolation => "has names that the name constraints of its CA forbid",
+            Error::NameConstraintViolation => {
+                "has names that the name constraints of its CA forbid"
+            }
             Error::UnsupportedCertVersion => {
                 "or a CA in its chain is not X.509 version 3: issue it again, with extensions"
             }
@@ -167,24 +182,35 @@ impl TrustedCas {
         Untrusted::other(format!("{leaf} {reason}"))
     }
 
-    /// Explains why the chain of `leaf` has no trusted issuer. That issuer may be in the file, but unable to sign.
-    fn explain_issuer(&self, side: Side, leaf: &Certificate, shown: &[Certificate], now: i64) -> String {
-        let is_named =
-            |ca: &&Trusted| shown.iter().chain([leaf]).any(|one| one.issuer == ca.certificate.subject);
+    /// Explains why the chain of `leaf` has no trusted issuer. That issuer may be in the file, but
+    /// unable to sign.
+    fn explain_issuer(
+        &self,
+        side: Side,
+        leaf: &Certificate,
+        shown: &[Certificate],
+        now: i64,
+    ) -> String {
+        let is_named = |ca: &&Trusted| {
+            shown.iter().chain([leaf]).any(|one| one.issuer == ca.certificate.subject)
+        };
         let reasons = self.0.iter().filter(is_named).map(|issuer| {
             let ca = &issuer.certificate;
             let why = if issuer.may_sign(side) {
                 ca.validity_error(now)?
             } else {
-                format!("cannot sign for {side}s: it needs CA:TRUE, and keyCertSign and {side}Auth if it lists usages")
+                format!(
+                    "cannot sign for {side}s: it needs CA:TRUE, and keyCertSign and {side}Auth if \
+                     it lists usages"
+                )
             };
             Some(format!("{leaf} depends on {ca}, which {why}"))
         });
         reasons.collect::<Option<Vec<_>>>().and_then(|mut reasons| reasons.pop()).unwrap_or_else(|| {
             let issuer = &shown.last().unwrap_or(leaf).issuer;
             format!(
-                "{leaf} was signed by an untrusted CA ({issuer:?}): check the CA file, and that the certificate is \
-                 followed by its intermediate CAs"
+                "{leaf} was signed by an untrusted CA ({issuer:?}): check the CA file, and that \
+                 the certificate is followed by its intermediate CAs"
             )
         })
     }
@@ -193,7 +219,10 @@ impl TrustedCas {
 /// Checks that `leaf` is valid at `now`, and may identify `side`.
 pub(super) fn check_leaf(side: Side, leaf: &Certificate, now: i64) -> Result<(), Untrusted> {
     if let Some(why) = leaf.validity_error(now) {
-        return Err(Untrusted { error: CertificateError::Expired, message: format!("{leaf} {why}") });
+        return Err(Untrusted {
+            error: CertificateError::Expired,
+            message: format!("{leaf} {why}"),
+        });
     }
     if !leaf.allows(side) {
         let message = format!("{leaf} is not a {side}'s: its extended key usage lacks {side}Auth");
@@ -218,8 +247,9 @@ fn verify_path(
             }
             length += 1;
         }
-        let allows =
-            |ca: &&Trusted| ca.anchor == *path.anchor() && ca.certificate.max_cas_below >= Some(length);
+        let allows = |ca: &&Trusted| {
+            ca.anchor == *path.anchor() && ca.certificate.max_cas_below >= Some(length)
+        };
         if cas.iter().any(allows) { Ok(()) } else { Err(Error::PathLenConstraintViolated) }
     };
     let usage = match side {
@@ -235,21 +265,27 @@ fn verify_path(
     Ok(())
 }
 
-/// Checks that one of `cas` has signed `leaf`. Skips a CA with name constraints, which only `webpki` can check.
+/// Checks that one of `cas` has signed `leaf`. Skips a CA with name constraints, which only
+/// `webpki` can check.
 fn verify_version_1(leaf: &Certificate, cas: &[&Trusted]) -> Result<(), Error> {
-    let parsed = parse(&leaf.der).filter(|parsed| parsed.extensions().is_empty()).ok_or(Error::BadDer)?;
+    let parsed =
+        parse(&leaf.der).filter(|parsed| parsed.extensions().is_empty()).ok_or(Error::BadDer)?;
     // `x509_parser` accepts SHA-1, which is forgeable.
-    let is_sha1 = [OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA].contains(&parsed.signature_algorithm.algorithm);
+    let is_sha1 =
+        [OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA].contains(&parsed.signature_algorithm.algorithm);
     if is_sha1 || parsed.signature_algorithm != parsed.tbs_certificate.signature {
         return Err(Error::SignatureAlgorithmMismatch);
     }
-    let issuers =
-        cas.iter().filter(|ca| ca.certificate.subject == leaf.issuer && ca.anchor.name_constraints.is_none());
+    let issuers = cas
+        .iter()
+        .filter(|ca| ca.certificate.subject == leaf.issuer && ca.anchor.name_constraints.is_none());
     let mut error = Error::UnknownIssuer;
     for ca in issuers.filter_map(|ca| parse(&ca.certificate.der)) {
         match parsed.verify_signature(Some(ca.public_key())) {
             Ok(()) => return Ok(()),
-            Err(X509Error::SignatureUnsupportedAlgorithm) => error = Error::SignatureAlgorithmMismatch,
+            Err(X509Error::SignatureUnsupportedAlgorithm) => {
+                error = Error::SignatureAlgorithmMismatch
+            }
             Err(_) => {}
         }
     }

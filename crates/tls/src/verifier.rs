@@ -7,20 +7,23 @@ use std::sync::Arc;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme, crypto};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme, crypto,
+};
 use x509_parser::prelude::{X509Certificate, X509Version};
 
 use super::certificate::{Certificate, Side, parse};
 use super::trust::{TrustedCas, Untrusted};
 use super::{Policy, Role, provider, seconds};
 
-/// The most intermediate CAs that a client may present, besides a root. This limits the cost of verification, which
-/// tries every order of the CAs that share a name: 2 CAs need 5 signature checks, 3 need 16, and 5 need 100.
+/// The most intermediate CAs that a client may present, besides a root. This limits the cost of
+/// verification, which tries every order of the CAs that share a name: 2 CAs need 5 signature
+/// checks, 3 need 16, and 5 need 100.
 const MAX_INTERMEDIATES: usize = 2;
 
 thread_local! {
-    /// The explanation of the last rejection on this thread. It cannot be stored in the `rustls` error, because the
-    /// error's variant selects the alert that the peer gets.
+    /// The explanation of the last rejection on this thread. It cannot be stored in the `rustls`
+    /// error, because the error's variant selects the alert that the peer gets.
     static REJECTION: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
@@ -39,13 +42,14 @@ impl From<Untrusted> for Error {
 
 /// The rules for a peer's certificate.
 ///
-/// They apply in both directions. Members use a dialled connection like an accepted one, so a check of only the
-/// accepted connections would keep no process out.
+/// They apply in both directions. Members use a dialled connection like an accepted one, so a check
+/// of only the accepted connections would keep no process out.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Verifier {
     pub(super) policy: Policy,
     pub(super) cas: Arc<TrustedCas>,
-    /// The names in the CA file, from which a client selects its certificate. Empty if there is no such file.
+    /// The names in the CA file, from which a client selects its certificate. Empty if there is no
+    /// such file.
     pub(super) subjects: Vec<DistinguishedName>,
     /// The revoked serial numbers.
     pub(super) revoked: Arc<BTreeSet<String>>,
@@ -57,7 +61,8 @@ impl Verifier {
         !self.subjects.is_empty()
     }
 
-    /// Verifies the chain that `side` has presented. If there is a `host`, the certificate must be valid for it.
+    /// Verifies the chain that `side` has presented. If there is a `host`, the certificate must be
+    /// valid for it.
     pub(super) fn verify(
         &self,
         side: Side,
@@ -69,14 +74,15 @@ impl Verifier {
         let count = shown.len();
         let too_long = || {
             Untrusted::other(format!(
-                "the chain has {count} intermediate CAs, but the limit is {MAX_INTERMEDIATES}: omit the CAs that the \
-                 server already trusts"
+                "the chain has {count} intermediate CAs, but the limit is {MAX_INTERMEDIATES}: \
+                 omit the CAs that the server already trusts"
             ))
         };
         if side == Side::Client && count > MAX_INTERMEDIATES + 1 {
             return Err(too_long());
         }
-        let chain: Option<Vec<_>> = [leaf].into_iter().chain(shown).map(Certificate::read).collect();
+        let chain: Option<Vec<_>> =
+            [leaf].into_iter().chain(shown).map(Certificate::read).collect();
         let Some([leaf, presented @ ..]) = chain.as_deref() else { return Err(unreadable()) };
         let between = match presented {
             _ if side == Side::Server || count <= MAX_INTERMEDIATES => presented,

@@ -13,9 +13,10 @@ const TTL: Duration = Duration::from_secs(600);
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     // The client has its own thread, so it does not belong to any runtime.
     let client = AsyncClient::connect(Options::new(std::env::args().skip(1)))?;
-    for (name, mut builder) in
-        [("current-thread", Builder::new_current_thread()), ("multi-thread", Builder::new_multi_thread())]
-    {
+    for (name, mut builder) in [
+        ("current-thread", Builder::new_current_thread()),
+        ("multi-thread", Builder::new_multi_thread()),
+    ] {
         let runtime = builder.enable_time().build()?;
         runtime.block_on(watch_writes(&client))?;
         runtime.block_on(take_turns(&client))?;
@@ -58,7 +59,8 @@ async fn take_turns(client: &AsyncClient) -> Result<(), Error> {
     // An abandoned waiter that had stayed in the queue would block this one for the whole TTL.
     let token = first.token();
     let deadline = Deadline::after(TTL / 20);
-    let (second, ()) = tokio::try_join!(client.lock("tokio-lock", TTL, &deadline), first.release())?;
+    let (second, ()) =
+        tokio::try_join!(client.lock("tokio-lock", TTL, &deadline), first.release())?;
     assert!(token < second.token());
     second.release().await
 }

@@ -12,15 +12,16 @@ use kvstore_protocol::client::{MemberChange, MemberList};
 
 use crate::Failure;
 
-/// The interval between two polls of the member list. Nodes do not notify the client when a membership change
-/// completes, because the change can outlive both the leader and the client's connection.
+/// The interval between two polls of the member list. Nodes do not notify the client when a
+/// membership change completes, because the change can outlive both the leader and the client's
+/// connection.
 const LOOK: Duration = Duration::from_millis(100);
-/// The timeout for one poll of the member list. When it expires, the error is printed so that the user sees
-/// why the wait continues.
+/// The timeout for one poll of the member list. When it expires, the error is printed so that the
+/// user sees why the wait continues.
 const LONGEST_LOOK: Duration = Duration::from_secs(5);
 
-/// Polls the member list until `change`, which was committed at log index `committed`, is complete. A failed
-/// poll is not fatal, because the next one may succeed.
+/// Polls the member list until `change`, which was committed at log index `committed`, is complete.
+/// A failed poll is not fatal, because the next one may succeed.
 pub(crate) fn wait_for(
     client: &mut Client,
     change: &MemberChange,
@@ -53,8 +54,8 @@ pub(crate) fn wait_for(
     }
 }
 
-/// The progress of a membership change. The variants are ordered from best to worst, and a change that
-/// affects several members has the worst status among them.
+/// The progress of a membership change. The variants are ordered from best to worst, and a change
+/// that affects several members has the worst status among them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum GoalStatus {
     /// The change is complete.
@@ -65,22 +66,24 @@ enum GoalStatus {
     GivenUp,
 }
 
-/// A committed membership change that `--wait` is waiting for, and what polling the member list has shown so
-/// far.
+/// A committed membership change that `--wait` is waiting for, and what polling the member list has
+/// shown so far.
 struct TrackedChange<'a> {
     change: &'a MemberChange,
-    /// The highest applied index at which the member list has been read. A list from a lower index is stale.
+    /// The highest applied index at which the member list has been read. A list from a lower index
+    /// is stale.
     seen: LogIndex,
     /// The incarnation (data directory id) that is being replaced, if the member keeps its node id.
     lost: Option<Incarnation>,
-    /// The log index that the member must catch up to before the change counts as complete. It is fixed at the
-    /// first poll that shows the member in its final role.
+    /// The log index that the member must catch up to before the change counts as complete. It is
+    /// fixed at the first poll that shows the member in its final role.
     wanted: Option<LogIndex>,
 }
 
 impl TrackedChange<'_> {
     fn look(&mut self, reply: &Reply<MemberList>) -> GoalStatus {
-        // Ignore a stale list from a former leader, and a list that the leader has not committed yet.
+        // Ignore a stale list from a former leader, and a list that the leader has not committed
+        // yet.
         if reply.index < self.seen.max(reply.value.seen.index) {
             return GoalStatus::InProgress;
         }
@@ -98,9 +101,15 @@ impl TrackedChange<'_> {
             MemberChange::Remove { ids, .. } => (None, &ids[..], Goal::Leave),
         };
         let departures =
-            reply.value.members.iter().filter(|member| leaving.contains(&member.record.id)).map(|member| {
-                if member.record.goal == Some(goal) { GoalStatus::InProgress } else { GoalStatus::GivenUp }
-            });
+            reply.value.members.iter().filter(|member| leaving.contains(&member.record.id)).map(
+                |member| {
+                    if member.record.goal == Some(goal) {
+                        GoalStatus::InProgress
+                    } else {
+                        GoalStatus::GivenUp
+                    }
+                },
+            );
         let arrival = comes.map(|id| self.arrival(reply, id));
         departures.chain(arrival).max().unwrap_or(GoalStatus::Reached)
     }
@@ -138,8 +147,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the status of the change after a poll at applied index 100 that shows a member list committed at
-    /// index 50.
+    /// Returns the status of the change after a poll at applied index 100 that shows a member list
+    /// committed at index 50.
     fn look(watched: &mut TrackedChange<'_>, members: &[MemberInfo]) -> GoalStatus {
         look_at(watched, (100, 50), members)
     }
@@ -152,7 +161,8 @@ mod tests {
         let seen = SeenMembers { term: Term(1), index: LogIndex(index) };
         let summary = String::new();
         let upgrade = String::new();
-        let value = MemberList { seen, members: members.to_vec(), summary, cluster_version: 1, upgrade };
+        let value =
+            MemberList { seen, members: members.to_vec(), summary, cluster_version: 1, upgrade };
         let revision = Revision::FIRST;
         let index = LogIndex(applied);
         let term = Term(1);
@@ -185,12 +195,18 @@ mod tests {
     fn add_completes_once_the_member_has_its_role_and_data() {
         let add = MemberChange::Add { id: NodeId(4), read_only: true };
         let mut watched = watched(&add);
-        assert_eq!(look(&mut watched, &[member(4, None, MemberRole::Reader)]), GoalStatus::InProgress);
+        assert_eq!(
+            look(&mut watched, &[member(4, None, MemberRole::Reader)]),
+            GoalStatus::InProgress
+        );
         let lagging = MemberInfo { lag: Some(51), ..member(4, Some(4), MemberRole::Reader) };
         assert_eq!(look_at(&mut watched, (150, 50), &[lagging]), GoalStatus::InProgress);
         let unresponsive = MemberInfo { lag: None, ..member(4, Some(4), MemberRole::Reader) };
         assert_eq!(look_at(&mut watched, (150, 50), &[unresponsive]), GoalStatus::InProgress);
-        assert_eq!(look(&mut watched, &[member(4, Some(4), MemberRole::Joining)]), GoalStatus::InProgress);
+        assert_eq!(
+            look(&mut watched, &[member(4, Some(4), MemberRole::Joining)]),
+            GoalStatus::InProgress
+        );
         let near = MemberInfo { lag: Some(50), ..member(4, Some(4), MemberRole::Reader) };
         assert_eq!(look_at(&mut watched, (200, 50), &[near]), GoalStatus::Reached);
     }
@@ -200,7 +216,10 @@ mod tests {
         let moved = MemberChange::Move { id: NodeId(3), address: "db9:9001".to_owned() };
         let mut watched = watched(&moved);
         let found = member(3, Some(3), MemberRole::Voter);
-        assert_eq!(look(&mut watched, &[MemberInfo { lag: None, ..found.clone() }]), GoalStatus::InProgress);
+        assert_eq!(
+            look(&mut watched, &[MemberInfo { lag: None, ..found.clone() }]),
+            GoalStatus::InProgress
+        );
         assert_eq!(look(&mut watched, &[found]), GoalStatus::Reached);
     }
 
@@ -209,9 +228,15 @@ mod tests {
         let voter = |id| member(id, Some(id), MemberRole::Voter);
         let add = MemberChange::Add { id: NodeId(4), read_only: false };
         assert_eq!(look(&mut watched(&add), &[voter(1)]), GoalStatus::GivenUp);
-        assert_eq!(look(&mut watched(&add), &[with_goal(voter(4), Goal::Leave)]), GoalStatus::GivenUp);
+        assert_eq!(
+            look(&mut watched(&add), &[with_goal(voter(4), Goal::Leave)]),
+            GoalStatus::GivenUp
+        );
         let remove = MemberChange::Remove { ids: vec![NodeId(2), NodeId(3)], force: false };
-        assert_eq!(look(&mut watched(&remove), &[with_goal(voter(2), Goal::Leave)]), GoalStatus::InProgress);
+        assert_eq!(
+            look(&mut watched(&remove), &[with_goal(voter(2), Goal::Leave)]),
+            GoalStatus::InProgress
+        );
         assert_eq!(look(&mut watched(&remove), &[voter(1), voter(3)]), GoalStatus::GivenUp);
         assert_eq!(look(&mut watched(&remove), &[voter(1)]), GoalStatus::Reached);
         let replace = MemberChange::Replace { old: NodeId(2), new: Some(NodeId(4)) };
@@ -229,7 +254,10 @@ mod tests {
         let mut watched = watched(&replace);
         assert_eq!(look(&mut watched, &[awaited]), GoalStatus::InProgress);
         assert_eq!(look(&mut watched, &[old]), GoalStatus::GivenUp);
-        assert_eq!(look(&mut watched, &[member(3, Some(9), MemberRole::Voter)]), GoalStatus::Reached);
+        assert_eq!(
+            look(&mut watched, &[member(3, Some(9), MemberRole::Voter)]),
+            GoalStatus::Reached
+        );
     }
 
     #[test]

@@ -26,8 +26,11 @@ impl MemberCommand {
             id => Ok(id),
         };
         let reachable = |text: &str| {
-            let wrong =
-                || Failure::Usage(format!("{text:?} is not a HOST:PORT at which a node can be reached"));
+            let wrong = || {
+                Failure::Usage(format!(
+                    "{text:?} is not a HOST:PORT at which a node can be reached"
+                ))
+            };
             address::parse_reachable(text).ok_or_else(wrong)
         };
         let (change, Wait { wait }) = match *self {
@@ -37,7 +40,15 @@ impl MemberCommand {
             }
             Self::Add { id, address: Some(ref at), read_only, wait } => {
                 let metadata = Bytes::new();
-                (MemberChange::Invite { id: check(id)?, read_only, address: reachable(at)?, metadata }, wait)
+                (
+                    MemberChange::Invite {
+                        id: check(id)?,
+                        read_only,
+                        address: reachable(at)?,
+                        metadata,
+                    },
+                    wait,
+                )
             }
             Self::Promote { id, wait } => (MemberChange::Promote { id: check(id)? }, wait),
             Self::Replace { old, new, wait } => {
@@ -56,18 +67,26 @@ impl MemberCommand {
     }
 }
 
-/// Makes the failure of a `member` command more specific. If there was no leader, queries the nodes for up to
-/// `limit` to report which members are missing.
+/// Makes the failure of a `member` command more specific. If there was no leader, queries the nodes
+/// for up to `limit` to report which members are missing.
 pub(crate) fn explained(client: &mut Client, failure: Failure, limit: Duration) -> Failure {
     match failure {
         Failure::Client(unknown @ Error::Unknown { .. }) => return Failure::ChangeUnknown(unknown),
-        Failure::Client(Error::NoLeader | Error::TimedOut | Error::MembersMoved) => client.set_timeout(limit),
+        Failure::Client(Error::NoLeader | Error::TimedOut | Error::MembersMoved) => {
+            client.set_timeout(limit)
+        }
         _ => return failure,
     }
     let nodes = client.cluster_status().unwrap_or_default();
-    let is_well = |node: &&NodeView| node.status.as_ref().is_ok_and(|status| status.cluster.is_ok());
-    // Count only members towards the majority, because the endpoints may include nodes that are not members.
-    let known = nodes.iter().filter(is_well).flat_map(|node| &node.status).flat_map(|status| &status.members);
+    let is_well =
+        |node: &&NodeView| node.status.as_ref().is_ok_and(|status| status.cluster.is_ok());
+    // Count only members towards the majority, because the endpoints may include nodes that are not
+    // members.
+    let known = nodes
+        .iter()
+        .filter(is_well)
+        .flat_map(|node| &node.status)
+        .flat_map(|status| &status.members);
     let members: BTreeSet<NodeId> = known.map(|member| member.id).collect();
     let members = nodes.iter().filter(|node| node.id.is_some_and(|id| members.contains(&id)));
     let (answering, missing): (Vec<&NodeView>, Vec<&NodeView>) = members.partition(is_well);
@@ -75,13 +94,15 @@ pub(crate) fn explained(client: &mut Client, failure: Failure, limit: Duration) 
         return failure;
     }
     let list = |nodes: &[&NodeView]| {
-        let ids: Vec<String> = nodes.iter().filter_map(|node| node.id).map(|id| id.to_string()).collect();
+        let ids: Vec<String> =
+            nodes.iter().filter_map(|node| node.id).map(|id| id.to_string()).collect();
         let more = if ids.len() == 1 { "node " } else { "nodes " };
         (!ids.is_empty()).then(|| more.to_owned() + &ids.join(" and "))
     };
     let (empty, unresponsive): (Vec<&NodeView>, Vec<&NodeView>) =
         missing.into_iter().partition(|node| node.status.is_ok());
-    let unresponsive = list(&unresponsive).map(|unresponsive| format!("{unresponsive} cannot be reached"));
+    let unresponsive =
+        list(&unresponsive).map(|unresponsive| format!("{unresponsive} cannot be reached"));
     let empty = list(&empty).map(|empty| format!("{empty} started with an empty data directory"));
     let missing: Vec<String> = unresponsive.into_iter().chain(empty).collect();
     match list(&answering).filter(|_| !missing.is_empty()) {
@@ -96,7 +117,11 @@ pub(crate) fn print(list: &MemberList, out: &mut impl Write) -> io::Result<()> {
         let MemberInfo { record, state, version, .. } = member.clone();
         vec![record.id.to_string(), record.address, role(member).to_owned(), state, version]
     };
-    write_table(out, &["ID", "ADDRESS", "ROLE", "STATE", "VERSION"], list.members.iter().map(record))?;
+    write_table(
+        out,
+        &["ID", "ADDRESS", "ROLE", "STATE", "VERSION"],
+        list.members.iter().map(record),
+    )?;
     writeln!(out, "{}", list.summary)?;
     writeln!(out, "{}", list.upgrade)
 }

@@ -7,7 +7,8 @@ use kvstore_protocol::client::{MemberChange, MemberInfo};
 
 use crate::Failure;
 
-/// The maximum number of addresses in the `--peers` option suggested for a new node. One live peer is enough.
+/// The maximum number of addresses in the `--peers` option suggested for a new node. One live peer
+/// is enough.
 const NAMED_PEERS: usize = 3;
 
 /// The node that a change may invite.
@@ -21,12 +22,16 @@ impl Newcomer {
     /// Returns the node that `change` may invite, if any.
     ///
     /// # Errors
-    /// Fails if that node could never join. `kv_etcd` has no option for its id, and finds its invitation by the address.
-    /// Also fails if etcdctl would spell the id differently.
+    /// Fails if that node could never join. `kv_etcd` has no option for its id, and finds its
+    /// invitation by the address. Also fails if etcdctl would spell the id differently.
     pub(crate) fn of(change: &MemberChange, client: &Client) -> Result<Option<Self>, Failure> {
         let (id, needs_address) = match *change {
-            MemberChange::Add { id, .. } | MemberChange::Replace { new: Some(id), .. } => (id, true),
-            MemberChange::Invite { id, .. } | MemberChange::Replace { old: id, new: None } => (id, false),
+            MemberChange::Add { id, .. } | MemberChange::Replace { new: Some(id), .. } => {
+                (id, true)
+            }
+            MemberChange::Invite { id, .. } | MemberChange::Replace { old: id, new: None } => {
+                (id, false)
+            }
             _ => return Ok(None),
         };
         let configuration = match client.roster() {
@@ -39,7 +44,8 @@ impl Newcomer {
         // An id that is copied from one program to the other could otherwise name another member.
         if runs_kv_etcd && id > NodeId(9) && id.is_decimal() && configuration.record(id).is_none() {
             return Err(Failure::Usage(format!(
-                "etcdctl would show the id {id} as {:x}: choose one digit, or 11 to 16 hexadecimal digits",
+                "etcdctl would show the id {id} as {:x}: choose one digit, or 11 to 16 hexadecimal \
+                 digits",
                 id.0
             )));
         }
@@ -49,8 +55,8 @@ impl Newcomer {
                 _ => "",
             };
             return Err(Failure::Usage(format!(
-                "the members run kv_etcd, so a new one must be invited at the host and port of its peer URL. Run: \
-                 member add {id} --address HOST:PORT{then}"
+                "the members run kv_etcd, so a new one must be invited at the host and port of its \
+                 peer URL. Run: member add {id} --address HOST:PORT{then}"
             )));
         }
         Ok(Some(Self { id, runs_kv_etcd }))
@@ -59,32 +65,38 @@ impl Newcomer {
     /// Describes how to start the node, or returns `None` unless `members` is waiting for it.
     pub(crate) fn advice(&self, members: &[MemberInfo]) -> Option<String> {
         let id = self.id;
-        let record =
-            &members.iter().find(|member| member.record.id == id && member.record.is_awaited())?.record;
-        let general = "It joins as soon as its service or container runs with an empty data directory.";
+        let record = &members
+            .iter()
+            .find(|member| member.record.id == id && member.record.is_awaited())?
+            .record;
+        let general =
+            "It joins as soon as its service or container runs with an empty data directory.";
         if self.runs_kv_etcd {
             return Some(format!(
-                "{general}\nGive kv_etcd --initial-cluster-state=existing, and an --initial-cluster with its own peer URL \
-                 and those of the other members"
+                "{general}\nGive kv_etcd --initial-cluster-state=existing, and an \
+                 --initial-cluster with its own peer URL and those of the other members"
             ));
         }
         let port = record.address.rsplit_once(':').map_or("PORT", |(_, port)| port);
         let mut others = Vec::from_iter(members.iter().filter(|member| member.record.id != id));
         let alone = match others[..] {
             [only] => format!(
-                "\nIf you started node {} by hand, add --join to its command line, and the new address to its --peers. \
-                 Otherwise it may bootstrap a second cluster if it starts with an empty directory",
+                "\nIf you started node {} by hand, add --join to its command line, and the new \
+                 address to its --peers. Otherwise it may bootstrap a second cluster if it starts \
+                 with an empty directory",
                 only.record.id
             ),
             _ => String::new(),
         };
         others.retain(|member| !member.record.address.is_empty());
         others.sort_by_key(|member| member.lag.is_none());
-        let peers =
-            Vec::from_iter(others.iter().take(NAMED_PEERS).map(|member| member.record.address.as_str()));
+        let peers = Vec::from_iter(
+            others.iter().take(NAMED_PEERS).map(|member| member.record.address.as_str()),
+        );
         Some(format!(
-            "{general}\nIf you start nodes by hand, run this on its machine, adding --host, --advertise and the \
-             certificates as needed:\n    kvstore --id {id} --port {port} --peers {} --join{alone}",
+            "{general}\nIf you start nodes by hand, run this on its machine, adding --host, \
+             --advertise and the certificates as needed:\n    kvstore --id {id} --port {port} \
+             --peers {} --join{alone}",
             peers.join(",")
         ))
     }
@@ -99,7 +111,11 @@ mod tests {
     #[test]
     fn start_command_lists_three_peers_and_prefers_responsive_ones() {
         let member = |id| MemberInfo {
-            record: MemberRecord::invited(NodeId(id), MemberRole::Joining, format!("db{id}:900{id}")),
+            record: MemberRecord::invited(
+                NodeId(id),
+                MemberRole::Joining,
+                format!("db{id}:900{id}"),
+            ),
             state: String::new(),
             lag: [1, 4, 5].contains(&id).then_some(0),
             version: String::new(),
@@ -107,6 +123,9 @@ mod tests {
         let advice = Newcomer { id: NodeId(6), runs_kv_etcd: false }
             .advice(&Vec::from_iter((1..=6).map(member)))
             .unwrap();
-        assert!(advice.ends_with("--id 6 --port 9006 --peers db1:9001,db4:9004,db5:9005 --join"), "{advice}");
+        assert!(
+            advice.ends_with("--id 6 --port 9006 --peers db1:9001,db4:9004,db5:9005 --join"),
+            "{advice}"
+        );
     }
 }

@@ -15,11 +15,22 @@ use serde_json::{Value, json};
 
 use crate::output::no_fields;
 
-const HEAD: [&str; 11] =
-    ["ID", "ADDRESS", "ROLE", "TERM", "LEADER", "COMMIT", "APPLIED", "LAST", "LAG", "FREE", "VERSION"];
+const HEAD: [&str; 11] = [
+    "ID", "ADDRESS", "ROLE", "TERM", "LEADER", "COMMIT", "APPLIED", "LAST", "LAG", "FREE",
+    "VERSION",
+];
 /// The JSON fields that are null for an unreachable node.
-const FIELDS: [&str; 9] =
-    ["cluster", "role", "term", "leader", "commit", "applied", "last_index", "first_index", "version"];
+const FIELDS: [&str; 9] = [
+    "cluster",
+    "role",
+    "term",
+    "leader",
+    "commit",
+    "applied",
+    "last_index",
+    "first_index",
+    "version",
+];
 
 /// The first field of the metadata that `kv_etcd` stores for a member.
 #[derive(Message)]
@@ -32,8 +43,8 @@ struct Attributes {
 pub(crate) struct ClusterStatus<'a> {
     nodes: &'a [NodeView],
     clusters: BTreeSet<ClusterId>,
-    /// The leader of the newest term. `None` if no node knows it, if the nodes belong to several clusters, or
-    /// if two nodes both act as leader and neither will step down.
+    /// The leader of the newest term. `None` if no node knows it, if the nodes belong to several
+    /// clusters, or if two nodes both act as leader and neither will step down.
     leader: Option<NodeId>,
     term: Term,
     /// The names of the members that have one.
@@ -46,7 +57,8 @@ impl<'a> ClusterStatus<'a> {
         let clusters: BTreeSet<ClusterId> =
             statuses().filter_map(|status| status.cluster.clone().ok()).collect();
         let term = statuses().map(|status| status.term).max().unwrap_or(Term::ZERO);
-        let leader = newest_leader(statuses()).filter(|_| clusters.len() == 1 && rivals(nodes).is_none());
+        let leader =
+            newest_leader(statuses()).filter(|_| clusters.len() == 1 && rivals(nodes).is_none());
         Self { nodes, clusters, leader, term, names: BTreeMap::new() }
     }
 
@@ -74,8 +86,8 @@ impl<'a> ClusterStatus<'a> {
         self.leader.is_some()
     }
 
-    /// Prints a summary line, a table of the nodes, and any warnings. Without a leader, the summary is an
-    /// error and goes to stderr.
+    /// Prints a summary line, a table of the nodes, and any warnings. Without a leader, the summary
+    /// is an error and goes to stderr.
     pub(crate) fn print(&self, out: &mut impl Write) -> io::Result<()> {
         match self.has_leader() {
             true => writeln!(out, "{}", self.sentence())?,
@@ -111,7 +123,8 @@ impl<'a> ClusterStatus<'a> {
                 && expires < unix_now() + NOTICE_SECONDS
             {
                 let ends = if expires > unix_now() { "expires on" } else { "expired on" };
-                let certificate = match security.expiring_ca.replace(char::is_control, " ").as_str() {
+                let certificate = match security.expiring_ca.replace(char::is_control, " ").as_str()
+                {
                     "" => format!("the certificate of node {id}"),
                     ca => format!("{ca} in the chain of node {id}"),
                 };
@@ -129,8 +142,7 @@ impl<'a> ClusterStatus<'a> {
         let nodes: Vec<Value> = self.nodes.iter().map(|node| self.node_json(node)).collect();
         let leader = self.leader.map(status_json::id);
         let message = self.sentence();
-        let object =
-            json!({ "ok": true, "leader": leader, "term": self.term.0, "message": message, "nodes": nodes });
+        let object = json!({ "ok": true, "leader": leader, "term": self.term.0, "message": message, "nodes": nodes });
         if self.has_leader() { object } else { no_fields(object, "no_leader", &message) }
     }
 
@@ -154,14 +166,18 @@ impl<'a> ClusterStatus<'a> {
                     "the nodes at {one} and {other} are both leaders: immediately stop every node \
                      that runs from a copied data directory"
                 ),
-                None => "no leader is known: a majority of the nodes must be running and able to reach \
+                None => {
+                    "no leader is known: a majority of the nodes must be running and able to reach \
                      each other"
-                    .to_owned(),
+                        .to_owned()
+                }
             },
             (count, _) => {
-                let each: Vec<String> = self.clusters.iter().map(|cluster| self.describe(*cluster)).collect();
+                let each: Vec<String> =
+                    self.clusters.iter().map(|cluster| self.describe(*cluster)).collect();
                 format!(
-                    "these nodes belong to {count} clusters, {}: list only the nodes of one cluster",
+                    "these nodes belong to {count} clusters, {}: list only the nodes of one \
+                     cluster",
                     in_words(&each)
                 )
             }
@@ -174,19 +190,24 @@ impl<'a> ClusterStatus<'a> {
         let nodes = self.nodes.iter().filter(|node| node.status.iter().any(is_of_it));
         let addresses: Vec<&str> = nodes.map(|node| node.address.as_str()).collect();
         let leader = newest_leader(self.statuses().filter(|status| is_of_it(status)));
-        let leader = leader.map_or_else(|| "no leader".to_owned(), |leader| format!("node {leader} leads"));
+        let leader =
+            leader.map_or_else(|| "no leader".to_owned(), |leader| format!("node {leader} leads"));
         format!("one at {} ({leader}) with id {cluster}", addresses.join(","))
     }
 
     /// Returns a description of the node's problem, or `None` if it has none.
     fn remark(&self, node: &NodeView) -> Option<String> {
         let NodeView { id, address, status, misdirected, .. } = node;
-        let seat = |node: &NodeView| Some((node.status.as_ref().ok()?.cluster.clone().ok()?, node.id?));
+        let seat =
+            |node: &NodeView| Some((node.status.as_ref().ok()?.cluster.clone().ok()?, node.id?));
         if let Some((cluster, id)) = seat(node)
             && let Some(first) = self.nodes.iter().find(|other| seat(other) == Some((cluster, id)))
             && first.address != *address
         {
-            return Some(format!("node {id} runs twice, at {} and {address}: stop the clone", first.address));
+            return Some(format!(
+                "node {id} runs twice, at {} and {address}: stop the clone",
+                first.address
+            ));
         }
         match (id, status) {
             (_, Ok(status)) if status.cluster.is_err() && !self.clusters.is_empty() => {
@@ -194,18 +215,20 @@ impl<'a> ClusterStatus<'a> {
                     |other: &NodeStatus| other.members.iter().any(|member| member.id == status.id);
                 Some(match self.statuses().any(is_member) {
                     true => format!(
-                        "node {} has an empty data directory and cannot rejoin until it is replaced",
+                        "node {} has an empty data directory and cannot rejoin until it is \
+                         replaced",
                         status.id
                     ),
                     false => format!("node {} is not a member", status.id),
                 })
             }
-            (_, Ok(status)) if misdirected.is_none() => (self.leader.is_some() && status.leader.is_none())
-                .then(|| format!("node {} has no leader: see its log for the reason", status.id)),
+            (_, Ok(status)) if misdirected.is_none() => (self.leader.is_some()
+                && status.leader.is_none())
+            .then(|| format!("node {} has no leader: see its log for the reason", status.id)),
             (_, Ok(status)) => misdirected.as_ref().map(|(reported, why)| {
                 format!(
-                    "node {} responds at {address}, but cannot be reached at its advertised address \
-                     {reported} ({why}): correct that address",
+                    "node {} responds at {address}, but cannot be reached at its advertised \
+                     address {reported} ({why}): correct that address",
                     status.id
                 )
             }),
@@ -214,13 +237,16 @@ impl<'a> ClusterStatus<'a> {
         }
     }
 
-    /// Returns the leader's commit index in the cluster that node `of` belongs to. If the leader did not
-    /// respond, returns the highest commit index that any node of that cluster reported.
+    /// Returns the leader's commit index in the cluster that node `of` belongs to. If the leader
+    /// did not respond, returns the highest commit index that any node of that cluster reported.
     fn commit(&self, of: &NodeStatus) -> LogIndex {
         let statuses = || self.statuses().filter(|status| status.cluster == of.cluster);
         let term = statuses().map(|status| status.term).max();
-        let leads = statuses().find(|status| status.role == RoleName::Leader && Some(status.term) == term);
-        leads.or(statuses().max_by_key(|status| status.commit)).map_or(of.commit, |status| status.commit)
+        let leads =
+            statuses().find(|status| status.role == RoleName::Leader && Some(status.term) == term);
+        leads
+            .or(statuses().max_by_key(|status| status.commit))
+            .map_or(of.commit, |status| status.commit)
     }
 
     fn row(&self, node: &NodeView) -> Vec<String> {
@@ -256,7 +282,8 @@ impl<'a> ClusterStatus<'a> {
             Ok(status) => status_json::node(status, &node.warnings, address, self.commit(status)),
             Err(why) => {
                 let id = id.map(status_json::id);
-                let mut object = json!({ "id": id, "addr": address, "reachable": false, "message": why });
+                let mut object =
+                    json!({ "id": id, "addr": address, "reachable": false, "message": why });
                 for field in FIELDS {
                     object[field] = Value::Null;
                 }
@@ -269,7 +296,9 @@ impl<'a> ClusterStatus<'a> {
 /// Returns one line for each different warning of `nodes`, without terminal escapes.
 pub(crate) fn warning_lines(nodes: &[NodeView]) -> BTreeSet<String> {
     let warnings = nodes.iter().flat_map(|node| &node.warnings);
-    warnings.map(|warning| format!("WARNING: {}", warning.message.replace(char::is_control, " "))).collect()
+    warnings
+        .map(|warning| format!("WARNING: {}", warning.message.replace(char::is_control, " ")))
+        .collect()
 }
 
 /// Returns the leader of the newest term, if any of these nodes knows it.
@@ -277,17 +306,19 @@ fn newest_leader<'a>(statuses: impl Iterator<Item = &'a NodeStatus>) -> Option<N
     statuses.max_by_key(|status| (status.term, status.leader))?.leader
 }
 
-/// Returns the addresses of two nodes that both act as leader, if neither will step down. That happens if
-/// they have the same term, or if one of them knows no other member.
+/// Returns the addresses of two nodes that both act as leader, if neither will step down. That
+/// happens if they have the same term, or if one of them knows no other member.
 fn rivals(nodes: &[NodeView]) -> Option<[&str; 2]> {
-    let responses = nodes.iter().filter_map(|node| Some((node.address.as_str(), node.status.as_ref().ok()?)));
+    let responses =
+        nodes.iter().filter_map(|node| Some((node.address.as_str(), node.status.as_ref().ok()?)));
     let mut leaders = responses.filter(|(_, status)| status.role == RoleName::Leader);
     let ((here, one), (there, other)) = (leaders.next()?, leaders.next()?);
-    (one.term == other.term || one.members.len() == 1 || other.members.len() == 1).then_some([here, there])
+    (one.term == other.term || one.members.len() == 1 || other.members.len() == 1)
+        .then_some([here, there])
 }
 
-/// Formats a node's free disk space, marked "(low)" if it is less than the space that the node keeps in
-/// reserve.
+/// Formats a node's free disk space, marked "(low)" if it is less than the space that the node
+/// keeps in reserve.
 fn free_space(status: &NodeStatus) -> String {
     if status.disk.free_bytes == u64::MAX {
         return "?".into();

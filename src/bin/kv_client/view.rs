@@ -1,11 +1,11 @@
-//! `kv_client view`: a local proxy that shows the live view of a TLS cluster in a browser that has no
-//! certificate.
+//! `kv_client view`: a local proxy that shows the live view of a TLS cluster in a browser that has
+//! no certificate.
 //!
-//! The proxy connects to the nodes with the user's certificate. It builds every request itself, and only for
-//! `/` and `/events`, so keys and values cannot be read through it.
+//! The proxy connects to the nodes with the user's certificate. It builds every request itself, and
+//! only for `/` and `/events`, so keys and values cannot be read through it.
 //!
-//! A browser opens at most six connections per port, and the page keeps one event stream open for each node.
-//! So the proxy redirects each node's event stream to a separate port.
+//! A browser opens at most six connections per port, and the page keeps one event stream open for
+//! each node. So the proxy redirects each node's event stream to a separate port.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -23,11 +23,11 @@ use kvstore_tls::{BlockingTls, Credential, Tls};
 
 use crate::Failure;
 
-/// The timeout for socket operations. It does not end a healthy event stream, because a node sends an event
-/// at least once per second.
+/// The timeout for socket operations. It does not end a healthy event stream, because a node sends
+/// an event at least once per second.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of node addresses to proxy. A limit is needed because each address costs a port and a
-/// thread, and any local program can ask the proxy for a new address.
+/// The maximum number of node addresses to proxy. A limit is needed because each address costs a
+/// port and a thread, and any local program can ask the proxy for a new address.
 const MAX_ADDRESSES: usize = 64;
 
 /// The state of the proxy, shared by its threads.
@@ -35,17 +35,21 @@ struct ViewProxy {
     credential: Credential,
     /// The endpoints from the command line. They are tried in order when a request names no node.
     nodes: Vec<String>,
-    /// The HTTP origin at which the proxy serves the live view page. Browsers let no other origin read the
-    /// event streams.
+    /// The HTTP origin at which the proxy serves the live view page. Browsers let no other origin
+    /// read the event streams.
     origin: String,
     /// The local address that serves each node's event stream.
     news: Mutex<HashMap<String, SocketAddr>>,
 }
 
 /// Starts the proxy, prints its URL, and serves browsers until a signal kills the process.
-pub(crate) fn open(credential: Option<Credential>, nodes: Vec<String>) -> Result<Infallible, Failure> {
+pub(crate) fn open(
+    credential: Option<Credential>,
+    nodes: Vec<String>,
+) -> Result<Infallible, Failure> {
     let Some(credential) = credential else {
-        let plain = format!("`view` is only needed with TLS: open http://{}/ in a browser", nodes[0]);
+        let plain =
+            format!("`view` is only needed with TLS: open http://{}/ in a browser", nodes[0]);
         return Err(Failure::Usage(plain));
     };
     let listen_error = |error| Failure::Place(format!("cannot listen on 127.0.0.1: {error}"));
@@ -102,15 +106,17 @@ impl ViewProxy {
         }
     }
 
-    /// Returns the local address that serves `node`'s event stream, and starts a listener for it on first
-    /// use.
+    /// Returns the local address that serves `node`'s event stream, and starts a listener for it on
+    /// first use.
     fn news_of(self: &Arc<Self>, node: String) -> io::Result<SocketAddr> {
         let mut news = self.news.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(address) = news.get(&node) {
             return Ok(*address);
         }
         if news.len() == MAX_ADDRESSES {
-            return Err(io::Error::other("too many node addresses were requested: restart `kv_client view`"));
+            return Err(io::Error::other(
+                "too many node addresses were requested: restart `kv_client view`",
+            ));
         }
         let (listener, address) = listen()?;
         news.insert(node.clone(), address);
@@ -124,14 +130,16 @@ impl ViewProxy {
         Ok(address)
     }
 
-    /// Sends `request` to the first of `nodes` that responds, and relays the response to the browser.
+    /// Sends `request` to the first of `nodes` that responds, and relays the response to the
+    /// browser.
     fn pass_on(&self, nodes: &[String], request: &str, browser: &mut TcpStream) -> io::Result<()> {
         let mut why = String::new();
         for node in nodes {
             match self.ask(node, request) {
                 Ok((status_line, mut rest)) => {
                     browser.write_all(&status_line)?;
-                    // Let the proxy's page read the response. The node cannot, because it does not know that origin.
+                    // Let the proxy's page read the response. The node cannot, because it does not
+                    // know that origin.
                     write!(browser, "Access-Control-Allow-Origin: {}\r\n", self.origin)?;
                     return io::copy(&mut rest, browser).map(drop);
                 }
@@ -151,14 +159,18 @@ impl ViewProxy {
     }
 }
 
-fn respond(browser: &mut TcpStream, response: &Response, headers: &[(&str, &str)]) -> io::Result<()> {
+fn respond(
+    browser: &mut TcpStream,
+    response: &Response,
+    headers: &[(&str, &str)],
+) -> io::Result<()> {
     let mut bytes = Vec::new();
     Responder::LAST.respond(response, headers, &mut bytes);
     browser.write_all(&bytes)
 }
 
-/// Reads a browser's request. Returns the request to forward and the node it is for, if the page named one,
-/// or else the response that rejects the request.
+/// Reads a browser's request. Returns the request to forward and the node it is for, if the page
+/// named one, or else the response that rejects the request.
 fn read_request(browser: &mut impl Read) -> io::Result<Result<(String, Option<String>), Response>> {
     let mut input = BytesMut::new();
     let mut buffer = [0; kvstore_http::MAX_HEAD_BYTES];
@@ -175,22 +187,27 @@ fn read_request(browser: &mut impl Read) -> io::Result<Result<(String, Option<St
 
 fn request(head: &Head) -> Result<(String, Option<String>), Response> {
     head.check_host(&[])?;
-    // The event streams allow only the printed origin, so under another name the nodes would look unresponsive.
+    // The event streams allow only the printed origin, so under another name the nodes would look
+    // unresponsive.
     if head.header("host").is_some_and(|host| host.starts_with("localhost")) {
-        return Err(Response::line(403, "open the URL that `kv_client view` printed, with 127.0.0.1"));
+        return Err(Response::line(
+            403,
+            "open the URL that `kv_client view` printed, with 127.0.0.1",
+        ));
     }
     if head.method != "GET" || !["/", "/events"].contains(&head.path.as_str()) {
         return Err(Response::line(404, "only GET / and GET /events are served"));
     }
-    // Without this check, any website could use the proxy to probe the addresses that this machine can reach.
+    // Without this check, any website could use the proxy to probe the addresses that this machine
+    // can reach.
     let field = |name| head.query.split('&').find(|field| field.starts_with(name));
     let node = field("of=").map(|field| field["of=".len()..].to_owned());
     if node.is_some() && head.header("sec-fetch-site").is_some_and(|site| site != "same-origin") {
         return Err(Response::line(403, "only the page that this proxy serves may choose a node"));
     }
     // If the certificate names no user, the browser logs in itself.
-    let target =
-        field("ticket=").map_or_else(|| head.path.clone(), |ticket| format!("{}?{ticket}", head.path));
+    let target = field("ticket=")
+        .map_or_else(|| head.path.clone(), |ticket| format!("{}?{ticket}", head.path));
     let headers = ["last-event-id", "authorization"].into_iter();
     let headers: Vec<_> = headers.filter_map(|name| Some((name, head.header(name)?))).collect();
     Ok((kvstore_http::get("localhost", &target, &headers), node))
@@ -199,8 +216,8 @@ fn request(head: &Head) -> Result<(String, Option<String>), Response> {
 /// The status line of a node's HTTP response, and the stream with the rest.
 type NodeResponse = (Vec<u8>, BufReader<BlockingTls<TcpStream>>);
 
-/// Sends `request` to `address`, and waits for the status line. Until that arrives, the caller can still
-/// try another address.
+/// Sends `request` to `address`, and waits for the status line. Until that arrives, the caller can
+/// still try another address.
 fn send(address: &SocketAddr, tls: Tls, request: &str) -> io::Result<NodeResponse> {
     let socket = TcpStream::connect_timeout(address, TIMEOUT)?;
     socket.set_read_timeout(Some(TIMEOUT))?;
@@ -222,16 +239,19 @@ mod tests {
     #[test]
     fn proxy_forwards_only_the_page_and_events_for_local_browsers() {
         let asked = |line: &str, host: &str| {
-            let head = format!("{line} HTTP/1.1\r\nHost: {host}\r\nLast-Event-ID: 7-1\r\nCookie: x\r\n\r\n");
+            let head = format!(
+                "{line} HTTP/1.1\r\nHost: {host}\r\nLast-Event-ID: 7-1\r\nCookie: x\r\n\r\n"
+            );
             read_request(&mut head.as_bytes()).unwrap().ok()
         };
         let here = "127.0.0.1:4000";
         let (text, node) = asked("GET /events?of=[::1]:9001&ticket=a.b", here).unwrap();
-        let expected = "GET /events?ticket=a.b HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nlast-event-id: 7-1\r\n\r\n";
+        let expected = "GET /events?ticket=a.b HTTP/1.1\r\nHost: localhost\r\nConnection: \
+             close\r\nlast-event-id: 7-1\r\n\r\n";
         assert_eq!((text.as_str(), node.as_deref()), (expected, Some("[::1]:9001")));
         assert!(asked("GET /?proxy", here).is_some_and(|(_, node)| node.is_none()));
-        // A same-site request must be allowed: the proxy redirects event streams to another port, so the
-        // browser no longer marks them as same-origin.
+        // A same-site request must be allowed: the proxy redirects event streams to another port,
+        // so the browser no longer marks them as same-origin.
         assert!(asked("GET /events", &format!("{here}\r\nSec-Fetch-Site: same-site")).is_some());
         for (line, host) in [
             ("POST /events", here),

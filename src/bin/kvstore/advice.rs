@@ -15,15 +15,20 @@ pub(crate) fn with_advice(error: &(dyn Error + 'static)) -> String {
             format!("{error}; if this persists, check --host and --http")
         }
         (Some(StartError::PortTaken { .. }), _) => format!("{error} with --port or --http"),
-        (Some(StartError::Listen { .. }), _) => format!("{error}; choose another --host, --port or --http"),
+        (Some(StartError::Listen { .. }), _) => {
+            format!("{error}; choose another --host, --port or --http")
+        }
         (Some(StartError::Removed { node, .. }), _) => {
             format!(
-                "{error}; to add it again, move the directory aside and run `kv_client member add {node}`"
+                "{error}; to add it again, move the directory aside and run `kv_client member add \
+                 {node}`"
             )
         }
         (_, Some(OpenError::OtherNode { found, .. })) => format!("{error} or --id {found}"),
         (_, Some(OpenError::Damaged { .. })) => {
-            format!("{error}. `kvstore restore` does that, with --up-to-damage if some data is lost")
+            format!(
+                "{error}. `kvstore restore` does that, with --up-to-damage if some data is lost"
+            )
         }
         _ => error.to_string(),
     }

@@ -15,8 +15,8 @@ use kvstore_protocol::address;
 use kvstore_protocol::client::users::is_valid_name;
 use kvstore_tls::Credential;
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose,
 };
 use tempfile::NamedTempFile;
 
@@ -34,7 +34,8 @@ const REMOVED: [&str; 8] = ["init", "node", "user", "gateway", "list", "renew", 
 /// The arguments of `kvstore certs`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Run the same command again to renew a certificate. ca.key signs them all: keep it off the nodes."
+    after_help = "Run the same command again to renew a certificate. ca.key signs them all: keep \
+         it off the nodes."
 )]
 pub(crate) struct CertsFlags {
     /// The directory for NAME.crt and NAME.key. If it has no ca.crt and ca.key, they are created
@@ -43,10 +44,12 @@ pub(crate) struct CertsFlags {
     /// The certificate's common name. With --client-cert-auth, that is the client's user
     #[arg(value_parser = name)]
     name: String,
-    /// The IP addresses and host names at which a node or gateway is dialled. Without any, the certificate is a client's
+    /// The IP addresses and host names at which a node or gateway is dialled. Without any, the
+    /// certificate is a client's
     #[arg(value_name = "HOST", value_parser = |hosts: &str| part_of_list(hosts, host))]
     hosts: Vec<Part<String>>,
-    /// The number of days for which the certificate is valid, 1 to 3650 [default: 3650 with hosts, otherwise 365]
+    /// The number of days for which the certificate is valid, 1 to 3650 [default: 3650 with hosts,
+    /// otherwise 365]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(SERVER_DAYS)))]
     days: Option<u16>,
 }
@@ -54,7 +57,8 @@ pub(crate) struct CertsFlags {
 fn directory(text: &str) -> Result<PathBuf, String> {
     if REMOVED.contains(&text) {
         return Err(format!(
-            "that subcommand was removed: run `kvstore certs DIRECTORY NAME [HOST...]`, or write ./{text}"
+            "that subcommand was removed: run `kvstore certs DIRECTORY NAME [HOST...]`, or write \
+             ./{text}"
         ));
     }
     Ok(text.into())
@@ -86,13 +90,17 @@ pub(crate) fn run(flags: &CertsFlags) -> ExitCode {
             ExitCode::FAILURE
         }
     };
-    after_printing(written.iter().try_for_each(|path| writeln!(stdout(), "wrote {}", path.display())), status)
+    after_printing(
+        written.iter().try_for_each(|path| writeln!(stdout(), "wrote {}", path.display())),
+        status,
+    )
 }
 
 impl CertsFlags {
     fn create(&self, written: &mut Vec<PathBuf>) -> Result<()> {
         let directory = &self.directory;
-        fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
+        fs::create_dir_all(directory)
+            .with_context(|| format!("cannot create {}", directory.display()))?;
         if !directory.join("ca.crt").exists() && !directory.join("ca.key").exists() {
             let key = KeyPair::generate()?;
             // Tools tell CAs apart by name, so each gets its own.
@@ -102,8 +110,9 @@ impl CertsFlags {
             ca.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
             self.write_pair("ca", &key, &ca.self_signed(&key)?, written)?;
         }
-        let issuer =
-            self.read_ca().with_context(|| format!("cannot use the CA in {}", directory.display()))?;
+        let issuer = self
+            .read_ca()
+            .with_context(|| format!("cannot use the CA in {}", directory.display()))?;
         let hosts = self.hosts.concat();
         let is_server = !hosts.is_empty();
         let days = self.days.unwrap_or(if is_server { SERVER_DAYS } else { CLIENT_DAYS });
@@ -127,7 +136,8 @@ impl CertsFlags {
         Ok(Issuer::from_ca_cert_pem(&certificate, key)?)
     }
 
-    /// Writes `NAME.key` and `NAME.crt`. The CA's files are never replaced, not even by a concurrent command.
+    /// Writes `NAME.key` and `NAME.crt`. The CA's files are never replaced, not even by a
+    /// concurrent command.
     fn write_pair(
         &self,
         name: &str,
@@ -158,7 +168,8 @@ fn write_temporary(directory: &Path, text: &str, mode: u32) -> io::Result<NamedT
     Ok(file)
 }
 
-/// Returns the parameters that all certificates share. `rcgen` derives the serial number from the new key.
+/// Returns the parameters that all certificates share. `rcgen` derives the serial number from the
+/// new key.
 fn parameters(name: &str, hosts: Vec<String>, days: u16) -> Result<CertificateParams> {
     let mut parameters = CertificateParams::new(hosts)?;
     let now = SystemTime::now();

@@ -1,7 +1,7 @@
 //! `kvstore`: one node of a replicated key-value store.
 
-// Warn about `println!` and `eprintln!`, because they panic if the output is a pipe that its reader has
-// closed.
+// Warn about `println!` and `eprintln!`, because they panic if the output is a pipe that its reader
+// has closed.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod advice;
@@ -53,7 +53,8 @@ const WAITING_LINE_PERIOD: Duration = Duration::from_secs(5);
 struct Cli {
     #[command(flatten)]
     node: Option<Flags>,
-    /// Exits when the parent process with this PID exits. The demo starts its nodes with this option.
+    /// Exits when the parent process with this PID exits. The demo starts its nodes with this
+    /// option.
     #[arg(long, value_name = "PID", hide = true)]
     ends_with: Option<i32>,
     #[command(subcommand)]
@@ -91,7 +92,9 @@ fn main() -> ExitCode {
     let matches = command.clone().try_get_matches_from(&invocation.words);
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
-        Err(error) if error.use_stderr() => return wrong_usage(&invocation.explain(&one_line(&error))),
+        Err(error) if error.use_stderr() => {
+            return wrong_usage(&invocation.explain(&one_line(&error)));
+        }
         // clap reports the help and the version as errors, but they go to stdout and succeed.
         Err(help) => return after_printing(print_help(&help), ExitCode::SUCCESS),
     };
@@ -109,8 +112,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Flushes standard output and returns `status`. Returns a failure instead if printing failed for any reason
-/// other than a closed pipe.
+/// Flushes standard output and returns `status`. Returns a failure instead if printing failed for
+/// any reason other than a closed pipe.
 fn after_printing(printed: io::Result<()>, status: ExitCode) -> ExitCode {
     match ignore_broken_pipe(printed.and_then(|()| stdout().flush())) {
         Ok(()) => status,
@@ -134,11 +137,12 @@ fn run_node(flags: Flags, ends_with: Option<i32>, invocation: &Invocation) -> Ex
     if let Some(error) = config.outdated.as_ref().filter(|_| !has_cluster(&config.data_dir)) {
         return wrong_usage(&invocation.explain(error));
     }
-    // Prepare the process before spawning the log thread, because growing the file descriptor table is much
-    // slower once the process has several threads.
+    // Prepare the process before spawning the log thread, because growing the file descriptor table
+    // is much slower once the process has several threads.
     let prepared = prepare_process(config.peers.len()).map_err(anyhow::Error::from);
     let log = log_writer::init();
-    let result = prepared.and_then(|()| ends_with.map_or(Ok(()), end_with)).and_then(|()| serve(&config));
+    let result =
+        prepared.and_then(|()| ends_with.map_or(Ok(()), end_with)).and_then(|()| serve(&config));
     log.flush();
     exit_status(result, invocation)
 }
@@ -148,7 +152,10 @@ fn exit_status(result: anyhow::Result<()>, invocation: &Invocation) -> ExitCode 
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            write_with_timeout(stderr, &format!("kvstore: {}", invocation.explain(&with_advice(&*error))));
+            write_with_timeout(
+                stderr,
+                &format!("kvstore: {}", invocation.explain(&with_advice(&*error))),
+            );
             ExitCode::FAILURE
         }
     }
@@ -183,27 +190,34 @@ fn serve(config: &ServerConfig) -> anyhow::Result<()> {
         log::warn!("--unsafe-no-fsync: a crash of the machine may lose acknowledged writes");
     }
     if config.is_exposed() {
-        log::warn!("--insecure: any client that can reach {} may read and write everything", config.listen);
+        log::warn!(
+            "--insecure: any client that can reach {} may read and write everything",
+            config.listen
+        );
     }
     if let Some(error) = &config.outdated {
-        log::warn!("{error}; ignoring that entry, because the node's log already records the members");
+        log::warn!(
+            "{error}; ignoring that entry, because the node's log already records the members"
+        );
     }
     let http = config.http.as_deref().and_then(|http| http.rsplit_once(':'));
     if let Some((host, port)) = http.filter(|(host, _)| !address::is_loopback(host)) {
         log::warn!(
-            "--http: any client that can reach {host}:{port} may read this node's /metrics, in plain text"
+            "--http: any client that can reach {host}:{port} may read this node's /metrics, in \
+             plain text"
         );
     }
     anyhow::ensure!(
         !config.data_dir.join("member").is_dir(),
-        "{} is a data directory of kv_etcd or etcd, on which this node would start empty. Start kv_etcd instead, or \
-         choose another --data-dir",
+        "{} is a data directory of kv_etcd or etcd, on which this node would start empty. Start \
+         kv_etcd instead, or choose another --data-dir",
         config.data_dir.display()
     );
     let ports = take_ports(config)?;
     let disk = FileDisk::open(&config.data_dir)?;
     let options = config.storage_options();
-    let (storage, recovered) = Storage::open(disk, config.node, options, Incarnation(rand::random()))?;
+    let (storage, recovered) =
+        Storage::open(disk, config.node, options, Incarnation(rand::random()))?;
     let mut server = Server::open(config, ports, storage, recovered, rand::random())?;
     server.stop_on_signals()?;
     // The event loop handles signals from here on, and transfers leadership before it exits.
@@ -211,7 +225,8 @@ fn serve(config: &ServerConfig) -> anyhow::Result<()> {
     let node = config.node;
     let listen = &config.listen;
     let data = config.data_dir.display();
-    // Do not wait for a leader: on a first start, the operator may start the next node only after this one.
+    // Do not wait for a leader: on a first start, the operator may start the next node only after
+    // this one.
     announce_ready(&format!("kvstore: node {node} listening on {listen}, data in {data}"));
     Ok(server.run()?)
 }

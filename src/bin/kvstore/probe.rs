@@ -20,7 +20,8 @@ const MAX_RESPONSE_BYTES: u64 = 4096;
 /// The arguments of `kvstore probe`.
 #[derive(Debug, Args)]
 pub(crate) struct ProbeFlags {
-    /// The page to request, such as 127.0.0.1:9101/readyz. The options for TLS apply only to an https:// URL
+    /// The page to request, such as 127.0.0.1:9101/readyz. The options for TLS apply only to an
+    /// https:// URL
     #[arg(value_name = "URL", value_parser = parse_page)]
     page: Page,
     /// How long to wait for the connection, and then for each part of the response
@@ -57,7 +58,10 @@ pub(crate) fn run(flags: &ProbeFlags) -> ExitCode {
     match check(flags) {
         Ok(()) => after_printing(writeln!(stdout(), "ok"), ExitCode::SUCCESS),
         Err(error) => {
-            print_error(format_args!("kvstore: {}/{}: {error:#}", flags.page.address, flags.page.path));
+            print_error(format_args!(
+                "kvstore: {}/{}: {error:#}",
+                flags.page.address, flags.page.path
+            ));
             ExitCode::FAILURE
         }
     }
@@ -81,19 +85,26 @@ fn check(flags: &ProbeFlags) -> anyhow::Result<()> {
         None => get(stream, page),
     };
     let bytes = match result {
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => bail!("no response within {timeout:?}"),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            bail!("no response within {timeout:?}")
+        }
         result => result.context("no response")?,
     };
     let (status, body) = kvstore_http::split_response(&bytes)
         .context("the response is not HTTP: if the server uses TLS, give an https:// URL")?;
     let body = String::from_utf8_lossy(body);
-    ensure!(status == 200, "status {status}: {}", body.lines().next().unwrap_or_default().escape_debug());
+    ensure!(
+        status == 200,
+        "status {status}: {}",
+        body.lines().next().unwrap_or_default().escape_debug()
+    );
     Ok(())
 }
 
 /// Requests `page`, and returns the response.
 fn get(mut stream: impl Read + Write, page: &Page) -> io::Result<Vec<u8>> {
-    stream.write_all(kvstore_http::get(&page.address, &format!("/{}", page.path), &[]).as_bytes())?;
+    stream
+        .write_all(kvstore_http::get(&page.address, &format!("/{}", page.path), &[]).as_bytes())?;
     let mut bytes = Vec::new();
     stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut bytes)?;
     Ok(bytes)

@@ -1,5 +1,5 @@
-//! `kvstore restore`: creates the data directory of a new single-node cluster from a backup or a stopped
-//! node's data.
+//! `kvstore restore`: creates the data directory of a new single-node cluster from a backup or a
+//! stopped node's data.
 
 use std::fs;
 use std::io::Write;
@@ -30,19 +30,20 @@ use crate::{Cli, wrong_usage};
 /// The arguments of `kvstore restore`: the source, and the options of the new node.
 #[derive(Debug, Args)]
 pub(crate) struct RestoreFlags {
-    /// A backup from `kv_client backup` or `etcdctl snapshot save`, etcd's member/snap/db, a snapshot file from a data
-    /// directory, or the whole data directory of a stopped node. `-` reads a file from standard input.
+    /// A backup from `kv_client backup` or `etcdctl snapshot save`, etcd's member/snap/db, a
+    /// snapshot file from a data directory, or the whole data directory of a stopped node. `-`
+    /// reads a file from standard input.
     #[arg(value_name = "FILE|DIR")]
     file: PathBuf,
-    /// If DIR is damaged, restores the data up to the damage and reports what is lost. Not needed if the
-    /// damage costs no data.
+    /// If DIR is damaged, restores the data up to the damage and reports what is lost. Not needed
+    /// if the damage costs no data.
     #[arg(long)]
     up_to_damage: bool,
     /// Accepts a file in etcd's format that has no checksum, such as member/snap/db.
     #[arg(long)]
     skip_hash_check: bool,
-    /// The revision at which the new cluster starts. It must be above every revision that an earlier cluster
-    /// has reached. By default it is derived from the clock.
+    /// The revision at which the new cluster starts. It must be above every revision that an
+    /// earlier cluster has reached. By default it is derived from the clock.
     #[arg(long, value_name = "R", value_parser = clap::value_parser!(u64).range(..1 << 62))]
     revision: Option<u64>,
     #[command(flatten)]
@@ -53,23 +54,24 @@ pub(crate) struct RestoreFlags {
 #[derive(Debug, thiserror::Error)]
 enum SourceError {
     #[error(
-        "{}. Nothing was restored. Use the directory of another node or a newer backup if there is one, or add \
-         --up-to-damage to restore up to log index {}",
+        "{}. Nothing was restored. Use the directory of another node or a newer backup if there is \
+         one, or add --up-to-damage to restore up to log index {}",
         describe_loss(.0),
         .0.last_kept
     )]
     NeedsConsent(Loss),
     #[error(
-        "{} is damaged at offset {}, and no data before the damage is left. Nothing was restored. Use the directory of \
-         another node, or a backup",
+        "{} is damaged at offset {}, and no data before the damage is left. Nothing was restored. \
+         Use the directory of another node, or a backup",
         .0.path,
         .0.offset
     )]
     NothingLeft(Damage),
     /// The new cluster would start at a revision that the old one has already used.
     #[error(
-        "the data is at revision {old}, so the new cluster cannot start at revision {new}. Nothing was restored. Check \
-         this machine's clock, or pass --revision with a number above every revision that the old cluster has reached"
+        "the data is at revision {old}, so the new cluster cannot start at revision {new}. Nothing \
+         was restored. Check this machine's clock, or pass --revision with a number above every \
+         revision that the old cluster has reached"
     )]
     Revision { old: Revision, new: Revision },
 }
@@ -95,8 +97,8 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
         let new = revision.map_or_else(|| revision_at(SystemTime::now()), Revision);
         ensure!(old < new, SourceError::Revision { old, new });
         if state.has_unfinished_move() {
-            notes += "\nWARNING: the data is from an unfinished live move, so it may lack keys and writes \
-                      that etcd has.";
+            notes += "\nWARNING: the data is from an unfinished live move, so it may lack keys and \
+                 writes that etcd has.";
         }
         let cluster = origin.restored(rand::random());
         let state = state.into_restored(cluster, new);
@@ -105,25 +107,32 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
     });
     match made {
         Ok(report) => {
-            // The restore has succeeded, so exit with success even if printing fails. Otherwise a script
-            // might repeat the restore, which would fail because the data directory is no longer empty.
+            // The restore has succeeded, so exit with success even if printing fails. Otherwise a
+            // script might repeat the restore, which would fail because the data directory is no
+            // longer empty.
             if let Err(error) =
                 ignore_broken_pipe(writeln!(stdout(), "{report}").and_then(|()| stdout().flush()))
             {
-                print_error(format_args!("kvstore: cannot write to standard output: {error}\n{report}"));
+                print_error(format_args!(
+                    "kvstore: cannot write to standard output: {error}\n{report}"
+                ));
             }
             ExitCode::SUCCESS
         }
         Err(error) => {
-            let why = if error.is::<SourceError>() { error.to_string() } else { rejection(&file, &error) };
+            let why = if error.is::<SourceError>() {
+                error.to_string()
+            } else {
+                rejection(&file, &error)
+            };
             print_error(format_args!("kvstore: {why}"));
             ExitCode::FAILURE
         }
     }
 }
 
-/// Reads a stopped node's snapshot and log, including uncommitted entries. Returns its cluster, its last term,
-/// its state, and text for the final report that says how complete the data is.
+/// Reads a stopped node's snapshot and log, including uncommitted entries. Returns its cluster, its
+/// last term, its state, and text for the final report that says how complete the data is.
 fn read_directory(
     directory: &Path,
     up_to_damage: bool,
@@ -133,8 +142,10 @@ fn read_directory(
     let inspection = inspect(&mut disk);
     let (salvaged, first_damage) = match inspection.verdict {
         Ok(_) => {
-            let (snapshot, entries) =
-                inspection.recovered.map(|found| (found.snapshot, found.entries)).unwrap_or_default();
+            let (snapshot, entries) = inspection
+                .recovered
+                .map(|found| (found.snapshot, found.entries))
+                .unwrap_or_default();
             (Salvaged { snapshot, entries, loss: None }, None)
         }
         Err(OpenError::Damaged { path, offset, .. }) => {
@@ -151,14 +162,14 @@ fn read_directory(
         return Err(SourceError::NothingLeft(damage).into());
     };
     let whole_log = format!(
-        "\nThe whole log was restored, up to index {index} of term {term}. Writes that this node had \
-         not received are missing,\nand the last entries may never have been acknowledged. If several \
-         nodes survive, use the one with the latest term, then the highest index."
+        "\nThe whole log was restored, up to index {index} of term {term}. Writes that this node \
+         had not received are missing,\nand the last entries may never have been acknowledged. If \
+         several nodes survive, use the one with the latest term, then the highest index."
     );
     let notes = match (loss, first_damage) {
         (Some(loss), _) if up_to_damage && !state.users().is_enabled() => format!(
-            "\nWARNING: {}.\nAuthentication is off in the remaining data. If a lost entry turned it on, start once with \
-             --root-password-file and --reset-root-password.",
+            "\nWARNING: {}.\nAuthentication is off in the remaining data. If a lost entry turned \
+             it on, start once with --root-password-file and --reset-root-password.",
             describe_loss(&loss)
         ),
         (Some(loss), _) if up_to_damage => format!("\nWARNING: {}.", describe_loss(&loss)),
@@ -174,16 +185,24 @@ fn read_directory(
 fn describe_loss(Loss { damage: Damage { path, offset }, last_kept, last_known }: &Loss) -> String {
     let lost = match last_known > last_kept {
         true => format!(
-            "all writes after log index {last_kept} are lost (the log reached at least index {last_known})"
+            "all writes after log index {last_kept} are lost (the log reached at least index \
+             {last_known})"
         ),
-        false => format!("any writes after log index {last_kept} are lost (their number is unknown)"),
+        false => {
+            format!("any writes after log index {last_kept} are lost (their number is unknown)")
+        }
     };
     format!("{path} is damaged at offset {offset}, so {lost}")
 }
 
-/// Writes the new data directory from a source that has been fully verified. On failure, removes the
-/// directory if this call created it, unless a concurrent restore filled it first.
-fn make(term: Term, state: StateMachine, cluster: ClusterId, config: &ServerConfig) -> anyhow::Result<()> {
+/// Writes the new data directory from a source that has been fully verified. On failure, removes
+/// the directory if this call created it, unless a concurrent restore filled it first.
+fn make(
+    term: Term,
+    state: StateMachine,
+    cluster: ClusterId,
+    config: &ServerConfig,
+) -> anyhow::Result<()> {
     reject_directories_in(&config.data_dir)?;
     let member = Member { id: config.node, incarnation: Incarnation(rand::random()) };
     let voter = (member, config.advertise.clone());
@@ -192,7 +211,8 @@ fn make(term: Term, state: StateMachine, cluster: ClusterId, config: &ServerConf
     let _progress = ProgressReporter::begin("kvstore", || "writing the data directory".to_owned());
     let is_new = !config.data_dir.exists();
     let disk = FileDisk::open(&config.data_dir)?;
-    let restored = write_restored(disk, config.storage_options(), member, configuration, term, state);
+    let restored =
+        write_restored(disk, config.storage_options(), member, configuration, term, state);
     let is_anothers = matches!(restored, Err(RestoreError::Place(BackupError::NotEmpty { .. })));
     if restored.is_err() && is_new && !is_anothers {
         _ = fs::remove_dir_all(&config.data_dir);
@@ -200,12 +220,13 @@ fn make(term: Term, state: StateMachine, cluster: ClusterId, config: &ServerConf
     Ok(restored.map(drop)?)
 }
 
-/// Returns an error if the target data directory `place` contains a subdirectory. A node would ignore the
-/// subdirectory, but it suggests that the user mistyped the path.
+/// Returns an error if the target data directory `place` contains a subdirectory. A node would
+/// ignore the subdirectory, but it suggests that the user mistyped the path.
 fn reject_directories_in(place: &Path) -> Result<(), BackupError> {
     // If the directory cannot be read, opening it reports the error later.
     let mut found = fs::read_dir(place).into_iter().flatten().flatten();
-    let is_foreign = |entry: &fs::DirEntry| entry.path().is_dir() && entry.file_name() != "lost+found";
+    let is_foreign =
+        |entry: &fs::DirEntry| entry.path().is_dir() && entry.file_name() != "lost+found";
     match found.find(is_foreign) {
         Some(entry) => Err(BackupError::NotEmpty {
             path: place.display().to_string(),
@@ -223,26 +244,29 @@ fn summary(state: &StateMachine, notes: &str, config: &ServerConfig, start: &str
     let sessions = state.session_count();
     let port = config.advertise.strip_prefix("127.0.0.1:").unwrap_or(&config.advertise);
     format!(
-        "OK: {directory} is node {node}, the only member of a new cluster, with revision {revision} \
-         (keys: {keys}, sessions: {sessions}){notes}\nStop all remaining nodes of the old cluster. Then \
-         start this node and add the others, each with an empty data directory.\n\
-         If you start nodes by hand, the commands are:\n    {start}\n    \
-         kv_client --port {port} member add ID"
+        "OK: {directory} is node {node}, the only member of a new cluster, with revision \
+         {revision} (keys: {keys}, sessions: {sessions}){notes}\nStop all remaining nodes of the \
+         old cluster. Then start this node and add the others, each with an empty data directory.\n\
+         If you start nodes by hand, the commands are:\n    {start}\n    kv_client --port {port} \
+         member add ID"
     )
 }
 
-/// Returns the shell command that starts the restored node, with the options that `restore` was given. The
-/// command always includes `--join`, because the cluster now exists and must not be bootstrapped again.
+/// Returns the shell command that starts the restored node, with the options that `restore` was
+/// given. The command always includes `--join`, because the cluster now exists and must not be
+/// bootstrapped again.
 fn start_command(reported: &ArgMatches, data_dir: &Path) -> String {
     let flags = Flags::augment_args(Command::new("kvstore"));
     let is_wanted = |option: &&Arg| {
         let id = option.get_id().as_str();
-        id == "join" || id != "data_dir" && reported.value_source(id) == Some(ValueSource::CommandLine)
+        id == "join"
+            || id != "data_dir" && reported.value_source(id) == Some(ValueSource::CommandLine)
     };
     let words = flags.get_arguments().filter(is_wanted).map(|option| {
         let name = format!(" --{}", option.get_long().unwrap_or_default());
         let values = reported.get_raw(option.get_id().as_str()).into_iter().flatten();
-        let values = values.filter(|_| option.get_action().takes_values()).map(|value| value.as_bytes());
+        let values =
+            values.filter(|_| option.get_action().takes_values()).map(|value| value.as_bytes());
         let separator = if option.is_require_equals_set() { '=' } else { ' ' };
         name + &values.map(|value| format!("{separator}{}", shell_word(value))).collect::<String>()
     });
@@ -256,10 +280,10 @@ mod tests {
 
     #[test]
     fn start_command_repeats_all_restore_options() {
-        let line = "kvstore --id 2 --port 9002 --peers 9001 --host 10.0.0.2 --advertise db2:9002 --heartbeat-ms 50 \
-                    --election-ms 500-900 --snapshot-log-kib 64 --http 10.0.0.2:9102 --upgrade-after-secs 86400 \
-                    --cert-file a --key-file b --trusted-ca-file c --client-cert-auth=true \
-                    --insecure --unsafe-no-fsync --data-dir data/node-2";
+        let line = "kvstore --id 2 --port 9002 --peers 9001 --host 10.0.0.2 --advertise db2:9002 \
+             --heartbeat-ms 50 --election-ms 500-900 --snapshot-log-kib 64 --http 10.0.0.2:9102 \
+             --upgrade-after-secs 86400 --cert-file a --key-file b --trusted-ca-file c \
+             --client-cert-auth=true --insecure --unsafe-no-fsync --data-dir data/node-2";
         let reported = Cli::command().get_matches_from(line.split(' '));
         assert_eq!(
             start_command(&reported, Path::new("data/node-2")),

@@ -1,14 +1,16 @@
 //! Compares this node's digests with those of the other members at the same log indexes.
 //!
-//! Members of a busy cluster are rarely at the same index. Each therefore remembers its digest at every *checkpoint*:
-//! the first entry in each 100 ms of the log's timestamps. Checkpoints depend only on the log, so all members choose
-//! the same ones. An idle cluster adds no checkpoints, but there all members reach the same applied index.
+//! Members of a busy cluster are rarely at the same index. Each therefore remembers its digest at
+//! every *checkpoint*: the first entry in each 100 ms of the log's timestamps. Checkpoints depend
+//! only on the log, so all members choose the same ones. An idle cluster adds no checkpoints, but
+//! there all members reach the same applied index.
 //!
-//! Each member reports its latest digests to all others, which echo theirs at those indexes to all others. In any
-//! group of members, each thus learns all digests at the index of the slowest one.
+//! Each member reports its latest digests to all others, which echo theirs at those indexes to all
+//! others. In any group of members, each thus learns all digests at the index of the slowest one.
 //!
-//! A verdict needs equal digests from a majority of the voters at one index. The correct digest at an index never
-//! changes, so a report that is late, repeated or lost can delay a verdict, but cannot make it wrong.
+//! A verdict needs equal digests from a majority of the voters at one index. The correct digest at
+//! an index never changes, so a report that is late, repeated or lost can delay a verdict, but
+//! cannot make it wrong.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +22,8 @@ use kvstore_store::StateMachine;
 
 /// The cluster time between checkpoints, in milliseconds. It must be equal on all members.
 const CHECKPOINT_MS: u64 = 100;
-/// The number of digests to remember, which covers several minutes of a busy cluster. A member that lags by more is
-/// compared once it has caught up that far.
+/// The number of digests to remember, which covers several minutes of a busy cluster. A member that
+/// lags by more is compared once it has caught up that far.
 const MAX_SAMPLES: usize = 4096;
 
 /// The digests at one log index.
@@ -67,7 +69,8 @@ impl Comparison {
     pub(super) fn sample(&mut self, state: &StateMachine, raft: &Raft) {
         let index = raft.log().applied();
         let local = state.digest();
-        if self.samples.entry(index).or_insert(Sample { local, others: Vec::new() }).local != local {
+        if self.samples.entry(index).or_insert(Sample { local, others: Vec::new() }).local != local
+        {
             self.fault = Some(format!("its digest at log index {index} has changed"));
         }
         self.judge(index, local, raft);
@@ -80,7 +83,8 @@ impl Comparison {
     pub(super) fn on_report(&mut self, from: Member, report: &DigestReport, raft: &Raft) {
         let before = self.peers.remove(&from).unwrap_or_default().differs_at;
         let mut differs_at = before.filter(|_| report.quarantined_at.is_none());
-        let ascending: BTreeMap<_, _> = report.echoed.iter().chain(&report.latest).copied().collect();
+        let ascending: BTreeMap<_, _> =
+            report.echoed.iter().chain(&report.latest).copied().collect();
         for (index, digest) in ascending {
             let Some(sample) = self.samples.get_mut(&index) else { continue };
             // An agreement from before a known difference says nothing about that difference.
@@ -98,20 +102,24 @@ impl Comparison {
         self.peers.insert(from, Peer { latest, differs_at });
     }
 
-    /// Records a verdict if a majority of the voters has `digest` at `index`, which must have a sample.
+    /// Records a verdict if a majority of the voters has `digest` at `index`, which must have a
+    /// sample.
     fn judge(&mut self, index: LogIndex, digest: u64, raft: &Raft) {
         let sample = &self.samples[&index];
         let voters = raft.log().voters();
         let all = sample.others.iter().copied().chain([(raft.member(), sample.local)]);
-        let count = all.filter(|(member, theirs)| voters.contains(*member) && *theirs == digest).count();
+        let count =
+            all.filter(|(member, theirs)| voters.contains(*member) && *theirs == digest).count();
         if count < voters.majority() {
             return;
         }
         if digest == sample.local {
             self.confirmed = self.confirmed.max(index);
         } else if count > 1 {
-            // A single voter is a majority too, but it is no more likely to be right than its learner.
-            self.fault = Some(format!("its data differs from that of the majority at log index {index}"));
+            // A single voter is a majority too, but it is no more likely to be right than its
+            // learner.
+            self.fault =
+                Some(format!("its data differs from that of the majority at log index {index}"));
         }
     }
 
@@ -127,7 +135,8 @@ impl Comparison {
         }
     }
 
-    /// Returns the members whose digest differed from the local one when they were last compared, with that index.
+    /// Returns the members whose digest differed from the local one when they were last compared,
+    /// with that index.
     pub(super) fn differences(&self) -> impl Iterator<Item = (Member, LogIndex)> {
         self.peers.iter().filter_map(|(member, peer)| Some((*member, peer.differs_at?)))
     }

@@ -1,10 +1,12 @@
 //! Detects that this node's state is wrong, because of bad memory or a bug in applying entries.
 //!
-//! Two checks complement each other. The [comparison] with other members finds entries that were applied differently,
-//! and the [scan] finds data that has changed without a write. `replica/quarantine.rs` acts on their results.
+//! Two checks complement each other. The [comparison] with other members finds entries that were
+//! applied differently, and the [scan] finds data that has changed without a write.
+//! `replica/quarantine.rs` acts on their results.
 //!
-//! Neither check covers the log entries in memory, and a checksum for each would slow down every write. Applied entries
-//! therefore leave memory after about half a second. A follower that needs them later gets the checksummed ones on disk.
+//! Neither check covers the log entries in memory, and a checksum for each would slow down every
+//! write. Applied entries therefore leave memory after about half a second. A follower that needs
+//! them later gets the checksummed ones on disk.
 
 mod comparison;
 mod scan;
@@ -24,7 +26,8 @@ use scan::Scan;
 use super::snapshots::Snapshots;
 use super::transport::Transport;
 
-/// The time between reports. A verdict needs a checkpoint, a report and its echoes, and so less than a second.
+/// The time between reports. A verdict needs a checkpoint, a report and its echoes, and so less
+/// than a second.
 const REPORT_PERIOD: Duration = Duration::from_millis(250);
 
 /// The checks of the local state, and their schedule.
@@ -32,7 +35,8 @@ pub(super) struct Integrity {
     pub(super) comparison: Comparison,
     scan: Scan,
     next_report: Instant,
-    /// When entries next leave memory, and up to which index. That index was applied one report period earlier.
+    /// When entries next leave memory, and up to which index. That index was applied one report
+    /// period earlier.
     eviction: (Instant, LogIndex),
     /// The index for whose confirmation a snapshot or a download was waiting in the last turn.
     awaited: Option<LogIndex>,
@@ -98,7 +102,8 @@ impl Integrity {
         }
         if now >= self.next_report || self.is_report_requested {
             self.comparison.sample(state, raft);
-            // Encoding a snapshot checks the memory too, and a second clone would keep more old data alive.
+            // Encoding a snapshot checks the memory too, and a second clone would keep more old
+            // data alive.
             if !snapshots.is_encoding() {
                 self.scan.begin_if_due(now, state, &snapshots.verification, storage);
             }
@@ -113,7 +118,8 @@ impl Integrity {
         self.comparison.fault.take().map_or(Ok(()), Err)
     }
 
-    /// Frees the entries that were applied at least one report period ago. The reports wake the event loop for this.
+    /// Frees the entries that were applied at least one report period ago. The reports wake the
+    /// event loop for this.
     pub(super) fn evict_old_entries(&mut self, now: Instant, raft: &mut Raft) {
         let (due, upto) = self.eviction;
         if now >= due {
@@ -131,15 +137,21 @@ impl Integrity {
         let members = other_members(raft);
         self.comparison.retain_peers(&members);
         // A requested report is never urgent, or two members could keep each other busy.
-        let is_urgent = is_due && self.awaited > Some(self.comparison.confirmed) && !self.has_alarm(raft);
+        let is_urgent =
+            is_due && self.awaited > Some(self.comparison.confirmed) && !self.has_alarm(raft);
         if is_due {
-            self.next_report =
-                now + if is_urgent { raft.config().heartbeat.min(REPORT_PERIOD) } else { REPORT_PERIOD };
+            self.next_report = now
+                + if is_urgent {
+                    raft.config().heartbeat.min(REPORT_PERIOD)
+                } else {
+                    REPORT_PERIOD
+                };
         }
         if is_comparing(raft) {
             let quarantined_at = raft.quarantined().get(&raft.member()).copied();
             let digests = self.comparison.report(raft.log().applied());
-            let message = PeerMessage::DigestReport(DigestReport { is_urgent, quarantined_at, ..digests });
+            let message =
+                PeerMessage::DigestReport(DigestReport { is_urgent, quarantined_at, ..digests });
             members.into_iter().for_each(|to| transport.send(to, &message));
             transport.flush();
         }
@@ -162,13 +174,24 @@ impl Integrity {
             (
                 *member,
                 format!(
-                    "node {member} has corrupt data, and serves no clients until it is repaired or restarted"
+                    "node {member} has corrupt data, and serves no clients until it is repaired or \
+                     restarted"
                 ),
             )
         });
-        let differences = self.comparison.differences().map(move |(peer, index)| match self.comparison.confirmed >= index {
-            true => (peer, format!("the data of node {peer} differs from that of the majority")),
-            false => (local, format!("the data of node {local} differs from that of node {peer}, and no majority confirms it")),
+        let differences = self.comparison.differences().map(move |(peer, index)| {
+            match self.comparison.confirmed >= index {
+                true => {
+                    (peer, format!("the data of node {peer} differs from that of the majority"))
+                }
+                false => (
+                    local,
+                    format!(
+                        "the data of node {local} differs from that of node {peer}, and no \
+                         majority confirms it"
+                    ),
+                ),
+            }
         });
         let kind = WarningKind::Corrupt;
         quarantined.chain(differences).map(move |(member, message)| Warning {

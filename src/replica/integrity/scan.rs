@@ -1,7 +1,8 @@
 //! Recomputes the digest from memory in the background, to find bits that have flipped.
 //!
-//! The digest is updated with each write, so it describes what was written, and not what is in memory now. A scan
-//! encodes a clone of the state as for a snapshot, which hashes every item again, and discards the bytes.
+//! The digest is updated with each write, so it describes what was written, and not what is in
+//! memory now. A scan encodes a clone of the state as for a snapshot, which hashes every item
+//! again, and discards the bytes.
 
 use std::sync::mpsc::Receiver;
 
@@ -11,12 +12,14 @@ use kvstore_store::StateMachine;
 
 use crate::replica::snapshots::{Parts, Verification};
 
-/// The pause between scans grows by one second for this much state, so that scans take a small share of one core.
+/// The pause between scans grows by one second for this much state, so that scans take a small
+/// share of one core.
 const BYTES_PER_SECOND: u64 = 256 << 10;
 const MIN_PAUSE: Duration = Duration::from_secs(5);
 const MAX_PAUSE: Duration = Duration::from_secs(300);
 const SLICE_BYTES: usize = 64 << 10;
-/// One job scans this many slices. Scans share a thread with downloads, whose chunks a longer job would delay.
+/// One job scans this many slices. Scans share a thread with downloads, whose chunks a longer job
+/// would delay.
 const SLICES_PER_JOB: usize = 64;
 
 /// The state of the repeated scan.
@@ -35,9 +38,11 @@ impl Scan {
         verification: &Verification,
         storage: &mut Storage<impl Disk>,
     ) {
-        let pause =
-            Duration::from_secs(state.snapshot_bytes() / BYTES_PER_SECOND).clamp(MIN_PAUSE, MAX_PAUSE);
-        if matches!(self, Self::PausedSince(since) if now.since(*since) >= pause) && !state.is_busy() {
+        let pause = Duration::from_secs(state.snapshot_bytes() / BYTES_PER_SECOND)
+            .clamp(MIN_PAUSE, MAX_PAUSE);
+        if matches!(self, Self::PausedSince(since) if now.since(*since) >= pause)
+            && !state.is_busy()
+        {
             self.run(verification.slices(state.clone(), SLICE_BYTES), storage);
         }
     }
@@ -53,7 +58,8 @@ impl Scan {
     }
 
     fn run(&mut self, mut slices: Parts, storage: &mut Storage<impl Disk>) {
-        *self =
-            Self::Running(storage.run_in_background(move || slices.nth(SLICES_PER_JOB - 1).map(|_| slices)));
+        *self = Self::Running(
+            storage.run_in_background(move || slices.nth(SLICES_PER_JOB - 1).map(|_| slices)),
+        );
     }
 }

@@ -1,18 +1,20 @@
-//! The leader's part of leases: it timestamps grants and renewals, and decides when to propose an expiry.
+//! The leader's part of leases: it timestamps grants and renewals, and decides when to propose an
+//! expiry.
 //!
-//! The state machine applies all lease rules from log timestamps (`kv/lease.rs`). This module makes those
-//! timestamps safe to rely on:
+//! The state machine applies all lease rules from log timestamps (`kv/lease.rs`). This module makes
+//! those timestamps safe to rely on:
 //!
-//! - **A lease never ends early.** Cluster time never runs faster than a leader's monotonic clock. So a lease
-//!   lives for its TTL after a request was sent if the request's timestamp is taken after it was read. The
-//!   time at the start of a turn is too old for that, because the process may be paused before it reads the
-//!   socket. Grants and renewals therefore wait here until the turn has read all its input and has read the
-//!   clock again.
-//! - **Elections do not make a lease immortal.** A new leader resumes from the last timestamp in the log, so
-//!   an election loses the time since that entry. While leases exist, an idle leader appends timestamps often
-//!   enough to lose little.
+//! - **A lease never ends early.** Cluster time never runs faster than a leader's monotonic clock.
+//!   So a lease lives for its TTL after a request was sent if the request's timestamp is taken
+//!   after it was read. The time at the start of a turn is too old for that, because the process
+//!   may be paused before it reads the socket. Grants and renewals therefore wait here until the
+//!   turn has read all its input and has read the clock again.
+//! - **Elections do not make a lease immortal.** A new leader resumes from the last timestamp in
+//!   the log, so an election loses the time since that entry. While leases exist, an idle leader
+//!   appends timestamps often enough to lose little.
 //! - **An outage expires nothing.** [`ClusterClock`] stops while the leader cannot renew leases.
-//! - **Slow commits expire nothing.** The clock's grace period covers a client that waits for its last renewal.
+//! - **Slow commits expire nothing.** The clock's grace period covers a client that waits for its
+//!   last renewal.
 
 mod reads;
 mod renewals;
@@ -30,27 +32,30 @@ use super::time::{ClusterClock, LeaseState};
 use super::transport::Waiter;
 use kvstore_store::StateMachine;
 
-/// The shortest and longest time that a leader leaves the log without a new timestamp while leases exist.
+/// The shortest and longest time that a leader leaves the log without a new timestamp while leases
+/// exist.
 const MIN_TIMESTAMP_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_TIMESTAMP_INTERVAL: Duration = Duration::from_secs(1);
-/// Between those limits, the interval is the leader's time in office divided by this number. An election then
-/// loses at most that fraction of the previous leader's time.
+/// Between those limits, the interval is the leader's time in office divided by this number. An
+/// election then loses at most that fraction of the previous leader's time.
 const TENURE_DIVISOR: u32 = 10;
-/// The maximum number of `ExpireLeases` entries, one per lease, that are in the log but not yet applied.
+/// The maximum number of `ExpireLeases` entries, one per lease, that are in the log but not yet
+/// applied.
 const MAX_PENDING_EXPIRIES: usize = 256;
-/// Replaces [`MAX_PENDING_EXPIRIES`] while commits are slow, unless disk space is low. Each batch of expiries waits for
-/// one commit, so small batches would keep thousands of abandoned leases alive long after their TTL.
+/// Replaces [`MAX_PENDING_EXPIRIES`] while commits are slow, unless disk space is low. Each batch
+/// of expiries waits for one commit, so small batches would keep thousands of abandoned leases
+/// alive long after their TTL.
 const MAX_SLOW_EXPIRIES: usize = 16_384;
 
 /// The grants and renewals that this node is handling as the leader, and its pending expiry entry.
 #[derive(Default)]
 pub(super) struct LeaseKeeper {
-    /// The grants and renewals that arrived in this turn and wait for a timestamp. The turn's read budget
-    /// limits their number. The clock must be read again before they are served.
+    /// The grants and renewals that arrived in this turn and wait for a timestamp. The turn's read
+    /// budget limits their number. The clock must be read again before they are served.
     pub(super) arrived: Vec<PendingRequest>,
     pub(super) renewals: Renewals,
-    /// The index and term of the last `ExpireLeases` entry that this node proposed. It proposes no more
-    /// until that one is applied, which limits the log space that expiry uses.
+    /// The index and term of the last `ExpireLeases` entry that this node proposed. It proposes no
+    /// more until that one is applied, which limits the log space that expiry uses.
     last_expiry: Option<(LogIndex, Term)>,
 }
 
@@ -64,8 +69,8 @@ impl LeaseKeeper {
         self.renewals.len() > 0
     }
 
-    /// Proposes one entry with this turn's renewals, and then the `ExpireLeases` entries that are due. In this
-    /// order, a renewal that arrives at the deadline still succeeds.
+    /// Proposes one entry with this turn's renewals, and then the `ExpireLeases` entries that are
+    /// due. In this order, a renewal that arrives at the deadline still succeeds.
     pub(super) fn propose(
         &mut self,
         now: Instant,
@@ -78,15 +83,18 @@ impl LeaseKeeper {
         let before = raft.log().uncommitted_bytes();
         self.renewals.propose(timestamp, raft);
         if self.next_expiry_entry(clock, raft, state, space).is_some_and(|due| due <= timestamp) {
-            let cutoff = ClusterTime(timestamp.0.saturating_sub(clock.grace(timestamp).as_millis() as u64));
+            let cutoff =
+                ClusterTime(timestamp.0.saturating_sub(clock.grace(timestamp).as_millis() as u64));
             let is_slow = cutoff < timestamp;
-            let command = if is_slow { Command::ExpireLeasesBefore(cutoff) } else { Command::ExpireLeases };
+            let command =
+                if is_slow { Command::ExpireLeasesBefore(cutoff) } else { Command::ExpireLeases };
             let limit = if is_slow && space.has_space_for_all(raft) {
                 MAX_SLOW_EXPIRIES
             } else {
                 MAX_PENDING_EXPIRIES
             };
-            // Leases with many keys expire in small batches, so that other entries are applied in between.
+            // Leases with many keys expire in small batches, so that other entries are applied in
+            // between.
             let mut work_bytes = 0;
             let expired = state.leases().expired(cutoff).take(limit).take_while(|id| {
                 work_bytes += state.estimate_lease_end(*id);
@@ -111,8 +119,9 @@ impl LeaseKeeper {
         clock.moment_of(self.next_expiry_entry(clock, raft, state, space)?)
     }
 
-    /// Returns the cluster time at which the next `ExpireLeases` entry is due, either to expire a lease or
-    /// only to log a timestamp. Returns `None` if none is needed or this node cannot propose one now.
+    /// Returns the cluster time at which the next `ExpireLeases` entry is due, either to expire a
+    /// lease or only to log a timestamp. Returns `None` if none is needed or this node cannot
+    /// propose one now.
     fn next_expiry_entry(
         &self,
         clock: &ClusterClock,
@@ -123,8 +132,9 @@ impl LeaseKeeper {
         let expiry = state.leases().next_expiry().filter(|_| !state.has_unfinished_move())?;
         let started = clock.started()?;
         let log = raft.log();
-        let is_pending =
-            self.last_expiry.is_some_and(|(index, term)| term == raft.term() && index > log.applied());
+        let is_pending = self
+            .last_expiry
+            .is_some_and(|(index, term)| term == raft.term() && index > log.applied());
         if is_pending || raft.transferring_to().is_some() || !space.has_space_for_leases(raft) {
             return None;
         }
@@ -134,8 +144,9 @@ impl LeaseKeeper {
         Some(expiry.min(log.last_timestamp().plus(interval)))
     }
 
-    /// Returns the responses to the renewals in the entry that was just applied, if this node proposed it.
-    /// `ttls_ms` has the TTL of each lease in the entry, or `None` for one that does not exist.
+    /// Returns the responses to the renewals in the entry that was just applied, if this node
+    /// proposed it. `ttls_ms` has the TTL of each lease in the entry, or `None` for one that does
+    /// not exist.
     pub(super) fn on_renewed(
         &mut self,
         index: LogIndex,
@@ -145,14 +156,18 @@ impl LeaseKeeper {
         let renewals = self.renewals.take_applied(index, term);
         renewals.into_iter().zip(ttls_ms).map(|((waiter, id), ttl_ms)| match ttl_ms {
             Some(ttl_ms) => (waiter, ResponseBody::LeaseRenewed { ttl_ms }),
-            None => (waiter, ResponseBody::Error(RequestError::Store(StoreError::LeaseNotFound(id)))),
+            None => {
+                (waiter, ResponseBody::Error(RequestError::Store(StoreError::LeaseNotFound(id))))
+            }
         })
     }
 
-    /// Takes the clients whose renewal entries another leader has truncated, or a snapshot has replaced.
+    /// Takes the clients whose renewal entries another leader has truncated, or a snapshot has
+    /// replaced.
     pub(super) fn take_lost(&mut self, raft: &Raft) -> Vec<Waiter> {
         let log = raft.log();
-        self.renewals.take_if(|index, term| index <= log.applied() || log.term_at(index) != Some(term))
+        self.renewals
+            .take_if(|index, term| index <= log.applied() || log.term_at(index) != Some(term))
     }
 
     /// Returns the name, current usage and maximum of the limit on waiting renewals.
@@ -161,7 +176,8 @@ impl LeaseKeeper {
     }
 }
 
-/// Returns whether there are leases and whether they can be renewed, which limits how the cluster clock runs.
+/// Returns whether there are leases and whether they can be renewed, which limits how the cluster
+/// clock runs.
 pub(super) fn lease_state(raft: &Raft, state: &StateMachine, space: &Space) -> LeaseState {
     if state.leases().is_empty() {
         LeaseState::None

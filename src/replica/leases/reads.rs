@@ -6,8 +6,8 @@ use kvstore_core::wire::MAX_RESPONSE_BYTES;
 use kvstore_protocol::client::{LeaseInfo, RequestError, ResponseBody};
 use kvstore_store::Leases;
 
-/// Describes a lease at the cluster time `now`, with one page of its keys if `keys_from` is set. Adds
-/// the size of the listed keys to `work_bytes`.
+/// Describes a lease at the cluster time `now`, with one page of its keys if `keys_from` is set.
+/// Adds the size of the listed keys to `work_bytes`.
 pub(crate) fn lease_info(
     leases: &Leases,
     id: LeaseId,
@@ -17,7 +17,8 @@ pub(crate) fn lease_info(
 ) -> ResponseBody {
     let Some(lease) = leases.get(id) else { return ResponseBody::Lease(None) };
     let remaining_ms = lease.deadline.0.saturating_sub(now.0);
-    let mut info = LeaseInfo { id, ttl_ms: lease.ttl_ms, remaining_ms, keys: Vec::new(), more: false };
+    let mut info =
+        LeaseInfo { id, ttl_ms: lease.ttl_ms, remaining_ms, keys: Vec::new(), more: false };
     let Some(start) = keys_from else { return ResponseBody::Lease(Some(info)) };
     let mut bytes = 0;
     for key in leases.keys_from(id, start) {
@@ -32,10 +33,12 @@ pub(crate) fn lease_info(
     ResponseBody::Lease(Some(info))
 }
 
-/// Lists the ids of all leases. They can exceed one response only if the limit on their number was raised.
+/// Lists the ids of all leases. They can exceed one response only if the limit on their number was
+/// raised.
 pub(crate) fn list_leases(leases: &Leases) -> ResponseBody {
     if leases.len() * size_of::<LeaseId>() > MAX_RESPONSE_BYTES {
-        let message = format!("the ids of {} leases exceed {MAX_RESPONSE_BYTES} bytes", leases.len());
+        let message =
+            format!("the ids of {} leases exceed {MAX_RESPONSE_BYTES} bytes", leases.len());
         return ResponseBody::Error(RequestError::TooLarge(message));
     }
     ResponseBody::Leases(leases.ids().collect())

@@ -12,7 +12,8 @@ use crate::replica::transport::{Waiter, busy};
 /// The renewals in one log entry, in the order of the entry's lease ids.
 type Batch = Vec<(Waiter, LeaseId)>;
 
-/// The waiting renewals. Their limit is separate from the limit on writes, so writes cannot crowd them out.
+/// The waiting renewals. Their limit is separate from the limit on writes, so writes cannot crowd
+/// them out.
 ///
 /// Invariants: `usage` counts `next` and `proposed`. `next` is empty between turns.
 #[derive(Default)]
@@ -21,8 +22,8 @@ pub(crate) struct Renewals {
     /// The proposed entries with their index and term, oldest first.
     proposed: VecDeque<(LogIndex, Term, Batch)>,
     usage: Usage,
-    /// The maximum number of waiting renewals. Renewals are proposed even if the uncommitted log is full, so
-    /// this also limits how far they can overfill it.
+    /// The maximum number of waiting renewals. Renewals are proposed even if the uncommitted log is
+    /// full, so this also limits how far they can overfill it.
     pub(super) max_waiting: usize,
 }
 
@@ -57,16 +58,18 @@ impl Renewals {
         self.proposed.push_back((index, raft.term(), std::mem::take(&mut self.next)));
     }
 
-    /// Takes the renewals in the entry with this index and term. There are none if another node proposed it.
+    /// Takes the renewals in the entry with this index and term. There are none if another node
+    /// proposed it.
     pub(super) fn take_applied(&mut self, index: LogIndex, term: Term) -> Batch {
         let at = self.proposed.iter().position(|entry| (entry.0, entry.1) == (index, term));
-        let batch = at.and_then(|at| self.proposed.remove(at)).map(|entry| entry.2).unwrap_or_default();
+        let batch =
+            at.and_then(|at| self.proposed.remove(at)).map(|entry| entry.2).unwrap_or_default();
         batch.iter().for_each(|(waiter, _)| self.usage.remove(waiter.account, 1));
         batch
     }
 
-    /// Takes the clients of the entries whose index and term satisfy `is_lost`. Lost entries are always the
-    /// oldest or the newest, so only the two ends of the queue are checked.
+    /// Takes the clients of the entries whose index and term satisfy `is_lost`. Lost entries are
+    /// always the oldest or the newest, so only the two ends of the queue are checked.
     pub(crate) fn take_if(&mut self, is_lost: impl Fn(LogIndex, Term) -> bool) -> Vec<Waiter> {
         let is_lost = |entry: &mut (LogIndex, Term, Batch)| is_lost(entry.0, entry.1);
         let mut waiters = Vec::new();

@@ -6,8 +6,9 @@ use kvstore_core::wire::entry::{Configuration, Goal, MemberRecord, MemberRole};
 
 /// Compares each applied configuration with the previous one.
 ///
-/// A node applies its log again after a restart, and does not know how far it got before. So it logs nothing for the
-/// entries that it has found on its disk. A snapshot from the leader counts as one change.
+/// A node applies its log again after a restart, and does not know how far it got before. So it
+/// logs nothing for the entries that it has found on its disk. A snapshot from the leader counts as
+/// one change.
 pub(crate) struct ChangeLog {
     /// The last entry of the log when this process started.
     recovered: Position,
@@ -27,11 +28,13 @@ impl ChangeLog {
         if latest <= known {
             return;
         }
-        for (index, after) in
-            log.indexed_configurations().filter(|(index, _)| known < *index && *index <= log.applied())
+        for (index, after) in log
+            .indexed_configurations()
+            .filter(|(index, _)| known < *index && *index <= log.applied())
         {
             // A later leader may have replaced the end of the recovered log.
-            let is_new = index > self.recovered.index || log.term_at(index) > Some(self.recovered.term);
+            let is_new =
+                index > self.recovered.index || log.term_at(index) > Some(self.recovered.term);
             if let Some((_, before)) = self.applied.replace((index, after.clone()))
                 && is_new
             {
@@ -45,13 +48,18 @@ impl ChangeLog {
 
 /// Returns a line for each difference between two configurations that matters to the operator.
 fn describe(before: &Configuration, after: &Configuration) -> Vec<String> {
-    let line =
-        |event, record: &MemberRecord| format!("member {event} id={} address={}", record.id, record.address);
+    let line = |event, record: &MemberRecord| {
+        format!("member {event} id={} address={}", record.id, record.address)
+    };
     let removed = before.records().iter().filter(|record| after.record(record.id).is_none());
     let mut lines = Vec::from_iter(removed.map(|record| line("removed", record)));
     for new in after.records() {
         let Some(old) = before.record(new.id) else {
-            lines.push(format!("{} read_only={}", line("added", new), new.role == MemberRole::Reader));
+            lines.push(format!(
+                "{} read_only={}",
+                line("added", new),
+                new.role == MemberRole::Reader
+            ));
             continue;
         };
         if new.directory != old.directory {
@@ -83,9 +91,14 @@ mod tests {
     #[test]
     fn cancelled_removal_is_logged_but_a_pending_one_is_not() {
         let member = Member { id: NodeId(1), incarnation: Incarnation(1) };
-        let staying = Configuration::bootstrap(ClusterId(1), 1, [(member, "db1:9001".to_owned())]).unwrap();
-        let leaving = with_record(&staying, member.id, |record| record.goal = Some(Goal::Leave)).unwrap();
+        let staying =
+            Configuration::bootstrap(ClusterId(1), 1, [(member, "db1:9001".to_owned())]).unwrap();
+        let leaving =
+            with_record(&staying, member.id, |record| record.goal = Some(Goal::Leave)).unwrap();
         assert_eq!(describe(&staying, &leaving), [""; 0]);
-        assert_eq!(describe(&leaving, &staying), ["member removal cancelled id=1 address=db1:9001"]);
+        assert_eq!(
+            describe(&leaving, &staying),
+            ["member removal cancelled id=1 address=db1:9001"]
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Translates an operator's `member` command into a goal, or into an error that says what to do instead. A
-//! goal is a note in the configuration that a node should join, leave or be replaced.
+//! Translates an operator's `member` command into a goal, or into an error that says what to do
+//! instead. A goal is a note in the configuration that a node should join, leave or be replaced.
 
 use std::collections::BTreeMap;
 
@@ -12,19 +12,22 @@ use kvstore_protocol::address::parse_reachable;
 use kvstore_protocol::client::MemberChange;
 
 use super::member_list::few;
-use super::next_step::{ClusterFacts, ids_of, is_voter, stay, with_addresses, with_record, with_records};
+use super::next_step::{
+    ClusterFacts, ids_of, is_voter, stay, with_addresses, with_record, with_records,
+};
 
 /// The effect of a membership command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ChangePlan {
     /// The configuration already satisfies the command.
     Nothing,
-    /// The leader should propose this configuration, which records the requested change as a goal to work
-    /// towards.
+    /// The leader should propose this configuration, which records the requested change as a goal
+    /// to work towards.
     Change(Configuration),
 }
 
-/// Returns the configuration that records `change` as a goal, which the leader then carries out step by step.
+/// Returns the configuration that records `change` as a goal, which the leader then carries out
+/// step by step.
 ///
 /// # Errors
 /// Returns a message for the operator that says why the change was rejected and what to do instead.
@@ -44,7 +47,9 @@ pub(super) fn plan(
         | MemberChange::Describe { address: Some(address), .. }
             if parse_reachable(address).as_ref() != Some(address) =>
         {
-            return Err(format!("{address:?} is not a HOST:PORT address that other nodes can connect to"));
+            return Err(format!(
+                "{address:?} is not a HOST:PORT address that other nodes can connect to"
+            ));
         }
         MemberChange::Invite { id, address, .. }
         | MemberChange::Describe { id, address: Some(address), .. }
@@ -57,9 +62,13 @@ pub(super) fn plan(
         {
             return Err(format!("a cluster has at most {MAX_MEMBERS} members: remove one first"));
         }
-        MemberChange::Invite { id, read_only, address, .. } if let Some(record) = now.record(*id) => {
+        MemberChange::Invite { id, read_only, address, .. }
+            if let Some(record) = now.record(*id) =>
+        {
             if record.address != *address {
-                return Err(format!("node {id} is already listed, but not at {address}: use another id"));
+                return Err(format!(
+                    "node {id} is already listed, but not at {address}: use another id"
+                ));
             }
             return add(now, *id, *read_only);
         }
@@ -69,9 +78,11 @@ pub(super) fn plan(
             records.push(MemberRecord { address, metadata, ..invited(*id, *read_only) });
         }),
         MemberChange::Describe { id, address, metadata } => {
-            // A wrong address must not cut off a member that runs, or that a majority may need. The only member has no
-            // links to lose, and its old address may be one that no other machine can use.
-            let is_needed = facts.is_responsive(known(now, *id)?.member()) || facts.may_fail(now) < 0;
+            // A wrong address must not cut off a member that runs, or that a majority may need. The
+            // only member has no links to lose, and its old address may be one that no other
+            // machine can use.
+            let is_needed =
+                facts.is_responsive(known(now, *id)?.member()) || facts.may_fail(now) < 0;
             let keeps_address = is_needed && now.members().count() > 1;
             with_record(now, *id, |record| {
                 record.metadata = Bytes::copy_from_slice(metadata);
@@ -79,7 +90,9 @@ pub(super) fn plan(
                     Some(address) if keeps_address && address != record.address => {
                         record.next_address = address
                     }
-                    Some(address) => (record.address, record.next_address) = (address, String::new()),
+                    Some(address) => {
+                        (record.address, record.next_address) = (address, String::new())
+                    }
                     None => {}
                 }
             })
@@ -88,7 +101,8 @@ pub(super) fn plan(
         MemberChange::Promote { id } => match known(now, *id)?.role {
             MemberRole::Reader if let Some(new) = successor(now, *id) => {
                 return Err(format!(
-                    "node {new} is replacing node {id}. Promote the new node instead: member promote {new}"
+                    "node {new} is replacing node {id}. Promote the new node instead: member \
+                     promote {new}"
                 ));
             }
             MemberRole::Reader => with_record(now, *id, |record| {
@@ -98,15 +112,19 @@ pub(super) fn plan(
             MemberRole::Joining | MemberRole::Voter => return add(now, *id, false),
         },
         MemberChange::Move { id, address } => return move_to(now, facts, *id, address),
-        MemberChange::Replace { old, new } => return replace(now, facts, *old, new.unwrap_or(*old)),
+        MemberChange::Replace { old, new } => {
+            return replace(now, facts, *old, new.unwrap_or(*old));
+        }
         MemberChange::Remove { ids, force } => return remove(now, facts, ids, *force),
     };
     change_to(next)
 }
 
-/// Returns the plan that proposes the configuration `next`. Fails for `None`, which stands for an invalid configuration.
+/// Returns the plan that proposes the configuration `next`. Fails for `None`, which stands for an
+/// invalid configuration.
 fn change_to(next: Option<Configuration>) -> Result<ChangePlan, String> {
-    next.map(ChangePlan::Change).ok_or_else(|| "the change would produce an invalid configuration".to_owned())
+    next.map(ChangePlan::Change)
+        .ok_or_else(|| "the change would produce an invalid configuration".to_owned())
 }
 
 /// Plans `member add`, which also cancels a pending removal.
@@ -118,7 +136,9 @@ fn add(now: &Configuration, id: NodeId, read_only: bool) -> Result<ChangePlan, S
             ));
         }
         Some(record) if record.role == MemberRole::Reader && !read_only => {
-            return Err(format!("node {id} is read-only. To make it a voter, run: member promote {id}"));
+            return Err(format!(
+                "node {id} is read-only. To make it a voter, run: member promote {id}"
+            ));
         }
         Some(record) if record.role != MemberRole::Reader && read_only => {
             return Err(format!(
@@ -143,7 +163,8 @@ fn move_to(
     if record.address == address {
         return Ok(ChangePlan::Nothing);
     }
-    let is_there = |other: &&MemberRecord| other.address == address && facts.is_responsive(other.member());
+    let is_there =
+        |other: &&MemberRecord| other.address == address && facts.is_responsive(other.member());
     if let Some(other) = now.records().iter().find(is_there) {
         return Err(format!(
             "node {} is already running at {address}: give the address at which other nodes \
@@ -163,19 +184,28 @@ fn move_to(
 
 /// Returns whether `change` repeats a `member replace` command that has already completed.
 ///
-/// The current configuration cannot distinguish a node that was replaced from a mistyped id, so this function
-/// consults the earlier configurations in `log`.
-pub(super) fn is_finished_replacement(log: &Log, facts: &ClusterFacts, change: &MemberChange) -> bool {
-    let (MemberChange::Replace { old, new }, Some(now)) = (change, log.configuration()) else { return false };
-    let Some(successor) = now.record(new.unwrap_or(*old)).filter(|record| record.goal.is_none()) else {
+/// The current configuration cannot distinguish a node that was replaced from a mistyped id, so
+/// this function consults the earlier configurations in `log`.
+pub(super) fn is_finished_replacement(
+    log: &Log,
+    facts: &ClusterFacts,
+    change: &MemberChange,
+) -> bool {
+    let (MemberChange::Replace { old, new }, Some(now)) = (change, log.configuration()) else {
         return false;
     };
-    let mut history = log.configuration_history().filter_map(|configuration| configuration.record(*old));
+    let Some(successor) = now.record(new.unwrap_or(*old)).filter(|record| record.goal.is_none())
+    else {
+        return false;
+    };
+    let mut history =
+        log.configuration_history().filter_map(|configuration| configuration.record(*old));
     if successor.id == *old {
-        // Check whether the node was replaced under the same id. Every healthy member is responsive, so a
-        // response alone proves nothing. The id must also have had a different data directory earlier.
-        let had_other_directory =
-            history.any(|record| record.directory.is_some() && record.directory != successor.directory);
+        // Check whether the node was replaced under the same id. Every healthy member is
+        // responsive, so a response alone proves nothing. The id must also have had a different
+        // data directory earlier.
+        let had_other_directory = history
+            .any(|record| record.directory.is_some() && record.directory != successor.directory);
         had_other_directory && facts.is_responsive(successor.member())
     } else {
         let may_have_been_member = history.next().is_some() || log.base().index > LogIndex::ZERO;
@@ -190,7 +220,8 @@ fn invited(id: NodeId, read_only: bool) -> MemberRecord {
 
 /// Returns the member other than `id` that is expected at `address`.
 fn other_at(now: &Configuration, id: NodeId, address: &str) -> Option<NodeId> {
-    let there = now.records().iter().filter(|record| record.addresses().any(|known| known == address));
+    let there =
+        now.records().iter().filter(|record| record.addresses().any(|known| known == address));
     there.map(|record| record.id).find(|other| *other != id)
 }
 
@@ -203,7 +234,8 @@ fn successor(now: &Configuration, id: NodeId) -> Option<NodeId> {
 }
 
 fn known(now: &Configuration, id: NodeId) -> Result<&MemberRecord, String> {
-    now.record(id).ok_or_else(|| format!("there is no node {id} in this cluster: check the list of members"))
+    now.record(id)
+        .ok_or_else(|| format!("there is no node {id} in this cluster: check the list of members"))
 }
 
 fn replace(
@@ -221,50 +253,58 @@ fn replace(
     }
     if let Some(other) = successor(now, old) {
         return Err(format!(
-            "node {other} is already replacing node {old}. To cancel that first, run: member remove \
-             {other}"
+            "node {other} is already replacing node {old}. To cancel that first, run: member \
+             remove {other}"
         ));
     }
-    // Reject the replacement if either node is being removed. The replacement would cancel that removal,
-    // although another operator may already have seen it accepted.
+    // Reject the replacement if either node is being removed. The replacement would cancel that
+    // removal, although another operator may already have seen it accepted.
     let mut both = [old, new].into_iter().filter_map(|id| now.record(id));
-    if let Some(MemberRecord { id, role, .. }) = both.find(|record| record.goal == Some(Goal::Leave)) {
+    if let Some(MemberRecord { id, role, .. }) =
+        both.find(|record| record.goal == Some(Goal::Leave))
+    {
         let keep = if *role == MemberRole::Reader { "promote" } else { "add" };
         return Err(format!("node {id} is being removed. To keep it, run: member {keep} {id}"));
     }
     if new != old && is_voter(now, new) {
-        return Err(format!("node {new} is already a voter. To remove node {old}, run: member remove {old}"));
+        return Err(format!(
+            "node {new} is already a voter. To remove node {old}, run: member remove {old}"
+        ));
     }
-    let is_taken =
-        |record: &&MemberRecord| new != old && record.id != old && successor(now, record.id) == Some(new);
+    let is_taken = |record: &&MemberRecord| {
+        new != old && record.id != old && successor(now, record.id) == Some(new)
+    };
     let taken = now.records().iter().find(is_taken);
     if let Some(taken) = taken {
         let other = taken.id;
         let free = free_id(now);
         return Err(format!(
-            "node {new} is already replacing node {other}. Use a free id: member replace {old} {free}"
+            "node {new} is already replacing node {other}. Use a free id: member replace {old} \
+             {free}"
         ));
     }
     // The proposed successor is itself being replaced, so it would never become a voter.
     if let Some(other) = successor(now, new).filter(|_| new != old) {
         let free = free_id(now);
         return Err(format!(
-            "node {new} is itself being replaced by node {other}. Use a free id: member replace {old} \
-             {free}"
+            "node {new} is itself being replaced by node {other}. Use a free id: member replace \
+             {old} {free}"
         ));
     }
     if new == old && facts.is_responsive(record.member()) {
         return Err(format!(
-            "node {old} is responding, so it may already have been replaced. If not, stop it first, \
-             or replace it with a new id: member replace {old} {}",
+            "node {old} is responding, so it may already have been replaced. If not, stop it \
+             first, or replace it with a new id: member replace {old} {}",
             free_id(now)
         ));
     }
     let is_reader = record.role == MemberRole::Reader;
     let next = with_records(now, |records| {
-        // If the old node was itself replacing another member, the new node takes over that replacement too.
-        let goes =
-            |record: &&mut MemberRecord| record.id == old || record.goal == Some(Goal::ReplacedBy(old));
+        // If the old node was itself replacing another member, the new node takes over that
+        // replacement too.
+        let goes = |record: &&mut MemberRecord| {
+            record.id == old || record.goal == Some(Goal::ReplacedBy(old))
+        };
         records.iter_mut().filter(goes).for_each(|record| record.goal = goal);
         match records.iter_mut().find(|record| record.id == new) {
             Some(record) if new != old && !is_reader => record.role = MemberRole::Joining,
@@ -272,11 +312,14 @@ fn replace(
             None => records.push(invited(new, is_reader)),
         }
     });
-    next.map(ChangePlan::Change).ok_or_else(|| format!("a cluster has at most {MAX_MEMBERS} members"))
+    next.map(ChangePlan::Change)
+        .ok_or_else(|| format!("a cluster has at most {MAX_MEMBERS} members"))
 }
 
 fn free_id(now: &Configuration) -> NodeId {
-    NodeId(now.records().iter().map(|record| record.id.0).max().unwrap_or_default().saturating_add(1))
+    NodeId(
+        now.records().iter().map(|record| record.id.0).max().unwrap_or_default().saturating_add(1),
+    )
 }
 
 fn remove(
@@ -286,36 +329,39 @@ fn remove(
     force: bool,
 ) -> Result<ChangePlan, String> {
     let leaving = ids_of(now.records().iter().filter(|record| ids.contains(&record.id)));
-    let has_goal = |id: &NodeId| now.record(*id).is_some_and(|record| record.goal == Some(Goal::Leave));
+    let has_goal =
+        |id: &NodeId| now.record(*id).is_some_and(|record| record.goal == Some(Goal::Leave));
     if leaving.iter().all(has_goal) {
         return Ok(ChangePlan::Nothing);
     }
     let is_to_come = |new: &NodeId| !is_voter(now, *new) && !leaving.contains(new);
-    let replaced = leaving.iter().find_map(|old| Some((old, successor(now, *old).filter(is_to_come)?)));
+    let replaced =
+        leaving.iter().find_map(|old| Some((old, successor(now, *old).filter(is_to_come)?)));
     if let Some((old, new)) = replaced {
         return Err(format!(
-            "node {new} is already replacing node {old}, which will then be removed. To cancel that, \
-             run: member remove {new}"
+            "node {new} is already replacing node {old}, which will then be removed. To cancel \
+             that, run: member remove {new}"
         ));
     }
     let next = with_records(now, |records| {
         for record in records {
             match record.goal {
                 _ if leaving.contains(&record.id) => record.goal = Some(Goal::Leave),
-                // Removing the new node of a replacement cancels the replacement, even if that node is
-                // already a voter.
+                // Removing the new node of a replacement cancels the replacement, even if that node
+                // is already a voter.
                 Some(Goal::ReplacedBy(new)) if leaving.contains(&new) => record.goal = None,
                 _ => {}
             }
         }
     });
-    let next = next.ok_or_else(|| "the change would produce an invalid configuration".to_owned())?;
+    let next =
+        next.ok_or_else(|| "the change would produce an invalid configuration".to_owned())?;
     check_removal(now, facts, &next, &leaving, force)?;
     Ok(ChangePlan::Change(next))
 }
 
-/// Checks that a removal leaves a responsive majority of voters. Unless `force` is set, also rejects a
-/// removal after which the cluster could no longer survive a failure.
+/// Checks that a removal leaves a responsive majority of voters. Unless `force` is set, also
+/// rejects a removal after which the cluster could no longer survive a failure.
 fn check_removal(
     now: &Configuration,
     facts: &ClusterFacts,
@@ -331,8 +377,9 @@ fn check_removal(
     let comes = |record: &&mut MemberRecord| {
         record.role == MemberRole::Joining && facts.is_responsive(record.member())
     };
-    // Compute the voters that remain after the removal. A joining node may still fail, so count it only if no
-    // voter would be left otherwise. The last voter then stays until that node is promoted.
+    // Compute the voters that remain after the removal. A joining node may still fail, so count it
+    // only if no voter would be left otherwise. The last voter then stays until that node is
+    // promoted.
     let left = with_records(next, |records| records.retain(stays)).or_else(|| {
         with_records(next, |records| {
             records.retain(stays);
@@ -354,47 +401,51 @@ fn check_removal(
         let voter = if count == 1 { "voter" } else { "voters" };
         let voters = in_words(&left.voters().collect::<Vec<_>>());
         return Err(format!(
-            "removal would leave {voter} {voters}, and {} {is} unresponsive: the cluster would stop. \
-             Remove {} first",
+            "removal would leave {voter} {voters}, and {} {is} unresponsive: the cluster would \
+             stop. Remove {} first",
             in_words(&unresponsive),
             nodes_in_words(&unresponsive)
         ));
     }
     let leaves_no_spare = shrinks && after <= 0;
-    // `--force` must name every voter that is leaving, so that the operator knows how small the cluster
-    // becomes. This includes a voter whose removal has been waiting for the dead one that is now removed.
+    // `--force` must name every voter that is leaving, so that the operator knows how small the
+    // cluster becomes. This includes a voter whose removal has been waiting for the dead one that
+    // is now removed.
     let is_other = |record: &&MemberRecord| {
-        record.role == MemberRole::Voter && record.goal == Some(Goal::Leave) && !ids.contains(&record.id)
+        record.role == MemberRole::Voter
+            && record.goal == Some(Goal::Leave)
+            && !ids.contains(&record.id)
     };
     let others = ids_of(now.records().iter().filter(is_other));
     if leaves_no_spare && let Some(other) = others.first() {
         let all: Vec<String> = ids.iter().chain(&others).map(ToString::to_string).collect();
         let all = all.join(" ");
         return Err(format!(
-            "other voters are already being removed. To keep node {other}, add it again first. To remove them \
-             all, run: member remove {all} --force"
+            "other voters are already being removed. To keep node {other}, add it again first. To \
+             remove them all, run: member remove {all} --force"
         ));
     }
     if leaves_no_spare && before > 0 && !force {
         let remaining = if count == 1 { "1 voter".to_owned() } else { format!("{count} voters") };
         return Err(format!(
-            "{} of {all} voters may fail now, but none could with {remaining}: add --force to proceed",
+            "{} of {all} voters may fail now, but none could with {remaining}: add --force to \
+             proceed",
             few(before)
         ));
     }
     Ok(())
 }
 
-/// Returns the error for a removal that would leave no voter. If possible, it suggests a replacement, which
-/// preserves the data.
+/// Returns the error for a removal that would leave no voter. If possible, it suggests a
+/// replacement, which preserves the data.
 fn advice_to_the_last(now: &Configuration, facts: &ClusterFacts, ids: &[NodeId]) -> String {
     let others = now.records().iter().map(|record| record.id).filter(|id| !ids.contains(id));
     let mut pairs = others.flat_map(|new| ids.iter().map(move |old| (*old, new)));
     match pairs.find(|(old, new)| is_voter(now, *old) && replace(now, facts, *old, *new).is_ok()) {
         Some((old, new)) => {
             format!(
-                "no voter would be left. To replace node {old} with node {new}, run: member replace \
-                 {old} {new}"
+                "no voter would be left. To replace node {old} with node {new}, run: member \
+                 replace {old} {new}"
             )
         }
         None => "the last voter cannot be removed: stop it instead".to_owned(),

@@ -1,17 +1,18 @@
 //! How a node joins a cluster, and how it learns that it was removed.
 //!
-//! A node joins when a member accepts it, and then receives all state from the leader. To bootstrap a
-//! cluster, one node stores entry 1, which lists the initial members, and accepts the others. A later node
-//! must be invited with a `member` command. It sends a join request, the leader records its data directory in
-//! the configuration, and the node is accepted once that entry is committed.
+//! A node joins when a member accepts it, and then receives all state from the leader. To bootstrap
+//! a cluster, one node stores entry 1, which lists the initial members, and accepts the others. A
+//! later node must be invited with a `member` command. It sends a join request, the leader records
+//! its data directory in the configuration, and the node is accepted once that entry is committed.
 //!
-//! An accepted node takes part in Raft immediately, but stores its cluster id only together with its first
-//! entries. Until then it has made no promises and may join a different cluster, so a failed bootstrap node
-//! can be replaced.
+//! An accepted node takes part in Raft immediately, but stores its cluster id only together with
+//! its first entries. Until then it has made no promises and may join a different cluster, so a
+//! failed bootstrap node can be replaced.
 //!
-//! A node that is removed before it stores anything may be added again with the same data directory, and may
-//! miss both events. A lagging member can report that old removal at any later time. A node therefore obeys a
-//! removal only if it follows every index at which the node is known to have been a member.
+//! A node that is removed before it stores anything may be added again with the same data
+//! directory, and may miss both events. A lagging member can report that old removal at any later
+//! time. A node therefore obeys a removal only if it follows every index at which the node is known
+//! to have been a member.
 
 use std::collections::BTreeMap;
 
@@ -31,30 +32,31 @@ const MAX_REMOVED: usize = 256;
 pub(crate) struct JoinState {
     /// The cluster that this data directory belongs to, as stored on disk.
     join_record: Option<JoinRecord>,
-    /// The last message that confirmed this node's membership: its join record, its configuration and its
-    /// sender. Members send such a message to new nodes, and to nodes that were offline for a long time. The
-    /// local log may list none of the current members, so this configuration supplies them until the log
-    /// catches up.
+    /// The last message that confirmed this node's membership: its join record, its configuration
+    /// and its sender. Members send such a message to new nodes, and to nodes that were offline for
+    /// a long time. The local log may list none of the current members, so this configuration
+    /// supplies them until the log catches up.
     joined: Option<(JoinRecord, Configuration, Member)>,
-    /// The highest commit index at which another node has treated this process as a member, by accepting it or
-    /// by replicating to it. The join record is stored with this index, because the first entries may arrive
-    /// in a later membership than the last `JoinAccept` did.
+    /// The highest commit index at which another node has treated this process as a member, by
+    /// accepting it or by replicating to it. The join record is stored with this index, because the
+    /// first entries may arrive in a later membership than the last `JoinAccept` did.
     member_at: LogIndex,
-    /// The members whose removal this process has applied, each with the log index of the removal. A restart
-    /// rebuilds the map from the entries after the snapshot.
+    /// The members whose removal this process has applied, each with the log index of the removal.
+    /// A restart rebuilds the map from the entries after the snapshot.
     removed: BTreeMap<Member, LogIndex>,
-    /// A counter that is incremented whenever the configuration in `joined` or the `removed` map changes, or
-    /// the join record is first stored, so that callers can detect these changes cheaply.
+    /// A counter that is incremented whenever the configuration in `joined` or the `removed` map
+    /// changes, or the join record is first stored, so that callers can detect these changes
+    /// cheaply.
     pub(super) version: u64,
 }
 
 /// What happens to this node when it learns of a configuration that does not contain it.
 pub(crate) enum Removal {
-    /// Nothing happens: this node is not in a cluster, or it was a member after the configuration that omits
-    /// it.
+    /// Nothing happens: this node is not in a cluster, or it was a member after the configuration
+    /// that omits it.
     Ignored,
-    /// This node was removed before it stored any of the cluster's state. It may join again, or join another
-    /// cluster.
+    /// This node was removed before it stored any of the cluster's state. It may join again, or
+    /// join another cluster.
     JoinCancelled,
     /// This node's removal is recorded on disk, and the process must exit.
     Permanent,
@@ -70,8 +72,8 @@ impl JoinState {
         self.join_record.or(self.unstored())
     }
 
-    /// Returns the join record (which cluster this node belongs to) if it is not on disk yet. It is stored
-    /// together with the node's first log entries.
+    /// Returns the join record (which cluster this node belongs to) if it is not on disk yet. It is
+    /// stored together with the node's first log entries.
     pub(crate) fn unstored(&self) -> Option<JoinRecord> {
         let (join_record, ..) = self.joined.as_ref().filter(|_| self.join_record.is_none())?;
         Some(JoinRecord { index: self.member_at, ..*join_record })
@@ -85,8 +87,8 @@ impl JoinState {
         }
     }
 
-    /// Writes to disk which cluster this node belongs to. That record is normally stored with the first log
-    /// entries, so this call is needed when the node's first data arrives as a snapshot.
+    /// Writes to disk which cluster this node belongs to. That record is normally stored with the
+    /// first log entries, so this call is needed when the node's first data arrives as a snapshot.
     pub(crate) fn store(&mut self, storage: &mut Storage<impl Disk>) -> Result<(), WriteError> {
         storage.persist(&Batch { join_record: self.unstored(), ..Batch::default() })?;
         self.on_stored();
@@ -96,16 +98,17 @@ impl JoinState {
     pub(super) fn join(&mut self, by: Member, index: LogIndex, configuration: Configuration) {
         let join_record = JoinRecord { cluster: configuration.cluster, index, removed: None };
         // The indexes of different clusters are not comparable.
-        let is_same_cluster = self.join_record().is_some_and(|known| known.cluster == configuration.cluster);
+        let is_same_cluster =
+            self.join_record().is_some_and(|known| known.cluster == configuration.cluster);
         self.member_at = if is_same_cluster { self.member_at.max(index) } else { index };
         let before = self.joined.as_ref();
         self.version += u64::from(before.is_none_or(|(_, before, _)| *before != configuration));
         self.joined = Some((join_record, configuration, by));
     }
 
-    /// Handles a member's confirmation that this node belongs to its cluster. If the local log is not
-    /// committed up to the confirmation's index yet, keeps its configuration to learn the current members and
-    /// their addresses.
+    /// Handles a member's confirmation that this node belongs to its cluster. If the local log is
+    /// not committed up to the confirmation's index yet, keeps its configuration to learn the
+    /// current members and their addresses.
     pub(super) fn on_join_accept(
         &mut self,
         from: Member,
@@ -119,16 +122,22 @@ impl JoinState {
         let known = &self.joined;
         let is_of_another = match (stored, known) {
             (Some(stored), _) => stored.cluster != cluster,
-            // This node has stored nothing yet, so it may still switch clusters. It does so if the member
-            // that accepted it has disconnected or now announces a different cluster, unless entries of the first
-            // cluster are already waiting for the disk.
-            (None, Some((known, ..))) if raft.log().last_index() > LogIndex::ZERO => known.cluster != cluster,
-            (None, Some((known, _, by))) => known.cluster != cluster && *by != from && members.is_linked(*by),
+            // This node has stored nothing yet, so it may still switch clusters. It does so if the
+            // member that accepted it has disconnected or now announces a different cluster, unless
+            // entries of the first cluster are already waiting for the disk.
+            (None, Some((known, ..))) if raft.log().last_index() > LogIndex::ZERO => {
+                known.cluster != cluster
+            }
+            (None, Some((known, _, by))) => {
+                known.cluster != cluster && *by != from && members.is_linked(*by)
+            }
             (None, None) => false,
         };
-        let is_old =
-            known.as_ref().is_some_and(|(known, ..)| known.cluster == cluster && known.index >= index);
-        // An uncommitted entry at `index` proves nothing: it may be left over from a deposed leader.
+        let is_old = known
+            .as_ref()
+            .is_some_and(|(known, ..)| known.cluster == cluster && known.index >= index);
+        // An uncommitted entry at `index` proves nothing: it may be left over from a deposed
+        // leader.
         let has_it = raft.log().committed() >= index;
         if has_it || is_of_another || is_old || !is_in(raft.member()) || !is_in(from) {
             return;
@@ -139,29 +148,31 @@ impl JoinState {
         self.join(from, index, configuration);
     }
 
-    /// Notes that a leader with the commit index `leader_commit` replicates to this node. A leader stops
-    /// replicating to a member when it commits the member's removal, so any removal up to that index is
-    /// outdated.
+    /// Notes that a leader with the commit index `leader_commit` replicates to this node. A leader
+    /// stops replicating to a member when it commits the member's removal, so any removal up to
+    /// that index is outdated.
     pub(crate) fn on_append_entries(&mut self, leader_commit: LogIndex) {
         self.member_at = self.member_at.max(leader_commit);
     }
 
-    /// Returns whether to handle messages from `from`. While its log is empty, a node listens only to members
-    /// of the cluster that accepted it last.
+    /// Returns whether to handle messages from `from`. While its log is empty, a node listens only
+    /// to members of the cluster that accepted it last.
     pub(super) fn is_heard(&self, from: Member, raft: &Raft) -> bool {
         let is_new = raft.log().last_index() == LogIndex::ZERO;
         let joined = self.joined.as_ref().filter(|_| is_new);
         joined.is_none_or(|(_, configuration, _)| configuration.member(from.id) == Some(from))
     }
 
-    /// Returns the log's latest configuration or, if there is none yet, the one received when joining.
+    /// Returns the log's latest configuration or, if there is none yet, the one received when
+    /// joining.
     pub(super) fn known_members<'a>(&'a self, raft: &'a Raft) -> Option<&'a Configuration> {
         let joined = self.joined.as_ref().map(|(_, configuration, _)| configuration);
         raft.configuration().or(joined)
     }
 
-    /// Returns the configurations whose members this node stays connected to: the last committed one and all
-    /// later ones. The configuration received when joining is included until the log catches up with it.
+    /// Returns the configurations whose members this node stays connected to: the last committed
+    /// one and all later ones. The configuration received when joining is included until the log
+    /// catches up with it.
     pub(crate) fn configurations(&self, raft: &Raft) -> Vec<Configuration> {
         let log = raft.log();
         let mut all: Vec<Configuration> = log.configurations().cloned().collect();
@@ -171,15 +182,16 @@ impl JoinState {
             if log.configured_at() < *index {
                 all.push(received.clone());
             } else if !all.contains(received) {
-                // The log reaches `index` with other configurations, so a deposed leader appended them. Its
-                // last one stays the latest until the current leader overwrites it.
+                // The log reaches `index` with other configurations, so a deposed leader appended
+                // them. Its last one stays the latest until the current leader overwrites it.
                 all.insert(all.len().saturating_sub(1), received.clone());
             }
         }
         all
     }
 
-    /// Returns the members whose removal this process has applied, each with the index of that removal.
+    /// Returns the members whose removal this process has applied, each with the index of that
+    /// removal.
     pub(crate) fn removed_members(&self) -> &BTreeMap<Member, LogIndex> {
         &self.removed
     }
@@ -200,7 +212,10 @@ impl JoinState {
         index: LogIndex,
         storage: &mut Storage<impl Disk>,
     ) -> Result<Removal, WriteError> {
-        if self.join_record().is_none_or(|join_record| join_record.index.max(self.member_at) >= index) {
+        if self
+            .join_record()
+            .is_none_or(|join_record| join_record.index.max(self.member_at) >= index)
+        {
             return Ok(Removal::Ignored);
         }
         let Some(join_record) = self.join_record else {

@@ -1,4 +1,5 @@
-//! Leadership transfer (Raft thesis 3.10), at a client's request or because this node is shutting down.
+//! Leadership transfer (Raft thesis 3.10), at a client's request or because this node is shutting
+//! down.
 
 use kvstore_core::raft::{Config, Raft, TransferError};
 use kvstore_core::time::Instant;
@@ -9,16 +10,16 @@ use kvstore_protocol::client::{RequestError, ResponseBody};
 use super::Membership;
 use crate::replica::transport::{ClientConnection, Responder, Waiter, busy};
 
-/// The maximum number of clients that can wait for a leadership transfer. Further requests are rejected as
-/// busy.
+/// The maximum number of clients that can wait for a leadership transfer. Further requests are
+/// rejected as busy.
 const MAX_ASKED: usize = 1024;
 
 /// The pending leadership transfer requests, and the state of a graceful shutdown.
 #[derive(Default)]
 pub(crate) struct LeadershipTransfers {
     asked: Vec<TransferRequest>,
-    /// The target of the leadership transfer that was in progress at the last check. It is used to detect
-    /// that the transfer has ended.
+    /// The target of the leadership transfer that was in progress at the last check. It is used to
+    /// detect that the transfer has ended.
     in_flight: Option<Member>,
     /// The deadline for exiting, if this node is shutting down.
     exit_at: Option<Instant>,
@@ -32,7 +33,8 @@ struct TransferRequest {
 }
 
 impl LeadershipTransfers {
-    /// Records Raft's current transfer target, and returns whether a transfer has ended since the last call.
+    /// Records Raft's current transfer target, and returns whether a transfer has ended since the
+    /// last call.
     pub(crate) fn note_transfer(&mut self, now_to: Option<Member>) -> bool {
         let ended = self.in_flight.is_some() && now_to.is_none();
         self.in_flight = now_to;
@@ -44,10 +46,16 @@ impl LeadershipTransfers {
         self.asked.retain(|asked| asked.waiter.client != client);
     }
 
-    /// Starts a graceful shutdown. A leader transfers leadership first, so that clients do not have to wait
-    /// for an election.
-    pub(crate) fn begin_shutdown(&mut self, now: Instant, raft: &mut Raft, membership: &Membership) {
-        // The last writes may need five syncs: two for the entries, two for the successor's votes, and one for its no-op.
+    /// Starts a graceful shutdown. A leader transfers leadership first, so that clients do not have
+    /// to wait for an election.
+    pub(crate) fn begin_shutdown(
+        &mut self,
+        now: Instant,
+        raft: &mut Raft,
+        membership: &Membership,
+    ) {
+        // The last writes may need five syncs: two for the entries, two for the successor's votes,
+        // and one for its no-op.
         let followers = raft.log().voters().iter().filter_map(|voter| raft.progress_of(voter));
         let sync = followers
             .map(|progress| progress.latency.typical())
@@ -56,7 +64,8 @@ impl LeadershipTransfers {
         self.resign(now, raft, membership);
     }
 
-    /// Retries the leadership transfer during shutdown, after it failed or no follower was connected.
+    /// Retries the leadership transfer during shutdown, after it failed or no follower was
+    /// connected.
     pub(crate) fn resign_again(&mut self, now: Instant, raft: &mut Raft, membership: &Membership) {
         if self.exit_at.is_some() && raft.transferring_to().is_none() {
             self.resign(now, raft, membership);
@@ -66,14 +75,19 @@ impl LeadershipTransfers {
     fn resign(&mut self, now: Instant, raft: &mut Raft, membership: &Membership) {
         if let Some(to) = raft.resign(now) {
             self.in_flight = Some(to);
-            log::info!("transferring leadership to id={to} port={}", membership.members.port(to, raft));
+            log::info!(
+                "transferring leadership to id={to} port={}",
+                membership.members.port(to, raft)
+            );
         }
     }
 
-    /// Returns whether the process may exit. `is_idle` means that no client is waiting for a response.
+    /// Returns whether the process may exit. `is_idle` means that no client is waiting for a
+    /// response.
     pub(crate) fn may_exit(&self, now: Instant, is_idle: bool, raft: &Raft) -> bool {
         let Some(exit_at) = self.exit_at else { return false };
-        // A leader waits until it has transferred leadership, unless it is the only voter and so has no successor.
+        // A leader waits until it has transferred leadership, unless it is the only voter and so
+        // has no successor.
         let awaits_successor = raft.is_leader() && raft.log().voters().len() != 1;
         is_idle && !awaits_successor || now >= exit_at
     }
@@ -100,7 +114,8 @@ impl LeadershipTransfers {
             _ => "check the status of the nodes".to_owned(),
         };
         let to = record.and_then(MemberRecord::member).unwrap_or_default();
-        if !waiter.account.may_join(self.asked.iter().map(|asked| asked.waiter.account), MAX_ASKED) {
+        if !waiter.account.may_join(self.asked.iter().map(|asked| asked.waiter.account), MAX_ASKED)
+        {
             return Err(busy("too many requests are waiting for a leadership transfer"));
         }
         raft.transfer_leadership(now, to).map_err(|error| match error {
@@ -114,14 +129,16 @@ impl LeadershipTransfers {
 
     /// Responds to the leadership transfer requests whose outcome is known.
     ///
-    /// A transfer has definitely failed only if this node is still the leader in the same term and never
-    /// confirmed the transfer to the target. In any other unsuccessful case, the target may still become
-    /// leader or may have led briefly, so the client gets `LeadershipLost`.
+    /// A transfer has definitely failed only if this node is still the leader in the same term and
+    /// never confirmed the transfer to the target. In any other unsuccessful case, the target may
+    /// still become leader or may have led briefly, so the client gets `LeadershipLost`.
     pub(crate) fn respond_to_transfers(&mut self, raft: &Raft, responder: &mut Responder<'_>) {
         let leader = raft.leader();
         let in_flight = raft.transferring_to();
         let is_open = |asked: &TransferRequest| leader.is_none() || in_flight == Some(asked.to);
-        for TransferRequest { waiter, to, term } in self.asked.extract_if(.., |asked| !is_open(asked)) {
+        for TransferRequest { waiter, to, term } in
+            self.asked.extract_if(.., |asked| !is_open(asked))
+        {
             if leader == Some(to) {
                 responder.respond(waiter, ResponseBody::Transferred);
             } else if !raft.is_leader() || term != raft.term() || raft.has_confirmed_transfer(to) {

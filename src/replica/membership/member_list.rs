@@ -1,5 +1,5 @@
-//! Builds the text that operators see: the output of `member list`, and the result of each membership
-//! command.
+//! Builds the text that operators see: the output of `member list`, and the result of each
+//! membership command.
 
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
@@ -15,8 +15,8 @@ use crate::replica::space::Space;
 
 /// Builds the response to `member list`, or returns `None` if there is no configuration.
 ///
-/// `snapshot_progress` returns the bytes received, total bytes and start time of a snapshot that is being
-/// sent to a member.
+/// `snapshot_progress` returns the bytes received, total bytes and start time of a snapshot that is
+/// being sent to a member.
 pub(super) fn member_list(
     now: Instant,
     facts: &ClusterFacts,
@@ -33,13 +33,15 @@ pub(super) fn member_list(
             Some(member) if member == raft.member() => Some(raft.log().committed()),
             _ => member.and_then(|member| raft.progress_of(member)).map(|known| known.match_index),
         };
-        let lag = matched.filter(|_| is_responsive).map(|at| raft.log().committed().distance_from(at));
+        let lag =
+            matched.filter(|_| is_responsive).map(|at| raft.log().committed().distance_from(at));
         let place = lag.map(|lag| match member.and_then(&snapshot_progress) {
             Some((received, size, began)) => progress(received, size, now.since(began)),
             None => format!("lag {lag}"),
         });
-        let address =
-            members.contact(record).map_or_else(|| record.address.clone(), |contact| contact.address);
+        let address = members
+            .contact(record)
+            .map_or_else(|| record.address.clone(), |contact| contact.address);
         MemberInfo {
             record: MemberRecord { address, ..record.clone() },
             state: state_of(configuration, facts, record, place),
@@ -60,14 +62,14 @@ pub(super) fn member_list(
     })
 }
 
-/// Returns the version of the current configuration. A client includes it in a membership change, so that the
-/// leader can reject a change based on an outdated list.
+/// Returns the version of the current configuration. A client includes it in a membership change,
+/// so that the leader can reject a change based on an outdated list.
 pub(crate) fn seen_members(raft: &Raft) -> SeenMembers {
     SeenMembers { term: raft.term(), index: raft.log().configured_at() }
 }
 
-/// Returns a member's state for `member list`. `place` describes its replication progress, or is `None` if it
-/// is unresponsive.
+/// Returns a member's state for `member list`. `place` describes its replication progress, or is
+/// `None` if it is unresponsive.
 fn state_of(
     now: &Configuration,
     facts: &ClusterFacts,
@@ -94,10 +96,13 @@ fn state_of(
     format!("{place}{goal}")
 }
 
-/// Returns the summary line of `member list`: how many voters may fail, and what the cluster is waiting for.
+/// Returns the summary line of `member list`: how many voters may fail, and what the cluster is
+/// waiting for.
 fn summary(now: &Configuration, facts: &ClusterFacts, space: &Space) -> String {
-    let learners =
-        now.records().iter().filter(|record| record.role != MemberRole::Voter && record.goal.is_none());
+    let learners = now
+        .records()
+        .iter()
+        .filter(|record| record.role != MemberRole::Voter && record.goal.is_none());
     let lacking = learners.filter_map(|record| describe_lag(now, facts, record, space)).next();
     let remarks = [
         Some(may_fail(now, facts)),
@@ -130,7 +135,10 @@ fn describe_lag(
         ));
     }
     if let Some(bytes) = space.insufficient_quota(member) {
-        return Some(format!("node {id} is too small for the data: its quota is {}", mebibytes(bytes)));
+        return Some(format!(
+            "node {id} is too small for the data: its quota is {}",
+            mebibytes(bytes)
+        ));
     }
     if record.role == MemberRole::Reader {
         return (!facts.is_ready(Some(member))).then(|| format!("node {id} is catching up"));
@@ -168,7 +176,8 @@ pub(super) fn describe_next_steps(
         MemberChange::Remove { ids, .. } => {
             let leaving = ids_of(now.records().iter().filter(|record| ids.contains(&record.id)));
             let stays = |record: &&MemberRecord| {
-                record.goal.is_some() && next.record(record.id).is_some_and(|record| record.goal.is_none())
+                record.goal.is_some()
+                    && next.record(record.id).is_some_and(|record| record.goal.is_none())
             };
             let staying = ids_of(now.records().iter().filter(stays));
             let staying = (!staying.is_empty())
@@ -184,7 +193,11 @@ pub(super) fn describe_next_steps(
 }
 
 /// Describes a membership command that changes nothing.
-pub(super) fn describe_no_change(now: &Configuration, facts: &ClusterFacts, change: &MemberChange) -> String {
+pub(super) fn describe_no_change(
+    now: &Configuration,
+    facts: &ClusterFacts,
+    change: &MemberChange,
+) -> String {
     match change {
         // Point out unknown ids, since they may be typos.
         MemberChange::Remove { ids, .. } if ids.iter().all(|id| now.record(*id).is_none()) => {
@@ -194,13 +207,13 @@ pub(super) fn describe_no_change(now: &Configuration, facts: &ClusterFacts, chan
             format!("nothing to change. Not in the cluster: node {old}")
         }
         MemberChange::Replace { old, new: None }
-            if now
-                .record(*old)
-                .is_some_and(|record| record.goal.is_none() && facts.is_responsive(record.member())) =>
+            if now.record(*old).is_some_and(|record| {
+                record.goal.is_none() && facts.is_responsive(record.member())
+            }) =>
         {
             format!(
-                "nothing to change. Node {old} responds from its new directory. To replace it again, \
-                 stop it first"
+                "nothing to change. Node {old} responds from its new directory. To replace it \
+                 again, stop it first"
             )
         }
         _ => "nothing to change".to_owned(),
@@ -214,17 +227,19 @@ fn may_fail(now: &Configuration, facts: &ClusterFacts) -> String {
     format!("{voters} {more}: {} may fail", few(facts.may_fail(now)))
 }
 
-/// Returns a message that lists the unresponsive voters and says how to recover them, or `None` if all
-/// respond.
+/// Returns a message that lists the unresponsive voters and says how to recover them, or `None` if
+/// all respond.
 fn unresponsive_voters(now: &Configuration, facts: &ClusterFacts) -> Option<String> {
-    let is_unresponsive =
-        |record: &&MemberRecord| record.role == MemberRole::Voter && !facts.is_responsive(record.member());
+    let is_unresponsive = |record: &&MemberRecord| {
+        record.role == MemberRole::Voter && !facts.is_responsive(record.member())
+    };
     let unresponsive: Vec<&MemberRecord> = now.records().iter().filter(is_unresponsive).collect();
     if unresponsive.len() > 1 && unresponsive.iter().all(|record| record.goal.is_none()) {
         let ids = ids_of(unresponsive);
         return Some(format!(
             "{} are unresponsive: start them, or check their logs if they are running. If a data \
-             directory is lost: member replace ID. If an address has changed: member move ID ADDRESS",
+             directory is lost: member replace ID. If an address has changed: member move ID \
+             ADDRESS",
             nodes_in_words(&ids)
         ));
     }
@@ -243,18 +258,19 @@ fn unresponsive_voters(now: &Configuration, facts: &ClusterFacts) -> Option<Stri
     Some(format!("node {id} is unresponsive{hint}"))
 }
 
-/// Returns a message that lists the non-voters that have yet to join, or to rejoin with a new data directory.
-/// Voters are listed by `unresponsive_voters` instead.
+/// Returns a message that lists the non-voters that have yet to join, or to rejoin with a new data
+/// directory. Voters are listed by `unresponsive_voters` instead.
 fn awaited(now: &Configuration) -> Option<String> {
     let may_come = |record: &&MemberRecord| record.is_awaited() && record.goal != Some(Goal::Leave);
-    let awaited = now.records().iter().filter(|record| record.role != MemberRole::Voter).filter(may_come);
+    let awaited =
+        now.records().iter().filter(|record| record.role != MemberRole::Voter).filter(may_come);
     let ids = ids_of(awaited);
     let is = if ids.len() == 1 { "is" } else { "are" };
     (!ids.is_empty()).then(|| format!("{} {is} expected to join", nodes_in_words(&ids)))
 }
 
-/// Returns a message about the first non-voter that has joined but is unresponsive. The message includes the
-/// node's address, which is probably wrong if the node was never reachable.
+/// Returns a message about the first non-voter that has joined but is unresponsive. The message
+/// includes the node's address, which is probably wrong if the node was never reachable.
 fn unresponsive_learner(now: &Configuration, facts: &ClusterFacts) -> Option<String> {
     let is_unresponsive = |record: &&MemberRecord| {
         record.role != MemberRole::Voter
@@ -267,19 +283,19 @@ fn unresponsive_learner(now: &Configuration, facts: &ClusterFacts) -> Option<Str
     let place = place_of(record);
     Some(format!(
         "node {id} is unresponsive: start it so that all other nodes can reach it at {place}, or \
-         check its log if it is running. If its data directory is lost: member replace {id}. If its \
-         address has changed: member move {id} ADDRESS"
+         check its log if it is running. If its data directory is lost: member replace {id}. If \
+         its address has changed: member move {id} ADDRESS"
     ))
 }
 
-/// Returns a member's address for use in a message. The recorded address is empty if another member has the
-/// same one; the returned text then asks for a unique address instead.
+/// Returns a member's address for use in a message. The recorded address is empty if another member
+/// has the same one; the returned text then asks for a unique address instead.
 fn place_of(record: &MemberRecord) -> &str {
     if record.address.is_empty() { "a unique advertised address" } else { &record.address }
 }
 
-/// Describes the progress of a snapshot transfer, with an estimate of the remaining time at the average rate
-/// so far.
+/// Describes the progress of a snapshot transfer, with an estimate of the remaining time at the
+/// average rate so far.
 fn progress(received: u64, size: u64, took: Duration) -> String {
     let left = ((size - received) * took.as_secs()).checked_div(received).filter(|left| *left > 0);
     let left = left.map(|left| format!(", about {left} s")).unwrap_or_default();
@@ -302,8 +318,9 @@ mod tests {
 
     #[test]
     fn snapshot_progress_shows_the_remaining_time_once_it_is_known() {
-        let after =
-            |received: u64, seconds| progress(received << 20, 1000 << 20, Duration::from_secs(seconds));
+        let after = |received: u64, seconds| {
+            progress(received << 20, 1000 << 20, Duration::from_secs(seconds))
+        };
         assert_eq!(after(0, 5), "0 % of 1000.0 MiB");
         assert_eq!(after(620, 0), "62 % of 1000.0 MiB");
         assert_eq!(after(620, 10), "62 % of 1000.0 MiB, about 6 s");

@@ -1,5 +1,5 @@
-//! Tracks each member's address, its links (connections to other members), and its high-water mark: the
-//! highest boot number and log index that it is known to have reached.
+//! Tracks each member's address, its links (connections to other members), and its high-water mark:
+//! the highest boot number and log index that it is known to have reached.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,12 +13,12 @@ use kvstore_protocol::peer::PeerStatus;
 
 use super::contact::{Contact, ContactOf};
 
-/// What this node has learned about the members over its peer connections. This does not determine who is a
-/// member; only the configuration does.
+/// What this node has learned about the members over its peer connections. This does not determine
+/// who is a member; only the configuration does.
 #[derive(Default)]
 pub(crate) struct Members {
-    /// The addresses of this node and of connected members. A member's address is empty unless this node has
-    /// reached the member at the address that it advertises.
+    /// The addresses of this node and of connected members. A member's address is empty unless this
+    /// node has reached the member at the address that it advertises.
     addresses: BTreeMap<Member, String>,
     /// `None` if clients use the same addresses as the members.
     pub(super) contact_of: Option<ContactOf>,
@@ -28,20 +28,21 @@ pub(crate) struct Members {
     unstored: BTreeMap<Member, HighWaterMark>,
     /// The marks that have risen since they were last passed to the link layer.
     unpublished: BTreeMap<Member, HighWaterMark>,
-    /// For each member, the peers that it is connected to and its program version, from its last status
-    /// message.
+    /// For each member, the peers that it is connected to and its program version, from its last
+    /// status message.
     notices: BTreeMap<Member, (Vec<Member>, String)>,
     /// For each connected member, when it connected and which cluster versions it supports.
     linked: BTreeMap<Member, (Instant, VersionRange)>,
     /// A counter that is incremented whenever a member reports a different set of peer connections.
     pub(super) links_version: u64,
-    /// A counter that is incremented whenever a member's high-water mark (its known progress) rises.
+    /// A counter that is incremented whenever a member's high-water mark (its known progress)
+    /// rises.
     pub(super) progress_version: u64,
 }
 
 impl Members {
-    /// Creates the member table from the high-water marks (each peer's furthest known progress) that storage
-    /// has recovered.
+    /// Creates the member table from the high-water marks (each peer's furthest known progress)
+    /// that storage has recovered.
     pub(super) fn new(
         local: Member,
         local_address: String,
@@ -52,8 +53,8 @@ impl Members {
         Self { addresses, contact_of, seen: marks.iter().copied().collect(), ..Self::default() }
     }
 
-    /// Records a new link to `peer`, and notes in the peer's high-water mark that it has reached boot number
-    /// `boot`.
+    /// Records a new link to `peer`, and notes in the peer's high-water mark that it has reached
+    /// boot number `boot`.
     pub(crate) fn on_link_up(
         &mut self,
         now: Instant,
@@ -63,8 +64,8 @@ impl Members {
         versions: VersionRange,
     ) {
         self.addresses.insert(peer, address.to_owned());
-        // The new link may replace an existing link to the same process, so keep the original connection
-        // time.
+        // The new link may replace an existing link to the same process, so keep the original
+        // connection time.
         self.linked.entry(peer).or_insert((now, versions));
         self.on_high_water_mark(peer, HighWaterMark { boot, ..HighWaterMark::default() });
     }
@@ -75,8 +76,8 @@ impl Members {
         self.addresses.remove(&peer);
     }
 
-    /// Forgets a removed member. The member's address is kept until its connection closes, because a later
-    /// log entry may add the member again.
+    /// Forgets a removed member. The member's address is kept until its connection closes, because
+    /// a later log entry may add the member again.
     pub(super) fn forget(&mut self, member: Member) {
         self.seen.remove(&member);
         self.unstored.remove(&member);
@@ -84,21 +85,22 @@ impl Members {
         self.notices.remove(&member);
     }
 
-    /// Records the peer connections and the program version that `member` reports in its status message.
+    /// Records the peer connections and the program version that `member` reports in its status
+    /// message.
     pub(super) fn on_status(&mut self, member: Member, status: &PeerStatus) {
         let before = self.notices.insert(member, (status.links.clone(), status.version.clone()));
         self.links_version += u64::from(before.is_none_or(|(links, _)| links != status.links));
     }
 
-    /// Returns the nodes to which other members report having a connection. Only reports from current members
-    /// and connected peers count.
+    /// Returns the nodes to which other members report having a connection. Only reports from
+    /// current members and connected peers count.
     pub(crate) fn vouched(&self, raft: &Raft) -> BTreeSet<Member> {
         let members = raft.configuration().into_iter().flat_map(Configuration::members);
         members.chain(self.linked()).flat_map(|member| self.links_of(member)).collect()
     }
 
-    /// Returns the high-water mark of `member`: the highest boot number and log index that it is known to
-    /// have reached.
+    /// Returns the high-water mark of `member`: the highest boot number and log index that it is
+    /// known to have reached.
     pub(crate) fn seen(&self, member: Member) -> HighWaterMark {
         self.seen.get(&member).copied().unwrap_or_default()
     }
@@ -113,7 +115,8 @@ impl Members {
         self.linked.contains_key(&member)
     }
 
-    /// Returns since when `member` has been continuously connected, and which cluster versions it supports.
+    /// Returns since when `member` has been continuously connected, and which cluster versions it
+    /// supports.
     pub(super) fn program_of(&self, member: Member) -> Option<(Instant, VersionRange)> {
         self.linked.get(&member).copied()
     }
@@ -128,8 +131,8 @@ impl Members {
         self.notices.get(&member).map(|(_, version)| version.clone()).unwrap_or_default()
     }
 
-    /// Returns a connected member's advertised address, provided that this node has reached the member there.
-    /// If `member` is this node, returns its advertised address unchecked.
+    /// Returns a connected member's advertised address, provided that this node has reached the
+    /// member there. If `member` is this node, returns its advertised address unchecked.
     pub(super) fn found_address(&self, member: Member) -> Option<&String> {
         self.addresses.get(&member).filter(|address| !address.is_empty())
     }
@@ -149,7 +152,10 @@ impl Members {
     pub(super) fn on_acknowledged(&mut self, member: Member, index: LogIndex) {
         // Ignore a late acknowledgement from a removed member.
         if let Some(&HighWaterMark { boot, .. }) = self.seen.get(&member) {
-            self.on_high_water_mark(member, HighWaterMark { boot, index, ..HighWaterMark::default() });
+            self.on_high_water_mark(
+                member,
+                HighWaterMark { boot, index, ..HighWaterMark::default() },
+            );
         }
     }
 
@@ -158,25 +164,26 @@ impl Members {
         self.seen.iter().map(|(id, seen)| (*id, *seen))
     }
 
-    /// Returns the members' high-water marks that have risen since the last call. The caller must store them
-    /// with the next log write.
+    /// Returns the members' high-water marks that have risen since the last call. The caller must
+    /// store them with the next log write.
     pub(crate) fn take_unstored(&mut self) -> Vec<(Member, HighWaterMark)> {
         Vec::from_iter(std::mem::take(&mut self.unstored))
     }
 
-    /// Returns the members' high-water marks that have risen since the last call. The link layer uses them to
-    /// reject a peer that reconnects with outdated data.
+    /// Returns the members' high-water marks that have risen since the last call. The link layer
+    /// uses them to reject a peer that reconnects with outdated data.
     pub(crate) fn take_unpublished(&mut self) -> Vec<(Member, HighWaterMark)> {
         Vec::from_iter(std::mem::take(&mut self.unpublished))
     }
 
-    /// Returns a member's name and client address, or `None` if clients use the same addresses as the members.
+    /// Returns a member's name and client address, or `None` if clients use the same addresses as
+    /// the members.
     pub(super) fn contact(&self, record: &MemberRecord) -> Option<Contact> {
         Some(self.contact_of?(record))
     }
 
-    /// Returns the address to give to clients for a member: its client address, the address at which this node has
-    /// reached it, or else the one in the configuration.
+    /// Returns the address to give to clients for a member: its client address, the address at
+    /// which this node has reached it, or else the one in the configuration.
     pub(super) fn address(&self, record: &MemberRecord) -> MemberAddress {
         if let Some(Contact { address, .. }) = self.contact(record) {
             return MemberAddress { id: record.id, address };
@@ -192,8 +199,9 @@ impl Members {
         address.and_then(|address| Some(address.rsplit_once(':')?.1)).unwrap_or("?")
     }
 
-    /// Returns the addresses of all members that have joined, including this node, ordered by id. Before
-    /// bootstrap, returns this node and its connected peers, unless clients use other addresses.
+    /// Returns the addresses of all members that have joined, including this node, ordered by id.
+    /// Before bootstrap, returns this node and its connected peers, unless clients use other
+    /// addresses.
     pub(crate) fn all_addresses(&self, raft: &Raft) -> Vec<MemberAddress> {
         let Some(configuration) = raft.configuration() else {
             if self.contact_of.is_some() {
@@ -225,8 +233,12 @@ mod tests {
 
     #[test]
     fn high_water_mark_only_rises_and_each_consumer_takes_it_once() {
-        let mut members =
-            Members::new(member(1), "a:1".to_owned(), None, &[(member(2), high_water_mark(3, 0, 70))]);
+        let mut members = Members::new(
+            member(1),
+            "a:1".to_owned(),
+            None,
+            &[(member(2), high_water_mark(3, 0, 70))],
+        );
         members.on_high_water_mark(member(2), high_water_mark(2, 0, 80));
         members.on_high_water_mark(member(2), high_water_mark(3, 0, 60));
         assert_eq!(members.take_unstored(), [(member(2), high_water_mark(3, 80, 80))]);

@@ -7,8 +7,8 @@
 //! - [`peer_status`]: the status message in which this node shares that information.
 //! - [`reconfiguration`]: how a leader adds, promotes and removes members.
 //!
-//! [`leadership_transfer`] moves leadership to another member, on request or at shutdown. [`change_log`] logs the
-//! applied changes.
+//! [`leadership_transfer`] moves leadership to another member, on request or at shutdown.
+//! [`change_log`] logs the applied changes.
 
 mod change_log;
 mod contact;
@@ -44,7 +44,8 @@ use super::ReplicaOptions;
 use super::space::Space;
 use super::transport::{Transport, Waiter};
 
-/// This node's view of the cluster's members. Its methods are those that involve several of its parts.
+/// This node's view of the cluster's members. Its methods are those that involve several of its
+/// parts.
 pub(super) struct Membership {
     pub(super) join: JoinState,
     pub(super) members: Members,
@@ -56,12 +57,22 @@ pub(super) struct Membership {
 
 // Joining and leaving a cluster.
 impl Membership {
-    /// Creates the state of the member `local` from what storage has recovered: its cluster, and each peer's furthest
-    /// known progress.
-    pub(super) fn new(now: Instant, local: Member, options: &ReplicaOptions, recovered: &Recovered) -> Self {
+    /// Creates the state of the member `local` from what storage has recovered: its cluster, and
+    /// each peer's furthest known progress.
+    pub(super) fn new(
+        now: Instant,
+        local: Member,
+        options: &ReplicaOptions,
+        recovered: &Recovered,
+    ) -> Self {
         Self {
             join: JoinState::new(recovered.join_record),
-            members: Members::new(local, options.address.clone(), options.contact_of, &recovered.peers),
+            members: Members::new(
+                local,
+                options.address.clone(),
+                options.contact_of,
+                &recovered.peers,
+            ),
             announcements: Announcements::new(recovered.boot),
             reconfiguration: Reconfiguration::new(now, options.versions, options.upgrade_after),
             listed: None,
@@ -69,7 +80,12 @@ impl Membership {
     }
 
     /// Creates a new cluster with `configuration` as its first entry.
-    pub(super) fn bootstrap(&mut self, now: Instant, configuration: Configuration, raft: &mut Raft) {
+    pub(super) fn bootstrap(
+        &mut self,
+        now: Instant,
+        configuration: Configuration,
+        raft: &mut Raft,
+    ) {
         let ids: Vec<String> = configuration.members().map(|member| member.to_string()).collect();
         log::info!("bootstrapped cluster={} members={}", configuration.cluster, ids.join(","));
         self.join.join(raft.member(), LogIndex(1), configuration.clone());
@@ -80,8 +96,8 @@ impl Membership {
         self.join.on_join_accept(from, join_accept, raft, &self.members);
     }
 
-    /// Returns whether this node handles messages from `peer`. A node that is not in a cluster ignores all
-    /// peers.
+    /// Returns whether this node handles messages from `peer`. A node that is not in a cluster
+    /// ignores all peers.
     pub(super) fn accepts_messages_from(&self, peer: Member, raft: &Raft) -> bool {
         self.join.join_record().is_some() && self.join.is_heard(peer, raft)
     }
@@ -89,8 +105,8 @@ impl Membership {
 
 // Tracking the connections, status and progress of the other members.
 impl Membership {
-    /// Handles a peer's status message: records the peer's connections, its free disk space, and the members'
-    /// progress (high-water marks) that it reports.
+    /// Handles a peer's status message: records the peer's connections, its free disk space, and
+    /// the members' progress (high-water marks) that it reports.
     pub(super) fn on_peer_status(
         &mut self,
         from: Member,
@@ -100,8 +116,8 @@ impl Membership {
     ) {
         let Some(configuration) = raft.configuration() else { return };
         let is_known = configuration.member(from.id) == Some(from);
-        // Also accept the status of a connected peer that is not a known member. If this node's log is far
-        // behind, its configuration may list none of the current members.
+        // Also accept the status of a connected peer that is not a known member. If this node's log
+        // is far behind, its configuration may list none of the current members.
         if is_known || self.members.is_linked(from) {
             self.members.on_status(from, status);
             space.on_peer_report(from, status);
@@ -116,15 +132,16 @@ impl Membership {
         }
     }
 
-    /// Raises each follower's high-water mark (furthest known progress) to the index that it has acknowledged
-    /// to this leader.
+    /// Raises each follower's high-water mark (furthest known progress) to the index that it has
+    /// acknowledged to this leader.
     pub(super) fn note_acknowledged(&mut self, raft: &Raft) {
         for (id, index) in raft.acknowledged() {
             self.members.on_acknowledged(id, index);
         }
     }
 
-    /// Sends this node's status, including its free disk space, to the peers that are due to receive it.
+    /// Sends this node's status, including its free disk space, to the peers that are due to
+    /// receive it.
     pub(super) fn send_status(
         &mut self,
         now: Instant,
@@ -134,32 +151,44 @@ impl Membership {
         transport: &mut impl Transport,
     ) {
         if let Some(configuration) = self.join.known_members(raft) {
-            self.announcements.send(now, (space, is_lagging), configuration, raft, &self.members, transport);
+            self.announcements.send(
+                now,
+                (space, is_lagging),
+                configuration,
+                raft,
+                &self.members,
+                transport,
+            );
         }
     }
 
-    /// Returns when this node must next send its status to its peers, or `None` while it knows no members.
+    /// Returns when this node must next send its status to its peers, or `None` while it knows no
+    /// members.
     pub(super) fn status_deadline(&self, space: &Space, raft: &Raft) -> Option<Instant> {
-        self.join.known_members(raft).map(|_| self.announcements.deadline(space, raft, &self.members))
+        self.join
+            .known_members(raft)
+            .map(|_| self.announcements.deadline(space, raft, &self.members))
     }
 
-    /// Returns a number that increases whenever the configurations, the peers' reported connections or the
-    /// removed members may have changed.
+    /// Returns a number that increases whenever the configurations, the peers' reported connections
+    /// or the removed members may have changed.
     pub(super) fn version(&self, raft: &Raft) -> u64 {
         raft.log().configuration_version() + self.join.version + self.members.links_version
     }
 
-    /// Returns the name and the client address of the member `id`, or `None` if clients use the same addresses as the
-    /// members. Both are empty for an unknown member.
+    /// Returns the name and the client address of the member `id`, or `None` if clients use the
+    /// same addresses as the members. Both are empty for an unknown member.
     pub(super) fn contact(&self, id: NodeId, raft: &Raft) -> Option<Contact> {
         let contact_of = self.members.contact_of?;
-        let record = self.join.known_members(raft).and_then(|configuration| configuration.record(id));
+        let record =
+            self.join.known_members(raft).and_then(|configuration| configuration.record(id));
         Some(record.map(contact_of).unwrap_or_default())
     }
 
     /// Returns the error that redirects a client to the leader.
     pub(super) fn not_leader(&self, raft: &Raft) -> RequestError {
-        let leader = raft.leader().and_then(|leader| self.join.known_members(raft)?.record(leader.id));
+        let leader =
+            raft.leader().and_then(|leader| self.join.known_members(raft)?.record(leader.id));
         RequestError::NotLeader {
             term: raft.term(),
             leader: leader.map(|record| self.members.address(record)),
@@ -169,7 +198,8 @@ impl Membership {
 
 // Membership changes.
 impl Membership {
-    /// Proposes the change that a client has asked for, and returns the index of the entry to wait for.
+    /// Proposes the change that a client has asked for, and returns the index of the entry to wait
+    /// for.
     pub(super) fn begin_change(
         &mut self,
         now: Instant,
@@ -186,12 +216,14 @@ impl Membership {
         self.reconfiguration.begin_change(now, waiter, change, &facts, raft)
     }
 
-    /// Takes the next step of any pending membership change, if this node is the leader and a step is due.
+    /// Takes the next step of any pending membership change, if this node is the leader and a step
+    /// is due.
     pub(super) fn step(&mut self, now: Instant, raft: &mut Raft, space: &Space) {
         self.reconfiguration.step(now, raft, &self.members, space);
     }
 
-    /// Forgets the members that the committed configuration at `index` removes, and records their removal.
+    /// Forgets the members that the committed configuration at `index` removes, and records their
+    /// removal.
     pub(super) fn forget_removed(
         &mut self,
         index: LogIndex,
@@ -200,8 +232,9 @@ impl Membership {
         storage: &mut Storage<impl Disk>,
     ) {
         let before = raft.log().configuration_at(index.prev()).into_iter();
-        let removed =
-            before.flat_map(Configuration::members).filter(|member| now.member(member.id) != Some(*member));
+        let removed = before
+            .flat_map(Configuration::members)
+            .filter(|member| now.member(member.id) != Some(*member));
         for member in removed {
             self.members.forget(member);
             storage.forget(member);
@@ -209,8 +242,8 @@ impl Membership {
         }
     }
 
-    /// Returns the response to `member list`. It is built at most once per turn of the event loop, however
-    /// many clients ask.
+    /// Returns the response to `member list`. It is built at most once per turn of the event loop,
+    /// however many clients ask.
     pub(super) fn list(
         &mut self,
         now: Instant,
@@ -225,8 +258,9 @@ impl Membership {
         self.listed.clone()
     }
 
-    /// Returns the committed configuration, or `NoCluster` if there is none. A `stale` roster has the latest
-    /// configuration instead, because a node that has restarted without a leader does not know what is committed.
+    /// Returns the committed configuration, or `NoCluster` if there is none. A `stale` roster has
+    /// the latest configuration instead, because a node that has restarted without a leader does
+    /// not know what is committed.
     pub(super) fn roster(
         &self,
         now: Instant,
@@ -237,7 +271,8 @@ impl Membership {
         let log = raft.log();
         let facts = self.reconfiguration.facts(now, raft, &self.members, space);
         let index = if stale { log.last_index() } else { log.committed() };
-        let configuration = log.configuration_at(index).ok_or(RequestError::NoCluster(String::new()))?;
+        let configuration =
+            log.configuration_at(index).ok_or(RequestError::NoCluster(String::new()))?;
         let in_sync = configuration.members().filter(|member| facts.is_in_sync(*member));
         Ok(Box::new(Roster {
             configuration: configuration.clone(),
@@ -254,9 +289,11 @@ impl Membership {
     }
 }
 
-/// Returns whether this node is still joining, according to its log. A joining node may be far behind, so it
-/// redirects reads to the leader.
+/// Returns whether this node is still joining, according to its log. A joining node may be far
+/// behind, so it redirects reads to the leader.
 pub(super) fn is_joining(raft: &Raft) -> bool {
     let record = raft.configuration().and_then(|all| all.record(raft.member().id));
-    record.is_none_or(|record| record.member() != Some(raft.member()) || record.role == MemberRole::Joining)
+    record.is_none_or(|record| {
+        record.member() != Some(raft.member()) || record.role == MemberRole::Joining
+    })
 }

@@ -1,12 +1,12 @@
 //! Decides the next configuration change that moves the cluster towards its membership goals.
 //!
-//! An operator's command only [records a goal](super::goals) in the configuration: a node should join, leave
-//! or be replaced. The leader then repeatedly takes the [next step](next_step) until none is left. Each step
-//! depends only on the configuration and on the leader's view of the members, so a new leader can continue
-//! where the old one stopped.
+//! An operator's command only [records a goal](super::goals) in the configuration: a node should
+//! join, leave or be replaced. The leader then repeatedly takes the [next step](next_step) until
+//! none is left. Each step depends only on the configuration and on the leader's view of the
+//! members, so a new leader can continue where the old one stopped.
 //!
-//! A step adds or removes at most one voter, and only if a majority of the resulting voters is responsive and
-//! up to date. A change that cannot commit would stop the cluster.
+//! A step adds or removes at most one voter, and only if a majority of the resulting voters is
+//! responsive and up to date. A change that cannot commit would stop the cluster.
 
 use std::collections::BTreeMap;
 
@@ -23,8 +23,8 @@ use super::upgrade::{Program, Upgrade, note_versions, raise_cluster_version};
 #[derive(Clone)]
 pub(super) struct ClusterFacts {
     pub(super) local: Member,
-    /// This node's advertised address. It is `None` if there are responsive peers, but none of them has
-    /// confirmed that the address reaches this node.
+    /// This node's advertised address. It is `None` if there are responsive peers, but none of them
+    /// has confirmed that the address reaches this node.
     pub(super) local_address: Option<String>,
     pub(super) members: BTreeMap<Member, MemberFacts>,
     /// The pending join requests.
@@ -38,9 +38,9 @@ pub(super) struct ClusterFacts {
 pub(super) struct MemberFacts {
     /// Whether the member is connected and was heard from within the minimum election timeout.
     pub(super) is_responsive: bool,
-    /// Whether the member has the latest configuration and is at most one second behind the leader's log.
-    /// This proves that the member was alive after the operator's command. `is_responsive` does not, because
-    /// it stays true briefly after a member freezes.
+    /// Whether the member has the latest configuration and is at most one second behind the
+    /// leader's log. This proves that the member was alive after the operator's command.
+    /// `is_responsive` does not, because it stays true briefly after a member freezes.
     pub(super) is_current: bool,
     /// Whether the member keeps up with commits and has enough disk space and memory.
     pub(super) is_ready: bool,
@@ -48,7 +48,8 @@ pub(super) struct MemberFacts {
     pub(super) links: Vec<Member>,
     /// The member's advertised address, or `None` unless the leader has reached the member there.
     pub(super) address: Option<String>,
-    /// The member's supported cluster versions and connection time, or `None` while it is disconnected.
+    /// The member's supported cluster versions and connection time, or `None` while it is
+    /// disconnected.
     pub(super) program: Option<Program>,
 }
 
@@ -85,26 +86,28 @@ impl ClusterFacts {
         configuration.voters().filter(is_well).count() > configuration.voters().count() / 2
     }
 
-    /// Returns how many more voters may fail before the majority is lost. The result is negative if it is
-    /// already lost.
+    /// Returns how many more voters may fail before the majority is lost. The result is negative if
+    /// it is already lost.
     pub(super) fn may_fail(&self, configuration: &Configuration) -> i64 {
         let all = configuration.voters().count();
-        let answering = configuration.voters().filter(|voter| self.is_responsive(Some(*voter))).count();
+        let answering =
+            configuration.voters().filter(|voter| self.is_responsive(Some(*voter))).count();
         answering as i64 - (all / 2 + 1) as i64
     }
 
     /// Returns the responsive voters that do not report a connection to `member`.
     pub(super) fn cut_off(&self, configuration: &Configuration, member: Member) -> Vec<Member> {
         let has_link = |voter: &Member| {
-            *voter == self.local || self.members.get(voter).is_some_and(|fact| fact.links.contains(&member))
+            *voter == self.local
+                || self.members.get(voter).is_some_and(|fact| fact.links.contains(&member))
         };
         let answering = configuration.voters().filter(|voter| self.is_responsive(Some(*voter)));
         answering.filter(|voter| *voter != member && !has_link(voter)).collect()
     }
 }
 
-/// Returns the configuration `now` with `change` applied to its members, or `None` if the result is not a
-/// valid configuration.
+/// Returns the configuration `now` with `change` applied to its members, or `None` if the result is
+/// not a valid configuration.
 pub(super) fn with_records(
     now: &Configuration,
     change: impl FnOnce(&mut Vec<MemberRecord>),
@@ -128,8 +131,8 @@ pub(super) fn with_record(
     })
 }
 
-/// Returns the configuration `now` without member `id`. Any replacement in which `id` is the new node is
-/// cancelled.
+/// Returns the configuration `now` without member `id`. Any replacement in which `id` is the new
+/// node is cancelled.
 fn without(now: &Configuration, id: NodeId) -> Option<Configuration> {
     with_records(now, |records| {
         records.retain(|record| record.id != id);
@@ -138,8 +141,8 @@ fn without(now: &Configuration, id: NodeId) -> Option<Configuration> {
     })
 }
 
-/// Returns the highest-priority membership step that is safe to take now. An unsafe step is skipped, so it
-/// does not delay steps of lower priority.
+/// Returns the highest-priority membership step that is safe to take now. An unsafe step is
+/// skipped, so it does not delay steps of lower priority.
 pub(super) fn next_step(now: &Configuration, facts: &ClusterFacts) -> Option<MembershipStep> {
     let mut steps = unresponsive_leavers(now, facts)
         .chain(votes_are_given(now, facts))
@@ -152,9 +155,12 @@ pub(super) fn next_step(now: &Configuration, facts: &ClusterFacts) -> Option<Mem
     safe.map(MembershipStep::Change).or_else(|| leader_leaves(now, facts))
 }
 
-/// Yields the removal of each leaving member that is unresponsive. These come first, because an unresponsive
-/// voter makes a majority harder to reach.
-fn unresponsive_leavers(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<Item = Configuration> {
+/// Yields the removal of each leaving member that is unresponsive. These come first, because an
+/// unresponsive voter makes a majority harder to reach.
+fn unresponsive_leavers(
+    now: &Configuration,
+    facts: &ClusterFacts,
+) -> impl Iterator<Item = Configuration> {
     let may_leave = |record: &&MemberRecord| {
         let is_due = match record.goal {
             Some(Goal::Leave) => true,
@@ -176,12 +182,17 @@ pub(super) fn is_voter(now: &Configuration, id: NodeId) -> bool {
     now.record(id).is_some_and(|record| record.role == MemberRole::Voter)
 }
 
-/// Yields the promotion of each joining member that has caught up and that all responsive voters can reach.
-/// An unresponsive voter does not delay this, because launchers wait for the new member before they remove the old one.
-fn votes_are_given(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<Item = Configuration> {
+/// Yields the promotion of each joining member that has caught up and that all responsive voters
+/// can reach. An unresponsive voter does not delay this, because launchers wait for the new member
+/// before they remove the old one.
+fn votes_are_given(
+    now: &Configuration,
+    facts: &ClusterFacts,
+) -> impl Iterator<Item = Configuration> {
     now.records().iter().filter_map(|record| {
-        let is_due =
-            record.role == MemberRole::Joining && record.goal.is_none() && facts.is_ready(record.member());
+        let is_due = record.role == MemberRole::Joining
+            && record.goal.is_none()
+            && facts.is_ready(record.member());
         if !is_due || !facts.cut_off(now, record.member()?).is_empty() {
             return None;
         }
@@ -189,11 +200,15 @@ fn votes_are_given(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<I
     })
 }
 
-/// Yields the removal of each leaving member other than the leader. The leader goes last, so that one leader
-/// can complete all the other steps.
-fn responsive_leavers(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<Item = Configuration> {
-    let is_other =
-        |record: &&MemberRecord| record.member() != Some(facts.local) && may_leave(now, facts, record);
+/// Yields the removal of each leaving member other than the leader. The leader goes last, so that
+/// one leader can complete all the other steps.
+fn responsive_leavers(
+    now: &Configuration,
+    facts: &ClusterFacts,
+) -> impl Iterator<Item = Configuration> {
+    let is_other = |record: &&MemberRecord| {
+        record.member() != Some(facts.local) && may_leave(now, facts, record)
+    };
     now.records().iter().filter(is_other).filter_map(|record| without(now, record.id))
 }
 
@@ -203,12 +218,16 @@ fn leader_leaves(now: &Configuration, facts: &ClusterFacts) -> Option<Membership
     (now.voters().count() > 1).then_some(MembershipStep::LeadershipTransfer)
 }
 
-/// Returns whether a responsive member is due to be removed now. A leaving voter stays until the joining
-/// nodes have become voters, and a replaced voter stays until its replacement has become one.
+/// Returns whether a responsive member is due to be removed now. A leaving voter stays until the
+/// joining nodes have become voters, and a replaced voter stays until its replacement has become
+/// one.
 fn may_leave(now: &Configuration, facts: &ClusterFacts, record: &MemberRecord) -> bool {
-    let is_joining = |record: &MemberRecord| record.role == MemberRole::Joining && record.goal.is_none();
-    let is_any_joining =
-        now.records().iter().any(|record| is_joining(record) && facts.is_responsive(record.member()));
+    let is_joining =
+        |record: &MemberRecord| record.role == MemberRole::Joining && record.goal.is_none();
+    let is_any_joining = now
+        .records()
+        .iter()
+        .any(|record| is_joining(record) && facts.is_responsive(record.member()));
     match record.goal {
         Some(Goal::Leave) => record.role != MemberRole::Voter || !is_any_joining,
         Some(Goal::ReplacedBy(id)) if id != record.id => {
@@ -218,10 +237,13 @@ fn may_leave(now: &Configuration, facts: &ClusterFacts, record: &MemberRecord) -
     }
 }
 
-/// Yields a step for each join request from an invited node or a replacement node. The step records the
-/// requester's data directory for that node id. If the data directory that is being replaced responds again,
-/// the step cancels the replacement instead.
-fn newcomers_are_filled_in(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<Item = Configuration> {
+/// Yields a step for each join request from an invited node or a replacement node. The step records
+/// the requester's data directory for that node id. If the data directory that is being replaced
+/// responds again, the step cancels the replacement instead.
+fn newcomers_are_filled_in(
+    now: &Configuration,
+    facts: &ClusterFacts,
+) -> impl Iterator<Item = Configuration> {
     now.records().iter().filter_map(|record| {
         let is_lost = record.goal == Some(Goal::ReplacedBy(record.id));
         if is_lost && facts.is_responsive(record.member()) {
@@ -235,7 +257,8 @@ fn newcomers_are_filled_in(now: &Configuration, facts: &ClusterFacts) -> impl It
         if record.invited_at().is_some_and(|invited_at| invited_at != address) {
             return None;
         }
-        // Another member may have the same address until the new node is linked, and shown to be the one there.
+        // Another member may have the same address until the new node is linked, and shown to be
+        // the one there.
         with_record(now, record.id, |record| {
             record.directory = Some(member.incarnation);
             record.key = None;
@@ -252,8 +275,8 @@ fn newcomers_are_filled_in(now: &Configuration, facts: &ClusterFacts) -> impl It
 
 /// Returns the step that cancels all pending removals.
 ///
-/// A removal that kept waiting would surprise the operator when some later event, such as the return of a dead voter,
-/// lets it proceed.
+/// A removal that kept waiting would surprise the operator when some later event, such as the
+/// return of a dead voter, lets it proceed.
 pub(super) fn cancel_removals(now: &Configuration) -> Option<MembershipStep> {
     with_records(now, |records| records.iter_mut().for_each(stay)).map(MembershipStep::Change)
 }
@@ -263,8 +286,8 @@ pub(super) fn stay(record: &mut MemberRecord) {
     record.goal = record.goal.filter(|goal| *goal != Goal::Leave);
 }
 
-/// Returns the configuration `now` with the members' `keys`, and with `secret` unless it has one. Returns `None` if
-/// that changes nothing.
+/// Returns the configuration `now` with the members' `keys`, and with `secret` unless it has one.
+/// Returns `None` if that changes nothing.
 pub(super) fn with_keys(
     now: &Configuration,
     keys: &[(Member, PublicKey)],
@@ -275,7 +298,8 @@ pub(super) fn with_keys(
     }
     let mut next = with_records(now, |records| {
         for record in records {
-            if let Some((_, key)) = keys.iter().find(|(member, _)| record.member() == Some(*member)) {
+            if let Some((_, key)) = keys.iter().find(|(member, _)| record.member() == Some(*member))
+            {
                 record.key = Some(*key);
             }
         }
@@ -284,26 +308,33 @@ pub(super) fn with_keys(
     (next != *now).then_some(next)
 }
 
-/// Returns a step that updates all changed member addresses. It uses a single entry, because members may have
-/// swapped addresses.
+/// Returns a step that updates all changed member addresses. It uses a single entry, because
+/// members may have swapped addresses.
 fn addresses_are_noted(now: &Configuration, facts: &ClusterFacts) -> Option<Configuration> {
     let found = |record: &MemberRecord| match record.member()? {
         local if local == facts.local => facts.local_address.clone(),
         other => facts.members.get(&other)?.address.clone(),
     };
-    let found = now.records().iter().filter_map(|record| Some((record.id, found(record)?))).collect();
+    let found =
+        now.records().iter().filter_map(|record| Some((record.id, found(record)?))).collect();
     with_addresses(now, &found).filter(|next| next != now)
 }
 
-/// Returns the configuration `now` with the member addresses in `found`. If another member had one of those
-/// addresses, its address is cleared. An invitation keeps its address, without which it would admit any process.
-pub(super) fn with_addresses(now: &Configuration, found: &BTreeMap<NodeId, String>) -> Option<Configuration> {
+/// Returns the configuration `now` with the member addresses in `found`. If another member had one
+/// of those addresses, its address is cleared. An invitation keeps its address, without which it
+/// would admit any process.
+pub(super) fn with_addresses(
+    now: &Configuration,
+    found: &BTreeMap<NodeId, String>,
+) -> Option<Configuration> {
     with_records(now, |records| {
         for record in records {
             match found.get(&record.id) {
                 Some(address) => record.address.clone_from(address),
                 None if record.invited_at().is_some() => {}
-                None if found.values().any(|address| *address == record.address) => record.address.clear(),
+                None if found.values().any(|address| *address == record.address) => {
+                    record.address.clear()
+                }
                 None => {}
             }
             if record.next_address == record.address {

@@ -1,15 +1,15 @@
-//! The status message that members exchange outside Raft: their high-water marks, their free space (see
-//! `replica/space`) and whether they are lagging (see `replica/requests/pacing.rs`).
+//! The status message that members exchange outside Raft: their high-water marks, their free space
+//! (see `replica/space`) and whether they are lagging (see `replica/requests/pacing.rs`).
 //!
-//! A node restored from an old copy of its data directory has forgotten entries that it acknowledged, and its
-//! vote could make the cluster lose them. The node cannot detect this itself. So every member keeps a
-//! high-water mark for each other member: a boot number, and a log index that is both on that member's disk
-//! **and** committed. (Uncommitted entries may legitimately be truncated.) A node that comes back below its
-//! mark is denied a link.
+//! A node restored from an old copy of its data directory has forgotten entries that it
+//! acknowledged, and its vote could make the cluster lose them. The node cannot detect this itself.
+//! So every member keeps a high-water mark for each other member: a boot number, and a log index
+//! that is both on that member's disk **and** committed. (Uncommitted entries may legitimately be
+//! truncated.) A node that comes back below its mark is denied a link.
 //!
-//! The leader learns the marks from acknowledgements. Every member sends all marks to its peers when they
-//! change, at most once per heartbeat, and repeats them periodically in case a message was lost. The marks
-//! are stored with the next log write, so they need no sync of their own.
+//! The leader learns the marks from acknowledgements. Every member sends all marks to its peers
+//! when they change, at most once per heartbeat, and repeats them periodically in case a message
+//! was lost. The marks are stored with the next log write, so they need no sync of their own.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,9 @@ use kvstore_core::raft::Raft;
 use kvstore_core::time::Instant;
 use kvstore_core::types::BootNumber;
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member};
-use kvstore_protocol::peer::{Capacity, DiskSpace, JoinRequest, PeerMessage, PeerStatus, SpaceLevel};
+use kvstore_protocol::peer::{
+    Capacity, DiskSpace, JoinRequest, PeerMessage, PeerStatus, SpaceLevel,
+};
 
 use super::members::Members;
 use crate::replica::space::Space;
@@ -31,8 +33,8 @@ const REPEATED_AFTER_HEARTBEATS: u32 = 10;
 pub(crate) struct Announcements {
     /// The boot number of this process, which increases each time the node starts.
     boot: BootNumber,
-    /// This node's high-water mark (boot number and log progress), disk space and capacity, as last sent to all
-    /// members.
+    /// This node's high-water mark (boot number and log progress), disk space and capacity, as last
+    /// sent to all members.
     last_sent: Option<(HighWaterMark, DiskSpace, Capacity)>,
     sent_at: Instant,
     /// The value of [`Members::progress_version`] when the status was last sent to all members.
@@ -54,18 +56,21 @@ impl Announcements {
         self.newcomers.remove(&peer);
     }
 
-    /// Returns this node's high-water mark: its boot number, and the last index that is both committed and on
-    /// its disk.
+    /// Returns this node's high-water mark: its boot number, and the last index that is both
+    /// committed and on its disk.
     pub(crate) fn high_water_mark(&self, raft: &Raft) -> HighWaterMark {
         let log = raft.log();
         let index = log.committed().min(log.stable());
         HighWaterMark { boot: self.boot, index, ..HighWaterMark::default() }
     }
 
-    /// Returns when the status must next be sent to all members: one heartbeat interval after the last
-    /// broadcast if the status has changed, and otherwise after [`REPEATED_AFTER_HEARTBEATS`] intervals.
+    /// Returns when the status must next be sent to all members: one heartbeat interval after the
+    /// last broadcast if the status has changed, and otherwise after [`REPEATED_AFTER_HEARTBEATS`]
+    /// intervals.
     pub(super) fn deadline(&self, space: &Space, raft: &Raft, members: &Members) -> Instant {
-        let Some((sent_mark, sent_space, sent_capacity)) = self.last_sent else { return Instant::ZERO };
+        let Some((sent_mark, sent_space, sent_capacity)) = self.last_sent else {
+            return Instant::ZERO;
+        };
         let has_update = members.progress_version != self.sent_progress_version
             || self.high_water_mark(raft) != sent_mark
             || sent_capacity.is_low_on_memory != space.capacity().is_low_on_memory
@@ -74,8 +79,8 @@ impl Announcements {
         self.sent_at + raft.config().heartbeat * heartbeats
     }
 
-    /// Sends this node's status to all members of `configuration` if the deadline has passed, and otherwise
-    /// only to newly connected peers.
+    /// Sends this node's status to all members of `configuration` if the deadline has passed, and
+    /// otherwise only to newly connected peers.
     pub(super) fn send(
         &mut self,
         now: Instant,
@@ -86,7 +91,8 @@ impl Announcements {
         transport: &mut impl Transport,
     ) {
         if self.deadline(space, raft, members) <= now {
-            self.newcomers.extend(configuration.members().filter(|member| *member != raft.member()));
+            self.newcomers
+                .extend(configuration.members().filter(|member| *member != raft.member()));
             self.last_sent = Some((self.high_water_mark(raft), space.disk_space, space.capacity()));
             self.sent_at = now;
             self.sent_progress_version = members.progress_version;
@@ -100,8 +106,8 @@ impl Announcements {
         let others = members.high_water_mark().filter(|(member, _)| is_member(member));
         let mut high_water_mark: Vec<(Member, HighWaterMark)> = others.chain([local]).collect();
         high_water_mark.sort_unstable_by_key(|(member, _)| *member);
-        // Report only connections to members of this node's configuration, because the receiver trusts the
-        // nodes in this list.
+        // Report only connections to members of this node's configuration, because the receiver
+        // trusts the nodes in this list.
         let links = members.linked().into_iter().filter(is_member).collect();
         let version = env!("CARGO_PKG_VERSION").to_owned();
         let message = PeerMessage::PeerStatus(PeerStatus {
@@ -118,15 +124,15 @@ impl Announcements {
     }
 }
 
-/// Returns whether peers need to learn of a change in disk space: either the `SpaceLevel` changed, or space
-/// is low and the number of free MiB changed.
+/// Returns whether peers need to learn of a change in disk space: either the `SpaceLevel` changed,
+/// or space is low and the number of free MiB changed.
 fn is_worth_reporting(before: DiskSpace, now: DiskSpace) -> bool {
     let has_other_mebibytes = before.free_bytes >> 20 != now.free_bytes >> 20;
     before.level != now.level || now.level != SpaceLevel::Enough && has_other_mebibytes
 }
 
-/// Reports to the leader the address at which this node reached it, if the configuration has a different
-/// address. The leader cannot test its address itself, so it relies on this report.
+/// Reports to the leader the address at which this node reached it, if the configuration has a
+/// different address. The leader cannot test its address itself, so it relies on this report.
 fn report_address_to_leader(raft: &Raft, members: &Members, transport: &mut impl Transport) {
     let Some(leader) = raft.leader().filter(|leader| *leader != raft.member()) else { return };
     let noted = raft.configuration().and_then(|configuration| configuration.record(leader.id));

@@ -1,8 +1,8 @@
-//! The leader's side of a membership change: it records the operator's request in the log as a goal, and then
-//! moves the configuration towards that goal one step at a time.
+//! The leader's side of a membership change: it records the operator's request in the log as a
+//! goal, and then moves the configuration towards that goal one step at a time.
 //!
-//! The decisions are pure functions in [`goals`](super::goals) and [`next_step`](super::next_step). This file
-//! collects their inputs and carries out their results.
+//! The decisions are pure functions in [`goals`](super::goals) and [`next_step`](super::next_step).
+//! This file collects their inputs and carries out their results.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,17 +17,20 @@ use kvstore_protocol::peer::{JoinRequest, PeerMessage, SpaceLevel};
 use super::goals::{ChangePlan, is_finished_replacement, plan};
 use super::member_list::{describe_next_steps, describe_no_change};
 use super::members::Members;
-use super::next_step::{ClusterFacts, MemberFacts, MembershipStep, cancel_removals, next_step, with_keys};
+use super::next_step::{
+    ClusterFacts, MemberFacts, MembershipStep, cancel_removals, next_step, with_keys,
+};
 use super::upgrade::{Program, Upgrade};
 use crate::replica::space::Space;
 use crate::replica::transport::{ClientConnection, Transport, Waiter};
 
-/// A member counts as up to date if it has every log entry that the leader committed more than this long ago.
+/// A member counts as up to date if it has every log entry that the leader committed more than this
+/// long ago.
 const CURRENT: Duration = Duration::from_secs(1);
 /// A join request is dropped if it is not repeated within this time.
 const JOIN_REQUEST_TTL: Duration = Duration::from_secs(2);
-/// The initial delay before a leader that is being removed retries its leadership transfer. It doubles on
-/// each attempt.
+/// The initial delay before a leader that is being removed retries its leadership transfer. It
+/// doubles on each attempt.
 const TRANSFER_PAUSE: Duration = Duration::from_secs(1);
 /// How long a leader tries to complete a committed removal before it [cancels](cancel_removals) it.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -42,8 +45,8 @@ pub(crate) struct Reconfiguration {
     upgrade_after: Duration,
     /// The pending join requests, with the time at which each was last received.
     join_requests: BTreeMap<NodeId, (JoinRequest, Instant)>,
-    /// The keys that members have proven, and that the configuration lacked when they were reported. The secret
-    /// is for a configuration that has none.
+    /// The keys that members have proven, and that the configuration lacked when they were
+    /// reported. The secret is for a configuration that has none.
     unrecorded_keys: Option<(Vec<(Member, PublicKey)>, ClusterSecret)>,
     /// When this node became leader, or `None` if it is not the leader.
     leads_since: Option<Instant>,
@@ -51,8 +54,8 @@ pub(crate) struct Reconfiguration {
     removing_since: Option<Instant>,
     /// When to check for the next membership step.
     look_at: Instant,
-    /// Samples of the leader's commit index over the past second, used to decide which members are up to
-    /// date.
+    /// Samples of the leader's commit index over the past second, used to decide which members are
+    /// up to date.
     commits: VecDeque<(Instant, LogIndex)>,
     /// The earliest time for the next leadership transfer attempt, and the delay to use after it.
     leadership_transfer: Option<(Instant, Duration)>,
@@ -77,8 +80,8 @@ impl Reconfiguration {
         }
     }
 
-    /// Proposes a configuration that records the client's requested `change`, and returns the index of that
-    /// log entry.
+    /// Proposes a configuration that records the client's requested `change`, and returns the index
+    /// of that log entry.
     pub(super) fn begin_change(
         &mut self,
         now: Instant,
@@ -93,23 +96,27 @@ impl Reconfiguration {
             false => plan(configuration, facts, change).map_err(RequestError::Members)?,
         };
         let (next, reported) = match planned {
-            // Propose the configuration even though it is unchanged. Committing it proves that no newer
-            // leader has changed the members without this node's knowledge.
-            ChangePlan::Nothing => (configuration.clone(), describe_no_change(configuration, facts, change)),
+            // Propose the configuration even though it is unchanged. Committing it proves that no
+            // newer leader has changed the members without this node's knowledge.
+            ChangePlan::Nothing => {
+                (configuration.clone(), describe_no_change(configuration, facts, change))
+            }
             ChangePlan::Change(next) => {
                 let reported = describe_next_steps(configuration, &next, change);
                 (next, reported)
             }
         };
-        // Drop the pending join requests for the node ids that this change affects. Such a request may come
-        // from a data directory that has since been removed from the cluster.
-        self.join_requests
-            .retain(|id, _| next.record(*id).is_some_and(|record| configuration.record(*id) == Some(record)));
+        // Drop the pending join requests for the node ids that this change affects. Such a request
+        // may come from a data directory that has since been removed from the cluster.
+        self.join_requests.retain(|id, _| {
+            next.record(*id).is_some_and(|record| configuration.record(*id) == Some(record))
+        });
         let index = raft.change_configuration(now, next).map_err(|error| match error {
             ChangeError::NotLeader | ChangeError::NotYet(_) => RequestError::MembersMoved,
             ChangeError::NoStep => RequestError::Members(error.to_string()),
         })?;
-        // Reset the pause between leadership transfers, which may have grown during a removal that was cancelled.
+        // Reset the pause between leadership transfers, which may have grown during a removal that
+        // was cancelled.
         self.leadership_transfer = None;
         self.awaited.push((waiter, reported));
         Ok(index)
@@ -126,8 +133,8 @@ impl Reconfiguration {
         self.awaited.retain(|(waiter, _)| waiter.client != client);
     }
 
-    /// Queues a join request from a node that a `member` command has invited. The request is handled, or
-    /// forwarded to the leader, in this turn of the event loop.
+    /// Queues a join request from a node that a `member` command has invited. The request is
+    /// handled, or forwarded to the leader, in this turn of the event loop.
     pub(crate) fn on_join_request(&mut self, now: Instant, join_request: JoinRequest) {
         self.look_at = now;
         self.join_requests.insert(join_request.member.id, (join_request, now));
@@ -143,7 +150,8 @@ impl Reconfiguration {
         self.unrecorded_keys = Some((keys, secret));
     }
 
-    /// Forwards the join requests that this node has received to the leader, if another node is the leader.
+    /// Forwards the join requests that this node has received to the leader, if another node is the
+    /// leader.
     pub(crate) fn forward_join_requests(&mut self, raft: &Raft, transport: &mut impl Transport) {
         if let Some(leader) = raft.leader().filter(|leader| *leader != raft.member()) {
             for (join_request, _) in std::mem::take(&mut self.join_requests).into_values() {
@@ -152,8 +160,8 @@ impl Reconfiguration {
         }
     }
 
-    /// Takes the next step of any pending membership change, if this node is the leader. Checks for a step
-    /// once per heartbeat interval, and immediately after each step.
+    /// Takes the next step of any pending membership change, if this node is the leader. Checks for
+    /// a step once per heartbeat interval, and immediately after each step.
     pub(super) fn step(&mut self, now: Instant, raft: &mut Raft, members: &Members, space: &Space) {
         if !raft.is_leader() {
             (self.leads_since, self.removing_since, self.leadership_transfer) = (None, None, None);
@@ -171,12 +179,13 @@ impl Reconfiguration {
         }
         self.join_requests.retain(|_, (_, at)| now.since(*at) < JOIN_REQUEST_TTL);
         let Some(configuration) = raft.configuration() else { return };
-        // A member cannot move until its key is recorded, so this comes first, and needs no facts about the members.
+        // A member cannot move until its key is recorded, so this comes first, and needs no facts
+        // about the members.
         if let Some((keys, secret)) = &self.unrecorded_keys
             && let Some(next) = with_keys(configuration, keys, *secret)
         {
-            // This fails until the leader's first entry or an earlier change is committed. Retry in the next turn, so
-            // that a member which has served a request has the keys too.
+            // This fails until the leader's first entry or an earlier change is committed. Retry in
+            // the next turn, so that a member which has served a request has the keys too.
             if raft.change_configuration(now, next).is_err() {
                 self.look_at = now;
             }
@@ -186,8 +195,9 @@ impl Reconfiguration {
         let is_removing = !raft.log().has_uncommitted_configuration()
             && configuration.records().iter().any(|record| record.goal == Some(Goal::Leave));
         self.removing_since = is_removing.then(|| self.removing_since.unwrap_or(now));
-        // A new leader's last-contact times are not reliable yet, so wait one election timeout. That can be longer than
-        // a caller waits for the previous leader's removal, which therefore goes on once all members have responded.
+        // A new leader's last-contact times are not reliable yet, so wait one election timeout.
+        // That can be longer than a caller waits for the previous leader's removal, which therefore
+        // goes on once all members have responded.
         let can_finish_removal =
             is_removing && configuration.members().all(|member| facts.is_in_sync(member));
         let is_too_early = now.since(since) < raft.election_min() && !can_finish_removal;
@@ -195,7 +205,8 @@ impl Reconfiguration {
             return;
         }
         let mut step = next_step(configuration, &facts);
-        let is_overdue = self.removing_since.is_some_and(|since| now.since(since) >= REMOVAL_TIMEOUT);
+        let is_overdue =
+            self.removing_since.is_some_and(|since| now.since(since) >= REMOVAL_TIMEOUT);
         if is_overdue && !matches!(step, Some(MembershipStep::Change(_))) {
             step = cancel_removals(configuration).or(step);
         }
@@ -213,21 +224,23 @@ impl Reconfiguration {
                     }
                 }
             }
-            Some(MembershipStep::LeadershipTransfer) => self.transfer_before_leaving(now, raft, members),
+            Some(MembershipStep::LeadershipTransfer) => {
+                self.transfer_before_leaving(now, raft, members)
+            }
             None => {}
         }
     }
 
-    /// Transfers leadership because this node is being removed. The next leader finds the pending removal in
-    /// its log and completes it.
+    /// Transfers leadership because this node is being removed. The next leader finds the pending
+    /// removal in its log and completes it.
     fn transfer_before_leaving(&mut self, now: Instant, raft: &mut Raft, members: &Members) {
         let (not_before, pause) = self.leadership_transfer.unwrap_or((now, TRANSFER_PAUSE));
         if now < not_before || raft.transferring_to().is_some() {
             return;
         }
         let configuration = raft.configuration();
-        // Do not transfer to a member that is leaving. A member that is being replaced is acceptable, because
-        // its replacement may take a long time to join.
+        // Do not transfer to a member that is leaving. A member that is being replaced is
+        // acceptable, because its replacement may take a long time to join.
         let may_lead = |member: Member| {
             let record = configuration.and_then(|all| all.record(member.id));
             record.is_some_and(|record| record.goal != Some(Goal::Leave))
@@ -243,7 +256,13 @@ impl Reconfiguration {
         }
     }
 
-    pub(super) fn facts(&self, now: Instant, raft: &Raft, members: &Members, space: &Space) -> ClusterFacts {
+    pub(super) fn facts(
+        &self,
+        now: Instant,
+        raft: &Raft,
+        members: &Members,
+        space: &Space,
+    ) -> ClusterFacts {
         let log = raft.log();
         let program = |since, versions| Program { versions, runs_for: now.since(since) };
         let upgrade = Upgrade {
@@ -263,22 +282,27 @@ impl Reconfiguration {
                 is_ready: progress.is_ready && has_space,
                 links: members.links_of(member),
                 address: members.found_address(member).cloned(),
-                program: members.program_of(member).map(|(since, versions)| program(since, versions)),
+                program: members
+                    .program_of(member)
+                    .map(|(since, versions)| program(since, versions)),
             };
             Some((member, fact))
         };
-        let others: BTreeMap<Member, MemberFacts> = log.members().into_iter().filter_map(fact).collect();
+        let others: BTreeMap<Member, MemberFacts> =
+            log.members().into_iter().filter_map(fact).collect();
         let join_requests =
             self.join_requests.iter().map(|(id, (join_request, _))| (*id, join_request.clone()));
         let join_requests: BTreeMap<NodeId, JoinRequest> = join_requests.collect();
-        // Trust this node's advertised address if a peer has reached this node there. Also trust it if no
-        // peer is responsive, because a wrong address then misleads no running peer. Metadata can name the
-        // recorded address, so a member that has any does not replace that address on its own word. It would
-        // otherwise undo a `member update` of the only member, whose flags keep the old address.
+        // Trust this node's advertised address if a peer has reached this node there. Also trust it
+        // if no peer is responsive, because a wrong address then misleads no running peer. Metadata
+        // can name the recorded address, so a member that has any does not replace that address on
+        // its own word. It would otherwise undo a `member update` of the only member, whose flags
+        // keep the old address.
         let local = raft.member();
         let address = members.found_address(raft.member());
-        let is_found =
-            join_requests.get(&local.id).is_some_and(|join_request| Some(&join_request.address) == address);
+        let is_found = join_requests
+            .get(&local.id)
+            .is_some_and(|join_request| Some(&join_request.address) == address);
         let record = raft.configuration().and_then(|configuration| configuration.record(local.id));
         let is_alone = others.values().all(|fact| !fact.is_responsive)
             && record.is_some_and(|record| record.metadata.is_empty());

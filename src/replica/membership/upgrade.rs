@@ -1,7 +1,8 @@
 //! How the leader raises the cluster version after a rolling upgrade.
 //!
-//! Once the version is raised, older releases can no longer take part. So every member must first run the new
-//! release without interruption for a while, which gives the operator time to notice a problem and roll back.
+//! Once the version is raised, older releases can no longer take part. So every member must first
+//! run the new release without interruption for a while, which gives the operator time to notice a
+//! problem and roll back.
 
 use kvstore_core::time::Duration;
 use kvstore_core::types::nodes_in_words;
@@ -23,8 +24,8 @@ pub(super) struct Program {
 pub(super) struct Upgrade {
     /// The leader's supported versions and uptime.
     pub(super) local: Program,
-    /// The cluster version after the current one, or `None` if the leader's release supports no later
-    /// version.
+    /// The cluster version after the current one, or `None` if the leader's release supports no
+    /// later version.
     pub(super) next: Option<u32>,
     /// How long every member must have run a release that supports the next version.
     pub(super) after: Duration,
@@ -38,26 +39,32 @@ impl ClusterFacts {
         }
     }
 
-    /// Returns the highest cluster version that a member supports. For a disconnected member, uses the
-    /// version recorded in the configuration.
+    /// Returns the highest cluster version that a member supports. For a disconnected member, uses
+    /// the version recorded in the configuration.
     fn highest(&self, record: &MemberRecord) -> u32 {
         let program = record.member().and_then(|member| self.program(member));
         program.map_or(record.cluster_version, |program| program.versions.highest)
     }
 }
 
-/// Returns a step that records a member's highest supported version in the configuration, if it has changed.
+/// Returns a step that records a member's highest supported version in the configuration, if it has
+/// changed.
 pub(super) fn note_versions(now: &Configuration, facts: &ClusterFacts) -> Option<Configuration> {
-    let changed = now.records().iter().find(|record| facts.highest(record) != record.cluster_version)?;
+    let changed =
+        now.records().iter().find(|record| facts.highest(record) != record.cluster_version)?;
     with_record(now, changed.id, |record| record.cluster_version = facts.highest(changed))
 }
 
-/// Returns a step that raises the cluster version, once every member that has joined has supported the next
-/// version for long enough.
-pub(super) fn raise_cluster_version(now: &Configuration, facts: &ClusterFacts) -> Option<Configuration> {
+/// Returns a step that raises the cluster version, once every member that has joined has supported
+/// the next version for long enough.
+pub(super) fn raise_cluster_version(
+    now: &Configuration,
+    facts: &ClusterFacts,
+) -> Option<Configuration> {
     let next = facts.upgrade.next?;
-    let is_tried =
-        |program: Program| program.versions.check(next).is_ok() && program.runs_for >= facts.upgrade.after;
+    let is_tried = |program: Program| {
+        program.versions.check(next).is_ok() && program.runs_for >= facts.upgrade.after
+    };
     let all_have = now.members().all(|member| facts.program(member).is_some_and(is_tried));
     let mut raised = now.clone();
     raised.cluster_version = next;
@@ -68,8 +75,10 @@ pub(super) fn raise_cluster_version(now: &Configuration, facts: &ClusterFacts) -
 pub(super) fn describe_cluster_version(now: &Configuration, facts: &ClusterFacts) -> String {
     let come = || now.records().iter().filter(|record| record.directory.is_some());
     let cluster_version = Release(now.cluster_version);
-    let Some(next) =
-        come().map(|record| facts.highest(record)).filter(|highest| *highest > now.cluster_version).min()
+    let Some(next) = come()
+        .map(|record| facts.highest(record))
+        .filter(|highest| *highest > now.cluster_version)
+        .min()
     else {
         return format!("Cluster version {cluster_version}");
     };
@@ -90,12 +99,13 @@ pub(super) fn describe_cluster_version(now: &Configuration, facts: &ClusterFacts
             nodes_in_words(&unresponsive)
         );
     }
-    let shortest = come().filter_map(program).map(|program| program.runs_for).min().unwrap_or_default();
+    let shortest =
+        come().filter_map(program).map(|program| program.runs_for).min().unwrap_or_default();
     let left = facts.upgrade.after.saturating_sub(shortest).as_secs();
     let left = if left < 120 { format!("{left} s") } else { format!("{} min", left / 60) };
     format!(
-        "Cluster version {cluster_version}; upgrading to {next_name} in {left}. Until then, any node \
-         can be rolled back"
+        "Cluster version {cluster_version}; upgrading to {next_name} in {left}. Until then, any \
+         node can be rolled back"
     )
 }
 
@@ -122,8 +132,8 @@ mod tests {
         Configuration::bootstrap(ClusterId(1), 1, voters).unwrap()
     }
 
-    /// Returns the view of leader 1. Each element gives a node's supported versions and uptime in seconds, or
-    /// `None` if it is unresponsive.
+    /// Returns the view of leader 1. Each element gives a node's supported versions and uptime in
+    /// seconds, or `None` if it is unresponsive.
     fn facts(programs: &[Option<(VersionRange, u64)>]) -> ClusterFacts {
         let program = |&(versions, secs): &(VersionRange, u64)| Program {
             versions,
@@ -146,8 +156,12 @@ mod tests {
         ClusterFacts { local: member(1), local_address, members, join_requests, upgrade }
     }
 
-    /// Takes all possible steps, and returns the cluster version and each member's recorded version.
-    fn versions_after(mut now: Configuration, programs: &[Option<(VersionRange, u64)>]) -> (u32, Vec<u32>) {
+    /// Takes all possible steps, and returns the cluster version and each member's recorded
+    /// version.
+    fn versions_after(
+        mut now: Configuration,
+        programs: &[Option<(VersionRange, u64)>],
+    ) -> (u32, Vec<u32>) {
         let mut known = facts(programs);
         while let Some(step) = next_step(&now, &known) {
             let MembershipStep::Change(next) = step else { panic!("{step:?}") };
@@ -171,7 +185,10 @@ mod tests {
             1,
             "the leader has only just started"
         );
-        assert_eq!(versions_after(cluster(3), &[Some((OLD, 9999)), tried, tried]), (1, vec![1, 2, 2]));
+        assert_eq!(
+            versions_after(cluster(3), &[Some((OLD, 9999)), tried, tried]),
+            (1, vec![1, 2, 2])
+        );
     }
 
     #[test]
@@ -186,8 +203,12 @@ mod tests {
         let four = Configuration::new(ClusterId(1), 1, records).unwrap();
         assert_eq!(versions_after(four, &[Some((NEW, 600)); 3]).0, 2);
 
-        let known_as_new = with_record(&cluster(2), NodeId(2), |record| record.cluster_version = 2).unwrap();
-        assert_eq!(versions_after(known_as_new, &[Some((NEW, 600)), Some((OLD, 600))]), (1, vec![2, 1]));
+        let known_as_new =
+            with_record(&cluster(2), NodeId(2), |record| record.cluster_version = 2).unwrap();
+        assert_eq!(
+            versions_after(known_as_new, &[Some((NEW, 600)), Some((OLD, 600))]),
+            (1, vec![2, 1])
+        );
     }
 
     #[test]
@@ -206,9 +227,11 @@ mod tests {
         );
         assert_eq!(
             reported(&[new; 3]),
-            "Cluster version 0.1; upgrading to 0.2 in 6 min. Until then, any node can be rolled back"
+            "Cluster version 0.1; upgrading to 0.2 in 6 min. Until then, any node can be rolled \
+             back"
         );
-        let known_as_new = with_record(&cluster(3), NodeId(3), |record| record.cluster_version = 2).unwrap();
+        let known_as_new =
+            with_record(&cluster(3), NodeId(3), |record| record.cluster_version = 2).unwrap();
         assert_eq!(
             describe_cluster_version(&known_as_new, &facts(&[new, new, None])),
             "Cluster version 0.1; the upgrade to 0.2 is waiting for node 3"

@@ -1,19 +1,22 @@
-//! Relaying: a follower passes a request to the leader for a client that cannot reach the leader itself.
+//! Relaying: a follower passes a request to the leader for a client that cannot reach the leader
+//! itself.
 //!
 //! ```text
 //! client ── Request ──▶ follower ── RelayRequest ──▶ leader
 //! client ◀─ Response ── follower ◀─ RelayResponse ── leader
 //! ```
 //!
-//! The leader serves a relayed request like any other, under the client's identity. So duplicate detection, the
-//! timestamps of leases and each identity's shares need no special case. It trusts the follower for that identity
-//! and for the permission check, as Raft trusts every member with the log.
+//! The leader serves a relayed request like any other, under the client's identity. So duplicate
+//! detection, the timestamps of leases and each identity's shares need no special case. It trusts
+//! the follower for that identity and for the permission check, as Raft trusts every member with
+//! the log.
 //!
-//! A follower sends each request at most once. If it loses the link or the leader before the response arrives, it
-//! reports `LeadershipLost`, which the client treats as an attempt that may have been applied.
+//! A follower sends each request at most once. If it loses the link or the leader before the
+//! response arrives, it reports `LeadershipLost`, which the client treats as an attempt that may
+//! have been applied.
 //!
-//! A follower relays a request if its client asks for that, or could not follow a redirect: the client is *confined* to
-//! this node, or the leader has no client address.
+//! A follower relays a request if its client asks for that, or could not follow a redirect: the
+//! client is *confined* to this node, or the leader has no client address.
 
 mod outbox;
 
@@ -32,7 +35,8 @@ use super::QueueLimit;
 use super::requests::PendingRequest;
 use super::transport::{ClientConnection, Responses, Transport, Waiter, busy};
 
-/// How long a follower awaits the leader's response. The client has sent other attempts long before that.
+/// How long a follower awaits the leader's response. The client has sent other attempts long before
+/// that.
 const RESPONSE_TIMEOUT: Duration = Config::SLOWEST_COMMIT;
 
 /// A request that this node has relayed.
@@ -55,8 +59,9 @@ struct Received {
 ///
 /// Invariants:
 /// - Ids increase, so the first request in `sent` expires first. `usage` counts `sent`.
-/// - Each request in `received` waits elsewhere in the replica as a request of [`ClientConnection::RELAY`], under
-///   its key as the request id. The limits of those places therefore limit `received`.
+/// - Each request in `received` waits elsewhere in the replica as a request of
+///   [`ClientConnection::RELAY`], under its key as the request id. The limits of those places
+///   therefore limit `received`.
 #[derive(Default)]
 pub(super) struct Relay {
     boot: BootNumber,
@@ -73,7 +78,8 @@ pub(super) struct Relay {
 
 // The follower's side.
 impl Relay {
-    /// Queues a client's request for `leader`, or rejects it if its identity has used its share of a limit.
+    /// Queues a client's request for `leader`, or rejects it if its identity has used its share of
+    /// a limit.
     pub(super) fn send_request(
         &mut self,
         now: Instant,
@@ -86,7 +92,8 @@ impl Relay {
         // A report of an unresponsive leader would ask the receiver to relay the request again.
         let mut request = Request { id, unresponsive_leader: None, ..request };
         request.body.detach();
-        let message = PeerMessage::RelayRequest(Box::new(RelayRequest { boot: self.boot, account, request }));
+        let message =
+            PeerMessage::RelayRequest(Box::new(RelayRequest { boot: self.boot, account, request }));
         if !(self.usage.allows(waiter.account, 1, self.max_sent)
             && self.outbox.push(leader, waiter.account, message))
         {
@@ -98,36 +105,53 @@ impl Relay {
     }
 
     /// Passes the leader's response to the client, if the client still awaits it.
-    pub(super) fn on_response(&mut self, from: Member, relayed: RelayResponse, responses: &mut Responses) {
+    pub(super) fn on_response(
+        &mut self,
+        from: Member,
+        relayed: RelayResponse,
+        responses: &mut Responses,
+    ) {
         let RelayResponse { boot, response } = relayed;
-        if boot == self.boot && self.sent.get(&response.id).is_some_and(|sent| sent.leader == from) {
+        if boot == self.boot && self.sent.get(&response.id).is_some_and(|sent| sent.leader == from)
+        {
             let waiter = self.finish(response.id);
             responses.push(waiter.client, Response { id: waiter.request, ..response });
         }
     }
 
-    /// Stops awaiting the leaders for which `is_lost` holds, and returns the clients of their requests.
+    /// Stops awaiting the leaders for which `is_lost` holds, and returns the clients of their
+    /// requests.
     pub(super) fn take_lost(&mut self, is_lost: impl Fn(Member) -> bool) -> Vec<Waiter> {
-        self.abandon(self.sent.iter().filter(|(_, sent)| is_lost(sent.leader)).map(|(id, _)| *id).collect())
+        self.abandon(
+            self.sent.iter().filter(|(_, sent)| is_lost(sent.leader)).map(|(id, _)| *id).collect(),
+        )
     }
 
-    /// Stops awaiting the responses that are overdue, and returns their clients. This needs no timer, because the
-    /// leader's heartbeats keep the event loop turning.
+    /// Stops awaiting the responses that are overdue, and returns their clients. This needs no
+    /// timer, because the leader's heartbeats keep the event loop turning.
     pub(super) fn take_expired(&mut self, now: Instant) -> Vec<Waiter> {
         self.abandon(
-            self.sent.iter().take_while(|(_, sent)| sent.expires_at <= now).map(|(id, _)| *id).collect(),
+            self.sent
+                .iter()
+                .take_while(|(_, sent)| sent.expires_at <= now)
+                .map(|(id, _)| *id)
+                .collect(),
         )
     }
 
     pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
         self.confined.remove(&client);
         self.abandon(
-            self.sent.iter().filter(|(_, sent)| sent.waiter.client == client).map(|(id, _)| *id).collect(),
+            self.sent
+                .iter()
+                .filter(|(_, sent)| sent.waiter.client == client)
+                .map(|(id, _)| *id)
+                .collect(),
         );
     }
 
-    /// Stops awaiting the requests with these ascending `ids`, and returns their clients. Discards those that are
-    /// still queued, because they would delay their own retries.
+    /// Stops awaiting the requests with these ascending `ids`, and returns their clients. Discards
+    /// those that are still queued, because they would delay their own retries.
     fn abandon(&mut self, ids: Vec<u64>) -> Vec<Waiter> {
         if !ids.is_empty() {
             self.outbox.discard(|message| {
@@ -147,7 +171,12 @@ impl Relay {
 // The leader's side.
 impl Relay {
     /// Records where the response to a relayed request must go, and returns the request to serve.
-    pub(super) fn on_request(&mut self, now: Instant, from: Member, relayed: RelayRequest) -> PendingRequest {
+    pub(super) fn on_request(
+        &mut self,
+        now: Instant,
+        from: Member,
+        relayed: RelayRequest,
+    ) -> PendingRequest {
         let RelayRequest { boot, account, request } = relayed;
         let id = self.take_id();
         self.received.insert(id, Received { follower: from, boot, request: request.id, account });
@@ -161,14 +190,17 @@ impl Relay {
     }
 
     fn send_response(&mut self, response: Response) {
-        let Some(Received { follower, boot, request, account }) = self.received.remove(&response.id) else {
+        let Some(Received { follower, boot, request, account }) =
+            self.received.remove(&response.id)
+        else {
             return;
         };
         let message = |body| {
             let response = Response { id: request, body, ..response };
             PeerMessage::RelayResponse(Box::new(RelayResponse { boot, response }))
         };
-        // `Busy` would claim that a write was not applied. After this error, a retry gets the recorded result.
+        // `Busy` would claim that a write was not applied. After this error, a retry gets the
+        // recorded result.
         let lost = message(ResponseBody::Error(RequestError::LeadershipLost));
         if !self.outbox.push(follower, account, message(response.body)) {
             self.outbox.push(follower, account, lost);
@@ -182,10 +214,13 @@ impl Relay {
         Self { boot, max_sent: limit.requests, outbox: Outbox::new(limit.bytes), ..Self::default() }
     }
 
-    /// Takes the responses to relayed requests out of `responses`, and sends what the links have capacity for.
+    /// Takes the responses to relayed requests out of `responses`, and sends what the links have
+    /// capacity for.
     pub(super) fn send(&mut self, responses: &mut Responses, transport: &mut impl Transport) {
         if self.owes_responses() {
-            responses.take_of(ClientConnection::RELAY).for_each(|response| self.send_response(response));
+            responses
+                .take_of(ClientConnection::RELAY)
+                .for_each(|response| self.send_response(response));
         }
         self.outbox.send(transport);
     }

@@ -9,11 +9,11 @@ use kvstore_protocol::peer::PeerMessage;
 
 use crate::replica::transport::Transport;
 
-/// A message of at most this many bytes never waits, so large values cannot delay a renewal. The limit on the
-/// number of relayed requests keeps these messages to 4 MiB per link.
+/// A message of at most this many bytes never waits, so large values cannot delay a renewal. The
+/// limit on the number of relayed requests keeps these messages to 4 MiB per link.
 const SMALL_BYTES: usize = 1 << 10;
-/// A larger message waits while its link has at least this many unsent bytes. Heartbeats share the link, and a
-/// link with too much unsent output is closed.
+/// A larger message waits while its link has at least this many unsent bytes. Heartbeats share the
+/// link, and a link with too much unsent output is closed.
 const LINK_BACKLOG_BYTES: usize = 64 << 10;
 
 struct LargeMessage {
@@ -24,8 +24,8 @@ struct LargeMessage {
 
 /// The messages to send.
 ///
-/// Invariants: `bytes` counts the encoded size of `large`, which contains no empty queue. `small` is emptied in
-/// every turn.
+/// Invariants: `bytes` counts the encoded size of `large`, which contains no empty queue. `small`
+/// is emptied in every turn.
 #[derive(Default)]
 pub(super) struct Outbox {
     small: Vec<(Member, PeerMessage)>,
@@ -78,8 +78,8 @@ impl Outbox {
         });
     }
 
-    /// Sends all small messages, and as many large ones as their links take. A link that stays full wakes the
-    /// event loop when it can take more.
+    /// Sends all small messages, and as many large ones as their links take. A link that stays full
+    /// wakes the event loop when it can take more.
     pub(super) fn send(&mut self, transport: &mut impl Transport) {
         for (to, message) in self.small.drain(..) {
             transport.send(to, &message);
@@ -94,7 +94,8 @@ impl Outbox {
     }
 }
 
-/// Returns whether the link to `member` can take a large message, after writing its output if necessary.
+/// Returns whether the link to `member` can take a large message, after writing its output if
+/// necessary.
 fn has_capacity(transport: &mut impl Transport, member: Member) -> bool {
     if transport.unsent(member) >= LINK_BACKLOG_BYTES {
         transport.flush();

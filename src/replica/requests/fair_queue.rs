@@ -10,19 +10,22 @@ use crate::replica::transport::ClientConnection;
 const CLASS_BOUNDARIES: [u64; 3] = [128 << 10, EXPENSIVE_BYTES, 16 << 20];
 /// A request is *expensive* from this much estimated work, which takes about half a millisecond.
 pub(super) const EXPENSIVE_BYTES: u64 = 1 << 20;
-/// The maximum number of requests that one connection may have in one class of expensive requests. The server
-/// stops reading from a connection at 1,024 unanswered requests, so this leaves space for its cheap ones.
+/// The maximum number of requests that one connection may have in one class of expensive requests.
+/// The server stops reading from a connection at 1,024 unanswered requests, so this leaves space
+/// for its cheap ones.
 const MAX_EXPENSIVE_PER_CONNECTION: usize = 128;
 /// Every request is charged at least this much work, so that no class is served for free.
 const MIN_CHARGE_BYTES: u64 = 4 << 10;
 
 /// Requests that wait for their turn, in classes of similar [work](PendingRequest::work_bytes).
 ///
-/// The classes that have requests get equal amounts of work (start-time fair queueing: Goyal, Vin and Cheng, 1996).
-/// So a cheap request waits for at most one request of each more expensive class, even if they share a gateway's
-/// connection, and no class starves. Within a class, the connections take turns.
+/// The classes that have requests get equal amounts of work (start-time fair queueing: Goyal, Vin
+/// and Cheng, 1996). So a cheap request waits for at most one request of each more expensive class,
+/// even if they share a gateway's connection, and no class starves. Within a class, the connections
+/// take turns.
 ///
-/// Invariants: no connection's queue is empty, and no class that has requests starts before `virtual_time`.
+/// Invariants: no connection's queue is empty, and no class that has requests starts before
+/// `virtual_time`.
 #[derive(Default)]
 pub(super) struct FairQueue {
     classes: [Class; CLASS_BOUNDARIES.len() + 1],
@@ -78,7 +81,10 @@ impl FairQueue {
     }
 
     /// Removes and returns the requests of one connection.
-    pub(super) fn take_of(&mut self, client: ClientConnection) -> impl Iterator<Item = PendingRequest> {
+    pub(super) fn take_of(
+        &mut self,
+        client: ClientConnection,
+    ) -> impl Iterator<Item = PendingRequest> {
         self.classes.iter_mut().filter_map(move |class| class.queues.remove(&client)).flatten()
     }
 

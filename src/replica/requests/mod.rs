@@ -75,10 +75,16 @@ impl Requests {
     }
 
     /// Wraps a new request with its connection's account and its time of arrival.
-    pub(super) fn accept(&self, now: Instant, client: ClientConnection, request: Request) -> PendingRequest {
+    pub(super) fn accept(
+        &self,
+        now: Instant,
+        client: ClientConnection,
+        request: Request,
+    ) -> PendingRequest {
         let account = self.accounts.get(&client).copied().unwrap_or(Account::ANONYMOUS);
         let mut pending = PendingRequest::new(now, client, account, request);
-        // The account of a write owns its session, which a client may continue from another machine.
+        // The account of a write owns its session, which a client may continue from another
+        // machine.
         if let Some(machine) = self.machines.get(&client)
             && !matches!(pending.request.body, RequestBody::Write(_))
         {
@@ -87,8 +93,8 @@ impl Requests {
         pending
     }
 
-    /// Drops a closed connection's reads and its requests that were waiting for a leader. Its writes are
-    /// already in the log, so they are kept.
+    /// Drops a closed connection's reads and its requests that were waiting for a leader. Its
+    /// writes are already in the log, so they are kept.
     pub(super) fn on_client_gone(&mut self, client: ClientConnection, timers: &mut Timers) {
         self.accounts.remove(&client);
         self.machines.remove(&client);
@@ -123,8 +129,9 @@ impl Requests {
     /// Records whether the uncommitted log is full at the end of a turn.
     pub(super) fn update_back_pressure(&mut self, now: Instant, raft: &Raft) {
         let free_bytes = free_uncommitted_bytes(raft);
-        // A client identity uses up its share of the uncommitted log before the whole log is full. Treat that
-        // as a full log too, so that reading pauses instead of its writes being rejected.
+        // A client identity uses up its share of the uncommitted log before the whole log is full.
+        // Treat that as a full log too, so that reading pauses instead of its writes being
+        // rejected.
         let is_full = free_bytes == 0 || self.writes.is_still_throttled(free_bytes);
         self.back_pressure.update(now, is_full && raft.is_leader(), raft.log().committed());
     }
@@ -144,16 +151,22 @@ impl Requests {
 // Writes.
 impl Requests {
     /// Rejects a write that exceeds its account's share of the uncommitted log.
-    pub(super) fn check_log_share(&mut self, waiter: Waiter, raft: &Raft) -> Result<(), RequestError> {
+    pub(super) fn check_log_share(
+        &mut self,
+        waiter: Waiter,
+        raft: &Raft,
+    ) -> Result<(), RequestError> {
         if self.writes.throttle(waiter, free_uncommitted_bytes(raft)) {
             return Err(busy(
-                "too many writes from this identity are waiting for a majority of nodes to store them",
+                "too many writes from this identity are waiting for a majority of nodes to store \
+                 them",
             ));
         }
         Ok(())
     }
 
-    /// Proposes `command` to Raft, and makes `waiter` wait until the entry is applied. Returns its index.
+    /// Proposes `command` to Raft, and makes `waiter` wait until the entry is applied. Returns its
+    /// index.
     pub(super) fn propose(
         &mut self,
         waiter: Waiter,
@@ -167,8 +180,8 @@ impl Requests {
         Ok(index)
     }
 
-    /// Responds to the clients that wait for the command that was just applied: the entry of `term` at
-    /// `header.index`.
+    /// Responds to the clients that wait for the command that was just applied: the entry of `term`
+    /// at `header.index`.
     pub(super) fn on_command_applied(
         &mut self,
         header: Header,
@@ -180,12 +193,16 @@ impl Requests {
         let Some(newest) = waiters.pop() else { return };
         let (revision, body) = response_of(applied, header.revision);
         let mut responder = responses.at(Header { revision, ..header });
-        // Only the newest attempt gets a large result, because no limit counts the copies until they are sent. A
-        // client that still awaits an earlier attempt retries, and gets the recorded result.
+        // Only the newest attempt gets a large result, because no limit counts the copies until
+        // they are sent. A client that still awaits an earlier attempt retries, and gets the
+        // recorded result.
         let is_large = !waiters.is_empty() && body.payload_bytes() > MAX_COPIED_BYTES;
         for waiter in waiters {
-            let copy =
-                if is_large { ResponseBody::Error(RequestError::LeadershipLost) } else { body.clone() };
+            let copy = if is_large {
+                ResponseBody::Error(RequestError::LeadershipLost)
+            } else {
+                body.clone()
+            };
             responder.respond(waiter, copy);
         }
         responder.respond(newest, body);
@@ -197,8 +214,8 @@ fn free_uncommitted_bytes(raft: &Raft) -> usize {
     raft.config().max_uncommitted_bytes.saturating_sub(raft.log().pending_bytes())
 }
 
-/// Converts the result of a command into a response and its revision. A write carries the revision at which
-/// it was first applied, and a rejection carries `revision`.
+/// Converts the result of a command into a response and its revision. A write carries the revision
+/// at which it was first applied, and a rejection carries `revision`.
 fn response_of(applied: Applied, revision: Revision) -> (Revision, ResponseBody) {
     match applied {
         Applied::Written { revision, outcome, cached } => {
@@ -206,7 +223,10 @@ fn response_of(applied: Applied, revision: Revision) -> (Revision, ResponseBody)
         }
         Applied::Rejected(error) => (revision, ResponseBody::Error(error)),
         Applied::InProgress => unreachable!("a response needs a completed entry"),
-        Applied::Expired { .. } | Applied::LeaseExpired(_) | Applied::Renewed { .. } | Applied::LimitsSet => {
+        Applied::Expired { .. }
+        | Applied::LeaseExpired(_)
+        | Applied::Renewed { .. }
+        | Applied::LimitsSet => {
             unreachable!("only writes wait here for their entry")
         }
     }

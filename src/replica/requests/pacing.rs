@@ -1,13 +1,15 @@
 //! Limits the work that is in the log but not yet applied.
 //!
-//! Every node applies the log in order, so a put or a lease renewal waits for all entries before it. A transaction
-//! of 5 kB can take 40 ms to apply, so a limit on bytes is not enough. The leader therefore estimates the work of
-//! each write. It proposes a cheap write immediately, and *paces* the others: they wait in a [`FairQueue`], outside
-//! the log, while one of these holds:
+//! Every node applies the log in order, so a put or a lease renewal waits for all entries before
+//! it. A transaction of 5 kB can take 40 ms to apply, so a limit on bytes is not enough. The leader
+//! therefore estimates the work of each write. It proposes a cheap write immediately, and *paces*
+//! the others: they wait in a [`FairQueue`], outside the log, while one of these holds:
 //!
 //! - The paced entries that the leader has not applied add up to [`MAX_UNAPPLIED_BYTES`].
-//! - Paced entries have just taken a long turn, and cheap writes are arriving too. Those get as much time again.
-//! - A member reports that it applies entries too slowly, and paced writes exceed [`SLOW_BYTES_PER_SECOND`].
+//! - Paced entries have just taken a long turn, and cheap writes are arriving too. Those get as
+//!   much time again.
+//! - A member reports that it applies entries too slowly, and paced writes exceed
+//!   [`SLOW_BYTES_PER_SECOND`].
 
 use std::collections::VecDeque;
 
@@ -23,8 +25,8 @@ use crate::replica::transport::{ClientConnection, busy};
 
 /// A write with at most this much estimated work is never paced. It costs as much as 16 puts.
 const MAX_CHEAP_BYTES: u64 = 32 << 10;
-/// The leader proposes no paced write while this much estimated work is unapplied, which takes about 5 ms. The last
-/// write may exceed the limit by any amount, so that every write can run.
+/// The leader proposes no paced write while this much estimated work is unapplied, which takes
+/// about 5 ms. The last write may exceed the limit by any amount, so that every write can run.
 pub(crate) const MAX_UNAPPLIED_BYTES: u64 = 8 << 20;
 /// Only a turn that did this much paced work is followed by a pause.
 const LONG_TURN_BYTES: u64 = MAX_UNAPPLIED_BYTES / 2;
@@ -34,10 +36,11 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 const CHEAP_WRITE_MEMORY: Duration = Duration::from_secs(1);
 /// A node is *lagging* once it has done this much work without reaching its commit index.
 const LAGGING_BYTES: u64 = 128 << 20;
-/// A report of lag holds for this many heartbeat intervals. A node repeats its status twice as often.
+/// A report of lag holds for this many heartbeat intervals. A node repeats its status twice as
+/// often.
 const LAG_REPORT_HEARTBEATS: u32 = 20;
-/// The rate of paced work while a member is lagging: about 4% of a core. It is not zero, so that one broken member
-/// cannot stop these writes.
+/// The rate of paced work while a member is lagging: about 4% of a core. It is not zero, so that
+/// one broken member cannot stop these writes.
 const SLOW_BYTES_PER_SECOND: u64 = 64 << 20;
 
 /// A paced entry that the leader has not applied yet.
@@ -99,7 +102,10 @@ impl Pacer {
     /// Queues a write whose `work_bytes` is set, or rejects it if too many are waiting.
     pub(crate) fn push(&mut self, mut write: PendingRequest) -> Result<(), RequestError> {
         let divisor = if write.work_bytes < EXPENSIVE_BYTES { 1 } else { 2 };
-        let limit = QueueLimit { requests: self.limit.requests / divisor, bytes: self.limit.bytes / divisor };
+        let limit = QueueLimit {
+            requests: self.limit.requests / divisor,
+            bytes: self.limit.bytes / divisor,
+        };
         if !self.queue.allows(&write) || !self.backlog.allows(write.waiter(), limit) {
             return Err(Self::rejection());
         }
@@ -141,7 +147,8 @@ impl Pacer {
     /// Forgets the paced entries, and returns the queued writes. Call it when the leader changes.
     pub(crate) fn reset(&mut self) -> Vec<PendingRequest> {
         let Self { limit, slow_until, catch_up_bytes, .. } = *self;
-        let mut before = std::mem::replace(self, Self { slow_until, catch_up_bytes, ..Self::new(limit) });
+        let mut before =
+            std::mem::replace(self, Self { slow_until, catch_up_bytes, ..Self::new(limit) });
         before.queue.take_if(|_| true)
     }
 
@@ -168,13 +175,21 @@ impl Pacer {
 
 // The work in the log.
 impl Pacer {
-    /// Returns about how many keys the unapplied entries may create, which an estimate must allow for.
+    /// Returns about how many keys the unapplied entries may create, which an estimate must allow
+    /// for.
     pub(crate) fn new_keys(&self, log: &Log) -> u64 {
         log.last_index().0 - log.applied().0 + self.unapplied_keys
     }
 
-    /// Records a write that was proposed at `index`, with its estimated work and the keys that it may create.
-    pub(crate) fn on_proposed(&mut self, now: Instant, index: LogIndex, work_bytes: u64, new_keys: u64) {
+    /// Records a write that was proposed at `index`, with its estimated work and the keys that it
+    /// may create.
+    pub(crate) fn on_proposed(
+        &mut self,
+        now: Instant,
+        index: LogIndex,
+        work_bytes: u64,
+        new_keys: u64,
+    ) {
         if work_bytes <= MAX_CHEAP_BYTES {
             self.last_cheap_write = Some(now);
             return;
@@ -190,8 +205,8 @@ impl Pacer {
         }
     }
 
-    /// Records a turn that began at `began` and did `work_bytes` of work on entries. Reads `clock` only after a
-    /// long turn with paced entries.
+    /// Records a turn that began at `began` and did `work_bytes` of work on entries. Reads `clock`
+    /// only after a long turn with paced entries.
     pub(crate) fn end_turn(
         &mut self,
         began: Instant,

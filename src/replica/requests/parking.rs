@@ -16,9 +16,10 @@ use crate::replica::transport::{ClientConnection, busy};
 ///
 /// Invariants:
 /// - Each request has a timer in the replica's timer wheel.
-/// - There are at most `limit.requests` requests. `backlog` counts them, and only the newest may take it past
-///   `limit.bytes`.
-/// - `of_clients` indexes the slots by connection, so closing a connection does not scan all requests.
+/// - There are at most `limit.requests` requests. `backlog` counts them, and only the newest may
+///   take it past `limit.bytes`.
+/// - `of_clients` indexes the slots by connection, so closing a connection does not scan all
+///   requests.
 #[derive(Default)]
 pub(crate) struct Parking {
     parked: Slab<(PendingRequest, TimerKey)>,
@@ -36,7 +37,8 @@ impl Parking {
         self.parked.len()
     }
 
-    /// Parks a request until a leader is known. Rejects it if too many are parked or its deadline has passed.
+    /// Parks a request until a leader is known. Rejects it if too many are parked or its deadline
+    /// has passed.
     pub(crate) fn park(
         &mut self,
         now: Instant,
@@ -58,8 +60,8 @@ impl Parking {
         Ok(())
     }
 
-    /// Removes and returns the request in `slot` whose `timer` fired. Returns `None` if that request was
-    /// already removed, even if another request now occupies the slot.
+    /// Removes and returns the request in `slot` whose `timer` fired. Returns `None` if that
+    /// request was already removed, even if another request now occupies the slot.
     pub(crate) fn take(&mut self, slot: usize, timer: TimerKey) -> Option<PendingRequest> {
         let is_same = self.parked.get(slot).is_some_and(|(_, key)| *key == timer);
         is_same.then(|| self.remove(slot).0)

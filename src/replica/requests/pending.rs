@@ -12,12 +12,12 @@ use super::fair_queue::EXPENSIVE_BYTES;
 use crate::replica::QueueLimit;
 use crate::replica::transport::{ClientConnection, Trace, Waiter};
 
-/// The maximum time that a request waits for a leader. After that, the client is better off trying another
-/// node.
+/// The maximum time that a request waits for a leader. After that, the client is better off trying
+/// another node.
 const PARKING_TIME: Duration = Duration::from_millis(150);
 
-/// The maximum time that a paced write waits for its turn. A client closes a connection that is unresponsive for
-/// longer than a second.
+/// The maximum time that a paced write waits for its turn. A client closes a connection that is
+/// unresponsive for longer than a second.
 const PACING_TIME: Duration = Duration::from_millis(750);
 
 /// A request that has no response yet, with its sender and its time of arrival.
@@ -30,7 +30,8 @@ pub(crate) struct PendingRequest {
     pub(crate) requester: Requester,
     /// The user that `requester` claims to be.
     pub(crate) author: Author,
-    /// Whether the request waits for a read index only so that its user can be checked. It is then routed again.
+    /// Whether the request waits for a read index only so that its user can be checked. It is then
+    /// routed again.
     pub(crate) awaits_authorization: bool,
     /// Whether the request is the login of a browser, which gets a ticket instead of a token.
     pub(crate) is_viewer: bool,
@@ -38,14 +39,21 @@ pub(crate) struct PendingRequest {
     pub(crate) max_result_bytes: usize,
     /// Invariant: the body does not wrap another request.
     pub(crate) request: Request,
-    /// All timeouts count from the arrival in this trace, so waiting a second time does not extend them.
+    /// All timeouts count from the arrival in this trace, so waiting a second time does not extend
+    /// them.
     pub(crate) trace: Trace,
-    /// The estimated work of a scan or a paced write, in the unit of `StateMachine::work_bytes`. Otherwise 0.
+    /// The estimated work of a scan or a paced write, in the unit of `StateMachine::work_bytes`.
+    /// Otherwise 0.
     pub(crate) work_bytes: u64,
 }
 
 impl PendingRequest {
-    pub(crate) fn new(now: Instant, client: ClientConnection, account: Account, request: Request) -> Self {
+    pub(crate) fn new(
+        now: Instant,
+        client: ClientConnection,
+        account: Account,
+        request: Request,
+    ) -> Self {
         let (requester, body) = Requester::split(request.body);
         let author = match &requester.proof {
             None | Some(Proof::Missing) => Author::Anonymous,
@@ -84,8 +92,8 @@ impl PendingRequest {
     }
 
     fn timeout(&self, longest: Duration) -> Instant {
-        // Wait for at most three quarters of the client's remaining timeout, so that a rejection arrives in
-        // time. A client that times out cannot know that its request had no effect.
+        // Wait for at most three quarters of the client's remaining timeout, so that a rejection
+        // arrives in time. A client that times out cannot know that its request had no effect.
         self.trace.arrived_at + (self.time_left() - self.time_left() / 4).min(longest)
     }
 
@@ -113,8 +121,9 @@ impl PendingRequest {
         (connection_account, request)
     }
 
-    /// Returns whether serving this request as a read may examine many keys. A write is served as a read if it
-    /// is a retry, and the results of a transaction are then computed again from the history.
+    /// Returns whether serving this request as a read may examine many keys. A write is served as a
+    /// read if it is a retry, and the results of a transaction are then computed again from the
+    /// history.
     pub(crate) fn is_scan(&self) -> bool {
         match self.request.body.properties().subject {
             Subject::Range(range) | Subject::Page(range) => {
@@ -148,7 +157,9 @@ impl PendingRequest {
 
 /// Returns the first 128 bits of the SHA-256 of `bytes`.
 pub(crate) fn digest_of(bytes: &[u8]) -> u128 {
-    u128::from_le_bytes(*digest(&SHA256, bytes).as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
+    u128::from_le_bytes(
+        *digest(&SHA256, bytes).as_ref().first_chunk().expect("SHA-256 has 32 bytes"),
+    )
 }
 
 /// The number of waiting requests and the bytes of their keys and values, in total and by account.

@@ -12,8 +12,8 @@ use super::pending::{Backlog, PendingRequest};
 use crate::replica::QueueLimit;
 use crate::replica::transport::{ClientConnection, Progress, busy};
 
-/// The pending reads. Retried transactions, and all retried writes of named sessions, also wait here before
-/// their recorded result is returned.
+/// The pending reads. Retried transactions, and all retried writes of named sessions, also wait
+/// here before their recorded result is returned.
 ///
 /// A linearizable read (Raft thesis 6.4) passes through three queues:
 ///
@@ -22,20 +22,22 @@ use crate::replica::transport::{ClientConnection, Progress, busy};
 /// 3. `confirmed`, until this node has applied that index. Stale reads start here. Scans are queued
 ///    separately and served last, because one scan can cost as much as thousands of gets.
 ///
-/// A scan then waits in `scans`, so that a flood of expensive scans delays a cheaper scan, or another
-/// connection's, by only one of them.
+/// A scan then waits in `scans`, so that a flood of expensive scans delays a cheaper scan, or
+/// another connection's, by only one of them.
 ///
-/// Invariant: `backlog` counts all four queues, and only the newest read may take it past `limit.bytes`.
+/// Invariant: `backlog` counts all four queues, and only the newest read may take it past
+/// `limit.bytes`.
 #[derive(Default)]
 pub(crate) struct Reads {
     turn: Vec<PendingRequest>,
     asked: BTreeMap<u64, Vec<PendingRequest>>,
-    /// The reads that have a read index, keyed by that index. Element 1 of the array holds scans, and element
-    /// 0 all other reads.
+    /// The reads that have a read index, keyed by that index. Element 1 of the array holds scans,
+    /// and element 0 all other reads.
     confirmed: [BTreeMap<LogIndex, VecDeque<PendingRequest>>; 2],
     /// The scans whose read index is applied.
     scans: FairQueue,
-    /// The connections that closed in this turn of the event loop, whose reads still have to be dropped.
+    /// The connections that closed in this turn of the event loop, whose reads still have to be
+    /// dropped.
     gone: BTreeSet<ClientConnection>,
     last_batch: u64,
     pub(super) backlog: Backlog,
@@ -51,15 +53,16 @@ impl Reads {
         self.backlog.requests.total()
     }
 
-    /// Queues a linearizable read. All reads queued in one turn of the event loop share one read index.
+    /// Queues a linearizable read. All reads queued in one turn of the event loop share one read
+    /// index.
     pub(crate) fn push(&mut self, mut read: PendingRequest) -> Result<(), RequestError> {
         self.count_in(&mut read)?;
         self.turn.push(read);
         Ok(())
     }
 
-    /// Queues a stale read, which needs no confirmation from the leader. It can be served once the log is
-    /// applied up to `applied`.
+    /// Queues a stale read, which needs no confirmation from the leader. It can be served once the
+    /// log is applied up to `applied`.
     pub(crate) fn push_stale(
         &mut self,
         applied: LogIndex,
@@ -83,8 +86,8 @@ impl Reads {
         }
     }
 
-    /// Records the read index that Raft confirmed for a batch of reads. If Raft could not confirm one,
-    /// returns the batch's reads so that they can be routed again.
+    /// Records the read index that Raft confirmed for a batch of reads. If Raft could not confirm
+    /// one, returns the batch's reads so that they can be routed again.
     pub(crate) fn on_read_state(&mut self, now: Instant, state: ReadState) -> Vec<PendingRequest> {
         let batch = self.asked.remove(&state.batch).unwrap_or_default();
         match state.read_index {
@@ -107,8 +110,8 @@ impl Reads {
         self.gone.insert(client);
     }
 
-    /// Drops the reads of all connections that closed in this turn. It uses a single pass, because thousands
-    /// of clients may disconnect together.
+    /// Drops the reads of all connections that closed in this turn. It uses a single pass, because
+    /// thousands of clients may disconnect together.
     pub(crate) fn forget_gone(&mut self) {
         let clients = std::mem::take(&mut self.gone);
         if clients.is_empty() {
@@ -135,16 +138,20 @@ impl Reads {
         }
     }
 
-    /// Returns whether any read needs a read index to be requested, or can be served with the log applied
-    /// up to `applied`.
+    /// Returns whether any read needs a read index to be requested, or can be served with the log
+    /// applied up to `applied`.
     pub(crate) fn has_work(&self, applied: LogIndex) -> bool {
         let mut first = self.confirmed.iter().filter_map(BTreeMap::first_key_value);
         !self.turn.is_empty() || !self.scans.is_empty() || first.any(|(index, _)| *index <= applied)
     }
 
-    /// Removes and returns the next read whose read index is at most `applied`. Scans are returned only after
-    /// all other such reads, and only if `may_scan` is set.
-    pub(crate) fn next_answerable(&mut self, applied: LogIndex, may_scan: bool) -> Option<PendingRequest> {
+    /// Removes and returns the next read whose read index is at most `applied`. Scans are returned
+    /// only after all other such reads, and only if `may_scan` is set.
+    pub(crate) fn next_answerable(
+        &mut self,
+        applied: LogIndex,
+        may_scan: bool,
+    ) -> Option<PendingRequest> {
         let read = self.next_of(0, applied).inspect(|read| self.count_out(read));
         if read.is_none() && may_scan { self.next_scan(applied) } else { read }
     }
@@ -158,7 +165,8 @@ impl Reads {
     }
 
     fn next_of(&mut self, kind: usize, applied: LogIndex) -> Option<PendingRequest> {
-        let mut first = self.confirmed[kind].first_entry().filter(|first| *first.key() <= applied)?;
+        let mut first =
+            self.confirmed[kind].first_entry().filter(|first| *first.key() <= applied)?;
         let read = first.get_mut().pop_front();
         if first.get().is_empty() {
             first.remove();
@@ -179,7 +187,8 @@ impl Reads {
             .collect()
     }
 
-    /// Counts `read` towards the limits, or rejects it if it exceeds them or its client's share of them.
+    /// Counts `read` towards the limits, or rejects it if it exceeds them or its client's share of
+    /// them.
     fn count_in(&mut self, read: &mut PendingRequest) -> Result<(), RequestError> {
         // Scans that still wait for their read index do not count towards this limit.
         if !self.scans.allows(read) {

@@ -28,34 +28,37 @@ impl AwaitedEntry {
     }
 }
 
-/// The clients that wait for log entries, and an index of the writes that are in the log but not yet applied.
+/// The clients that wait for log entries, and an index of the writes that are in the log but not
+/// yet applied.
 ///
-/// Sessions detect duplicates when entries are applied. `in_flight` is only an optimization that lets a retry
-/// wait for the original entry instead of adding another. It may miss a write, but must never match a
-/// different one. Only the leader maintains it, starting from the end of its log when it is elected.
+/// Sessions detect duplicates when entries are applied. `in_flight` is only an optimization that
+/// lets a retry wait for the original entry instead of adding another. It may miss a write, but
+/// must never match a different one. Only the leader maintains it, starting from the end of its log
+/// when it is elected.
 ///
-/// Entries are identified by index and term, because a re-elected leader may reuse an index that clients are
-/// still waiting for.
+/// Entries are identified by index and term, because a re-elected leader may reuse an index that
+/// clients are still waiting for.
 ///
-/// Invariants: `awaited` is strictly ascending by index and term, and `backlog` counts its waiters. It is
-/// used as a FIFO queue, except briefly after a leader change.
+/// Invariants: `awaited` is strictly ascending by index and term, and `backlog` counts its waiters.
+/// It is used as a FIFO queue, except briefly after a leader change.
 #[derive(Default)]
 pub(crate) struct Writes {
     awaited: VecDeque<AwaitedEntry>,
     backlog: Backlog,
     /// The maximum number of waiting writes. Further writes are rejected as busy.
     pub(super) max_waiters: usize,
-    /// The last write that was rejected because its client identity had used up its share of the uncommitted
-    /// log.
+    /// The last write that was rejected because its client identity had used up its share of the
+    /// uncommitted log.
     throttled: Option<Waiter>,
-    /// The log index of each unapplied write, keyed by the number that `Self::hint` derives from the write.
+    /// The log index of each unapplied write, keyed by the number that `Self::hint` derives from
+    /// the write.
     in_flight: BTreeMap<u64, LogIndex>,
 }
 
 impl Writes {
-    /// The maximum number of log entries that a new leader scans for unapplied writes. The scan delays its
-    /// first heartbeat, by a few milliseconds at this limit. Without a limit, it could cover millions of
-    /// entries after the whole cluster restarts.
+    /// The maximum number of log entries that a new leader scans for unapplied writes. The scan
+    /// delays its first heartbeat, by a few milliseconds at this limit. Without a limit, it could
+    /// cover millions of entries after the whole cluster restarts.
     const MAX_LOOKED_THROUGH: u64 = 1 << 12;
 
     pub(super) fn new(max_waiters: usize) -> Self {
@@ -75,8 +78,9 @@ impl Writes {
         }
     }
 
-    /// Returns whether a write exceeds its client identity's share of the uncommitted log, which has
-    /// `free_bytes` left. Only the share is checked here, because Raft enforces the limit on the total size.
+    /// Returns whether a write exceeds its client identity's share of the uncommitted log, which
+    /// has `free_bytes` left. Only the share is checked here, because Raft enforces the limit on
+    /// the total size.
     pub(super) fn throttle(&mut self, waiter: Waiter, free_bytes: usize) -> bool {
         let held = self.backlog.bytes.held_by(waiter.account);
         let is_throttled = held > 0 && !waiter.account.may_take(waiter.bytes, held, free_bytes);
@@ -86,17 +90,17 @@ impl Writes {
         is_throttled
     }
 
-    /// Returns whether the last write that was rejected for exceeding its share of the uncommitted log would
-    /// still be rejected.
+    /// Returns whether the last write that was rejected for exceeding its share of the uncommitted
+    /// log would still be rejected.
     pub(super) fn is_still_throttled(&mut self, free_bytes: usize) -> bool {
         self.throttled.take().is_some_and(|waiter| self.throttle(waiter, free_bytes))
     }
 
-    /// Returns the `in_flight` key of a write, derived from its client's nonce and its sequence number. A
-    /// collision only costs a duplicate log entry.
+    /// Returns the `in_flight` key of a write, derived from its client's nonce and its sequence
+    /// number. A collision only costs a duplicate log entry.
     ///
-    /// Returns `None` for a named session. Names can be reused, so their retries never wait for an earlier
-    /// entry.
+    /// Returns `None` for a named session. Names can be reused, so their retries never wait for an
+    /// earlier entry.
     fn hint(write: &Write) -> Option<u64> {
         match write.client {
             ClientId::Ephemeral { nonce, .. } => Some(nonce.wrapping_add(write.sequence.0)),
@@ -118,12 +122,14 @@ impl Writes {
         };
         match at {
             Ok(at) => self.awaited[at].waiters.push(waiter),
-            Err(at) => self.awaited.insert(at, AwaitedEntry { index, term, waiters: smallvec![waiter] }),
+            Err(at) => {
+                self.awaited.insert(at, AwaitedEntry { index, term, waiters: smallvec![waiter] })
+            }
         }
     }
 
-    /// Adds a write that was appended at `index` to the `in_flight` table, so that a retry can wait for the
-    /// same entry.
+    /// Adds a write that was appended at `index` to the `in_flight` table, so that a retry can wait
+    /// for the same entry.
     pub(super) fn on_proposed(&mut self, index: LogIndex, command: &Command) {
         if let Some(write) = command.as_write()
             && let Some(hint) = Self::hint(write)
@@ -156,8 +162,8 @@ impl Writes {
         self.awaited.binary_search_by_key(&(index, term), AwaitedEntry::entry)
     }
 
-    /// Removes and returns the clients that still wait for an entry at or below the applied `index`. Another
-    /// leader has overwritten their entries.
+    /// Removes and returns the clients that still wait for an entry at or below the applied
+    /// `index`. Another leader has overwritten their entries.
     pub(crate) fn take_overwritten(&mut self, index: LogIndex) -> Vec<Waiter> {
         let mut waiters = Vec::new();
         while let Some(first) = self.awaited.pop_front_if(|first| first.index <= index) {
@@ -167,26 +173,30 @@ impl Writes {
         waiters
     }
 
-    /// Removes and returns the clients whose entries a new leader has truncated. It may be long before other
-    /// entries are applied at those indexes, so [`Self::take_overwritten`] would find these clients too late.
+    /// Removes and returns the clients whose entries a new leader has truncated. It may be long
+    /// before other entries are applied at those indexes, so [`Self::take_overwritten`] would find
+    /// these clients too late.
     pub(crate) fn take_lost(&mut self, log: &Log) -> Vec<Waiter> {
         let mut waiters = Vec::new();
-        while let Some(last) = self.awaited.pop_back_if(|last| log.term_at(last.index) != Some(last.term)) {
+        while let Some(last) =
+            self.awaited.pop_back_if(|last| log.term_at(last.index) != Some(last.term))
+        {
             waiters.extend(last.waiters);
         }
         waiters.iter().for_each(|waiter| self.backlog.remove(*waiter));
         waiters
     }
 
-    /// Removes a write from the table of unapplied writes (`in_flight`), because it is being applied.
+    /// Removes a write from the table of unapplied writes (`in_flight`), because it is being
+    /// applied.
     pub(crate) fn on_applying(&mut self, command: &Command) {
         if let Some(hint) = command.as_write().and_then(Self::hint) {
             self.in_flight.remove(&hint);
         }
     }
 
-    /// Rebuilds the table of unapplied writes (`in_flight`) after this node is elected. Clients retry only
-    /// their latest writes, so scanning the end of the log is enough.
+    /// Rebuilds the table of unapplied writes (`in_flight`) after this node is elected. Clients
+    /// retry only their latest writes, so scanning the end of the log is enough.
     pub(super) fn on_elected(&mut self, log: &Log) {
         self.in_flight.clear();
         let last = log.last_index().0.saturating_sub(Self::MAX_LOOKED_THROUGH);
@@ -197,8 +207,8 @@ impl Writes {
         }
     }
 
-    /// Clears the table of unapplied writes (`in_flight`) after this node loses leadership. Clients keep
-    /// waiting, because their entries may still be committed.
+    /// Clears the table of unapplied writes (`in_flight`) after this node loses leadership. Clients
+    /// keep waiting, because their entries may still be committed.
     pub(super) fn forget_in_flight(&mut self) {
         self.in_flight.clear();
     }

@@ -1,14 +1,17 @@
-//! Serves backups. The download of one is an *export*: the whole state in the format of etcd's snapshot file.
+//! Serves backups. The download of one is an *export*: the whole state in the format of etcd's
+//! snapshot file.
 //!
-//! The first request is a linearizable read, so the file contains every write that was acknowledged before it. The node
-//! then keeps a clone of the state, and a background thread [encodes](super::encoder) each chunk when the client
-//! requests it. Nothing is written to disk. No chunk is sent until the [`Verification`] allows it.
+//! The first request is a linearizable read, so the file contains every write that was acknowledged
+//! before it. The node then keeps a clone of the state, and a background thread
+//! [encodes](super::encoder) each chunk when the client requests it. Nothing is written to disk. No
+//! chunk is sent until the [`Verification`] allows it.
 //!
-//! A *local* export is for a cluster that has lost its majority. The node cannot know which of its entries are
-//! committed, so it applies all of them to the clone. It checks the clone's digest, but waits for no confirmation.
+//! A *local* export is for a cluster that has lost its majority. The node cannot know which of its
+//! entries are committed, so it applies all of them to the clone. It checks the clone's digest, but
+//! waits for no confirmation.
 //!
-//! A download belongs to an account and not to a connection, because a client can reconnect, and a proxy runs several
-//! exports over one connection.
+//! A download belongs to an account and not to a connection, because a client can reconnect, and a
+//! proxy runs several exports over one connection.
 
 use std::ops::Range;
 use std::sync::mpsc::{Receiver, TryRecvError};
@@ -42,16 +45,19 @@ enum Stage {
 
 struct Download {
     account: Account,
-    /// The index up to which a majority must confirm the state: that of the clone, or 0 for a local export.
+    /// The index up to which a majority must confirm the state: that of the clone, or 0 for a local
+    /// export.
     index: LogIndex,
     stage: Stage,
     /// The file and the position of its latest chunk, once the first chunk is encoded.
     position: Option<(ExportId, Range<u64>)>,
     /// The request that waits for a chunk, with the chunk's offset.
     request: Option<(Waiter, u64)>,
-    /// When the download began, last sent a chunk or lost its request. `None` stands for the current turn.
+    /// When the download began, last sent a chunk or lost its request. `None` stands for the
+    /// current turn.
     used_at: Option<Instant>,
-    /// Whether memory has been short during this download. No other can begin then, unless this one is idle.
+    /// Whether memory has been short during this download. No other can begin then, unless this one
+    /// is idle.
     is_short_of_memory: bool,
     /// Whether the download no longer needs its clone of the state.
     is_ended: bool,
@@ -62,8 +68,8 @@ struct Download {
 
 /// The running downloads, oldest first.
 ///
-/// Invariant: at most [`MAX_DOWNLOADS`] hold a slot. A download that has ended holds its slot until its job has
-/// finished, so that clients cannot fill the queue of jobs.
+/// Invariant: at most [`MAX_DOWNLOADS`] hold a slot. A download that has ended holds its slot until
+/// its job has finished, so that clients cannot fill the queue of jobs.
 pub(crate) struct Downloads {
     chunk_bytes: usize,
     running: Vec<Download>,
@@ -98,14 +104,15 @@ impl Downloads {
 
     /// Returns the account of each download that holds a slot.
     fn slots(&self) -> impl Iterator<Item = Account> {
-        let holds_slot =
-            |download: &&Download| !download.is_ended || matches!(download.stage, Stage::Encoding(_));
+        let holds_slot = |download: &&Download| {
+            !download.is_ended || matches!(download.stage, Stage::Encoding(_))
+        };
         self.running.iter().filter(holds_slot).map(|download| download.account)
     }
 
-    /// Starts an export of `state` on `node`, which is this node. With `authorize`, the export is local: it
-    /// includes the rest of the log in `storage`, and fails unless `authorize` accepts the resulting state.
-    /// `waiter` gets the first chunk.
+    /// Starts an export of `state` on `node`, which is this node. With `authorize`, the export is
+    /// local: it includes the rest of the log in `storage`, and fails unless `authorize` accepts
+    /// the resulting state. `waiter` gets the first chunk.
     pub(crate) fn begin_export(
         &mut self,
         now: Instant,
@@ -123,7 +130,12 @@ impl Downloads {
         self.exports_begun += 1;
         let chunk_bytes = self.chunk_bytes;
         let encode = move |state: StateMachine| {
-            Encoder::new(ExportId { node, index: state.index(), number }, state, chunk_bytes, &verification)
+            Encoder::new(
+                ExportId { node, index: state.index(), number },
+                state,
+                chunk_bytes,
+                &verification,
+            )
         };
         let index = if authorize.is_some() { LogIndex::ZERO } else { state.index() };
         let mut clone = state.clone();
@@ -159,31 +171,43 @@ impl Downloads {
         if !account.may_join(self.slots(), MAX_DOWNLOADS) {
             let count = self.slots().count();
             return Err(RequestError::Busy(format!(
-                "this node is already serving {count} exports: try another node, or try again later"
+                "this node is already serving {count} exports: try another node, or try again \
+                 later"
             )));
         }
         if self.open().any(|other| other.is_short_of_memory && other.pause(now) < IDLE) {
             return Err(busy(
-                "this node has no memory for another download: try another node, or try again later",
+                "this node has no memory for another download: try another node, or try again \
+                 later",
             ));
         }
         Ok(())
     }
 
-    /// Queues a request for the chunk of `id` at `offset`, which must be the latest chunk or the next one.
-    pub(crate) fn read(&mut self, waiter: Waiter, id: ExportId, offset: u64) -> Result<(), RequestError> {
+    /// Queues a request for the chunk of `id` at `offset`, which must be the latest chunk or the
+    /// next one.
+    pub(crate) fn read(
+        &mut self,
+        waiter: Waiter,
+        id: ExportId,
+        offset: u64,
+    ) -> Result<(), RequestError> {
         let has_chunk = |download: &&mut Download| {
-            download.chunk_of(waiter, id).is_some_and(|chunk| offset == chunk.start || offset == chunk.end)
+            download
+                .chunk_of(waiter, id)
+                .is_some_and(|chunk| offset == chunk.start || offset == chunk.end)
         };
         let download = self.running.iter_mut().find(has_chunk).ok_or_else(|| {
             RequestError::Malformed(format!(
-                "this node has no such download at offset {offset}. It cancels a download that pauses for {} s, or \
-                 that needs too much memory beside others",
+                "this node has no such download at offset {offset}. It cancels a download that \
+                 pauses for {} s, or that needs too much memory beside others",
                 MAX_PAUSE.as_secs()
             ))
         })?;
         if download.request.is_some() {
-            return Err(busy("a request for this download is already pending: wait for its response"));
+            return Err(busy(
+                "a request for this download is already pending: wait for its response",
+            ));
         }
         download.request = Some((waiter, offset));
         Ok(())
@@ -210,18 +234,26 @@ impl Downloads {
         }
     }
 
-    /// Cancels downloads until the old versions that their clones keep alive fit in the quota of `state`. That
-    /// estimate omits the copied nodes of the tree, so only one download may run while the node `is_low_on_memory`.
+    /// Cancels downloads until the old versions that their clones keep alive fit in the quota of
+    /// `state`. That estimate omits the copied nodes of the tree, so only one download may run
+    /// while the node `is_low_on_memory`.
     ///
-    /// The last download is never cancelled: its clone is no larger than the quota. Idle ones go first, and otherwise
-    /// the newest, so that clients that start again cannot keep each other from finishing.
-    pub(crate) fn limit_memory(&mut self, now: Instant, state: &StateMachine, is_low_on_memory: bool) {
+    /// The last download is never cancelled: its clone is no larger than the quota. Idle ones go
+    /// first, and otherwise the newest, so that clients that start again cannot keep each other
+    /// from finishing.
+    pub(crate) fn limit_memory(
+        &mut self,
+        now: Instant,
+        state: &StateMachine,
+        is_low_on_memory: bool,
+    ) {
         let dropped_bytes = state.changes().dropped_bytes();
         loop {
             let since = |download: &Download| dropped_bytes.saturating_sub(download.dropped_bytes);
             let separate_bytes: u64 =
                 self.open().map(|download| since(download).min(download.stored_bytes)).sum();
-            // The clones share their old versions, and all of those were dropped after the oldest clone was taken.
+            // The clones share their old versions, and all of those were dropped after the oldest
+            // clone was taken.
             let held_bytes = separate_bytes.min(self.open().next().map_or(0, since));
             if held_bytes <= state.quota_bytes() && !is_low_on_memory {
                 return;
@@ -231,12 +263,13 @@ impl Downloads {
                 return;
             }
             let open = self.running.iter_mut().filter(|download| !download.is_ended);
-            let pause = |download: &&mut Download| Some(download.pause(now)).filter(|pause| *pause >= IDLE);
+            let pause =
+                |download: &&mut Download| Some(download.pause(now)).filter(|pause| *pause >= IDLE);
             let Some(cancelled) = open.max_by_key(pause) else { return };
             cancelled.is_ended = true;
             log::warn!(
-                "cancelled a download because memory is short: backups keep about {held_bytes} bytes of \
-                 overwritten data. Run one at a time"
+                "cancelled a download because memory is short: backups keep about {held_bytes} \
+                 bytes of overwritten data. Run one at a time"
             );
         }
     }
@@ -246,11 +279,14 @@ impl Downloads {
         let is_due = |download: &Download| {
             download.request.is_some() && verification.allows(download.index) || download.is_ended
         };
-        self.running.iter().any(|download| matches!(download.stage, Stage::Ready(_)) && is_due(download))
+        self.running
+            .iter()
+            .any(|download| matches!(download.stage, Stage::Ready(_)) && is_due(download))
     }
 
-    /// Sends the chunks that are ready, starts the jobs for the others, and removes the downloads that have ended.
-    /// Idle ones need no timer, because heartbeats and election timeouts wake the event loop often enough.
+    /// Sends the chunks that are ready, starts the jobs for the others, and removes the downloads
+    /// that have ended. Idle ones need no timer, because heartbeats and election timeouts wake the
+    /// event loop often enough.
     pub(super) fn serve(
         &mut self,
         now: Instant,
@@ -265,7 +301,8 @@ impl Downloads {
 }
 
 impl Download {
-    /// Returns the position of the latest chunk, if this is a download of `id` that `waiter` may continue.
+    /// Returns the position of the latest chunk, if this is a download of `id` that `waiter` may
+    /// continue.
     fn chunk_of(&self, waiter: Waiter, id: ExportId) -> Option<&Range<u64>> {
         let (file, chunk) = self.position.as_ref()?;
         (*file == id && self.account == waiter.account && !self.is_ended).then_some(chunk)
@@ -273,7 +310,9 @@ impl Download {
 
     /// Returns how long the node has been waiting for the client's next request.
     fn pause(&self, now: Instant) -> Duration {
-        self.used_at.filter(|_| self.request.is_none()).map_or(Duration::ZERO, |used_at| now.since(used_at))
+        self.used_at
+            .filter(|_| self.request.is_none())
+            .map_or(Duration::ZERO, |used_at| now.since(used_at))
     }
 
     /// Serves the pending request as far as possible. Returns `None` if the download has ended.
@@ -290,7 +329,8 @@ impl Download {
             responder.reject(
                 waiter,
                 busy(
-                    "the node cancelled this download to free memory or to replace its data: start it again",
+                    "the node cancelled this download to free memory or to replace its data: start \
+                     it again",
                 ),
             );
         }
@@ -304,8 +344,10 @@ impl Download {
                 }
                 Err(TryRecvError::Empty) => return Some(self),
                 Err(TryRecvError::Disconnected) => {
-                    responder
-                        .reject(self.request?.0, busy("this node cannot read its log: try another node"));
+                    responder.reject(
+                        self.request?.0,
+                        busy("this node cannot read its log: try another node"),
+                    );
                     return None;
                 }
             },
@@ -331,9 +373,11 @@ impl Download {
                 (self.request, self.used_at) = (None, Some(now));
             }
             Some(_) => {
-                // The job replaces the latest chunk, so only the next one can be requested from now on.
+                // The job replaces the latest chunk, so only the next one can be requested from now
+                // on.
                 let position = Some((encoder.id, encoder.end()..encoder.end()));
-                let stage = Stage::Encoding(storage.run_in_background(move || Ok(encoder.advance())));
+                let stage =
+                    Stage::Encoding(storage.run_in_background(move || Ok(encoder.advance())));
                 return Some(Self { stage, position, ..self });
             }
             None => {}

@@ -1,4 +1,5 @@
-//! Encodes a clone of the state as a file to download, one chunk at a time. All of this runs on a background thread.
+//! Encodes a clone of the state as a file to download, one chunk at a time. All of this runs on a
+//! background thread.
 
 use bytes::Bytes;
 use kvstore_core::wire::MAX_SNAPSHOT_CHUNK_BYTES;
@@ -9,8 +10,8 @@ use super::{Parts, Verification};
 
 /// The latest chunk of an export, and the source of the following ones.
 ///
-/// etcd's format has no digest, so the state is checked separately: before the first chunk, and again before the
-/// last one, which is the checksum without which the file is invalid.
+/// etcd's format has no digest, so the state is checked separately: before the first chunk, and
+/// again before the last one, which is the checksum without which the file is invalid.
 pub(super) struct Encoder {
     pub(super) id: ExportId,
     writer: Box<EtcdSnapshotWriter>,
@@ -24,7 +25,8 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    /// Encodes the first chunk of the export `id` of `state`. A chunk has at most `chunk_bytes`, except the checksum.
+    /// Encodes the first chunk of the export `id` of `state`. A chunk has at most `chunk_bytes`,
+    /// except the checksum.
     pub(super) fn new(
         id: ExportId,
         state: StateMachine,
@@ -36,7 +38,8 @@ impl Encoder {
         let last_check = check();
         let writer = Box::new(EtcdSnapshotWriter::new(state));
         let verification = verification.clone();
-        Self { id, writer, last_check, verification, chunk_bytes, offset: 0, chunk: Bytes::new() }.advance()
+        Self { id, writer, last_check, verification, chunk_bytes, offset: 0, chunk: Bytes::new() }
+            .advance()
     }
 
     /// Encodes the next chunk, which is empty at the end of the file.

@@ -1,16 +1,18 @@
 //! Replaces a follower's state with a received snapshot, without holding both states in memory.
 //!
 //! 1. The file is durable and its checksums match, but the log does not refer to it yet.
-//! 2. The node gives up its state and every clone of it, and waits until background threads have freed them.
+//! 2. The node gives up its state and every clone of it, and waits until background threads have
+//!    freed them.
 //! 3. A background thread decodes the file.
 //! 4. The node records the snapshot in its log, and acknowledges it.
 //!
-//! Until step 4, the old snapshot and the log stay on disk. A restart therefore returns to the old state. So does a
-//! file that cannot be decoded: the node then reads its directory again.
+//! Until step 4, the old snapshot and the log stay on disk. A restart therefore returns to the old
+//! state. So does a file that cannot be decoded: the node then reads its directory again.
 //!
-//! While it has no state, the node answers heartbeats and votes. Reads and watches wait. It ignores entries, so that its
-//! log cannot overtake the snapshot. It cannot be elected, because its log lacks the snapshot's last entry, which is
-//! committed. A quarantined node differs: its log may have that entry, and it has no state to return to.
+//! While it has no state, the node answers heartbeats and votes. Reads and watches wait. It ignores
+//! entries, so that its log cannot overtake the snapshot. It cannot be elected, because its log
+//! lacks the snapshot's last entry, which is committed. A quarantined node differs: its log may
+//! have that entry, and it has no state to return to.
 
 use std::sync::mpsc::{self, Receiver, TryRecvError};
 
@@ -46,7 +48,8 @@ impl<D: Disk> Snapshots<D> {
         !matches!(self.work, SnapshotWork::Loading(_) | SnapshotWork::Restoring(_))
     }
 
-    /// Frees the data of `state`, and starts to load `received`. The caller must have released its clones of `state`.
+    /// Frees the data of `state`, and starts to load `received`. The caller must have released its
+    /// clones of `state`.
     pub(crate) fn begin_loading(
         &mut self,
         received: ReceivedSnapshot,
@@ -63,7 +66,8 @@ impl<D: Disk> Snapshots<D> {
         self.work = SnapshotWork::Loading(Loading { received, applied, stage });
     }
 
-    /// Advances the loading or restoring of a state. `before_install` runs just before the log records a snapshot.
+    /// Advances the loading or restoring of a state. `before_install` runs just before the log
+    /// records a snapshot.
     pub(crate) fn continue_loading(
         &mut self,
         now: Instant,
@@ -75,7 +79,10 @@ impl<D: Disk> Snapshots<D> {
         if let SnapshotWork::Restoring(job) = &self.work
             && let Ok(restored) = job.try_recv()
         {
-            log::info!("returned to the state before the unusable snapshot index={}", restored.index());
+            log::info!(
+                "returned to the state before the unusable snapshot index={}",
+                restored.index()
+            );
             (*state, self.work) = (restored, SnapshotWork::None);
         }
         if raft.is_quarantined() && raft.is_leader() {
@@ -105,18 +112,26 @@ impl<D: Disk> Snapshots<D> {
                 (self.last_bytes, self.log_bytes, self.work_bytes, self.no_space_until) =
                     (id.bytes, 0, 0, None);
                 raft.respond_to_chunk(from, id, InstallResult::Installed);
-                log::info!("snapshot installed index={} term={} bytes={}", id.index, id.term, id.bytes);
+                log::info!(
+                    "snapshot installed index={} term={} bytes={}",
+                    id.index,
+                    id.term,
+                    id.bytes
+                );
             }
         }
         Ok(())
     }
 
-    /// Moves through the stages of loading as far as possible, and returns the result of the last one.
+    /// Moves through the stages of loading as far as possible, and returns the result of the last
+    /// one.
     fn poll_decoded(
         &mut self,
         storage: &mut Storage<D>,
     ) -> Option<(ReceivedSnapshot, Result<StateMachine, String>)> {
-        let SnapshotWork::Loading(Loading { received, stage, .. }) = &mut self.work else { return None };
+        let SnapshotWork::Loading(Loading { received, stage, .. }) = &mut self.work else {
+            return None;
+        };
         loop {
             *stage = match stage {
                 Stage::EndingDownloads if self.downloads.is_empty() => {
@@ -135,7 +150,9 @@ impl<D: Disk> Snapshots<D> {
                         reader.finish_at(index).map_err(|error| error.to_string())
                     }))
                 }
-                Stage::Decoding(job) => return job.try_recv().ok().map(|decoded| (*received, decoded)),
+                Stage::Decoding(job) => {
+                    return job.try_recv().ok().map(|decoded| (*received, decoded));
+                }
                 Stage::EndingDownloads | Stage::Freeing(_) => return None,
             };
         }
@@ -146,7 +163,8 @@ impl<D: Disk> Snapshots<D> {
         let limits = self.limits;
         self.work = SnapshotWork::Restoring(storage.reread(move |snapshot, mut entries| {
             entries.retain(|entry| entry.index <= applied);
-            let whole = whole_state(snapshot, entries, limits).map_err(|error| error.to_string())?;
+            let whole =
+                whole_state(snapshot, entries, limits).map_err(|error| error.to_string())?;
             let state = whole.map_or_else(|| StateMachine::new(limits), |(_, state)| state);
             match state.index() == applied {
                 true => Ok(state),

@@ -1,13 +1,14 @@
-//! Limits the size of the log by taking snapshots. Also [sends](sending) snapshots to followers that need
-//! compacted entries, [receives](receiving) them from the leader, and serves [downloads] of the state.
+//! Limits the size of the log by taking snapshots. Also [sends](sending) snapshots to followers
+//! that need compacted entries, [receives](receiving) them from the leader, and serves [downloads]
+//! of the state.
 //!
-//! A snapshot is a clone of the state machine at one applied entry, written by a background thread. That
-//! thread also drops clones, replaced states and cancelled snapshots, because freeing them would block the
-//! event loop. Log entries are released from disk only after the snapshot is durable and
-//! recorded.
+//! A snapshot is a clone of the state machine at one applied entry, written by a background thread.
+//! That thread also drops clones, replaced states and cancelled snapshots, because freeing them
+//! would block the event loop. Log entries are released from disk only after the snapshot is
+//! durable and recorded.
 //!
-//! Transfers advance at the end of each turn, by at most one chunk per follower, so they never delay requests
-//! or heartbeats for long.
+//! Transfers advance at the end of each turn, by at most one chunk per follower, so they never
+//! delay requests or heartbeats for long.
 
 mod downloads;
 mod encoder;
@@ -36,35 +37,38 @@ use super::space::{Space, timeout};
 use super::transport::{ClientConnection, Responder, Transport, Waiter, busy};
 use kvstore_store::{SessionLimits, StateMachine};
 
-/// The maximum number of clients that can wait for a snapshot. Further requests are rejected as busy.
+/// The maximum number of clients that can wait for a snapshot. Further requests are rejected as
+/// busy.
 const MAX_WAITERS: usize = 64;
-/// The estimated bytes of framing that a log entry needs on disk, assuming that it is not batched with other
-/// entries.
+/// The estimated bytes of framing that a log entry needs on disk, assuming that it is not batched
+/// with other entries.
 const RECORD_OVERHEAD_BYTES: u64 = 64;
-/// This much work on entries makes a snapshot as urgent as one byte of log, because a restart repeats the work. The
-/// default of 64 MiB then corresponds to one or two seconds. A log of plain puts reaches its size limit first.
+/// This much work on entries makes a snapshot as urgent as one byte of log, because a restart
+/// repeats the work. The default of 64 MiB then corresponds to one or two seconds. A log of plain
+/// puts reaches its size limit first.
 const WORK_PER_LOG_BYTE: u64 = 32;
 
 /// Settings for when snapshots are taken, their chunk size, and how much of the log outlives them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotOptions {
-    /// The minimum log size that triggers a snapshot. The log must also reach half the size of the last
-    /// snapshot. A log that is expensive to apply counts as a 32nd of its
+    /// The minimum log size that triggers a snapshot. The log must also reach half the size of the
+    /// last snapshot. A log that is expensive to apply counts as a 32nd of its
     /// [work](StateMachine::work_bytes), if that is more than its size.
     pub floor_bytes: u64,
     /// The size of the slices in which a snapshot is written and sent, from 1 to
     /// [`MAX_SNAPSHOT_CHUNK_BYTES`].
     pub slice_bytes: usize,
-    /// The log is compacted only while it is larger than this percentage of the last snapshot's size, or of a quarter
-    /// of `floor_bytes` if that is more. A follower that missed less is sent entries instead of the snapshot.
+    /// The log is compacted only while it is larger than this percentage of the last snapshot's
+    /// size, or of a quarter of `floor_bytes` if that is more. A follower that missed less is sent
+    /// entries instead of the snapshot.
     pub kept_log_percent: u64,
 }
 
 impl SnapshotOptions {
     /// Returns options that take a snapshot once the log reaches `floor_bytes`.
     ///
-    /// The log that outlives a snapshot is half the snapshot's size. The log grows that much between two snapshots
-    /// anyway, so keeping it takes no more disk space at the peak.
+    /// The log that outlives a snapshot is half the snapshot's size. The log grows that much
+    /// between two snapshots anyway, so keeping it takes no more disk space at the peak.
     pub fn for_log(floor_bytes: u64) -> Self {
         Self { floor_bytes, slice_bytes: MAX_SNAPSHOT_CHUNK_BYTES, kept_log_percent: 50 }
     }
@@ -94,17 +98,19 @@ pub(super) struct Snapshots<D: Disk> {
     pub(super) log_bytes: u64,
     /// The work of applying those entries.
     work_bytes: u64,
-    /// The earliest time to retry after a snapshot did not fit on disk. Cleared when a snapshot succeeds.
+    /// The earliest time to retry after a snapshot did not fit on disk. Cleared when a snapshot
+    /// succeeds.
     no_space_until: Option<Instant>,
-    /// The size of a snapshot from the leader that did not fit on disk, and when to forget that size. The
-    /// time is extended whenever the leader offers the snapshot again.
+    /// The size of a snapshot from the leader that did not fit on disk, and when to forget that
+    /// size. The time is extended whenever the leader offers the snapshot again.
     offered: Option<(u64, Instant)>,
     /// The size of the last snapshot.
     pub(super) last_bytes: u64,
-    /// When snapshot or compaction work started in this turn of the event loop, or `None` if there was none.
+    /// When snapshot or compaction work started in this turn of the event loop, or `None` if there
+    /// was none.
     busy_since: Option<Instant>,
-    /// The longest time that snapshot work has delayed a turn of the event loop since the last `snapshot
-    /// saved` log line.
+    /// The longest time that snapshot work has delayed a turn of the event loop since the last
+    /// `snapshot saved` log line.
     longest_turn: Duration,
     pub(super) sender: Sender<D::File>,
     /// The clients that have requested a snapshot, each with the log index that it must cover.
@@ -119,8 +125,8 @@ enum SnapshotWork {
     /// A snapshot of the local state is being written.
     Writing {
         index: LogIndex,
-        /// The size and the work of the log that this snapshot covers. If the snapshot is cancelled, they count
-        /// towards triggering the next one.
+        /// The size and the work of the log that this snapshot covers. If the snapshot is
+        /// cancelled, they count towards triggering the next one.
         log_bytes: u64,
         work_bytes: u64,
         /// Whether the file is durable, so that the snapshot only waits to be recorded in the log.
@@ -140,7 +146,8 @@ enum SnapshotWork {
 
 // Taking snapshots, and the snapshot work done in each turn of the event loop.
 impl<D: Disk> Snapshots<D> {
-    /// Creates the snapshot state. `last` is the snapshot that storage recovered at startup, if any.
+    /// Creates the snapshot state. `last` is the snapshot that storage recovered at startup, if
+    /// any.
     pub(super) fn new(
         options: SnapshotOptions,
         limits: SessionLimits,
@@ -265,13 +272,21 @@ impl<D: Disk> Snapshots<D> {
 
     /// Releases the entries that the snapshot covers, except for two kinds:
     ///
-    /// - Every node keeps the [latest entries](SnapshotOptions::kept_log_percent), because it may become the leader
-    ///   of a follower that was briefly away. They are released well before the disk is low on space.
-    /// - A leader keeps the entries that responsive followers need, up to twice the snapshot's size, unless its disk
-    ///   is nearly low on space. That is enough for a download of the snapshot. Before the download starts, the log has grown
-    ///   by about half the snapshot's size at most, or a new snapshot would be due. During the download, it grows by
-    ///   less than the snapshot's size if the follower can keep up.
-    pub(super) fn compact_log(&self, now: Instant, raft: &mut Raft, storage: &mut Storage<D>, space: &Space) {
+    /// - Every node keeps the [latest entries](SnapshotOptions::kept_log_percent), because it may
+    ///   become the leader of a follower that was briefly away. They are released well before the
+    ///   disk is low on space.
+    /// - A leader keeps the entries that responsive followers need, up to twice the snapshot's
+    ///   size, unless its disk is nearly low on space. That is enough for a download of the
+    ///   snapshot. Before the download starts, the log has grown by about half the snapshot's size
+    ///   at most, or a new snapshot would be due. During the download, it grows by less than the
+    ///   snapshot's size if the follower can keep up.
+    pub(super) fn compact_log(
+        &self,
+        now: Instant,
+        raft: &mut Raft,
+        storage: &mut Storage<D>,
+        space: &Space,
+    ) {
         let SnapshotOptions { floor_bytes, kept_log_percent, .. } = self.options;
         let disk = space.disk_space;
         let latest_bytes = match disk.free_bytes / 2 >= disk.reserve_bytes {
@@ -287,15 +302,16 @@ impl<D: Disk> Snapshots<D> {
         storage.release_log(raft.log().base().index);
     }
 
-    /// Returns the log size that triggers a snapshot. It varies by node id, so that nodes that share a disk
-    /// do not take snapshots at the same time.
+    /// Returns the log size that triggers a snapshot. It varies by node id, so that nodes that
+    /// share a disk do not take snapshots at the same time.
     fn threshold(&self, id: NodeId) -> u64 {
         let common = self.options.floor_bytes.max(self.last_bytes / 2);
         common.saturating_add(common / 8 * (id.0 % 4))
     }
 
-    /// Returns whether a new snapshot would be less than half as large as the last, and save a quarter of
-    /// `floor_bytes`. It then frees disk space and shortens a restart, which would otherwise load deleted data.
+    /// Returns whether a new snapshot would be less than half as large as the last, and save a
+    /// quarter of `floor_bytes`. It then frees disk space and shortens a restart, which would
+    /// otherwise load deleted data.
     fn has_shrunk(&self, state: &StateMachine) -> bool {
         let bytes = state.snapshot_bytes();
         self.last_bytes.saturating_sub(bytes) > bytes.max(self.options.floor_bytes / 4)
@@ -310,8 +326,9 @@ impl<D: Disk> Snapshots<D> {
         space: &Space,
     ) -> bool {
         let log_bytes = self.log_bytes;
-        let needs_repair =
-            |applied: &LogIndex| *applied < state.index() && !covers(storage.snapshot_id(), applied.next());
+        let needs_repair = |applied: &LogIndex| {
+            *applied < state.index() && !covers(storage.snapshot_id(), applied.next())
+        };
         let is_wanted = log_bytes.max(self.work_bytes / WORK_PER_LOG_BYTE)
             >= self.threshold(raft.member().id)
             || self.has_shrunk(state)
@@ -330,11 +347,20 @@ impl<D: Disk> Snapshots<D> {
     /// Starts writing a snapshot of `state` in the background.
     pub(super) fn begin(&mut self, raft: &Raft, storage: &mut Storage<D>, state: &StateMachine) {
         let Some(snapshot) = raft.next_snapshot() else { return };
-        assert_eq!(state.index(), snapshot.index, "the state machine must be at the snapshot's index");
+        assert_eq!(
+            state.index(),
+            snapshot.index,
+            "the state machine must be at the snapshot's index"
+        );
         let state = state.clone();
         let log_bytes = std::mem::take(&mut self.log_bytes);
         let work_bytes = std::mem::take(&mut self.work_bytes);
-        self.work = SnapshotWork::Writing { index: snapshot.index, log_bytes, work_bytes, is_written: false };
+        self.work = SnapshotWork::Writing {
+            index: snapshot.index,
+            log_bytes,
+            work_bytes,
+            is_written: false,
+        };
         let expected_bytes = state.snapshot_bytes();
         storage.write_snapshot(
             snapshot,
@@ -350,10 +376,12 @@ impl<D: Disk> Snapshots<D> {
         }
     }
 
-    /// Records a written snapshot in the log, once the log has the entries that it covers. When that record is durable,
-    /// those entries may be discarded. Call this in every turn in which no log write is in flight.
+    /// Records a written snapshot in the log, once the log has the entries that it covers. When
+    /// that record is durable, those entries may be discarded. Call this in every turn in which no
+    /// log write is in flight.
     ///
-    /// The snapshot also waits until a majority has confirmed its state, unless it `may_be_unconfirmed`.
+    /// The snapshot also waits until a majority has confirmed its state, unless it
+    /// `may_be_unconfirmed`.
     pub(super) fn save(
         &mut self,
         may_be_unconfirmed: bool,
@@ -368,7 +396,9 @@ impl<D: Disk> Snapshots<D> {
             self.recording = Some(storage.save_snapshot()?);
             self.work = SnapshotWork::None;
         }
-        let Some((id, snapshot)) = self.recording.take_if(|_| !storage.is_writing()) else { return Ok(()) };
+        let Some((id, snapshot)) = self.recording.take_if(|_| !storage.is_writing()) else {
+            return Ok(());
+        };
         let longest_ms = std::mem::take(&mut self.longest_turn).as_secs_f64() * 1e3;
         log::info!(
             "snapshot saved index={} term={} bytes={} longest_turn_ms={longest_ms:.1}",
@@ -402,7 +432,11 @@ impl<D: Disk> Snapshots<D> {
     }
 
     /// Cancels all snapshots and downloads, and rejects the clients that wait for a snapshot.
-    pub(super) fn on_quarantined(&mut self, storage: &mut Storage<D>, responder: &mut Responder<'_>) {
+    pub(super) fn on_quarantined(
+        &mut self,
+        storage: &mut Storage<D>,
+        responder: &mut Responder<'_>,
+    ) {
         self.stop(storage);
         self.downloads.end_all();
         for (waiter, _) in self.waiters.drain(..) {
@@ -415,13 +449,14 @@ impl<D: Disk> Snapshots<D> {
         self.busy_since = None;
     }
 
-    /// Starts timing the snapshot work in this turn of the event loop, unless timing has already started.
+    /// Starts timing the snapshot work in this turn of the event loop, unless timing has already
+    /// started.
     pub(super) fn mark_busy(&mut self, clock: impl FnOnce() -> Instant) {
         self.busy_since.get_or_insert_with(clock);
     }
 
-    /// Stops timing this turn's snapshot work, and keeps the longest duration for the next `snapshot saved`
-    /// log line.
+    /// Stops timing this turn's snapshot work, and keeps the longest duration for the next
+    /// `snapshot saved` log line.
     pub(super) fn end_turn(&mut self, now: Instant) {
         if let Some(since) = self.busy_since.take() {
             self.longest_turn = self.longest_turn.max(now.since(since));
@@ -439,22 +474,32 @@ impl<D: Disk> Snapshots<D> {
         storage: &mut Storage<D>,
         responder: &mut Responder<'_>,
     ) {
-        let subject = if self.being_written().is_some() { "a snapshot" } else { "the leader's snapshot" };
+        let subject =
+            if self.being_written().is_some() { "a snapshot" } else { "the leader's snapshot" };
         self.stop(storage);
         self.on_no_space(now, subject, raft, responder);
     }
 
-    /// Ends the pause after a snapshot that did not fit on disk. Called when the disk becomes low on space or
-    /// recovers, since a retry may then be needed or succeed.
+    /// Ends the pause after a snapshot that did not fit on disk. Called when the disk becomes low
+    /// on space or recovers, since a retry may then be needed or succeed.
     pub(super) fn on_space_changed(&mut self) {
         self.no_space_until = None;
     }
 
     /// Pauses snapshots after one did not fit on disk, and rejects the clients that wait for one.
-    fn on_no_space(&mut self, now: Instant, subject: &str, raft: &Raft, responder: &mut Responder<'_>) {
+    fn on_no_space(
+        &mut self,
+        now: Instant,
+        subject: &str,
+        raft: &Raft,
+        responder: &mut Responder<'_>,
+    ) {
         let before = self.no_space_until.replace(now + timeout(raft.member().id));
         if before.is_none() {
-            log::warn!("not enough disk space for {subject}: free some space, or the log will keep growing");
+            log::warn!(
+                "not enough disk space for {subject}: free some space, or the log will keep \
+                 growing"
+            );
         }
         self.reject_waiting(responder);
     }
@@ -468,7 +513,8 @@ impl<D: Disk> Snapshots<D> {
     fn reject_waiting(&mut self, responder: &mut Responder<'_>) {
         if self.being_written().is_none() {
             for (waiter, _) in std::mem::take(&mut self.waiters) {
-                let why = "the node does not have enough disk space for a snapshot: free some space";
+                let why =
+                    "the node does not have enough disk space for a snapshot: free some space";
                 responder.reject(waiter, RequestError::NoSpace(why.to_owned()));
             }
         }
@@ -477,10 +523,17 @@ impl<D: Disk> Snapshots<D> {
 
 // Clients that want a snapshot.
 impl<D: Disk> Snapshots<D> {
-    /// Makes `waiter` wait for a snapshot of the current state, or for the snapshot that is already being
-    /// written.
-    pub(super) fn request_snapshot(&mut self, waiter: Waiter, applied: LogIndex) -> Result<(), RequestError> {
-        if !waiter.account.may_join(self.waiters.iter().map(|(waiter, _)| waiter.account), MAX_WAITERS) {
+    /// Makes `waiter` wait for a snapshot of the current state, or for the snapshot that is already
+    /// being written.
+    pub(super) fn request_snapshot(
+        &mut self,
+        waiter: Waiter,
+        applied: LogIndex,
+    ) -> Result<(), RequestError> {
+        if !waiter
+            .account
+            .may_join(self.waiters.iter().map(|(waiter, _)| waiter.account), MAX_WAITERS)
+        {
             return Err(busy("too many requests are waiting for a snapshot"));
         }
         self.waiters.push((waiter, self.being_written().unwrap_or(applied)));

@@ -1,10 +1,10 @@
 //! Receives the leader's snapshot on a follower, chunk by chunk.
 //!
-//! Each chunk is verified, and written to disk in the background. The follower keeps its state until the file is
-//! durable, and then [loads](super::loading) it.
+//! Each chunk is verified, and written to disk in the background. The follower keeps its state
+//! until the file is durable, and then [loads](super::loading) it.
 //!
-//! These are methods of [`Snapshots`] because a node writes one snapshot at a time: receiving one cancels a
-//! local one.
+//! These are methods of [`Snapshots`] because a node writes one snapshot at a time: receiving one
+//! cancels a local one.
 
 use std::fmt::Display;
 
@@ -19,19 +19,19 @@ use super::loading::Loading;
 use super::{SnapshotWork, Snapshots};
 use crate::replica::transport::Responder;
 
-/// How long an unusable snapshot is ignored. The leader keeps offering it, but retrying is pointless until
-/// the leader takes a new snapshot or this node is upgraded.
+/// How long an unusable snapshot is ignored. The leader keeps offering it, but retrying is
+/// pointless until the leader takes a new snapshot or this node is upgraded.
 const PAUSE: Duration = Duration::from_secs(30);
-/// How long to remember the size of a leader's snapshot that did not fit on disk. The leader offers the
-/// snapshot again within this time for as long as this node needs it.
+/// How long to remember the size of a leader's snapshot that did not fit on disk. The leader offers
+/// the snapshot again within this time for as long as this node needs it.
 const OFFER_TTL: Duration = Duration::from_secs(10);
 
-/// A snapshot above this percentage of the node's memory is ignored, because loading it would get the node killed.
-/// The largest `--max-data-bytes` that a node accepts stays below it.
+/// A snapshot above this percentage of the node's memory is ignored, because loading it would get
+/// the node killed. The largest `--max-data-bytes` that a node accepts stays below it.
 const MAX_MEMORY_PERCENT: u64 = 75;
 
-/// The maximum number of queued chunks, equal to the number that a leader keeps in flight. Further chunks are
-/// dropped, and the leader resends them.
+/// The maximum number of queued chunks, equal to the number that a leader keeps in flight. Further
+/// chunks are dropped, and the leader resends them.
 const MAX_WAITING: usize = 64;
 
 /// A snapshot from the leader that has arrived completely.
@@ -50,30 +50,33 @@ pub(super) struct Turn<'a, 'r, D: Disk> {
 }
 
 impl<D: Disk> Snapshots<D> {
-    /// Returns the size in bytes of a snapshot that the leader recently offered and that did not fit on disk,
-    /// or 0 if there is none.
+    /// Returns the size in bytes of a snapshot that the leader recently offered and that did not
+    /// fit on disk, or 0 if there is none.
     pub(crate) fn offered_bytes(&self, now: Instant) -> u64 {
         self.offered.filter(|(_, until)| now < *until).map_or(0, |(bytes, _)| bytes)
     }
 
-    /// Queues a chunk from the leader. If the queue is full, the chunk is dropped and the leader resends it.
+    /// Queues a chunk from the leader. If the queue is full, the chunk is dropped and the leader
+    /// resends it.
     pub(super) fn push_waiting(&mut self, from: Member, chunk: InstallSnapshot) {
         if self.waiting.len() < MAX_WAITING {
             self.waiting.push_back((from, chunk));
         }
     }
 
-    /// Handles a snapshot chunk from the leader. If it is not the next expected chunk, responds with the
-    /// expected offset.
+    /// Handles a snapshot chunk from the leader. If it is not the next expected chunk, responds
+    /// with the expected offset.
     pub(super) fn on_chunk(&mut self, from: Member, message: InstallSnapshot, turn: &mut Turn<D>) {
         let InstallSnapshot { snapshot: id, offset, chunk, .. } = message;
         if !turn.raft.needs_snapshot(&id) {
             return; // The leader's next probe shows that the snapshot is no longer needed.
         }
-        if let SnapshotWork::Received(received) | SnapshotWork::Loading(Loading { received, .. }) = &self.work
+        if let SnapshotWork::Received(received) | SnapshotWork::Loading(Loading { received, .. }) =
+            &self.work
             && received.id == id
         {
-            // The snapshot has arrived but is still being written or loaded, so acknowledge only the bytes.
+            // The snapshot has arrived but is still being written or loaded, so acknowledge only
+            // the bytes.
             let received = InstallResult::Received { chunk: offset, offset: id.bytes };
             return turn.raft.respond_to_chunk(from, id, received);
         }
@@ -92,14 +95,19 @@ impl<D: Disk> Snapshots<D> {
         if offset == expected && self.is_receiving(&id) && !chunk.is_empty() {
             self.receive(from, id, chunk, turn);
         } else {
-            turn.raft.respond_to_chunk(from, id, InstallResult::Received { chunk: offset, offset: expected });
+            turn.raft.respond_to_chunk(
+                from,
+                id,
+                InstallResult::Received { chunk: offset, offset: expected },
+            );
         }
     }
 
-    /// Returns whether to ignore this snapshot, because it was recently found unusable, the disk is too
-    /// full, or another one is being loaded.
+    /// Returns whether to ignore this snapshot, because it was recently found unusable, the disk is
+    /// too full, or another one is being loaded.
     fn would_reject(&self, now: Instant, id: &SnapshotId) -> bool {
-        let is_rejected = self.rejected.is_some_and(|(rejected, until)| rejected == *id && now < until);
+        let is_rejected =
+            self.rejected.is_some_and(|(rejected, until)| rejected == *id && now < until);
         is_rejected || self.is_waiting_for_space(now) || !self.has_state()
     }
 
@@ -109,16 +117,16 @@ impl<D: Disk> Snapshots<D> {
 
     /// Starts receiving a snapshot. Returns `false` if it does not fit in memory or on disk.
     ///
-    /// Any other incoming snapshot is cancelled. A local snapshot is cancelled only if the new one fits,
-    /// because finishing the local one may free space.
+    /// Any other incoming snapshot is cancelled. A local snapshot is cancelled only if the new one
+    /// fits, because finishing the local one may free space.
     fn begin_receiving(&mut self, id: SnapshotId, turn: &mut Turn<D>) -> bool {
         if let SnapshotWork::Receiving { .. } | SnapshotWork::Received(_) = self.work {
             self.stop(turn.storage);
         }
         if id.bytes > self.memory_bytes / 100 * MAX_MEMORY_PERCENT {
             log::error!(
-                "ignoring the leader's snapshot of {} bytes, which does not fit this node's memory of {} bytes: add \
-                 memory, or delete keys and take a snapshot on the leader",
+                "ignoring the leader's snapshot of {} bytes, which does not fit this node's memory \
+                 of {} bytes: add memory, or delete keys and take a snapshot on the leader",
                 id.bytes,
                 self.memory_bytes
             );
@@ -139,20 +147,23 @@ impl<D: Disk> Snapshots<D> {
     }
 
     fn receive(&mut self, from: Member, id: SnapshotId, chunk: Bytes, turn: &mut Turn<D>) {
-        let SnapshotWork::Receiving { offset, is_format_checked, .. } = &mut self.work else { return };
+        let SnapshotWork::Receiving { offset, is_format_checked, .. } = &mut self.work else {
+            return;
+        };
         let start = *offset;
         *offset += chunk.len() as u64;
         let offset = *offset;
         let payloads = match turn.storage.write_received(chunk) {
             Ok(payloads) => payloads,
-            // The bytes are damaged, so allow an immediate retry. If the damage is in the leader's file, the
-            // leader detects it when it resends the file from the start.
+            // The bytes are damaged, so allow an immediate retry. If the damage is in the leader's
+            // file, the leader detects it when it resends the file from the start.
             Err(error @ (SnapshotFileError::Damaged { .. } | SnapshotFileError::NotASnapshot)) => {
                 return self.abandon_received(from, &error, turn.storage);
             }
             Err(error) => return self.reject_snapshot(turn.now, from, id, &error, turn.storage),
         };
-        // The first slice reveals a format that this program does not support, before the node gives up its state.
+        // The first slice reveals a format that this program does not support, before the node
+        // gives up its state.
         if let Some(first) = payloads.first()
             && !std::mem::replace(is_format_checked, true)
             && let Err(error) = SnapshotReader::new(self.limits).feed(first)
@@ -171,7 +182,8 @@ impl<D: Disk> Snapshots<D> {
         self.stop(storage);
     }
 
-    /// Cancels an intact but unusable snapshot, and ignores it for [`PAUSE`], since a retry would fail too.
+    /// Cancels an intact but unusable snapshot, and ignores it for [`PAUSE`], since a retry would
+    /// fail too.
     pub(super) fn reject_snapshot(
         &mut self,
         now: Instant,
@@ -184,14 +196,16 @@ impl<D: Disk> Snapshots<D> {
         self.abandon_received(from, why, storage);
     }
 
-    /// Takes the received snapshot once all of it is on disk. Discards it and returns `None` if the log has
-    /// caught up in the meantime.
+    /// Takes the received snapshot once all of it is on disk. Discards it and returns `None` if the
+    /// log has caught up in the meantime.
     pub(crate) fn take_received(
         &mut self,
         raft: &Raft,
         storage: &mut Storage<D>,
     ) -> Option<ReceivedSnapshot> {
-        let SnapshotWork::Received(received) = std::mem::replace(&mut self.work, SnapshotWork::None) else {
+        let SnapshotWork::Received(received) =
+            std::mem::replace(&mut self.work, SnapshotWork::None)
+        else {
             unreachable!("only a fully received snapshot can finish writing")
         };
         if !raft.needs_snapshot(&received.id) {

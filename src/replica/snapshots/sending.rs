@@ -1,12 +1,13 @@
 //! Sends the leader's snapshot, chunk by chunk, to followers that need compacted log entries.
 //!
-//! Chunks are pipelined within the same [window](kvstore_core::raft::SnapshotReceiver) as entries, so heartbeats are
-//! not delayed. The follower processes chunks in order and acknowledges each. A chunk can be lost if the link
-//! reconnects, the follower restarts, or its queue is full. The follower then reports the offset that it
-//! expects, and the leader rewinds to it. If no response arrives, the leader probes with an empty chunk, so
-//! nothing is sent twice over a slow link.
+//! Chunks are pipelined within the same [window](kvstore_core::raft::SnapshotReceiver) as entries,
+//! so heartbeats are not delayed. The follower processes chunks in order and acknowledges each. A
+//! chunk can be lost if the link reconnects, the follower restarts, or its queue is full. The
+//! follower then reports the offset that it expects, and the leader rewinds to it. If no response
+//! arrives, the leader probes with an empty chunk, so nothing is sent twice over a slow link.
 //!
-//! The file stays open until the transfer completes, so taking a newer snapshot does not interrupt it.
+//! The file stays open until the transfer completes, so taking a newer snapshot does not interrupt
+//! it.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 
@@ -31,8 +32,8 @@ struct OutgoingSnapshot<F> {
     received: u64,
     /// The number of bytes that have been sent.
     sent: u64,
-    /// Whether the follower's latest response accepted a chunk. If so, several chunks may be in flight;
-    /// otherwise only one is sent at a time.
+    /// Whether the follower's latest response accepted a chunk. If so, several chunks may be in
+    /// flight; otherwise only one is sent at a time.
     is_flowing: bool,
     /// When to probe the follower with an empty chunk if it has not responded.
     ask_at: Instant,
@@ -43,16 +44,16 @@ impl<F> OutgoingSnapshot<F> {
         usize::try_from(self.sent - self.received).unwrap_or(usize::MAX)
     }
 
-    /// Returns whether there is another chunk to send, and the limit on unacknowledged bytes (`window_bytes`)
-    /// allows it.
+    /// Returns whether there is another chunk to send, and the limit on unacknowledged bytes
+    /// (`window_bytes`) allows it.
     fn may_send(&self, chunk_bytes: usize, window_bytes: usize) -> bool {
         let in_flight = self.in_flight();
         let has_capacity = self.is_flowing && in_flight.saturating_add(chunk_bytes) <= window_bytes;
         self.sent < self.snapshot.id().bytes && (in_flight == 0 || has_capacity)
     }
 
-    /// Handles the follower's response to the chunk that started at `chunk`. The follower expects the bytes
-    /// from `offset` next.
+    /// Handles the follower's response to the chunk that started at `chunk`. The follower expects
+    /// the bytes from `offset` next.
     fn on_response(&mut self, chunk: u64, offset: u64) {
         self.is_flowing = offset >= chunk;
         if self.is_flowing {
@@ -61,8 +62,8 @@ impl<F> OutgoingSnapshot<F> {
         } else if chunk <= self.sent {
             (self.received, self.sent) = (offset, offset);
         }
-        // If neither branch ran, the rejected chunk was sent before `sent` was last moved back, so the
-        // response is outdated.
+        // If neither branch ran, the rejected chunk was sent before `sent` was last moved back, so
+        // the response is outdated.
     }
 }
 
@@ -77,16 +78,16 @@ impl<F> Sender<F> {
         Self { chunk_bytes, transfers: BTreeMap::new() }
     }
 
-    /// Schedules an empty chunk that asks `peer` for its snapshot progress after it reconnects, because
-    /// chunks in flight may have been lost.
+    /// Schedules an empty chunk that asks `peer` for its snapshot progress after it reconnects,
+    /// because chunks in flight may have been lost.
     pub(crate) fn on_link_up(&mut self, now: Instant, peer: Member) {
         if let Some(transfer) = self.transfers.get_mut(&peer) {
             transfer.ask_at = now;
         }
     }
 
-    /// Returns the followers that need a snapshot. Each follower's limit on unacknowledged bytes is reduced,
-    /// if necessary, so that at most `window_messages` chunks are in flight.
+    /// Returns the followers that need a snapshot. Each follower's limit on unacknowledged bytes is
+    /// reduced, if necessary, so that at most `window_messages` chunks are in flight.
     fn receivers(&self, raft: &Raft) -> impl Iterator<Item = SnapshotReceiver> {
         let most_bytes = raft.config().window_messages.saturating_mul(self.chunk_bytes);
         raft.snapshot_receivers().map(move |receiver| SnapshotReceiver {
@@ -95,7 +96,8 @@ impl<F> Sender<F> {
         })
     }
 
-    /// Returns the bytes received, total bytes and start time of the snapshot that is being sent to `member`.
+    /// Returns the bytes received, total bytes and start time of the snapshot that is being sent to
+    /// `member`.
     pub(crate) fn progress(&self, member: Member) -> Option<(u64, u64, Instant)> {
         let transfer = self.transfers.get(&member)?;
         Some((transfer.received, transfer.snapshot.id().bytes, transfer.began))
@@ -107,7 +109,8 @@ impl<F> Sender<F> {
         let may_send = |receiver: SnapshotReceiver| {
             let transfer = transfers.get(&receiver.id).filter(|_| receiver.is_linked);
             let transfer = transfer.filter(|transfer| !transfer.snapshot.is_awaited());
-            transfer.is_some_and(|transfer| transfer.may_send(self.chunk_bytes, receiver.window_bytes))
+            transfer
+                .is_some_and(|transfer| transfer.may_send(self.chunk_bytes, receiver.window_bytes))
         };
         !transfers.is_empty() && self.receivers(raft).any(may_send)
     }
@@ -122,7 +125,8 @@ impl<F> Sender<F> {
         transport: &mut impl Transport,
     ) -> Result<(), WriteError> {
         let receivers: Vec<SnapshotReceiver> = self.receivers(raft).collect();
-        // Drop transfers that are no longer needed, or whose snapshot is now too old for the follower.
+        // Drop transfers that are no longer needed, or whose snapshot is now too old for the
+        // follower.
         self.transfers.retain(|id, transfer| {
             let reaches = transfer.snapshot.id().index;
             let is_needed =
@@ -174,8 +178,8 @@ impl<F> Sender<F> {
         };
         let offset = transfer.sent;
         let read = storage.read_snapshot(&mut transfer.snapshot, offset, max_bytes)?;
-        // The chunk may still be loading from disk. The background read wakes the event loop when it
-        // finishes.
+        // The chunk may still be loading from disk. The background read wakes the event loop when
+        // it finishes.
         let Some(chunk) = read else { return Ok(()) };
         transfer.sent += chunk.len() as u64;
         transfer.ask_at = now + raft.election_max();

@@ -10,20 +10,23 @@ use kvstore_store::{SnapshotWriter, StateMachine};
 /// The consecutive parts of a serialized state, which are encoded on demand.
 pub(crate) type Parts = Box<dyn Iterator<Item = Bytes> + Send>;
 
-/// What is known about the correctness of the local state and its clones. A new state needs a new value.
+/// What is known about the correctness of the local state and its clones. A new state needs a new
+/// value.
 ///
-/// Invariant: a background job reports corruption before it returns the last slice. The event loop must therefore
-/// take a job's result first, and ask this value afterwards.
+/// Invariant: a background job reports corruption before it returns the last slice. The event loop
+/// must therefore take a job's result first, and ask this value afterwards.
 #[derive(Clone, Default)]
 pub(crate) struct Verification {
     /// The index up to which a majority of the voters has confirmed the state's digest.
     pub(crate) confirmed: LogIndex,
-    /// Whether a clone's contents have contradicted its digest. Clones of this value share the flag.
+    /// Whether a clone's contents have contradicted its digest. Clones of this value share the
+    /// flag.
     is_corrupt: Arc<AtomicBool>,
 }
 
 impl Verification {
-    /// Serializes `state` lazily, in slices of `slice_bytes`, and checks its contents against its digest.
+    /// Serializes `state` lazily, in slices of `slice_bytes`, and checks its contents against its
+    /// digest.
     pub(crate) fn slices(&self, state: StateMachine, slice_bytes: usize) -> Parts {
         let mut writer = SnapshotWriter::new(state);
         let verification = self.clone();

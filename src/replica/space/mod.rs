@@ -1,17 +1,20 @@
-//! Keeps a disk from filling up, because a node that cannot write its log exits. [`quota`] does the same for memory.
+//! Keeps a disk from filling up, because a node that cannot write its log exits. [`quota`] does the
+//! same for memory.
 //!
-//! Each node keeps a **reserve** of free space: enough for its next snapshot, two log segments, and the
-//! largest possible write. A node is **low on space** while it has less free space than its reserve. It then
-//! logs a warning, reports the condition to its peers and in `status`, and, if it is the leader, transfers
-//! leadership provided that a majority of the voters has enough space. A leader rejects writes that cannot
-//! commit without a node that is low on space, whatever their size.
+//! Each node keeps a **reserve** of free space: enough for its next snapshot, two log segments, and
+//! the largest possible write. A node is **low on space** while it has less free space than its
+//! reserve. It then logs a warning, reports the condition to its peers and in `status`, and, if it
+//! is the leader, transfers leadership provided that a majority of the voters has enough space. A
+//! leader rejects writes that cannot commit without a node that is low on space, whatever their
+//! size.
 //!
-//! Deletes, lease revocations and compaction lead to a smaller snapshot, so they are accepted until the log
-//! itself is about to run out of space. Reads, elections, no-ops and session expiry always continue. A node
-//! recovers by itself once it has enough free space again.
+//! Deletes, lease revocations and compaction lead to a smaller snapshot, so they are accepted until
+//! the log itself is about to run out of space. Reads, elections, no-ops and session expiry always
+//! continue. A node recovers by itself once it has enough free space again.
 //!
-//! Most of the log space that is left after the last delete is reserved for lease renewals and expiry. Once
-//! that is used up too, the cluster clock stops, so that no lease expires because it could not be renewed.
+//! Most of the log space that is left after the last delete is reserved for lease renewals and
+//! expiry. Once that is used up too, the cluster clock stops, so that no lease expires because it
+//! could not be renewed.
 
 mod peer_reports;
 mod quota;
@@ -31,14 +34,15 @@ use quota::QuotaState;
 
 /// The minimum interval between measurements of free disk space.
 const PERIOD: Duration = Duration::from_millis(100);
-/// How long a leader that is low on disk space waits between attempts to transfer leadership, as a multiple
-/// of the maximum election timeout. One attempt takes at most one such timeout.
+/// How long a leader that is low on disk space waits between attempts to transfer leadership, as a
+/// multiple of the maximum election timeout. One attempt takes at most one such timeout.
 const TRANSFER_TIMEOUTS: u32 = 2;
-/// The number of log segments for which a node keeps disk space free, in addition to the space for a
-/// snapshot.
+/// The number of log segments for which a node keeps disk space free, in addition to the space for
+/// a snapshot.
 const RESERVED_SEGMENTS: u64 = 2;
-/// The bytes of log space that are kept for elections, session expiry and leases: once less is left, even
-/// deletes are rejected. If a log segment is smaller than this, the segment size is used instead.
+/// The bytes of log space that are kept for elections, session expiry and leases: once less is
+/// left, even deletes are rejected. If a log segment is smaller than this, the segment size is used
+/// instead.
 const LOG_MARGIN_BYTES: u64 = 4 << 20;
 /// Lease entries are rejected once less than this fraction of that margin is left.
 const LEASE_MARGIN_DIVISOR: u64 = 4;
@@ -56,24 +60,36 @@ pub(super) struct Space {
     quota: QuotaState,
     pub(super) peers: PeerReports,
     looked_at: Option<Instant>,
-    /// The bytes of writes that this leader accepted in the current and the previous measurement period. The
-    /// peers' disk space reports may not reflect these writes yet. Older writes count while they wait for slow disks.
+    /// The bytes of writes that this leader accepted in the current and the previous measurement
+    /// period. The peers' disk space reports may not reflect these writes yet. Older writes count
+    /// while they wait for slow disks.
     taken_bytes: [usize; 2],
     /// The same for the entries that renew and expire leases.
     lease_bytes: [usize; 2],
-    /// The time and target of the last leadership transfer attempt. Cleared when this node stops being the
-    /// leader.
+    /// The time and target of the last leadership transfer attempt. Cleared when this node stops
+    /// being the leader.
     last_transfer: Option<(Instant, Member)>,
-    /// The earliest time to retry creating a spare (preallocated) log segment after one did not fit on disk.
+    /// The earliest time to retry creating a spare (preallocated) log segment after one did not fit
+    /// on disk.
     no_segment_until: Option<Instant>,
-    /// Whether a spare (preallocated) log segment would take space that the next snapshot needs, or would not
-    /// fit at all.
+    /// Whether a spare (preallocated) log segment would take space that the next snapshot needs, or
+    /// would not fit at all.
     is_too_full_for_spare: bool,
 }
 
 impl Space {
-    pub(super) fn new(fsync: bool, segment_bytes: u64, memory_bytes: u64, max_data_bytes: u64) -> Self {
-        Self { fsync, segment_bytes, quota: QuotaState::new(memory_bytes, max_data_bytes), ..Self::default() }
+    pub(super) fn new(
+        fsync: bool,
+        segment_bytes: u64,
+        memory_bytes: u64,
+        max_data_bytes: u64,
+    ) -> Self {
+        Self {
+            fsync,
+            segment_bytes,
+            quota: QuotaState::new(memory_bytes, max_data_bytes),
+            ..Self::default()
+        }
     }
 
     /// Returns the disk information shown in `status`.
@@ -92,13 +108,14 @@ impl Space {
         self.taken_bytes[0] += bytes + ENTRY_OVERHEAD_BYTES;
     }
 
-    /// Records that this leader appended `bytes` of entries that renew or expire leases, or that add or renew tokens.
+    /// Records that this leader appended `bytes` of entries that renew or expire leases, or that
+    /// add or renew tokens.
     pub(super) fn on_lease_entries(&mut self, bytes: usize) {
         self.lease_bytes[0] += bytes;
     }
 
-    /// Measures the free disk space, at most once per [`PERIOD`], and transfers leadership if this leader is
-    /// low on space. Returns whether the node became low on space or recovered.
+    /// Measures the free disk space, at most once per [`PERIOD`], and transfers leadership if this
+    /// leader is low on space. Returns whether the node became low on space or recovered.
     ///
     /// `offered_bytes` is the size of a snapshot from the leader that did not fit on disk, or 0.
     pub(super) fn measure(
@@ -120,8 +137,10 @@ impl Space {
         self.peers.forget_disconnected(now, raft.config().election_max);
         let before = self.disk_space.level;
         // Reserve space for the leader's snapshot if it is larger than a local one would be.
-        self.disk_space = self.space_now(before, offered_bytes.max(state.snapshot_bytes()), storage);
-        let has_changed = (before == SpaceLevel::Enough) != (self.disk_space.level == SpaceLevel::Enough);
+        self.disk_space =
+            self.space_now(before, offered_bytes.max(state.snapshot_bytes()), storage);
+        let has_changed =
+            (before == SpaceLevel::Enough) != (self.disk_space.level == SpaceLevel::Enough);
         if has_changed {
             announce_space(self.disk_space, state);
         }
@@ -136,28 +155,30 @@ impl Space {
         snapshot_bytes: u64,
         storage: &mut Storage<impl Disk>,
     ) -> DiskSpace {
-        // Count the space of files that are still being deleted as available for the next snapshot. Otherwise
-        // a nearly full disk would look full after every snapshot.
+        // Count the space of files that are still being deleted as available for the next snapshot.
+        // Otherwise a nearly full disk would look full after every snapshot.
         let freeing_bytes = storage.freeing_bytes();
         let Some(free_bytes) = storage.free_bytes() else { return DiskSpace::default() };
         let snapshot_bytes = snapshot_bytes.saturating_sub(freeing_bytes);
         self.is_too_full_for_spare = free_bytes < storage.reserve_bytes(snapshot_bytes, 1);
         let needed_bytes = storage.reserve_bytes(snapshot_bytes, RESERVED_SEGMENTS);
-        // One of the reserved segments is for writes accepted between two measurements. A single write can be
-        // larger than a segment, so add the difference to the reserve.
+        // One of the reserved segments is for writes accepted between two measurements. A single
+        // write can be larger than a segment, so add the difference to the reserve.
         let headroom_bytes = self.burst_bytes(SpaceLevel::Enough) - self.segment_bytes;
         let reserve_bytes = needed_bytes.saturating_add(headroom_bytes);
         if before == SpaceLevel::Enough && free_bytes >= reserve_bytes {
             return DiskSpace { free_bytes, reserve_bytes, level: SpaceLevel::Enough };
         }
-        // A node that is low on space needs more than the normal reserve to recover, so that a disk near the
-        // threshold does not flip between the two states.
+        // A node that is low on space needs more than the normal reserve to recover, so that a disk
+        // near the threshold does not flip between the two states.
         let raised_bytes = reserve_bytes.saturating_add(needed_bytes / 8);
         let (reserve_bytes, level) = if free_bytes >= raised_bytes {
             (reserve_bytes, SpaceLevel::Enough)
         } else if storage.log_capacity_bytes(free_bytes) >= self.log_margin_bytes() {
             (raised_bytes, SpaceLevel::Low)
-        } else if storage.log_capacity_bytes(free_bytes) >= self.log_margin_bytes() / LEASE_MARGIN_DIVISOR {
+        } else if storage.log_capacity_bytes(free_bytes)
+            >= self.log_margin_bytes() / LEASE_MARGIN_DIVISOR
+        {
             (raised_bytes, SpaceLevel::LeasesOnly)
         } else {
             (raised_bytes, SpaceLevel::None)
@@ -169,8 +190,8 @@ impl Space {
         self.segment_bytes.min(LOG_MARGIN_BYTES)
     }
 
-    /// Returns how many bytes of a disk's reserved free space may be used by writes before the disk is
-    /// measured again.
+    /// Returns how many bytes of a disk's reserved free space may be used by writes before the disk
+    /// is measured again.
     fn burst_bytes(&self, level: SpaceLevel) -> u64 {
         match level {
             SpaceLevel::Enough => self.segment_bytes.max(USUAL_FRAME_BYTES as u64),
@@ -185,22 +206,27 @@ impl Space {
         self.no_segment_until = Some(now + timeout(id));
     }
 
-    /// Asks storage to preallocate a spare log segment, if there is a leader and enough disk space. If space
-    /// is low, also deletes any spare segments beyond the first.
-    pub(super) fn prepare_segment(&self, now: Instant, raft: &Raft, storage: &mut Storage<impl Disk>) {
+    /// Asks storage to preallocate a spare log segment, if there is a leader and enough disk space.
+    /// If space is low, also deletes any spare segments beyond the first.
+    pub(super) fn prepare_segment(
+        &self,
+        now: Instant,
+        raft: &Raft,
+        storage: &mut Storage<impl Disk>,
+    ) {
         let is_early = self.no_segment_until.is_some_and(|until| now < until);
         if self.disk_space.level != SpaceLevel::Enough {
             storage.give_back();
         }
-        // Do not preallocate a segment during an election, because the disk must sync votes quickly. Also
-        // skip it on a nearly full disk, where the log needs the space.
+        // Do not preallocate a segment during an election, because the disk must sync votes
+        // quickly. Also skip it on a nearly full disk, where the log needs the space.
         if raft.leader().is_some() && !self.is_too_full_for_spare && !is_early {
             storage.prepare_segment();
         }
     }
 
-    /// Returns whether to take a snapshot early: space is low, the snapshot fits, and it would let old log
-    /// segments be deleted.
+    /// Returns whether to take a snapshot early: space is low, the snapshot fits, and it would let
+    /// old log segments be deleted.
     pub(super) fn would_free_space(
         &self,
         log_bytes: u64,
@@ -212,8 +238,8 @@ impl Space {
             && self.disk_space.free_bytes >= storage.reserve_bytes(state.snapshot_bytes(), 1)
     }
 
-    /// Rejects `operation`, whose request has `bytes`, if this leader or too many voters lack the disk space
-    /// for it, or any voter lacks the memory.
+    /// Rejects `operation`, whose request has `bytes`, if this leader or too many voters lack the
+    /// disk space for it, or any voter lacks the memory.
     pub(super) fn check_write(
         &self,
         operation: &Operation,
@@ -238,12 +264,14 @@ impl Space {
                 "node {id} has {free} of disk left, less than its reserve of {reserve}: {advice}"
             )));
         }
-        // Limit bursts of writes, so that a disk cannot fill up between two measurements. The byte count
-        // resets within two measurement periods of the commit, so a rejected client can retry soon.
+        // Limit bursts of writes, so that a disk cannot fill up between two measurements. The byte
+        // count resets within two measurement periods of the commit, so a rejected client can retry
+        // soon.
         let bytes = (bytes + self.taken_bytes.iter().sum::<usize>()) as u64;
         let overrun = self.blocking_disk(raft, |space| {
             let surplus_bytes = space.free_bytes.saturating_sub(space.reserve_bytes);
-            space.level >= needed && bytes <= surplus_bytes.saturating_add(self.burst_bytes(space.level))
+            space.level >= needed
+                && bytes <= surplus_bytes.saturating_add(self.burst_bytes(space.level))
         });
         let Some((id, _)) = overrun else { return Ok(()) };
         Err(RequestError::Busy(format!(
@@ -256,19 +284,26 @@ impl Space {
         self.blocking_disk(raft, |space| space.level == SpaceLevel::Enough).is_none()
     }
 
-    /// Returns whether this leader and a majority of the voters have the disk space to renew and expire leases.
+    /// Returns whether this leader and a majority of the voters have the disk space to renew and
+    /// expire leases.
     pub(super) fn has_space_for_leases(&self, raft: &Raft) -> bool {
         self.disk_that_blocks_leases(raft).is_none()
     }
 
     /// Rejects a lease renewal if this leader, or too many voters, lack the disk space for it.
-    pub(super) fn check_renewal(&self, raft: &Raft, state: &StateMachine) -> Result<(), RequestError> {
+    pub(super) fn check_renewal(
+        &self,
+        raft: &Raft,
+        state: &StateMachine,
+    ) -> Result<(), RequestError> {
         match self.disk_that_blocks_leases(raft) {
             None => Ok(()),
-            Some((id, space)) if space.level == SpaceLevel::None => Err(RequestError::NoSpace(format!(
-                "node {id} has no disk space left to renew leases: {}",
-                advice(space, state)
-            ))),
+            Some((id, space)) if space.level == SpaceLevel::None => {
+                Err(RequestError::NoSpace(format!(
+                    "node {id} has no disk space left to renew leases: {}",
+                    advice(space, state)
+                )))
+            }
             Some((id, _)) => Err(RequestError::Busy(format!(
                 "lease renewals are slowed down because node {id} has little disk space left"
             ))),
@@ -282,9 +317,9 @@ impl Space {
         })
     }
 
-    /// Returns the member with the fullest disk among those that block a write, or `None` if the write may
-    /// proceed. A write is blocked if the leader's disk fails `has_space`, or if no majority of the voters'
-    /// disks passes it.
+    /// Returns the member with the fullest disk among those that block a write, or `None` if the
+    /// write may proceed. A write is blocked if the leader's disk fails `has_space`, or if no
+    /// majority of the voters' disks passes it.
     fn blocking_disk(
         &self,
         raft: &Raft,
@@ -301,16 +336,19 @@ impl Space {
         if !is_local && !is_majority {
             return None;
         }
-        // Consider only disks that cause the rejection: never a non-voter's, and a follower's only if a
-        // majority lacks space.
-        let others = self.peers.rooms().filter(|(member, _)| is_majority && voters.contains(*member));
+        // Consider only disks that cause the rejection: never a non-voter's, and a follower's only
+        // if a majority lacks space.
+        let others =
+            self.peers.rooms().filter(|(member, _)| is_majority && voters.contains(*member));
         let rooms = [(raft.member(), self.disk_space)].into_iter().chain(others);
         rooms.filter(|(_, space)| !has_space(*space)).min_by_key(|(_, space)| space.free_bytes)
     }
 
     /// Returns whether `peer` has reported enough disk space for all writes.
     pub(super) fn peer_has_space(&self, peer: Member) -> bool {
-        self.peers.rooms().any(|(member, space)| member == peer && space.level == SpaceLevel::Enough)
+        self.peers
+            .rooms()
+            .any(|(member, space)| member == peer && space.level == SpaceLevel::Enough)
     }
 
     /// Transfers leadership if this leader is low on space and a majority of the voters is not.
@@ -331,7 +369,8 @@ impl Space {
             return;
         }
         let has_space = |id: Member| self.peer_has_space(id);
-        // Prefer a different target after a failed attempt, since the last one may be unreachable or frozen.
+        // Prefer a different target after a failed attempt, since the last one may be unreachable
+        // or frozen.
         let tried = self.last_transfer.map(|(_, to)| to);
         let another = raft.successor(|id| has_space(id) && Some(id) != tried);
         if let Some(to) = another.or_else(|| raft.successor(has_space))
@@ -342,8 +381,9 @@ impl Space {
         }
     }
 
-    /// Returns how many voters' disks pass `has_space` and how many fail it, including this node's. Voters
-    /// that have been disconnected for longer than the maximum election timeout are not counted.
+    /// Returns how many voters' disks pass `has_space` and how many fail it, including this node's.
+    /// Voters that have been disconnected for longer than the maximum election timeout are not
+    /// counted.
     fn count_by_space(&self, raft: &Raft, has_space: impl Fn(DiskSpace) -> bool) -> (usize, usize) {
         let voters = raft.log().voters();
         let others = self.peers.rooms().filter(|(member, _)| voters.contains(*member));
@@ -370,19 +410,22 @@ fn announce_space(space: DiskSpace, state: &StateMachine) {
     }
 }
 
-/// Returns advice on how to recover from low disk space. Suggests deleting keys only if deletes are still
-/// accepted and could shrink the next snapshot by the missing amount. Deleted values stay in the history, and
-/// so in snapshots, until it is compacted.
+/// Returns advice on how to recover from low disk space. Suggests deleting keys only if deletes are
+/// still accepted and could shrink the next snapshot by the missing amount. Deleted values stay in
+/// the history, and so in snapshots, until it is compacted.
 fn advice(space: DiskSpace, state: &StateMachine) -> String {
     let missing_bytes = space.reserve_bytes.saturating_sub(space.free_bytes);
-    let deleting_helps =
-        space.level == SpaceLevel::Low && state.data_bytes() + state.history().bytes >= missing_bytes;
+    let deleting_helps = space.level == SpaceLevel::Low
+        && state.data_bytes() + state.history().bytes >= missing_bytes;
     let alternative = if deleting_helps { ", or delete keys and compact the history" } else { "" };
-    format!("free some space on that disk (at least {} MiB){alternative}", missing_bytes.div_ceil(1 << 20))
+    format!(
+        "free some space on that disk (at least {} MiB){alternative}",
+        missing_bytes.div_ceil(1 << 20)
+    )
 }
 
-/// Returns how long to wait before retrying a file that did not fit on disk. It varies by node id, so that
-/// nodes that share a disk do not compete for freed space at the same moment.
+/// Returns how long to wait before retrying a file that did not fit on disk. It varies by node id,
+/// so that nodes that share a disk do not compete for freed space at the same moment.
 pub(super) fn timeout(id: NodeId) -> Duration {
     Duration::from_secs(1 + id.0 % 4)
 }

@@ -9,8 +9,9 @@ use kvstore_protocol::peer::{Capacity, DiskSpace};
 /// The last report of each peer that is connected, or was connected recently.
 #[derive(Default)]
 pub(crate) struct PeerReports {
-    /// The disk space of each peer, assumed sufficient until the peer reports. A report is kept briefly after
-    /// a disconnect, because the disk is unlikely to have changed if the peer reconnects soon.
+    /// The disk space of each peer, assumed sufficient until the peer reports. A report is kept
+    /// briefly after a disconnect, because the disk is unlikely to have changed if the peer
+    /// reconnects soon.
     rooms: BTreeMap<Member, DiskSpace>,
     /// The capacity of each of those peers that has reported.
     capacities: BTreeMap<Member, Capacity>,
@@ -35,14 +36,15 @@ impl PeerReports {
 
     /// Forgets the reports of peers that have been disconnected for at least `unlinked_for`.
     pub(super) fn forget_disconnected(&mut self, now: Instant, unlinked_for: Duration) {
-        for (peer, _) in self.unlinked.extract_if(.., |_, since| now.since(*since) >= unlinked_for) {
+        for (peer, _) in self.unlinked.extract_if(.., |_, since| now.since(*since) >= unlinked_for)
+        {
             self.rooms.remove(&peer);
             self.capacities.remove(&peer);
         }
     }
 
-    /// Returns the disk space that `member` last reported. A member that has not reported counts as having
-    /// enough space.
+    /// Returns the disk space that `member` last reported. A member that has not reported counts as
+    /// having enough space.
     pub(crate) fn disk_space(&self, member: Member) -> DiskSpace {
         self.rooms.get(&member).copied().unwrap_or_default()
     }

@@ -1,23 +1,25 @@
-//! Cluster time: the clock that expires sessions and leases. It stops while the cluster cannot commit.
+//! Cluster time: the clock that expires sessions and leases. It stops while the cluster cannot
+//! commit.
 
 use kvstore_core::raft::{Config, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::ClusterTime;
 use kvstore_core::wire::cluster_version;
 
-/// The leader's source of cluster time: the timestamp of its no-op entry, plus the time elapsed since it
-/// applied that entry, except for the time during which it was stalled.
+/// The leader's source of cluster time: the timestamp of its no-op entry, plus the time elapsed
+/// since it applied that entry, except for the time during which it was stalled.
 ///
-/// No wall clock is involved, so an election causes no jump. The clock starts only after the no-op is
-/// applied, so it never runs while a previous leader's clock can still put timestamps in the log. Between any
-/// two entries, cluster time therefore advances no more than real time.
+/// No wall clock is involved, so an election causes no jump. The clock starts only after the no-op
+/// is applied, so it never runs while a previous leader's clock can still put timestamps in the
+/// log. Between any two entries, cluster time therefore advances no more than real time.
 ///
-/// Clients cannot renew their leases while the leader is paused or cannot commit. So each turn lets the clock
-/// run only for a short time ([`ClusterClock::extend`]), and time beyond that is not counted.
+/// Clients cannot renew their leases while the leader is paused or cannot commit. So each turn lets
+/// the clock run only for a short time ([`ClusterClock::extend`]), and time beyond that is not
+/// counted.
 ///
-/// A slow commit does count, or leases would last many times their TTL on slow disks. But a client may wait for the
-/// response to one renewal before it sends the next. Expiry is therefore postponed by a *grace period*, which is as
-/// long as the recent commits have taken.
+/// A slow commit does count, or leases would last many times their TTL on slow disks. But a client
+/// may wait for the response to one renewal before it sends the next. Expiry is therefore postponed
+/// by a *grace period*, which is as long as the recent commits have taken.
 #[derive(Default)]
 pub(crate) struct ClusterClock {
     running: Option<Running>,
@@ -66,9 +68,10 @@ impl ClusterClock {
 
     /// Lets the clock run on after the turn that ends at `now`.
     ///
-    /// The clock stalls [`Config::SLOWEST_COMMIT`] after the timestamp of the oldest unapplied entry, or one minimum election
-    /// timeout after it if the quorum is unresponsive. While leases may exist, it also stalls that timeout after
-    /// `now`: a leader runs a turn for every heartbeat, so a longer gap means that its process was paused.
+    /// The clock stalls [`Config::SLOWEST_COMMIT`] after the timestamp of the oldest unapplied
+    /// entry, or one minimum election timeout after it if the quorum is unresponsive. While leases
+    /// may exist, it also stalls that timeout after `now`: a leader runs a turn for every
+    /// heartbeat, so a longer gap means that its process was paused.
     pub(crate) fn extend(&mut self, now: Instant, raft: &Raft, leases: LeaseState) {
         let oldest = oldest_unapplied(raft);
         let slack = raft.config().election_min;
@@ -82,29 +85,32 @@ impl ClusterClock {
         self.run_for(now, longest, oldest.map(|oldest| oldest.plus(commit_time)));
     }
 
-    /// Raises the grace period to the time for which the oldest unapplied entry has waited, less one minimum election
-    /// timeout. Followers do so too, so that the period survives an election.
+    /// Raises the grace period to the time for which the oldest unapplied entry has waited, less
+    /// one minimum election timeout. Followers do so too, so that the period survives an election.
     pub(crate) fn update_grace(&mut self, now: Instant, raft: &Raft) {
         // A new leader may have truncated the entry that raised the cluster version.
         if !allows_grace(raft) {
             self.peak_grace = Default::default();
         }
-        let Some(oldest) = oldest_unapplied(raft).filter(|_| raft.leader().is_some() && allows_grace(raft))
+        let Some(oldest) =
+            oldest_unapplied(raft).filter(|_| raft.leader().is_some() && allows_grace(raft))
         else {
             self.caught_up_at = now;
             return;
         };
         let time = self.read(now, raft.log().last_timestamp());
         // Entries that a node replays after a restart are old, but have not waited for a commit.
-        let waited = time.since(oldest).min(now.since(self.caught_up_at)).min(Config::SLOWEST_COMMIT);
+        let waited =
+            time.since(oldest).min(now.since(self.caught_up_at)).min(Config::SLOWEST_COMMIT);
         let grace = waited.saturating_sub(raft.config().election_min);
         if grace > self.grace(time) {
             self.peak_grace = (grace, time);
         }
     }
 
-    /// Returns how long after its deadline a lease is spared at cluster time `time`. After a slow commit, the period
-    /// shrinks at half the speed of the clock. That leaves a client two thirds of its TTL from the late response.
+    /// Returns how long after its deadline a lease is spared at cluster time `time`. After a slow
+    /// commit, the period shrinks at half the speed of the clock. That leaves a client two thirds
+    /// of its TTL from the late response.
     pub(crate) fn grace(&self, time: ClusterTime) -> Duration {
         let (peak, at) = self.peak_grace;
         peak.saturating_sub(time.since(at) / 2)
@@ -118,20 +124,21 @@ impl ClusterClock {
         running.until = (now + longest).min(limit).max(now);
     }
 
-    /// Returns the current cluster time, which is never earlier than `applied`, the timestamp of the last
-    /// applied entry. Returns `applied` while the clock is stopped.
+    /// Returns the current cluster time, which is never earlier than `applied`, the timestamp of
+    /// the last applied entry. Returns `applied` while the clock is stopped.
     pub(crate) fn read(&self, now: Instant, applied: ClusterTime) -> ClusterTime {
         let Some(Running { started, origin, until }) = self.running else { return applied };
         started.plus(now.min(until).since(origin)).max(applied)
     }
 
-    /// Returns the cluster time at which this leader's clock started, or `None` while it is stopped.
+    /// Returns the cluster time at which this leader's clock started, or `None` while it is
+    /// stopped.
     pub(crate) fn started(&self) -> Option<ClusterTime> {
         self.running.map(|running| running.started)
     }
 
-    /// Returns the instant at which the clock will read `time`. Returns `None` if the clock is stopped, or
-    /// would stall before then unless a later turn extends it.
+    /// Returns the instant at which the clock will read `time`. Returns `None` if the clock is
+    /// stopped, or would stall before then unless a later turn extends it.
     pub(crate) fn moment_of(&self, time: ClusterTime) -> Option<Instant> {
         let running = self.running?;
         Some(running.moment_of(time)).filter(|moment| *moment <= running.until)

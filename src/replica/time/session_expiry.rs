@@ -10,14 +10,14 @@ use super::cluster_clock::ClusterClock;
 /// Paces the leader's `ExpireSessions` proposals.
 #[derive(Default)]
 pub(crate) struct SessionExpiry {
-    /// The earliest time for the next `ExpireSessions` proposal. The delay gives the previous proposal time
-    /// to be applied, and ends early once it has been.
+    /// The earliest time for the next `ExpireSessions` proposal. The delay gives the previous
+    /// proposal time to be applied, and ends early once it has been.
     not_before: Instant,
 }
 
 impl SessionExpiry {
-    /// Returns when the next `ExpireSessions` proposal is due, or `None` while the cluster clock is stopped
-    /// because this node is not the leader.
+    /// Returns when the next `ExpireSessions` proposal is due, or `None` while the cluster clock is
+    /// stopped because this node is not the leader.
     pub(crate) fn deadline(&self, clock: &ClusterClock, state: &StateMachine) -> Option<Instant> {
         clock.moment_of(state.next_expiry()).map(|deadline| deadline.max(self.not_before))
     }
@@ -43,8 +43,8 @@ impl SessionExpiry {
         self.not_before = time;
     }
 
-    /// Allows the next `ExpireSessions` proposal immediately. One entry removes a limited number of sessions,
-    /// so more may be waiting to expire.
+    /// Allows the next `ExpireSessions` proposal immediately. One entry removes a limited number of
+    /// sessions, so more may be waiting to expire.
     pub(crate) fn on_applied(&mut self) {
         self.not_before = Instant::ZERO;
     }

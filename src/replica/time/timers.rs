@@ -72,12 +72,14 @@ impl Timers {
 
     /// Sets `timer` to fire no later than `deadline`. `None` means that the timer is not needed.
     ///
-    /// A timer is never postponed. If its deadline moves later, as it does with every heartbeat, the timer
-    /// fires early once and is then set again.
+    /// A timer is never postponed. If its deadline moves later, as it does with every heartbeat,
+    /// the timer fires early once and is then set again.
     pub(crate) fn arm(&mut self, timer: ReplicaTimer, deadline: Option<Instant>) {
         let Some(deadline) = deadline else { return };
-        let (key, at) =
-            self.armed.entry(timer).or_insert_with(|| (self.wheel.insert(deadline, timer), deadline));
+        let (key, at) = self
+            .armed
+            .entry(timer)
+            .or_insert_with(|| (self.wheel.insert(deadline, timer), deadline));
         if deadline < *at {
             self.wheel.reschedule(*key, deadline);
             *at = deadline;

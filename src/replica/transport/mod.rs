@@ -15,34 +15,40 @@ pub(super) use trace::{Progress, Trace};
 pub struct ClientConnection(pub u64);
 
 impl ClientConnection {
-    /// The source of all requests that followers relay to this node. The server never assigns this id.
+    /// The source of all requests that followers relay to this node. The server never assigns this
+    /// id.
     pub(super) const RELAY: Self = Self(u64::MAX);
 }
 
-/// Sends a replica's peer messages and client responses. The server and the simulator each implement it.
+/// Sends a replica's peer messages and client responses. The server and the simulator each
+/// implement it.
 pub trait Transport {
-    /// Queues a message to a member. If there is no link to the member, the message is dropped and Raft
-    /// resends it later.
+    /// Queues a message to a member. If there is no link to the member, the message is dropped and
+    /// Raft resends it later.
     fn send(&mut self, to: Member, message: &PeerMessage);
-    /// Returns how many bytes are queued for a member but not yet written to its link. The default is 0.
+    /// Returns how many bytes are queued for a member but not yet written to its link. The default
+    /// is 0.
     fn unsent(&self, _to: Member) -> usize {
         0
     }
-    /// Queues a response. If the connection is closed, the response is dropped and the client retries.
+    /// Queues a response. If the connection is closed, the response is dropped and the client
+    /// retries.
     fn reply(&mut self, client: ClientConnection, response: &Response);
-    /// Queues a frame that does not finish a request: a watch's events or its end, or a progress notice.
+    /// Queues a frame that does not finish a request: a watch's events or its end, or a progress
+    /// notice.
     fn stream(&mut self, client: ClientConnection, response: &Response) {
         self.reply(client, response);
     }
-    /// Returns whether the connection can take another frame from [`Transport::stream`]. After returning
-    /// `false`, the transport must call `Replica::on_client_drained` once the connection can take more.
+    /// Returns whether the connection can take another frame from [`Transport::stream`]. After
+    /// returning `false`, the transport must call `Replica::on_client_drained` once the connection
+    /// can take more.
     fn may_stream(&mut self, _client: ClientConnection) -> bool {
         true
     }
     /// Writes as much queued data as the sockets accept without blocking.
     fn flush(&mut self);
-    /// Passes the current time to the transport after a disk sync. A sync can be slow, so the time read at
-    /// the start of the event loop turn may be well out of date.
+    /// Passes the current time to the transport after a disk sync. A sync can be slow, so the time
+    /// read at the start of the event loop turn may be well out of date.
     fn on_synced(&mut self, _now: Instant) {}
     /// Returns the usage of the transport's limits, for `status`. The default is an empty list.
     fn resources(&self) -> Vec<ResourceUsage> {
@@ -62,7 +68,8 @@ pub trait Transport {
     }
 }
 
-/// Converts the name, current usage and maximum of a limit to the form in which the node's status reports them.
+/// Converts the name, current usage and maximum of a limit to the form in which the node's status
+/// reports them.
 pub(crate) fn resource_usage((name, used, limit): (&str, usize, usize)) -> ResourceUsage {
     ResourceUsage { name: name.to_owned(), used: used as u64, limit: limit as u64 }
 }

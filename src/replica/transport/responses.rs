@@ -6,8 +6,8 @@ use kvstore_protocol::client::{RequestError, Response, ResponseBody};
 
 use super::{ClientConnection, Trace, Transport};
 
-/// Identifies a request that is waiting for its response, and the account (client identity) whose limits it
-/// counts towards.
+/// Identifies a request that is waiting for its response, and the account (client identity) whose
+/// limits it counts towards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Waiter {
     pub(crate) client: ClientConnection,
@@ -41,8 +41,8 @@ impl Header {
     }
 }
 
-/// The responses produced in the current turn of the event loop. They are queued so that only `process_ready`
-/// decides when they are sent.
+/// The responses produced in the current turn of the event loop. They are queued so that only
+/// `process_ready` decides when they are sent.
 #[derive(Default)]
 pub(crate) struct Responses {
     queue: Vec<(ClientConnection, Response)>,
@@ -70,11 +70,11 @@ impl Responses {
         self.queue.extract_if(.., move |(to, _)| *to == client).map(|(_, response)| response)
     }
 
-    /// Sends all queued responses. Fills in the parts of status and no-cluster responses that only the
-    /// transport knows.
+    /// Sends all queued responses. Fills in the parts of status and no-cluster responses that only
+    /// the transport knows.
     pub(crate) fn send(&mut self, transport: &mut impl Transport) {
-        // Compute the transport's limits at most once per call, because the cost grows with the number of
-        // connections.
+        // Compute the transport's limits at most once per call, because the cost grows with the
+        // number of connections.
         let mut resources = None;
         for (client, mut response) in self.queue.drain(..) {
             match &mut response.body {

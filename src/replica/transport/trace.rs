@@ -13,7 +13,8 @@ pub(crate) struct Trace {
     pub(crate) kind: Option<&'static str>,
     pub(crate) key: KeyPrefix,
     pub(crate) arrived_at: Instant,
-    /// When the request was proposed or relayed, or began to wait for a read index. Until then, it is [`Instant::MAX`].
+    /// When the request was proposed or relayed, or began to wait for a read index. Until then, it
+    /// is [`Instant::MAX`].
     pub(crate) started_at: Instant,
     pub(crate) progress: Progress,
 }
@@ -36,7 +37,8 @@ impl Trace {
         Self { kind, key, arrived_at: now, started_at: Instant::MAX, progress: Progress::Waiting }
     }
 
-    /// Records that the request was proposed, relayed or started as a read at `now`, which ends its time in the queue.
+    /// Records that the request was proposed, relayed or started as a read at `now`, which ends its
+    /// time in the queue.
     pub(crate) fn start(&mut self, now: Instant, progress: Progress) {
         (self.started_at, self.progress) = (now, progress);
     }

@@ -1,5 +1,5 @@
-//! The work on users that is not part of applying the log: checking passwords, renewing the tokens that are in use, and
-//! setting the root password that the operator has configured.
+//! The work on users that is not part of applying the log: checking passwords, renewing the tokens
+//! that are in use, and setting the root password that the operator has configured.
 
 mod passwords;
 
@@ -31,7 +31,8 @@ pub struct UserOptions {
     pub token_ttl: Duration,
     /// The cost of new bcrypt hashes, from 4 to 31. Each step doubles the time of a check.
     pub bcrypt_cost: u32,
-    /// The hash of the root password for a cluster that has never had users. The node serves no data until it is set.
+    /// The hash of the root password for a cluster that has never had users. The node serves no
+    /// data until it is set.
     pub root_hash: Option<Secret>,
     /// Whether to set that password, and to turn authentication on, even if the cluster has users.
     pub resets_root: bool,
@@ -39,20 +40,27 @@ pub struct UserOptions {
 
 impl Default for UserOptions {
     fn default() -> Self {
-        Self { token_ttl: Duration::from_secs(300), bcrypt_cost: 10, root_hash: None, resets_root: false }
+        Self {
+            token_ttl: Duration::from_secs(300),
+            bcrypt_cost: 10,
+            root_hash: None,
+            resets_root: false,
+        }
     }
 }
 
 /// Decides which [`UserCommand`]s this node sends to the leader. None of them is acknowledged.
 ///
-/// Invariants: `options.root_hash` is cleared once it has served its purpose. `used` has at most [`MAX_TOKENS`] tokens.
+/// Invariants: `options.root_hash` is cleared once it has served its purpose. `used` has at most
+/// [`MAX_TOKENS`] tokens.
 #[derive(Default)]
 pub(super) struct UserUpkeep {
     options: UserOptions,
     /// The tokens that were used since the last report.
     used: BTreeSet<TokenId>,
     next_report: Instant,
-    /// A term of this node as the leader, and the last entry that it inherited and that may change the users.
+    /// A term of this node as the leader, and the last entry that it inherited and that may change
+    /// the users.
     inherited_change: (Term, LogIndex),
 }
 
@@ -86,9 +94,11 @@ impl UserUpkeep {
         }
     }
 
-    /// Returns when [`take_commands`](Self::take_commands) is due. `has_watches` says whether open watches may have tokens.
+    /// Returns when [`take_commands`](Self::take_commands) is due. `has_watches` says whether open
+    /// watches may have tokens.
     pub(super) fn deadline(&self, has_watches: bool) -> Option<Instant> {
-        (has_watches || !self.used.is_empty() || self.options.root_hash.is_some()).then_some(self.next_report)
+        (has_watches || !self.used.is_empty() || self.options.root_hash.is_some())
+            .then_some(self.next_report)
     }
 
     /// Postpones the commands that are due, because they cannot be sent now.
@@ -96,17 +106,21 @@ impl UserUpkeep {
         self.next_report = now + RETRY_PAUSE;
     }
 
-    /// Returns the commands to send. `users` must include all that was committed before this node started.
+    /// Returns the commands to send. `users` must include all that was committed before this node
+    /// started.
     pub(super) fn take_commands(&mut self, now: Instant, users: &Users) -> Vec<UserCommand> {
         let set_root = self
             .options
             .root_hash
             .clone()
             .map(|hash| UserCommand::SetRoot { hash, revision: users.revision() });
-        self.next_report = now + if set_root.is_some() { RETRY_PAUSE } else { self.report_period() };
+        self.next_report =
+            now + if set_root.is_some() { RETRY_PAUSE } else { self.report_period() };
         let used = Vec::from_iter(std::mem::take(&mut self.used));
-        let renew =
-            |tokens: &[TokenId]| UserCommand::RenewTokens { tokens: tokens.to_vec(), ttl_ms: self.ttl_ms() };
+        let renew = |tokens: &[TokenId]| UserCommand::RenewTokens {
+            tokens: tokens.to_vec(),
+            ttl_ms: self.ttl_ms(),
+        };
         used.chunks(MAX_TOKENS_PER_ENTRY).map(renew).chain(set_root).collect()
     }
 
@@ -116,7 +130,8 @@ impl UserUpkeep {
         let is_set = users.hash_of(ROOT) == Some(hash);
         if is_set && self.options.resets_root {
             log::warn!(
-                "the root password has been reset. Remove --reset-root-password, or every start resets it"
+                "the root password has been reset. Remove --reset-root-password, or every start \
+                 resets it"
             );
         } else if is_set {
             log::info!("the root password is set, and authentication is on");
@@ -124,15 +139,16 @@ impl UserUpkeep {
             return;
         } else if !users.is_enabled() {
             log::warn!(
-                "authentication is off, and the root password applies only to a cluster that has never had users. To \
-                 turn it on, start once with --reset-root-password"
+                "authentication is off, and the root password applies only to a cluster that has \
+                 never had users. To turn it on, start once with --reset-root-password"
             );
         }
         self.options.root_hash = None;
     }
 
-    /// Returns whether the leader of `term` has applied every change of the users that an earlier leader may have
-    /// acknowledged. Waiting for all inherited entries instead would delay lease renewals after every election.
+    /// Returns whether the leader of `term` has applied every change of the users that an earlier
+    /// leader may have acknowledged. Waiting for all inherited entries instead would delay lease
+    /// renewals after every election.
     pub(super) fn is_leader_current(&mut self, term: Term, log: &Log) -> bool {
         if log.term_at(log.applied()) == Some(term) {
             return true;
@@ -153,5 +169,7 @@ impl UserUpkeep {
 fn may_change_users(entry: &Entry) -> bool {
     let Some(command) = command_of(entry) else { return false };
     matches!(command, Command::Users(UserCommand::SetRoot { .. }))
-        || command.as_write().is_some_and(|write| matches!(write.operation, Operation::ChangeUsers(_)))
+        || command
+            .as_write()
+            .is_some_and(|write| matches!(write.operation, Operation::ChangeUsers(_)))
 }

@@ -1,11 +1,12 @@
 //! Checks and hashes passwords, one at a time, on a thread of their own.
 //!
-//! bcrypt is slow on purpose, so hosts take turns, and each connection may have one login waiting. After a wrong
-//! password, that host's next login waits for [`FAILURE_PAUSE`]. Nothing is counted against a user, because anyone could
-//! then lock that user out.
+//! bcrypt is slow on purpose, so hosts take turns, and each connection may have one login waiting.
+//! After a wrong password, that host's next login waits for [`FAILURE_PAUSE`]. Nothing is counted
+//! against a user, because anyone could then lock that user out.
 //!
-//! A password that has matched once is recognised without bcrypt, so that many clients can log in together. That does
-//! not speed up guessing, because it happens only in the host's turn, and every wrong guess still runs bcrypt.
+//! A password that has matched once is recognised without bcrypt, so that many clients can log in
+//! together. That does not speed up guessing, because it happens only in the host's turn, and every
+//! wrong guess still runs bcrypt.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hint::black_box;
@@ -31,7 +32,8 @@ const MAX_PER_HOST: usize = 256;
 /// The most of those from one connection to the node, which can speak for any number of callers.
 const MAX_PER_PROXY: usize = 64;
 
-/// Returns the bcrypt hash of `password`. `salt` must be random. This takes about 60 ms at a `cost` of 10.
+/// Returns the bcrypt hash of `password`. `salt` must be random. This takes about 60 ms at a `cost`
+/// of 10.
 ///
 /// # Errors
 /// Fails if the password exceeds 72 bytes.
@@ -42,7 +44,8 @@ pub fn hash_password(password: &[u8], cost: u32, salt: u128) -> Result<Secret, A
     if password.len() > MAX_PASSWORD_BYTES {
         return Err(AuthError::PasswordTooLong);
     }
-    let parts = bcrypt::hash_with_salt(password, cost, salt.to_le_bytes()).expect("the cost is valid");
+    let parts =
+        bcrypt::hash_with_salt(password, cost, salt.to_le_bytes()).expect("the cost is valid");
     Ok(Secret::new(parts.format_for_version(bcrypt::Version::TwoA)))
 }
 
@@ -85,8 +88,8 @@ impl Check {
 
 /// The requests that wait for a password to be checked or hashed.
 ///
-/// Invariants: each host in `waiting` is also in exactly one of `ready`, `running` and `paused`. `count` is the number of
-/// requests in `waiting`.
+/// Invariants: each host in `waiting` is also in exactly one of `ready`, `running` and `paused`.
+/// `count` is the number of requests in `waiting`.
 #[derive(Default)]
 pub(crate) struct Passwords {
     cost: u32,
@@ -124,7 +127,8 @@ impl Passwords {
         let of_host = self.waiting.get(&caller.client).into_iter().flatten();
         let is_login = caller != Caller::NONE;
         of_host.clone().count() == MAX_PER_HOST
-            || of_host.clone().filter(|other| other.client == pending.client).count() == MAX_PER_PROXY
+            || of_host.clone().filter(|other| other.client == pending.client).count()
+                == MAX_PER_PROXY
             || is_login && of_host.map(caller_of).any(|other| other == caller)
             || is_login && self.count.max(self.waiting.len()) >= MAX_WAITING
     }
@@ -141,7 +145,8 @@ impl Passwords {
         self.paused.front().map(|(until, _)| *until)
     }
 
-    /// Returns the next request that is finished, with its verdict. If there is none, starts the next check.
+    /// Returns the next request that is finished, with its verdict. If there is none, starts the
+    /// next check.
     pub(crate) fn next_finished(
         &mut self,
         now: Instant,
@@ -163,7 +168,9 @@ impl Passwords {
                 _ if pending.is_overdue(now) => {
                     Err(busy("the deadline passed while other passwords were checked"))
                 }
-                Some(hash) if self.known.contains(&fingerprint(hash, &check.password)) => Ok(hash.clone()),
+                Some(hash) if self.known.contains(&fingerprint(hash, &check.password)) => {
+                    Ok(hash.clone())
+                }
                 _ => {
                     let cost = self.cost;
                     let password = check.password.clone();
@@ -198,7 +205,8 @@ impl Passwords {
     }
 }
 
-/// Returns the caller whose turn a request uses. All new passwords share one host, so that no login can crowd them out.
+/// Returns the caller whose turn a request uses. All new passwords share one host, so that no login
+/// can crowd them out.
 fn caller_of(pending: &PendingRequest) -> Caller {
     match pending.request.body {
         RequestBody::LogIn { caller, .. } => caller,
@@ -206,7 +214,8 @@ fn caller_of(pending: &PendingRequest) -> Caller {
     }
 }
 
-/// Returns a digest of a password with its hash. A caller cannot predict it, so the time of a lookup reveals nothing.
+/// Returns a digest of a password with its hash. A caller cannot predict it, so the time of a
+/// lookup reveals nothing.
 fn fingerprint(hash: &Secret, password: &Secret) -> u128 {
     digest_of(&to_bytes(&(hash.clone(), password.clone())))
 }

@@ -13,7 +13,8 @@ const SMALL_FRAME_BYTES: usize = 16 << 10;
 /// The maximum number of changes that a watch examines before other watches are served.
 const MAX_EXAMINED: usize = 2048;
 
-/// The place of a change in the history: its revision, and the number of earlier changes in that revision.
+/// The place of a change in the history: its revision, and the number of earlier changes in that
+/// revision.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position {
     pub(super) revision: Revision,
@@ -56,10 +57,12 @@ pub(super) struct Cursor {
     pub(super) keys: Span,
     pub(super) account: Account,
     pub(super) author: Author,
-    /// All events before this position have been sent. It is not updated while the watch waits in the index.
+    /// All events before this position have been sent. It is not updated while the watch waits in
+    /// the index.
     pub(super) next: Position,
     pub(super) with_previous: bool,
-    /// The bytes of events that the client is ready to receive. Negative after a revision that exceeded it.
+    /// The bytes of events that the client is ready to receive. Negative after a revision that
+    /// exceeded it.
     pub(super) credit: i64,
     /// The revision of the last event sent, or 0 if none was sent.
     pub(super) last_sent: Revision,
@@ -88,8 +91,8 @@ impl Cursor {
         self.credit = self.credit.saturating_add(bytes.into());
     }
 
-    /// Advances towards `end` by at most one frame. `history` must include the watch's next revision, and
-    /// `end` must be the start of a revision.
+    /// Advances towards `end` by at most one frame. `history` must include the watch's next
+    /// revision, and `end` must be the start of a revision.
     pub(super) fn read(&mut self, history: &History, end: Position, size: FrameSize) -> Read {
         let start = self.next;
         self.next = end.min(Position::end_of(history));
@@ -97,13 +100,16 @@ impl Cursor {
         let mut bytes = 0;
         let mut examined = 0;
         let mut needs_credit = false;
-        for (position, change) in start.changes(history).take_while(|(position, _)| *position < end) {
+        for (position, change) in start.changes(history).take_while(|(position, _)| *position < end)
+        {
             examined += 1;
             let is_watched = self.keys.contains(change.key());
             needs_credit = is_watched && self.credit <= 0 && position.revision != self.last_sent;
-            let sizes = || change.previous().into_iter().chain(change.pair()).map(|pair| pair.len());
-            let is_too_large =
-                is_watched && size == FrameSize::Small && bytes + sizes().sum::<usize>() > SMALL_FRAME_BYTES;
+            let sizes =
+                || change.previous().into_iter().chain(change.pair()).map(|pair| pair.len());
+            let is_too_large = is_watched
+                && size == FrameSize::Small
+                && bytes + sizes().sum::<usize>() > SMALL_FRAME_BYTES;
             if needs_credit || is_too_large || examined > MAX_EXAMINED {
                 self.next = position;
                 break;
@@ -120,8 +126,10 @@ impl Cursor {
                 events.push(event);
             }
         }
-        // The client holds back the first part of a revision until it learns that no more will follow.
-        let finishes_revision = self.last_sent == start.revision && self.next.revision > start.revision;
+        // The client holds back the first part of a revision until it learns that no more will
+        // follow.
+        let finishes_revision =
+            self.last_sent == start.revision && self.next.revision > start.revision;
         let frame = (finishes_revision || !events.is_empty())
             .then(|| ResponseBody::Events { events, complete: self.next.complete() });
         Read { frame, examined, needs_credit }

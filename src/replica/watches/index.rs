@@ -1,8 +1,8 @@
 //! An interval tree that finds the key ranges containing a key.
 //!
-//! It is an AVL tree ordered by the start of the range, in which each node also knows the furthest end in its
-//! subtree (Cormen et al., "Introduction to Algorithms", "Interval trees"). Every operation takes logarithmic
-//! time, whichever ranges the clients choose.
+//! It is an AVL tree ordered by the start of the range, in which each node also knows the furthest
+//! end in its subtree (Cormen et al., "Introduction to Algorithms", "Interval trees"). Every
+//! operation takes logarithmic time, whichever ranges the clients choose.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -42,12 +42,14 @@ impl RangeIndex {
         edit(&mut self.root, interval, |ids| _ = ids.remove(id));
     }
 
-    /// Removes one interval that contains `key` and returns its ids, or `None` if no interval contains `key`.
+    /// Removes one interval that contains `key` and returns its ids, or `None` if no interval
+    /// contains `key`.
     pub(super) fn take_containing(&mut self, key: &[u8]) -> Option<BTreeSet<WatchId>> {
         let mut node = self.root.as_ref()?;
         while !node.interval.contains(key) {
-            // If an interval on the left ends after the key and does not contain it, that interval starts
-            // after the key, and so does every interval on the right. One path is therefore enough.
+            // If an interval on the left ends after the key and does not contain it, that interval
+            // starts after the key, and so does every interval on the right. One path is therefore
+            // enough.
             let left = node.children[LEFT].as_ref().filter(|left| left.furthest.is_after(key));
             node = left.or(node.children[RIGHT].as_ref())?;
         }
@@ -58,15 +60,16 @@ impl RangeIndex {
     }
 }
 
-/// Applies `change` to the ids of `interval`, and adds or removes its node as needed. Returns whether the
-/// shape of the tree has changed.
+/// Applies `change` to the ids of `interval`, and adds or removes its node as needed. Returns
+/// whether the shape of the tree has changed.
 fn edit(tree: &mut Tree, interval: &Span, change: impl FnOnce(&mut BTreeSet<WatchId>)) -> bool {
     let Some(node) = tree else {
         let mut ids = BTreeSet::new();
         change(&mut ids);
         if !ids.is_empty() {
             let (interval, furthest) = (interval.clone(), interval.end.clone());
-            *tree = Some(Box::new(Node { interval, ids, children: [None, None], height: 1, furthest }));
+            *tree =
+                Some(Box::new(Node { interval, ids, children: [None, None], height: 1, furthest }));
         }
         return tree.is_some();
     };
@@ -185,7 +188,8 @@ mod tests {
             if request % 10 == 0 {
                 let key = key(&mut random);
                 let found = std::iter::from_fn(|| index.take_containing(&key)).flatten();
-                let expected = all.extract_if(.., |(_, keys)| keys.contains(&key)).map(|(id, _)| id);
+                let expected =
+                    all.extract_if(.., |(_, keys)| keys.contains(&key)).map(|(id, _)| id);
                 assert_eq!(BTreeSet::from_iter(found), BTreeSet::from_iter(expected), "{key:?}");
             }
             balanced_height(&index.root);

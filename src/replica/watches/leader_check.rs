@@ -1,18 +1,20 @@
 //! Detects that a node with watches no longer receives the cluster's commits.
 //!
-//! A watch on such a node looks like a watch on keys that do not change. Hearing from a leader is not enough
-//! to tell them apart: that leader may be deposed, or this node's disk may be too full to store its entries.
-//! So the node regularly requests a read index, as for a linearizable read, and checks that its commit index
-//! gets there. The requests also make the leader send each commit to this node immediately.
+//! A watch on such a node looks like a watch on keys that do not change. Hearing from a leader is
+//! not enough to tell them apart: that leader may be deposed, or this node's disk may be too full
+//! to store its entries. So the node regularly requests a read index, as for a linearizable read,
+//! and checks that its commit index gets there. The requests also make the leader send each commit
+//! to this node immediately.
 
 use kvstore_core::raft::{Raft, ReadState};
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
 
-/// The batch number of the check's read index requests. The batches of client reads count up from 1.
+/// The batch number of the check's read index requests. The batches of client reads count up
+/// from 1.
 const BATCH: u64 = u64::MAX;
-/// How long the check may go without success, in maximum election timeouts. That is enough for the other
-/// nodes to replace an unresponsive leader, even after a split vote.
+/// How long the check may go without success, in maximum election timeouts. That is enough for the
+/// other nodes to replace an unresponsive leader, even after a split vote.
 const ELECTION_TIMEOUTS: u32 = 3;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -45,7 +47,8 @@ impl LeaderCheck {
         }
     }
 
-    /// Starts the next attempt if the last one is over. Returns whether the check has failed for too long.
+    /// Starts the next attempt if the last one is over. Returns whether the check has failed for
+    /// too long.
     pub(super) fn has_failed(&mut self, now: Instant, raft: &mut Raft) -> bool {
         if matches!(self.stage, Stage::Confirmed(index) if index <= raft.log().committed()) {
             *self = Self::default();

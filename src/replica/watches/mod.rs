@@ -2,47 +2,56 @@
 //!
 //! # The rules of a stream
 //!
-//! 1. **Start.** Any node serves `Watch`. The request is a linearizable read, so it waits for a leader and
-//!    can fail like a get. Its first response is either an error or `WatchCreated`, whose revision `R`
-//!    includes every write acknowledged before the request. Events begin at `from`, or at `R + 1` if `from`
-//!    is 0. A future `from` is allowed. If `from` is below the history, the only response is `Compacted`,
-//!    unless the watch is `resumed` from an earlier stream and this node has retained the changes.
-//! 2. **Events** carry the id of the `Watch` request. They are in order, unique and without gaps. `complete`
-//!    says that all events up to that revision have been sent. Events above `complete` are the first part of
-//!    a revision that later frames continue. A frame may have no events and only raise `complete`. The
-//!    revision in a frame's header is the store's, and says nothing about the stream.
-//! 3. **Credit.** Each event uses up [`Event::payload_bytes`](kvstore_protocol::client::Event::payload_bytes) of
-//!    the watch's credit, and `WatchCredit` adds to it. The node begins a revision only while the credit is
-//!    positive, but always finishes it, so the credit can become negative. A client returns what it has
-//!    consumed, and needs no credit to receive the rest of a revision.
-//! 4. **Progress.** `WatchProgress { complete }` applies to each watch of the connection whose `WatchCreated`
-//!    came before it. It is the lowest progress of these watches, so it never overtakes events. It can be
-//!    below the start or the last `complete` of a particular watch: clients keep the maximum, and resume at
-//!    the revision after it. A connection with watches gets a notice with id 0 every 100 ms, even if nothing
-//!    has changed, so a longer silence means that the node or the network has failed. A `WatchProgress`
-//!    request gets one response, which does not wait for credit. While a watch without credit holds these
-//!    notices back, the connection's idle watches get an empty `Events` frame after every fifth. Notices
-//!    come early, up to every 20 ms, if the history moves fast or is compacted, so that the revision at which a
-//!    client would resume is still in the history. Each carries the history's `horizon`.
-//! 5. **End.** An error with the watch's id is its last frame, and may come in the middle of a revision.
-//!    `Compacted` is final. After `NoLeader` (the node is cut off or does not keep up with the leader) or
-//!    `NotLeader` (it was removed), the client resumes on another node. An election alone ends no watch.
-//!    A change of the users ends the watches that it forbids, before any later event.
-//! 6. **Cancellation.** `CancelWatch` and `WatchCredit` get no response. They are ignored if the watch has
-//!    ended or is not created yet, so a client that gives up early cancels when `WatchCreated` arrives.
-//!    Frames that were sent before the node read `CancelWatch` still arrive.
+//! 1. **Start.** Any node serves `Watch`. The request is a linearizable read, so it waits for a
+//!    leader and can fail like a get. Its first response is either an error or `WatchCreated`,
+//!    whose revision `R` includes every write acknowledged before the request. Events begin at
+//!    `from`, or at `R + 1` if `from` is 0. A future `from` is allowed. If `from` is below the
+//!    history, the only response is `Compacted`, unless the watch is `resumed` from an earlier
+//!    stream and this node has retained the changes.
+//! 2. **Events** carry the id of the `Watch` request. They are in order, unique and without gaps.
+//!    `complete` says that all events up to that revision have been sent. Events above `complete`
+//!    are the first part of a revision that later frames continue. A frame may have no events and
+//!    only raise `complete`. The revision in a frame's header is the store's, and says nothing
+//!    about the stream.
+//! 3. **Credit.** Each event uses up
+//!    [`Event::payload_bytes`](kvstore_protocol::client::Event::payload_bytes) of the watch's
+//!    credit, and `WatchCredit` adds to it. The node begins a revision only while the credit is
+//!    positive, but always finishes it, so the credit can become negative. A client returns what it
+//!    has consumed, and needs no credit to receive the rest of a revision.
+//! 4. **Progress.** `WatchProgress { complete }` applies to each watch of the connection whose
+//!    `WatchCreated` came before it. It is the lowest progress of these watches, so it never
+//!    overtakes events. It can be below the start or the last `complete` of a particular watch:
+//!    clients keep the maximum, and resume at the revision after it. A connection with watches gets
+//!    a notice with id 0 every 100 ms, even if nothing has changed, so a longer silence means that
+//!    the node or the network has failed. A `WatchProgress` request gets one response, which does
+//!    not wait for credit. While a watch without credit holds these notices back, the connection's
+//!    idle watches get an empty `Events` frame after every fifth. Notices come early, up to every
+//!    20 ms, if the history moves fast or is compacted, so that the revision at which a client
+//!    would resume is still in the history. Each carries the history's `horizon`.
+//! 5. **End.** An error with the watch's id is its last frame, and may come in the middle of a
+//!    revision. `Compacted` is final. After `NoLeader` (the node is cut off or does not keep up
+//!    with the leader) or `NotLeader` (it was removed), the client resumes on another node. An
+//!    election alone ends no watch. A change of the users ends the watches that it forbids, before
+//!    any later event.
+//! 6. **Cancellation.** `CancelWatch` and `WatchCredit` get no response. They are ignored if the
+//!    watch has ended or is not created yet, so a client that gives up early cancels when
+//!    `WatchCreated` arrives. Frames that were sent before the node read `CancelWatch` still
+//!    arrive.
 //!
 //! Frames about watches keep their order, but may overtake the responses to other requests.
 //!
 //! # How events reach the watches
 //!
-//! A watch is a cursor into the store's history, so a slow watch has no queue. It is in one of two states:
+//! A watch is a cursor into the store's history, so a slow watch has no queue. It is in one of two
+//! states:
 //!
-//! - *Waiting*: it has been sent everything, and is in an index of key ranges. Each new change is looked up in
-//!   the index once, so a write costs nothing for the watches that it does not concern.
-//! - *Behind*: it has changes to read. It gets one frame at a time, in rotation with the other watches of its
-//!   connection, while the connections also rotate. It pauses while it has no credit or its connection has too
-//!   much unsent output. A watch that has just been created or woken goes first, for one small frame.
+//! - *Waiting*: it has been sent everything, and is in an index of key ranges. Each new change is
+//!   looked up in the index once, so a write costs nothing for the watches that it does not
+//!   concern.
+//! - *Behind*: it has changes to read. It gets one frame at a time, in rotation with the other
+//!   watches of its connection, while the connections also rotate. It pauses while it has no credit
+//!   or its connection has too much unsent output. A watch that has just been created or woken goes
+//!   first, for one small frame.
 
 mod cursor;
 mod index;
@@ -69,19 +78,22 @@ use subscriber::{Ending, Subscriber};
 
 use super::transport::{ClientConnection, Header, Transport, Waiter, busy};
 
-/// The keys that delimit the watched ranges may take this many bytes for each watch that the node allows.
+/// The keys that delimit the watched ranges may take this many bytes for each watch that the node
+/// allows.
 const KEY_BYTES_PER_WATCH: usize = 256;
 /// The interval between a connection's progress notices.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(100);
-/// The shortest interval between notices, which applies once the history has outgrown the last horizon.
+/// The shortest interval between notices, which applies once the history has outgrown the last
+/// horizon.
 const EARLY_NOTICE_INTERVAL: Duration = Duration::from_millis(20);
-/// The work that one call to `deliver` spends on newly woken watches, and again on watches that are behind.
-/// Each amounts to about 2,000 small frames or 2 MiB of events.
+/// The work that one call to `deliver` spends on newly woken watches, and again on watches that are
+/// behind. Each amounts to about 2,000 small frames or 2 MiB of events.
 const WORK: usize = 1 << 16;
 /// One call to `deliver` begins no further change after this many index lookups.
 const MAX_LOOKUPS: usize = 1 << 15;
-/// The number of changes that are looked up before the watches they wake are served. A woken watch examines
-/// the rest of these changes, so a larger number wastes work, while a smaller one makes more frames.
+/// The number of changes that are looked up before the watches they wake are served. A woken watch
+/// examines the rest of these changes, so a larger number wastes work, while a smaller one makes
+/// more frames.
 const MATCH_BATCH: usize = 128;
 
 /// A watch's connection, and the id of the request that created it.
@@ -102,22 +114,24 @@ pub(super) struct NewWatch {
 pub struct WatchCounters {
     /// The number of events sent.
     pub events: u64,
-    /// The number of watches that the node ended, because they fell behind the history, lost their permission, or the node was cut
-    /// off.
+    /// The number of watches that the node ended, because they fell behind the history, lost their
+    /// permission, or the node was cut off.
     pub ended: u64,
 }
 
 /// All watches of one node.
 ///
 /// Invariants:
-/// - A watch in `waiting` has been sent all its events before `matched`, and before its cursor's position.
+/// - A watch in `waiting` has been sent all its events before `matched`, and before its cursor's
+///   position.
 /// - A connection that has work is in `ready`, unless its output is full.
 /// - `count` and `key_bytes` cover all watches in `subscribers`.
 #[derive(Default)]
 pub(super) struct Watches {
     subscribers: BTreeMap<ClientConnection, Subscriber>,
     waiting: RangeIndex,
-    /// The position of the next change to look up in `waiting`. It is meaningless without subscribers.
+    /// The position of the next change to look up in `waiting`. It is meaningless without
+    /// subscribers.
     matched: Position,
     ready: RoundRobin<ClientConnection>,
     /// No watch reads below this revision. It is meaningless without subscribers.
@@ -125,7 +139,8 @@ pub(super) struct Watches {
     /// The oldest compacted revision from which a watch has read since this was last taken.
     pub(super) compacted_read: Option<Revision>,
     pub(super) leader_check: LeaderCheck,
-    /// The revision of the users against which all watches have been checked while authentication was on.
+    /// The revision of the users against which all watches have been checked while authentication
+    /// was on.
     checked_users: Option<u64>,
     next_tick: Instant,
     next_early_tick: Instant,
@@ -147,8 +162,8 @@ impl Watches {
         self.max_watches.saturating_mul(KEY_BYTES_PER_WATCH)
     }
 
-    /// Starts a watch whose linearizable read has completed. The caller must send `WatchCreated` before the
-    /// next call to `deliver`.
+    /// Starts a watch whose linearizable read has completed. The caller must send `WatchCreated`
+    /// before the next call to `deliver`.
     pub(super) fn start(
         &mut self,
         waiter: Waiter,
@@ -174,12 +189,15 @@ impl Watches {
             // A watch that has been created must survive a failover, so its client keeps trying.
             return Err(match resumed {
                 true => busy("this node has too many watches"),
-                false => RequestError::Store(StoreError::TooManyWatches { limit: self.max_watches as u64 }),
+                false => RequestError::Store(StoreError::TooManyWatches {
+                    limit: self.max_watches as u64,
+                }),
             });
         }
         self.count.add(account, 1);
         self.key_bytes.add(account, keys.bytes());
-        // A repair can lower the revision while the ended watches of a full connection are still here.
+        // A repair can lower the revision while the ended watches of a full connection are still
+        // here.
         if self.is_empty() || self.matched > Position::end_of(history) {
             self.matched = Position::end_of(history);
             self.needed = self.matched.revision;
@@ -216,8 +234,8 @@ impl Watches {
         self.schedule(client, |subscriber| subscriber.add_credit(id, bytes));
     }
 
-    /// Queues a progress request. Returns `false` if the connection has no watches, in which case the caller
-    /// responds.
+    /// Queues a progress request. Returns `false` if the connection has no watches, in which case
+    /// the caller responds.
     pub(super) fn request_progress(&mut self, waiter: Waiter) -> bool {
         self.schedule(waiter.client, |subscriber| subscriber.request_progress(waiter.request))
     }
@@ -239,8 +257,8 @@ impl Watches {
         }
     }
 
-    /// Applies `change` to a connection's subscriber, and queues the connection for `deliver`. Returns `false`
-    /// if the connection has no subscriber.
+    /// Applies `change` to a connection's subscriber, and queues the connection for `deliver`.
+    /// Returns `false` if the connection has no subscriber.
     fn schedule(&mut self, client: ClientConnection, change: impl FnOnce(&mut Subscriber)) -> bool {
         let Some(subscriber) = self.subscribers.get_mut(&client) else { return false };
         change(subscriber);
@@ -260,7 +278,8 @@ impl Watches {
         !self.is_empty() && (!self.ready.is_empty() || self.matched < Position::end_of(history))
     }
 
-    /// Returns when `tick` is next due, or `None` if there are neither watches nor retained changes.
+    /// Returns when `tick` is next due, or `None` if there are neither watches nor retained
+    /// changes.
     pub(super) fn deadline(&self, history: &History) -> Option<Instant> {
         if !self.is_empty() && history.has_outgrown(self.horizon) {
             return Some(self.next_early_tick);
@@ -275,27 +294,29 @@ impl Watches {
 
     /// Returns the token of each watch that has one.
     pub(super) fn tokens(&self) -> impl Iterator<Item = TokenId> {
-        self.cursors().filter_map(
-            |(_, cursor)| if let Author::Token(token) = cursor.author { Some(token) } else { None },
-        )
+        self.cursors().filter_map(|(_, cursor)| {
+            if let Author::Token(token) = cursor.author { Some(token) } else { None }
+        })
     }
 
     fn cursors(&self) -> impl Iterator<Item = (WatchId, &Cursor)> {
         self.subscribers.values().flat_map(Subscriber::cursors)
     }
 
-    /// Does the periodic work: checks that this node still receives commits, finds the slowest watch, and
-    /// makes the progress notices due.
+    /// Does the periodic work: checks that this node still receives commits, finds the slowest
+    /// watch, and makes the progress notices due.
     pub(super) fn tick(&mut self, now: Instant, history: &History, raft: &mut Raft) {
         if self.deadline(history).is_none_or(|deadline| now < deadline) {
             return;
         }
-        (self.next_tick, self.next_early_tick) = (now + NOTICE_INTERVAL, now + EARLY_NOTICE_INTERVAL);
+        (self.next_tick, self.next_early_tick) =
+            (now + NOTICE_INTERVAL, now + EARLY_NOTICE_INTERVAL);
         self.horizon = history.horizon();
         if !self.is_empty() && self.leader_check.has_failed(now, raft) {
             self.end_all(&RequestError::NoLeader);
         }
-        let positions = self.subscribers.values().map(|subscriber| subscriber.progress(self.matched));
+        let positions =
+            self.subscribers.values().map(|subscriber| subscriber.progress(self.matched));
         self.needed = positions.fold(self.matched, Position::min).revision;
         for (client, subscriber) in &mut self.subscribers {
             subscriber.tick(|revision| !history.retains(revision));
@@ -314,7 +335,8 @@ impl Watches {
 
 // Delivery.
 impl Watches {
-    /// Ends the watches that their users may no longer have, if the users have changed. Call it before `deliver`.
+    /// Ends the watches that their users may no longer have, if the users have changed. Call it
+    /// before `deliver`.
     pub(super) fn end_forbidden(
         &mut self,
         state: &StateMachine,
@@ -326,7 +348,12 @@ impl Watches {
             return;
         }
         let forbidden = Vec::from_iter(self.cursors().filter_map(|(id, cursor)| {
-            Some((id, state.require(&cursor.author, |user| user.may_read(&cursor.keys.to_range())).err()?))
+            Some((
+                id,
+                state
+                    .require(&cursor.author, |user| user.may_read(&cursor.keys.to_range()))
+                    .err()?,
+            ))
         }));
         let mut out = Output::new(transport, header);
         for ((client, id), error) in forbidden {
@@ -336,7 +363,12 @@ impl Watches {
     }
 
     /// Sends a limited amount of events, progress notices and errors, and flushes `transport`.
-    pub(super) fn deliver(&mut self, history: &History, header: Header, transport: &mut impl Transport) {
+    pub(super) fn deliver(
+        &mut self,
+        history: &History,
+        header: Header,
+        transport: &mut impl Transport,
+    ) {
         if !self.has_work(history) {
             return;
         }
@@ -344,7 +376,8 @@ impl Watches {
         let mut lookups = 0;
         while self.matched < Position::end_of(history) && lookups < MAX_LOOKUPS {
             for (client, id) in self.match_changes(history, &mut lookups) {
-                // Matching continues when the work is used up, so that busy watches do not delay quiet ones.
+                // Matching continues when the work is used up, so that busy watches do not delay
+                // quiet ones.
                 if out.work < WORK && out.may_stream(client) {
                     self.serve_watch(client, id, FrameSize::Full, history, &mut out);
                 } else {
@@ -363,7 +396,8 @@ impl Watches {
         transport.flush();
     }
 
-    /// Looks up the next few changes in the index. Removes and returns the watches that they concern.
+    /// Looks up the next few changes in the index. Removes and returns the watches that they
+    /// concern.
     fn match_changes(&mut self, history: &History, lookups: &mut usize) -> Vec<WatchId> {
         let mut woken = Vec::new();
         if !history.retains(self.matched.revision) {
@@ -376,8 +410,8 @@ impl Watches {
                 return woken;
             }
             *lookups += 1;
-            // A change is matched completely. If it were interrupted, the watches that it has woken could be
-            // back in the index before the next attempt, which would then get no further.
+            // A change is matched completely. If it were interrupted, the watches that it has woken
+            // could be back in the index before the next attempt, which would then get no further.
             while let Some(watches) = self.waiting.take_containing(change.key()) {
                 *lookups += 1 + watches.len();
                 for (client, id) in watches {
@@ -392,8 +426,8 @@ impl Watches {
     }
 
     /// Moves past changes that were dropped before they were matched, as happens when a snapshot is
-    /// installed. They may have concerned any waiting watch, so all of those are woken. They then end as
-    /// compacted, unless they start after the lost changes.
+    /// installed. They may have concerned any waiting watch, so all of those are woken. They then
+    /// end as compacted, unless they start after the lost changes.
     fn skip_lost_changes(&mut self, history: &History) {
         self.waiting = RangeIndex::default();
         for (client, subscriber) in &mut self.subscribers {
@@ -403,7 +437,8 @@ impl Watches {
         self.matched = Position::start_of(history.watchable());
     }
 
-    /// Serves or ends one watch of a connection, and sends the connection's progress if that is due.
+    /// Serves or ends one watch of a connection, and sends the connection's progress if that is
+    /// due.
     fn serve_connection(
         &mut self,
         client: ClientConnection,
@@ -423,7 +458,12 @@ impl Watches {
             (Some((id, _)), Some(Ending::Failed(error))) => self.fail(client, id, error, out),
         }
         let subscriber = subscriber_of(&mut self.subscribers, client);
-        subscriber.send_progress(self.matched, self.matched == Position::end_of(history), self.horizon, out);
+        subscriber.send_progress(
+            self.matched,
+            self.matched == Position::end_of(history),
+            self.horizon,
+            out,
+        );
         if subscriber.is_empty() {
             self.subscribers.remove(&client);
             self.ready.remove(client);
@@ -432,8 +472,8 @@ impl Watches {
         }
     }
 
-    /// Sends at most one frame to a watch that is neither waiting nor behind, and puts it in one of these
-    /// states or ends it.
+    /// Sends at most one frame to a watch that is neither waiting nor behind, and puts it in one of
+    /// these states or ends it.
     fn serve_watch(
         &mut self,
         client: ClientConnection,
@@ -444,7 +484,8 @@ impl Watches {
     ) {
         let subscriber = subscriber_of(&mut self.subscribers, client);
         let cursor = subscriber.cursor(id);
-        // A watch reads to the end of a revision before it waits again, so that it can report it as complete.
+        // A watch reads to the end of a revision before it waits again, so that it can report it as
+        // complete.
         let end = self.matched.rounded_up();
         let mut needs_credit = false;
         if cursor.next < end {
@@ -454,8 +495,9 @@ impl Watches {
             }
             let read = cursor.read(history, end, size);
             if start.revision < history.watchable() && cursor.next > start {
-                self.compacted_read =
-                    Some(self.compacted_read.map_or(start.revision, |other| other.min(start.revision)));
+                self.compacted_read = Some(
+                    self.compacted_read.map_or(start.revision, |other| other.min(start.revision)),
+                );
             }
             needs_credit = read.needs_credit;
             out.work += read.examined;
@@ -463,7 +505,8 @@ impl Watches {
                 out.stream(client, id, frame);
             }
         } else {
-            // The watch was woken in vain, for example because it starts in the future. That takes time too.
+            // The watch was woken in vain, for example because it starts in the future. That takes
+            // time too.
             out.work += STEP_WORK;
         }
         if cursor.next >= end {

@@ -4,7 +4,8 @@ use kvstore_protocol::client::ResponseBody;
 
 use crate::replica::transport::{ClientConnection, Header, Transport};
 
-/// The work of serving a watch once, or of sending one frame. The unit of work is examining one change.
+/// The work of serving a watch once, or of sending one frame. The unit of work is examining one
+/// change.
 pub(super) const STEP_WORK: usize = 32;
 /// Copying and encoding this many bytes of events counts as one unit of work.
 const BYTES_PER_UNIT: usize = 32;

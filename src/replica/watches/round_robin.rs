@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 
-/// A set that yields its members in cyclic order. Unlike a queue, it holds each member at most once and can
-/// remove any of them cheaply.
+/// A set that yields its members in cyclic order. Unlike a queue, it holds each member at most once
+/// and can remove any of them cheaply.
 #[derive(Default)]
 pub(super) struct RoundRobin<T> {
     members: BTreeSet<T>,
@@ -30,7 +30,8 @@ impl<T: Copy + Ord> RoundRobin<T> {
 
     /// Removes and returns the member that follows the one returned last.
     pub(super) fn pop(&mut self) -> Option<T> {
-        let following = self.members.range((self.last.map_or(Unbounded, Excluded), Unbounded)).next();
+        let following =
+            self.members.range((self.last.map_or(Unbounded, Excluded), Unbounded)).next();
         let next = *following.or(self.members.first())?;
         self.members.remove(&next);
         self.last = Some(next);

@@ -10,9 +10,10 @@ use super::output::Output;
 use super::round_robin::RoundRobin;
 use crate::replica::transport::{ClientConnection, Transport};
 
-/// A progress notice covers all watches of a connection, so one lagging watch keeps it from advancing. Once per
-/// this many such notices, or sooner if the history's horizon passes them, the node then sends each idle watch its
-/// own progress. Otherwise a failover could make those watches resume from a compacted revision.
+/// A progress notice covers all watches of a connection, so one lagging watch keeps it from
+/// advancing. Once per this many such notices, or sooner if the history's horizon passes them, the
+/// node then sends each idle watch its own progress. Otherwise a failover could make those watches
+/// resume from a compacted revision.
 const NOTICES_PER_SWEEP: u32 = 5;
 /// The number of watches that one step of such a sweep visits.
 const SWEEP_STEP: usize = 64;
@@ -31,7 +32,8 @@ pub(super) enum Ending {
 /// The watches of one connection, by the id of the request that created them.
 ///
 /// Invariants:
-/// - A watch is either *waiting* in the node's index, or listed in `behind` with its cursor's position.
+/// - A watch is either *waiting* in the node's index, or listed in `behind` with its cursor's
+///   position.
 /// - A watch that is behind is in either `fresh` or `runnable`, unless it needs credit.
 #[derive(Default)]
 pub(super) struct Subscriber {
@@ -39,8 +41,8 @@ pub(super) struct Subscriber {
     /// The cursors are boxed because the map allocates space for several even if there is only one.
     cursors: BTreeMap<u64, Box<Cursor>>,
     behind: BTreeSet<(Position, u64)>,
-    /// The watches that have had no turn since they were created or woken. They go first, but only for a small frame.
-    /// A round of the others takes long if hundreds of them replay large values.
+    /// The watches that have had no turn since they were created or woken. They go first, but only
+    /// for a small frame. A round of the others takes long if hundreds of them replay large values.
     fresh: RoundRobin<u64>,
     fresh_turns: u32,
     runnable: RoundRobin<u64>,
@@ -70,7 +72,8 @@ impl Subscriber {
         self.cursors.is_empty()
     }
 
-    /// Begins to end all watches. Thousands of them take several turns, so they are removed one at a time.
+    /// Begins to end all watches. Thousands of them take several turns, so they are removed one at
+    /// a time.
     pub(super) fn end(&mut self, ending: Ending) {
         if !matches!(self.ending, Some(Ending::Closed)) {
             self.ending = Some(ending);
@@ -112,8 +115,9 @@ impl Subscriber {
         }
     }
 
-    /// Returns the cursor of a watch that the caller has taken from the index or from [`Self::next_runnable`].
-    /// The caller must then return the watch to the index, call [`Self::set_behind`] or remove it.
+    /// Returns the cursor of a watch that the caller has taken from the index or from
+    /// [`Self::next_runnable`]. The caller must then return the watch to the index, call
+    /// [`Self::set_behind`] or remove it.
     pub(super) fn cursor(&mut self, id: u64) -> &mut Cursor {
         self.cursors.get_mut(&id).expect("a watch leaves the index when it is removed")
     }
@@ -147,16 +151,16 @@ impl Subscriber {
         if self.ending.is_some() {
             return Some((*self.cursors.keys().next()?, FrameSize::Full));
         }
-        let is_fresh =
-            !self.fresh.is_empty() && (self.fresh_turns < MAX_FRESH_TURNS || self.runnable.is_empty());
+        let is_fresh = !self.fresh.is_empty()
+            && (self.fresh_turns < MAX_FRESH_TURNS || self.runnable.is_empty());
         self.fresh_turns = if is_fresh { MAX_FRESH_TURNS.min(self.fresh_turns + 1) } else { 0 };
         let id = if is_fresh { self.fresh.pop() } else { self.runnable.pop() }?;
         self.behind.remove(&(self.cursors[&id].next, id));
         Some((id, if is_fresh && self.has_runnable() { FrameSize::Small } else { FrameSize::Full }))
     }
 
-    /// Returns the position before which all watches have been sent all their events. `matched` is that
-    /// position for the waiting watches.
+    /// Returns the position before which all watches have been sent all their events. `matched` is
+    /// that position for the waiting watches.
     pub(super) fn progress(&self, matched: Position) -> Position {
         self.behind.first().map_or(matched, |(position, _)| matched.min(*position))
     }
@@ -165,8 +169,8 @@ impl Subscriber {
         self.progress_requests.push(request);
     }
 
-    /// Makes a progress notice due. Also schedules the watches whose next revision `is_lost`, so that they
-    /// end even if they never get more credit.
+    /// Makes a progress notice due. Also schedules the watches whose next revision `is_lost`, so
+    /// that they end even if they never get more credit.
     pub(super) fn tick(&mut self, is_lost: impl Fn(Revision) -> bool) {
         self.is_notice_due = true;
         for (_, id) in self.behind.iter().take_while(|(position, _)| is_lost(position.revision)) {
@@ -177,8 +181,9 @@ impl Subscriber {
 
     /// Sends the progress notice if it is due, and responds to progress requests.
     ///
-    /// `is_current` says whether `matched` is the end of the history. A request waits until that holds and no
-    /// watch is runnable, so that it usually reports the current revision, but never beyond the next notice.
+    /// `is_current` says whether `matched` is the end of the history. A request waits until that
+    /// holds and no watch is runnable, so that it usually reports the current revision, but never
+    /// beyond the next notice.
     pub(super) fn send_progress(
         &mut self,
         matched: Position,
@@ -194,7 +199,8 @@ impl Subscriber {
         }
         if std::mem::take(&mut self.is_notice_due) && !self.is_empty() {
             out.stream(self.client, 0, ResponseBody::WatchProgress { complete, horizon });
-            self.late_notices = if complete < matched.complete() { self.late_notices + 1 } else { 0 };
+            self.late_notices =
+                if complete < matched.complete() { self.late_notices + 1 } else { 0 };
             if self.late_notices == NOTICES_PER_SWEEP || complete.max(self.swept_at) < horizon {
                 self.swept_at = matched.complete();
                 (self.late_notices, self.sweep_from) = (0, self.sweep_from.or(Some(0)));

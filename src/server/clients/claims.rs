@@ -1,5 +1,5 @@
-//! Limits what a request may claim about its caller. Only the node that has the connection can judge that, so it happens
-//! before the request is relayed or proposed.
+//! Limits what a request may claim about its caller. Only the node that has the connection can
+//! judge that, so it happens before the request is relayed or proposed.
 
 use std::net::SocketAddr;
 
@@ -7,13 +7,14 @@ use kvstore_core::types::account::{Account, Caller, Certified};
 use kvstore_protocol::client::RequestBody;
 use kvstore_protocol::client::users::{Proof, ROOT};
 
-/// Replaces the claims in a request from another process that its sender is not entitled to make. `certified` is from
-/// the sender's certificate. The user [`ROOT`] may speak for any caller.
+/// Replaces the claims in a request from another process that its sender is not entitled to make.
+/// `certified` is from the sender's certificate. The user [`ROOT`] may speak for any caller.
 pub(super) fn restrict(body: &mut RequestBody, certified: &Certified, address: Option<SocketAddr>) {
     let sender = certified.user.as_deref();
     match body {
         RequestBody::AsUser { proof, body, .. } => {
-            // A rejection here would be wrong while authentication is off. While it is on, the empty name is denied.
+            // A rejection here would be wrong while authentication is off. While it is on, the
+            // empty name is denied.
             if let Proof::Certificate(name) = proof
                 && sender != Some(ROOT)
                 && sender != Some(name)
@@ -44,24 +45,30 @@ mod tests {
     use super::*;
 
     fn certified(user: Option<&str>) -> Certified {
-        Certified { account: user.map_or(Account::ANONYMOUS, Account::of_user), user: user.map(Into::into) }
+        Certified {
+            account: user.map_or(Account::ANONYMOUS, Account::of_user),
+            user: user.map(Into::into),
+        }
     }
 
-    /// Returns the caller that remains of the one `claimed` in a login. The login is wrapped, with a claim to be root
-    /// that must not count.
+    /// Returns the caller that remains of the one `claimed` in a login. The login is wrapped, with
+    /// a claim to be root that must not count.
     fn caller_of_login(claimed: Caller, sender: Option<&str>, address: &str) -> Caller {
         let password = Secret::default();
         let token = Secret::default();
         let login = RequestBody::LogIn { name: ROOT.into(), password, token, caller: claimed };
         let mut body = Requester::user(Proof::Certificate(ROOT.into())).wrap(login);
         restrict(&mut body, &certified(sender), Some(address.parse().unwrap()));
-        let (_, RequestBody::LogIn { caller, .. }) = Requester::split(body) else { panic!("not a login") };
+        let (_, RequestBody::LogIn { caller, .. }) = Requester::split(body) else {
+            panic!("not a login")
+        };
         caller
     }
 
     #[test]
     fn certified_name_is_accepted_only_from_its_holder_and_from_root() {
-        let as_user = |name: &str| Requester::user(Proof::Certificate(name.into())).wrap(RequestBody::Status);
+        let as_user =
+            |name: &str| Requester::user(Proof::Certificate(name.into())).wrap(RequestBody::Status);
         for (sender, remaining) in [
             (None, ""),
             (Some("bob"), ""),
@@ -81,7 +88,10 @@ mod tests {
         assert_eq!(caller_of_login(invented, Some("root"), "10.0.0.1:1"), invented);
         for sender in [None, Some("alice")] {
             let client = caller_of_login(Caller::NONE, sender, "10.0.0.1:1").client;
-            assert_eq!(caller_of_login(invented, sender, "10.0.0.1:1"), Caller { client, ..invented });
+            assert_eq!(
+                caller_of_login(invented, sender, "10.0.0.1:1"),
+                Caller { client, ..invented }
+            );
         }
     }
 
@@ -95,7 +105,8 @@ mod tests {
             (None, ["10.0.0.1:1", "10.0.0.2:1"], false),
             (Some("alice"), ["10.0.0.1:1", "10.0.0.2:1"], true),
         ] {
-            let [first, second] = addresses.map(|address| caller_of_login(Caller::NONE, sender, address));
+            let [first, second] =
+                addresses.map(|address| caller_of_login(Caller::NONE, sender, address));
             assert_eq!(first.client == second.client, is_one_host, "{addresses:?}");
             assert_ne!(first.connection, second.connection);
         }

@@ -1,5 +1,6 @@
-//! Keeps the members' addresses from a client that cannot use them, for example because they require TLS and it has
-//! none. It would take the failure of its dial to the leader for final, although this node relays its requests.
+//! Keeps the members' addresses from a client that cannot use them, for example because they
+//! require TLS and it has none. It would take the failure of its dial to the leader for final,
+//! although this node relays its requests.
 
 use kvstore_protocol::client::{RequestError, Response, ResponseBody};
 use kvstore_protocol::hello::MemberAddress;
@@ -10,7 +11,8 @@ pub(crate) fn hide_addresses<'a>(members: impl IntoIterator<Item = &'a mut Membe
     }
 }
 
-/// Returns a copy of `response` without client addresses, or `None` if a response of its kind has none.
+/// Returns a copy of `response` without client addresses, or `None` if a response of its kind has
+/// none.
 pub(crate) fn without_addresses(response: &Response) -> Option<Response> {
     let body = match &response.body {
         ResponseBody::Status(status) => {

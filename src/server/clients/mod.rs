@@ -1,25 +1,28 @@
 //! Client connections: the handshake, requests, back-pressure and queued responses.
 //!
-//! [`Clients`] owns the state of each client connection and the memory limits that all clients share.
-//! `claims` limits what a request may say about its caller, and `shares` tracks which client uses most of a limit.
+//! [`Clients`] owns the state of each client connection and the memory limits that all clients
+//! share. `claims` limits what a request may say about its caller, and `shares` tracks which client
+//! uses most of a limit.
 //!
-//! A few kilobytes of pipelined gets can request more data than fits in an output buffer. Once a client's
-//! buffer is full, further responses are *withheld*: they are queued without being encoded, and share their
-//! values with the store. They are encoded as the client reads. A client is therefore never disconnected for
-//! requesting a lot, only for not reading.
+//! A few kilobytes of pipelined gets can request more data than fits in an output buffer. Once a
+//! client's buffer is full, further responses are *withheld*: they are queued without being
+//! encoded, and share their values with the store. They are encoded as the client reads. A client
+//! is therefore never disconnected for requesting a lot, only for not reading.
 //!
-//! A withheld response keeps its value alive even if the store drops it, so withheld bytes are limited too.
-//! At that limit, a response is replaced with an error that makes the client retry. So is a large response that
-//! does not fit in the memory for the output of all clients, even after closing those that have stopped reading.
+//! A withheld response keeps its value alive even if the store drops it, so withheld bytes are
+//! limited too. At that limit, a response is replaced with an error that makes the client retry. So
+//! is a large response that does not fit in the memory for the output of all clients, even after
+//! closing those that have stopped reading.
 //!
 //! While the memory for input is scarce, large frames are received one at a time. Otherwise many
 //! clients could each get half of a frame in, and be disconnected before any of them finishes.
 //!
-//! These limits are sized for usual frames. One frame with a larger value may exceed each of them, so that every
-//! node can take and serve the largest value.
+//! These limits are sized for usual frames. One frame with a larger value may exceed each of them,
+//! so that every node can take and serve the largest value.
 //!
-//! The frames of watches are never withheld, and do not count as responses to requests. The replica produces
-//! them only while the connection's `stream_window` is open, and half of the memory for output is free.
+//! The frames of watches are never withheld, and do not count as responses to requests. The replica
+//! produces them only while the connection's `stream_window` is open, and half of the memory for
+//! output is free.
 
 mod claims;
 pub(super) mod confinement;
@@ -36,7 +39,9 @@ use kvstore_core::types::account::{Account, Certified};
 use kvstore_core::types::{LogIndex, Revision, Term};
 use kvstore_core::wire::frame::{self, FrameKind, HEADER_BYTES};
 use kvstore_core::wire::layout::to_bytes;
-use kvstore_core::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES, MAX_RESPONSE_BYTES, USUAL_FRAME_BYTES};
+use kvstore_core::wire::{
+    DecodeError, MAX_CLIENT_FRAME_BYTES, MAX_RESPONSE_BYTES, USUAL_FRAME_BYTES,
+};
 use kvstore_net::{ConnectionId, Socket, Stream};
 use kvstore_process::slow_log::describe_caller;
 use kvstore_protocol::client::properties::Flag;
@@ -50,8 +55,8 @@ use self::shares::AccountShares;
 use self::stream_window::StreamWindow;
 use self::wait_queue::WaitQueue;
 use super::conn::{
-    CloseCause, ConnectionKind, ConnectionMap, ConnectionSlot, ConnectionTimer, Connections, Limits,
-    Priority, decode_all, malformed,
+    CloseCause, ConnectionKind, ConnectionMap, ConnectionSlot, ConnectionTimer, Connections,
+    Limits, Priority, decode_all, malformed,
 };
 use super::inbound::{Inbound, Inbox};
 use super::metrics::RequestCounts;
@@ -60,33 +65,38 @@ use crate::replica::{Budget, ClientConnection};
 /// A client without watches that sends no request for this long is disconnected. The client library
 /// reconnects for its next request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// When a client has more unsent output than this, the node stops reading from it until the output drops to
-/// half.
+/// When a client has more unsent output than this, the node stops reading from it until the output
+/// drops to half.
 pub(super) const SOFT_OUTPUT_BYTES: usize = 1 << 20;
-/// The most requests that one client may have in flight. At the limit, the node stops reading from the client
-/// until fewer than half that many are in flight.
+/// The most requests that one client may have in flight. At the limit, the node stops reading from
+/// the client until fewer than half that many are in flight.
 const MAX_UNANSWERED: usize = 1024;
 /// The most input buffered for one client: an incomplete frame plus an incomplete TLS record.
 const CLIENT_INPUT_BYTES: usize = MAX_CLIENT_FRAME_BYTES as usize + HEADER_BYTES + MAX_RECORD_BYTES;
-/// While the memory for input is scarce, a client may buffer at most this many bytes before it waits for its turn.
+/// While the memory for input is scarce, a client may buffer at most this many bytes before it
+/// waits for its turn.
 const WAITING_INPUT_BYTES: usize = 16 << 10;
 /// The client whose turn it is to finish a frame loses that turn if it sends nothing for this long.
 const FINISHING_TIMEOUT: Duration = Duration::from_millis(50);
-/// A turn also ends after this long for each MiB that it has begun, so that a trickle of bytes cannot keep it.
+/// A turn also ends after this long for each MiB that it has begun, so that a trickle of bytes
+/// cannot keep it.
 const TURN_PER_MEBIBYTE: Duration = Duration::from_secs(1);
 /// A client whose output has made no progress for this long is closed if others need the memory.
 const STALLED_OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Only this many of the clients with the most output are checked for that, because each response may cause a check.
+/// Only this many of the clients with the most output are checked for that, because each response
+/// may cause a check.
 const MAX_STALL_CHECKS: usize = 32;
-/// A response of at most this many bytes can always be withheld. It is no larger than the error that would
-/// replace it, and `MAX_UNANSWERED` limits the number of both.
+/// A response of at most this many bytes can always be withheld. It is no larger than the error
+/// that would replace it, and `MAX_UNANSWERED` limits the number of both.
 const SMALL_RESPONSE_BYTES: usize = 256;
-/// A response of more than this many bytes is encoded only if the output of all clients has space for it.
+/// A response of more than this many bytes is encoded only if the output of all clients has space
+/// for it.
 const LARGE_RESPONSE_BYTES: usize = 16 << 10;
-/// A flush stops writing to clients after this many bytes. The remaining clients wait for the next flush, so
-/// that they do not delay messages to other nodes.
+/// A flush stops writing to clients after this many bytes. The remaining clients wait for the next
+/// flush, so that they do not delay messages to other nodes.
 const FLUSH_BYTES: u64 = 4 << 20;
-/// The minimum that one socket write counts towards `FLUSH_BYTES`, because many small writes also take time.
+/// The minimum that one socket write counts towards `FLUSH_BYTES`, because many small writes also
+/// take time.
 const LEAST_WRITE_BYTES: u64 = 4 << 10;
 /// The most clients in `Clients::departed`.
 const MAX_DEPARTED: usize = 256;
@@ -101,22 +111,25 @@ struct ClientState {
     certified: Certified,
     address: Option<SocketAddr>,
     account: Account,
-    /// Whether the client is a proxy in this process. Its connection, input and output count against no shared limit.
+    /// Whether the client is a proxy in this process. Its connection, input and output count
+    /// against no shared limit.
     is_in_process: bool,
     /// When the client last sent a request or was sent a frame of a watch.
     active_at: Instant,
-    /// The number of requests received whose response has not been encoded into the output buffer yet.
+    /// The number of requests received whose response has not been encoded into the output buffer
+    /// yet.
     unanswered: usize,
-    /// Responses that are not encoded yet because the output buffer is full. They share their values with the
-    /// store.
+    /// Responses that are not encoded yet because the output buffer is full. They share their
+    /// values with the store.
     withheld: VecDeque<Response>,
     /// The bytes that the responses in `withheld` keep alive.
     withheld_bytes: usize,
-    /// The number of bytes received so far of an incomplete frame. `input_since` is when the first of them
-    /// arrived.
+    /// The number of bytes received so far of an incomplete frame. `input_since` is when the first
+    /// of them arrived.
     input_bytes: usize,
     input_since: Instant,
-    /// The bytes of this client's unsent output that are currently counted towards `Budget::output_bytes`.
+    /// The bytes of this client's unsent output that are currently counted towards
+    /// `Budget::output_bytes`.
     output_bytes: usize,
     stream_window: StreamWindow,
 }
@@ -126,7 +139,8 @@ impl ClientState {
         describe_caller(self.certified.user.as_deref(), self.address)
     }
 
-    /// Returns how many more requests may be read from the client, or 0 if it has too much unsent output.
+    /// Returns how many more requests may be read from the client, or 0 if it has too much unsent
+    /// output.
     fn available(&self, unsent: usize) -> usize {
         if unsent > SOFT_OUTPUT_BYTES { 0 } else { MAX_UNANSWERED - self.unanswered }
     }
@@ -138,7 +152,8 @@ impl ClientState {
         }
     }
 
-    /// Sets the `bytes` of the client's withheld responses, and counts them in `withheld`, those of all clients.
+    /// Sets the `bytes` of the client's withheld responses, and counts them in `withheld`, those of
+    /// all clients.
     fn count_withheld(&mut self, id: ConnectionId, withheld: &mut AccountShares, bytes: usize) {
         if self.is_in_process {
             self.withheld_bytes = bytes;
@@ -147,7 +162,8 @@ impl ClientState {
         }
     }
 
-    /// Appends a response to the client's output. A large one is counted in `output`, the unsent output of all clients.
+    /// Appends a response to the client's output. A large one is counted in `output`, the unsent
+    /// output of all clients.
     fn encode<S: Socket>(
         &mut self,
         id: ConnectionId,
@@ -159,7 +175,8 @@ impl ClientState {
         if bytes <= LARGE_RESPONSE_BYTES {
             return frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
         }
-        // The buffer doubles as usual, but not beyond what it can hold before responses are withheld.
+        // The buffer doubles as usual, but not beyond what it can hold before responses are
+        // withheld.
         let needed = bytes + SMALL_RESPONSE_BYTES;
         let usable = SOFT_OUTPUT_BYTES.saturating_sub(stream.unsent());
         let out = stream.output();
@@ -170,7 +187,8 @@ impl ClientState {
         self.count_output(id, output, stream.unsent());
     }
 
-    /// Returns when the client's idle timeout expires. A client with a request in flight is never idle.
+    /// Returns when the client's idle timeout expires. A client with a request in flight is never
+    /// idle.
     fn idle_at(&self, now: Instant) -> Instant {
         if self.unanswered > 0 { now + IDLE_TIMEOUT } else { self.active_at + IDLE_TIMEOUT }
     }
@@ -190,14 +208,15 @@ impl InputTurn {
     fn continues<S: Socket>(self, connections: &Connections<S>) -> bool {
         let Some(connection) = connections.get(self.id) else { return false };
         let mebibytes = connection.stream.arriving().saturating_sub(self.earlier_bytes) >> 20;
-        let is_slow = connections.now().since(self.began_at) > TURN_PER_MEBIBYTE * (1 + mebibytes as u32);
+        let is_slow =
+            connections.now().since(self.began_at) > TURN_PER_MEBIBYTE * (1 + mebibytes as u32);
         connection.is_ready()
             || !(is_slow || connection.is_unresponsive(connections.now(), FINISHING_TIMEOUT))
     }
 }
 
-/// Counts clients by their number of requests in flight, so that the highest number can be found without
-/// visiting every client.
+/// Counts clients by their number of requests in flight, so that the highest number can be found
+/// without visiting every client.
 #[derive(Debug)]
 struct InFlightHistogram {
     clients_by_count: Vec<u32>,
@@ -224,37 +243,42 @@ impl InFlightHistogram {
     }
 }
 
-/// The state of all client connections, their combined memory use, and the queue of clients that wait for a
-/// flush.
+/// The state of all client connections, their combined memory use, and the queue of clients that
+/// wait for a flush.
 ///
 /// Invariant: `clients` has exactly the connections that are a `ConnectionKind::Client`.
 #[derive(Debug)]
 pub(super) struct Clients {
     clients: ConnectionMap<ClientState>,
     budget: Budget,
-    /// The bytes buffered for incomplete frames, per connection and per account (certificate owner).
+    /// The bytes buffered for incomplete frames, per connection and per account (certificate
+    /// owner).
     input: AccountShares,
-    /// The connections with an incomplete frame, ordered by account and then by when the frame began.
+    /// The connections with an incomplete frame, ordered by account and then by when the frame
+    /// began.
     slowest: BTreeSet<(Account, Instant, ConnectionId)>,
     input_turn: Option<InputTurn>,
-    /// The clients that are not read until they get the turn, or the memory for input is no longer scarce.
+    /// The clients that are not read until they get the turn, or the memory for input is no longer
+    /// scarce.
     waiting_frames: WaitQueue,
     /// The clients whose watches wait for half of the memory for output to be free.
     paused_streams: WaitQueue,
     /// Whether a `ConnectionTimer::WaitingClients` is pending.
     is_timer_set: bool,
-    /// The memory held by responses that wait for space in an output buffer, per connection and per account.
+    /// The memory held by responses that wait for space in an output buffer, per connection and per
+    /// account.
     withheld: AccountShares,
-    /// The unsent bytes of clients that have a large response or a frame of a watch, or whose last socket write was
-    /// partial or postponed. Above the limit, the account with the most loses its largest connection.
+    /// The unsent bytes of clients that have a large response or a frame of a watch, or whose last
+    /// socket write was partial or postponed. Above the limit, the account with the most loses its
+    /// largest connection.
     output: AccountShares,
     in_flight: InFlightHistogram,
-    /// Clients whose output waits for the next flush, so that no client takes too much of one event loop
-    /// turn. A client is added when a flush has used up `FLUSH_BYTES`, or has just encoded more of that
-    /// client's queued responses.
+    /// Clients whose output waits for the next flush, so that no client takes too much of one event
+    /// loop turn. A client is added when a flush has used up `FLUSH_BYTES`, or has just encoded
+    /// more of that client's queued responses.
     postponed: VecDeque<ConnectionId>,
-    /// The descriptions of the last clients that left with a request in flight, newest first. The slowest writes
-    /// finish after their clients have given up.
+    /// The descriptions of the last clients that left with a request in flight, newest first. The
+    /// slowest writes finish after their clients have given up.
     departed: VecDeque<(ConnectionId, String)>,
     pub(super) counts: RequestCounts,
 }
@@ -287,23 +311,30 @@ impl Clients {
 
     /// Returns the name and address of a client that is connected or has recently left.
     pub(super) fn describe(&self, id: ConnectionId) -> Option<String> {
-        let departed = || self.departed.iter().find(|(gone, _)| *gone == id).map(|(_, name)| name.clone());
+        let departed =
+            || self.departed.iter().find(|(gone, _)| *gone == id).map(|(_, name)| name.clone());
         self.clients.get(id).map(ClientState::describe).or_else(departed)
     }
 
-    /// Returns the account of a client's machine, if the client is charged to that for lack of a certificate.
+    /// Returns the account of a client's machine, if the client is charged to that for lack of a
+    /// certificate.
     pub(super) fn machine_of(&self, id: ConnectionId) -> Option<Account> {
         let client = self.clients.get(id)?;
         (client.account != client.certified.account).then_some(client.account)
     }
 
-    /// Returns how many more requests may be read from a client that has `unsent` bytes of output waiting.
+    /// Returns how many more requests may be read from a client that has `unsent` bytes of output
+    /// waiting.
     pub(super) fn available(&self, id: ConnectionId, unsent: usize) -> usize {
         self.clients.get(id).map_or(0, |client| client.available(unsent))
     }
 
     /// Returns how many bytes may be read from a client in this turn of the event loop.
-    pub(super) fn input_allowance<S: Socket>(&self, connections: &Connections<S>, id: ConnectionId) -> usize {
+    pub(super) fn input_allowance<S: Socket>(
+        &self,
+        connections: &Connections<S>,
+        id: ConnectionId,
+    ) -> usize {
         if !self.is_input_scarce()
             || self.input_turn.is_some_and(|turn| turn.id == id)
             || connections.is_in_process(id)
@@ -311,8 +342,8 @@ impl Clients {
             return usize::MAX;
         }
         // The waiting clients share a quarter of the memory, which leaves enough for a usual frame.
-        let share =
-            WAITING_INPUT_BYTES.min(self.budget.input_bytes / 4 / connections.limits.clients().max(1));
+        let share = WAITING_INPUT_BYTES
+            .min(self.budget.input_bytes / 4 / connections.limits.clients().max(1));
         self.clients.get(id).map_or(0, |client| share.saturating_sub(client.input_bytes))
     }
 
@@ -320,19 +351,24 @@ impl Clients {
         self.input.sum() > self.budget.input_bytes / 3
     }
 
-    /// Queues a client that has no input allowance left. It is enlisted for reading when it has one again.
+    /// Queues a client that has no input allowance left. It is enlisted for reading when it has one
+    /// again.
     pub(super) fn wait_for_turn(&mut self, id: ConnectionId) {
         self.waiting_frames.push(id);
     }
 
     /// Handles `ConnectionTimer::WaitingClients`.
-    pub(super) fn on_timer<S: Socket>(&mut self, connections: &mut Connections<S>, inbox: &mut Inbox) {
+    pub(super) fn on_timer<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        inbox: &mut Inbox,
+    ) {
         self.is_timer_set = false;
         self.resume_waiting(connections, inbox);
     }
 
-    /// Resumes the clients that no longer have to wait for memory. Sets a timer if others remain, because no event
-    /// announces that the client they wait for has stalled.
+    /// Resumes the clients that no longer have to wait for memory. Sets a timer if others remain,
+    /// because no event announces that the client they wait for has stalled.
     fn resume_waiting<S: Socket>(&mut self, connections: &mut Connections<S>, inbox: &mut Inbox) {
         let now = connections.now();
         let is_scarce = self.is_input_scarce();
@@ -344,7 +380,10 @@ impl Clients {
             let earlier_bytes = self.clients.get(id).map_or(0, |client| client.input_bytes);
             self.input_turn = is_scarce.then_some(InputTurn { id, began_at: now, earlier_bytes });
         }
-        while !self.paused_streams.is_empty() && self.is_output_scarce() && self.close_stalled(connections) {}
+        while !self.paused_streams.is_empty()
+            && self.is_output_scarce()
+            && self.close_stalled(connections)
+        {}
         while !self.is_output_scarce()
             && let Some(id) = self.paused_streams.pop()
         {
@@ -356,15 +395,19 @@ impl Clients {
         }
     }
 
-    /// Returns when a client will time out, either because its connection makes no progress or because it is
-    /// idle.
-    pub(super) fn due<S: Socket>(&self, connections: &Connections<S>, id: ConnectionId) -> Option<Instant> {
+    /// Returns when a client will time out, either because its connection makes no progress or
+    /// because it is idle.
+    pub(super) fn due<S: Socket>(
+        &self,
+        connections: &Connections<S>,
+        id: ConnectionId,
+    ) -> Option<Instant> {
         let idle_at = self.clients.get(id)?.idle_at(connections.now());
         connections.get(id)?.stalls_at().into_iter().chain([idle_at]).min()
     }
 
-    /// Handles a client's hello: checks its certificate, registers the client and notifies the node through
-    /// `inbox`.
+    /// Handles a client's hello: checks its certificate, registers the client and notifies the node
+    /// through `inbox`.
     pub(super) fn on_hello<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -374,7 +417,8 @@ impl Clients {
     ) -> Result<(), Reject> {
         let certified = connections.identify(id)?;
         decode_all("client hello", payload, ClientHello::decode)?;
-        let address = connections.get(id).and_then(|connection| connection.stream.socket().peer_address());
+        let address =
+            connections.get(id).and_then(|connection| connection.stream.socket().peer_address());
         let account = certified.account;
         let mut client = ClientState {
             certified,
@@ -466,10 +510,17 @@ impl Clients {
         inbox.push_back(Inbound::ClientGone(ClientConnection(id.to_u64())));
     }
 
-    /// Updates a client's buffered input after a read. While the total exceeds its limit, the account with the most
-    /// input loses its connection with the oldest incomplete frame. Healthy clients finish a frame within milliseconds.
-    pub(super) fn on_read<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
-        let Some((connection, client)) = connections.get(id).zip(self.clients.get_mut(id)) else { return };
+    /// Updates a client's buffered input after a read. While the total exceeds its limit, the
+    /// account with the most input loses its connection with the oldest incomplete frame. Healthy
+    /// clients finish a frame within milliseconds.
+    pub(super) fn on_read<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+    ) {
+        let Some((connection, client)) = connections.get(id).zip(self.clients.get_mut(id)) else {
+            return;
+        };
         let bytes = connection.stream.arriving();
         if client.is_in_process || bytes == 0 && client.input_bytes == 0 {
             return;
@@ -482,18 +533,20 @@ impl Clients {
         self.input.update(client.account, id, &mut client.input_bytes, bytes);
         while usual_sum(&self.input) > self.budget.input_bytes
             && let Some((account, _)) = self.input.largest_holder()
-            && let Some(&(_, _, slowest)) = self.slowest.range((account, Instant::ZERO, FIRST_ID)..).next()
+            && let Some(&(_, _, slowest)) =
+                self.slowest.range((account, Instant::ZERO, FIRST_ID)..).next()
         {
             self.give_up(
                 connections,
                 slowest,
-                "the input memory limit was reached, and this client had the oldest incomplete frame",
+                "the input memory limit was reached, and this client had the oldest incomplete \
+                 frame",
             );
         }
     }
 
-    /// Encodes a response into a client's output buffer. If the buffer is full, withholds the response: it is
-    /// queued unencoded until the client has read more.
+    /// Encodes a response into a client's output buffer. If the buffer is full, withholds the
+    /// response: it is queued unencoded until the client has read more.
     pub(super) fn respond<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -506,10 +559,12 @@ impl Clients {
         else {
             return;
         };
-        // These two responses must keep their place among the frames of watches. They are small, and
-        // `MAX_UNANSWERED` limits their number.
-        let is_ordered =
-            matches!(response.body, ResponseBody::WatchCreated { .. } | ResponseBody::WatchProgress { .. });
+        // These two responses must keep their place among the frames of watches. They are small,
+        // and `MAX_UNANSWERED` limits their number.
+        let is_ordered = matches!(
+            response.body,
+            ResponseBody::WatchCreated { .. } | ResponseBody::WatchProgress { .. }
+        );
         if is_ordered || stream.unsent() <= SOFT_OUTPUT_BYTES && client.withheld.is_empty() {
             self.encode(connections, id, response);
             return self.on_output(connections, id);
@@ -518,7 +573,8 @@ impl Clients {
         let held = self.withheld.held_by(client.account);
         let free = self.budget.withheld_bytes - self.withheld.sum();
         let is_too_much = client.withheld_bytes + bytes > self.budget.client_withheld_bytes()
-            || !client.is_in_process && bytes as u64 > client.account.allowance(held as u64, free as u64);
+            || !client.is_in_process
+                && bytes as u64 > client.account.allowance(held as u64, free as u64);
         if bytes == 0 || !is_too_much {
             client.count_withheld(id, &mut self.withheld, client.withheld_bytes + bytes);
             client.withheld.push_back(response.clone());
@@ -527,32 +583,49 @@ impl Clients {
         }
     }
 
-    /// Finishes a request by appending its response to the client's output, or an error if there is no space for it.
-    fn encode<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId, response: &Response) {
+    /// Finishes a request by appending its response to the client's output, or an error if there is
+    /// no space for it.
+    fn encode<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+        response: &Response,
+    ) {
         let bytes = held_bytes(response).min(MAX_RESPONSE_BYTES);
         while !self.has_space(id, bytes) && self.close_stalled(connections) {}
         let error = (!self.has_space(id, bytes)).then(|| retry_error(response));
-        let Some((connection, client)) = connections.get_mut(id).zip(self.clients.get_mut(id)) else {
+        let Some((connection, client)) = connections.get_mut(id).zip(self.clients.get_mut(id))
+        else {
             return;
         };
-        client.encode(id, error.as_ref().unwrap_or(response), &mut connection.stream, &mut self.output);
+        client.encode(
+            id,
+            error.as_ref().unwrap_or(response),
+            &mut connection.stream,
+            &mut self.output,
+        );
         self.in_flight.set(client, client.unanswered.saturating_sub(1));
     }
 
-    /// Returns whether the output of all clients has space for a response of `bytes` bytes to this one.
+    /// Returns whether the output of all clients has space for a response of `bytes` bytes to this
+    /// one.
     fn has_space(&self, id: ConnectionId, bytes: usize) -> bool {
         // A response that exceeds the usual size holds back only the next such response.
-        let used = if bytes < MAX_RESPONSE_BYTES { usual_sum(&self.output) } else { self.output.sum() };
-        // The last quarter is for small responses and watches, for which a full pool means a closed connection.
+        let used =
+            if bytes < MAX_RESPONSE_BYTES { usual_sum(&self.output) } else { self.output.sum() };
+        // The last quarter is for small responses and watches, for which a full pool means a closed
+        // connection.
         let free = (self.budget.output_bytes / 4 * 3).saturating_sub(used);
         bytes <= LARGE_RESPONSE_BYTES
             || self.clients.get(id).is_none_or(|ClientState { account, is_in_process, .. }| {
                 *is_in_process
-                    || bytes as u64 <= account.allowance(self.output.held_by(*account) as u64, free as u64)
+                    || bytes as u64
+                        <= account.allowance(self.output.held_by(*account) as u64, free as u64)
             })
     }
 
-    /// Closes the client with the most output among those that have stopped reading. Returns whether there was one.
+    /// Closes the client with the most output among those that have stopped reading. Returns
+    /// whether there was one.
     fn close_stalled<S: Socket>(&mut self, connections: &mut Connections<S>) -> bool {
         let stalled = self.output.largest_first().take(MAX_STALL_CHECKS).find(|id| {
             connections
@@ -560,7 +633,11 @@ impl Clients {
                 .is_some_and(|slot| slot.is_blocked(connections.now(), STALLED_OUTPUT_TIMEOUT))
         });
         let Some(id) = stalled else { return false };
-        self.give_up(connections, id, "the client is not reading its responses, and others need the memory");
+        self.give_up(
+            connections,
+            id,
+            "the client is not reading its responses, and others need the memory",
+        );
         true
     }
 
@@ -568,8 +645,8 @@ impl Clients {
         self.output.sum() >= self.budget.output_bytes / 2
     }
 
-    /// Returns whether a client's connection can take another frame of a watch. If not, an `Inbound::ClientDrained`
-    /// follows when it can.
+    /// Returns whether a client's connection can take another frame of a watch. If not, an
+    /// `Inbound::ClientDrained` follows when it can.
     pub(super) fn may_stream(&mut self, id: ConnectionId) -> bool {
         let Some(client) = self.clients.get(id) else { return false };
         let is_open = client.stream_window.is_open();
@@ -601,9 +678,12 @@ impl Clients {
         self.on_output(connections, id);
     }
 
-    /// Schedules a flush after a client's output has grown, or closes the connection if it has too much.
+    /// Schedules a flush after a client's output has grown, or closes the connection if it has too
+    /// much.
     fn on_output<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
-        let Some((connection, client)) = connections.get(id).zip(self.clients.get_mut(id)) else { return };
+        let Some((connection, client)) = connections.get(id).zip(self.clients.get_mut(id)) else {
+            return;
+        };
         let unsent = connection.stream.unsent();
         if client.output_bytes > 0 {
             client.count_output(id, &mut self.output, unsent);
@@ -614,12 +694,12 @@ impl Clients {
         connections.note_output(id);
     }
 
-    /// Writes queued output to clients, up to about `FLUSH_BYTES`. Clients postponed by an earlier flush go
-    /// first.
+    /// Writes queued output to clients, up to about `FLUSH_BYTES`. Clients postponed by an earlier
+    /// flush go first.
     pub(super) fn flush<S: Socket>(&mut self, connections: &mut Connections<S>, inbox: &mut Inbox) {
         let mut left_bytes = FLUSH_BYTES;
-        // Visit only the clients that are already in `postponed`. A client that this loop postpones again
-        // waits for the next flush.
+        // Visit only the clients that are already in `postponed`. A client that this loop postpones
+        // again waits for the next flush.
         for _ in 0..self.postponed.len() {
             if left_bytes > 0
                 && let Some(id) = self.postponed.pop_front()
@@ -646,8 +726,8 @@ impl Clients {
         self.resume_waiting(connections, inbox);
     }
 
-    /// Writes a client's output to its socket, then uses the freed buffer space to encode queued responses or
-    /// resume reading. Returns the bytes to count towards `FLUSH_BYTES`.
+    /// Writes a client's output to its socket, then uses the freed buffer space to encode queued
+    /// responses or resume reading. Returns the bytes to count towards `FLUSH_BYTES`.
     fn write<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -659,8 +739,8 @@ impl Clients {
         let Some((ConnectionSlot { stream, .. }, client)) =
             connections.get_mut(id).zip(self.clients.get_mut(id))
         else {
-            // A connection without client state is an HTTP connection. Schedule it for reading, because its
-            // next request is read only after the response has been sent.
+            // A connection without client state is an HTTP connection. Schedule it for reading,
+            // because its next request is read only after the response has been sent.
             connections.enlist(id);
             return written;
         };
@@ -693,14 +773,19 @@ impl Clients {
         let unsent = connections.get(id)?.stream.unsent();
         let client = self.clients.get_mut(id)?;
         let response = client.withheld.pop_front_if(|_| unsent <= SOFT_OUTPUT_BYTES)?;
-        client.count_withheld(id, &mut self.withheld, client.withheld_bytes - held_bytes(&response));
+        client.count_withheld(
+            id,
+            &mut self.withheld,
+            client.withheld_bytes - held_bytes(&response),
+        );
         if client.withheld.is_empty() {
             client.withheld.shrink_to_fit(); // free the capacity, which no memory limit counts
         }
         Some(response)
     }
 
-    /// Defers a client's output to the next flush, and counts that output towards `Budget::output_bytes`.
+    /// Defers a client's output to the next flush, and counts that output towards
+    /// `Budget::output_bytes`.
     fn postpone<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
         let Some(connection) = connections.get_mut(id) else { return };
         connection.defer_flush();
@@ -710,14 +795,20 @@ impl Clients {
         self.postponed.push_back(id);
     }
 
-    /// Closes a client's connection, and immediately subtracts its memory from the totals of all clients.
-    fn give_up<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId, why: &'static str) {
+    /// Closes a client's connection, and immediately subtracts its memory from the totals of all
+    /// clients.
+    fn give_up<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+        why: &'static str,
+    ) {
         self.forget(id);
         connections.fail(id, CloseCause::Local(why));
     }
 
-    /// Drops a client's queued responses, and subtracts its memory and requests from the totals of all
-    /// clients.
+    /// Drops a client's queued responses, and subtracts its memory and requests from the totals of
+    /// all clients.
     fn forget(&mut self, id: ConnectionId) {
         let Some(client) = self.clients.get_mut(id) else { return };
         self.slowest.remove(&(client.account, client.input_since, id));
@@ -730,14 +821,18 @@ impl Clients {
         self.in_flight.set(client, 0);
     }
 
-    /// Returns the name, usage and maximum of each limit. A per-client limit reports the highest usage of any
-    /// client. This does not iterate over the clients.
+    /// Returns the name, usage and maximum of each limit. A per-client limit reports the highest
+    /// usage of any client. This does not iterate over the clients.
     pub(super) fn resources(&self, limits: &Limits) -> [(&'static str, usize, usize); 7] {
         [
             ("client_requests", self.in_flight.max(), MAX_UNANSWERED),
             ("client_input_bytes", self.input.largest_share(), CLIENT_INPUT_BYTES),
             ("all_clients_input_bytes", self.input.sum(), self.budget.input_bytes),
-            ("client_withheld_bytes", self.withheld.largest_share(), self.budget.client_withheld_bytes()),
+            (
+                "client_withheld_bytes",
+                self.withheld.largest_share(),
+                self.budget.client_withheld_bytes(),
+            ),
             ("all_clients_withheld_bytes", self.withheld.sum(), self.budget.withheld_bytes),
             ("client_output_bytes", self.output.largest_share(), limits.client_output_bytes),
             ("all_clients_output_bytes", self.output.sum(), self.budget.output_bytes),
@@ -769,19 +864,19 @@ fn is_read_response(response: &Response) -> bool {
     )
 }
 
-/// Returns how many bytes of memory `response` keeps alive while it waits for space in the output buffer, or 0 if it is
-/// small.
+/// Returns how many bytes of memory `response` keeps alive while it waits for space in the output
+/// buffer, or 0 if it is small.
 fn held_bytes(response: &Response) -> usize {
     let bytes = match &response.body {
-        // These two error messages may quote a long key, so their length counts. Other errors count as 0:
-        // they are short, and `MAX_UNANSWERED` limits their number.
+        // These two error messages may quote a long key, so their length counts. Other errors count
+        // as 0: they are short, and `MAX_UNANSWERED` limits their number.
         ResponseBody::Error(RequestError::Malformed(message) | RequestError::TooLarge(message)) => {
             message.len()
         }
         ResponseBody::Error(_) => 0,
-        ResponseBody::Written { outcome: Outcome::Mismatch { current: Some(value), .. }, .. } => {
-            response.body.payload_bytes() + value.len()
-        }
+        ResponseBody::Written {
+            outcome: Outcome::Mismatch { current: Some(value), .. }, ..
+        } => response.body.payload_bytes() + value.len(),
         ResponseBody::Status(_) | ResponseBody::Members(_) => to_bytes(response).len(),
         body => body.payload_bytes(),
     };
@@ -815,8 +910,8 @@ fn retry_error(response: &Response) -> Response {
 mod tests {
     use super::*;
 
-    /// Test access to the memory counters, so that tests can reach the limits without sending hundreds of
-    /// megabytes.
+    /// Test access to the memory counters, so that tests can reach the limits without sending
+    /// hundreds of megabytes.
     impl Clients {
         pub(crate) fn input_pool(&mut self) -> &mut AccountShares {
             &mut self.input

@@ -1,15 +1,16 @@
-//! Tracks how much of a shared memory limit each connection and each account (certificate owner) uses.
+//! Tracks how much of a shared memory limit each connection and each account (certificate owner)
+//! uses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::types::account::Account;
 use kvstore_net::ConnectionId;
 
-/// Each connection's share of one resource. Finding the largest share takes logarithmic time, so the event
-/// loop does not stall when it has to evict some of a large number of connections.
+/// Each connection's share of one resource. Finding the largest share takes logarithmic time, so
+/// the event loop does not stall when it has to evict some of a large number of connections.
 ///
-/// Invariant: `by_size` contains every connection with a nonzero share, and `sum` is the total of those
-/// shares.
+/// Invariant: `by_size` contains every connection with a nonzero share, and `sum` is the total of
+/// those shares.
 #[derive(Debug)]
 struct Shares<Id = ConnectionId> {
     by_size: BTreeSet<(usize, Id)>,
@@ -38,8 +39,8 @@ impl<Id: Copy + Ord> Shares<Id> {
     }
 }
 
-/// The usage of one resource per connection, also summed per account (certificate owner), so that the node
-/// can close a connection of the account that uses the most.
+/// The usage of one resource per connection, also summed per account (certificate owner), so that
+/// the node can close a connection of the account that uses the most.
 ///
 /// Invariant: `by_account` and `accounts` contain exactly the accounts with a nonzero share.
 #[derive(Debug, Default)]
@@ -50,9 +51,15 @@ pub(crate) struct AccountShares {
 }
 
 impl AccountShares {
-    /// Changes the usage of connection `id`, which belongs to `account`, from `*share` to `now`. Stores the
-    /// new value in `*share`.
-    pub(crate) fn update(&mut self, account: Account, id: ConnectionId, share: &mut usize, now: usize) {
+    /// Changes the usage of connection `id`, which belongs to `account`, from `*share` to `now`.
+    /// Stores the new value in `*share`.
+    pub(crate) fn update(
+        &mut self,
+        account: Account,
+        id: ConnectionId,
+        share: &mut usize,
+        now: usize,
+    ) {
         let before = std::mem::replace(share, now);
         if before == now {
             return;

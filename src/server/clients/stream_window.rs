@@ -1,8 +1,9 @@
 //! Limits the frames of watches in one connection's output buffer.
 //!
-//! A watch's credit does not protect the node, because a client can grant credit and never read. The window
-//! does. It counts only the frames of watches, so large responses on the same connection cannot keep it
-//! closed. It reopens only when all its frames are written, so watches cannot starve those responses either.
+//! A watch's credit does not protect the node, because a client can grant credit and never read.
+//! The window does. It counts only the frames of watches, so large responses on the same connection
+//! cannot keep it closed. It reopens only when all its frames are written, so watches cannot starve
+//! those responses either.
 
 /// The window closes at this many bytes. The last frame may exceed the limit.
 const WINDOW_BYTES: usize = 256 << 10;
@@ -21,13 +22,15 @@ impl StreamWindow {
         self.queued < WINDOW_BYTES
     }
 
-    /// Records a frame of `bytes` bytes, with which the connection's unsent output has grown to `unsent`.
+    /// Records a frame of `bytes` bytes, with which the connection's unsent output has grown to
+    /// `unsent`.
     pub(super) fn on_queued(&mut self, bytes: usize, unsent: usize) {
         self.queued += bytes;
         self.ahead = unsent;
     }
 
-    /// Records a socket write that has left `unsent` bytes of output. Returns whether the window reopened.
+    /// Records a socket write that has left `unsent` bytes of output. Returns whether the window
+    /// reopened.
     pub(super) fn on_written(&mut self, written: usize, unsent: usize) -> bool {
         self.ahead = self.ahead.saturating_sub(written).min(unsent);
         self.ahead == 0 && std::mem::take(&mut self.queued) >= WINDOW_BYTES

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use kvstore_net::ConnectionId;
 
-/// A FIFO queue that holds each connection at most once. Removing any of them takes logarithmic time.
+/// A FIFO queue that holds each connection at most once. Removing any of them takes logarithmic
+/// time.
 ///
 /// Invariant: `by_position` and `positions` are inverses of each other.
 #[derive(Debug, Default)]

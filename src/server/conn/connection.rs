@@ -12,12 +12,14 @@ use thiserror::Error;
 
 use super::Adopted;
 
-/// How long an incomplete request may take to arrive, and how long queued output may make no progress.
+/// How long an incomplete request may take to arrive, and how long queued output may make no
+/// progress.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest time that the node waits for a leader's partly received frame, in heartbeat intervals.
+/// The longest time that the node waits for a leader's partly received frame, in heartbeat
+/// intervals.
 const MAX_FRAME_HEARTBEATS: u32 = 32;
-/// Both of those times start again whenever this many more bytes of a frame have arrived. They thus demand a rate, and
-/// a large frame needs no faster link than a small one.
+/// Both of those times start again whenever this many more bytes of a frame have arrived. They thus
+/// demand a rate, and a large frame needs no faster link than a small one.
 pub(super) const PROGRESS_BYTES: usize = 512 << 10;
 
 /// What is at the remote end of a connection.
@@ -25,14 +27,14 @@ pub(super) const PROGRESS_BYTES: usize = 512 << 10;
 pub(crate) enum ConnectionKind {
     /// An accepted connection that has not identified itself yet.
     Unknown,
-    /// An outgoing connection that waits for the remote node's hello. Holds the index of the dialled address
-    /// in the address book.
+    /// An outgoing connection that waits for the remote node's hello. Holds the index of the
+    /// dialled address in the address book.
     Dialled(usize),
-    /// A dial-back: an outgoing connection that asks a node whether it really opened the incoming connections
-    /// that name it. Holds the index of the node's address in the address book.
+    /// A dial-back: an outgoing connection that asks a node whether it really opened the incoming
+    /// connections that name it. Holds the index of the node's address in the address book.
     DialBack(usize),
-    /// An accepted connection that claims to be a node. It is not read until that node, contacted at its
-    /// known address, confirms that it opened the connection.
+    /// An accepted connection that claims to be a node. It is not read until that node, contacted
+    /// at its known address, confirms that it opened the connection.
     Claimant,
     /// A node that has completed the handshake.
     Peer,
@@ -40,8 +42,9 @@ pub(crate) enum ConnectionKind {
     Client,
     /// An HTTP client, such as a health probe, a metrics collector or a browser.
     Http,
-    /// A connection that is being closed gracefully. Its input is discarded until the remote end closes,
-    /// because closing a socket with unread input resets the connection and can lose the last frame sent.
+    /// A connection that is being closed gracefully. Its input is discarded until the remote end
+    /// closes, because closing a socket with unread input resets the connection and can lose the
+    /// last frame sent.
     Closing,
 }
 
@@ -65,11 +68,11 @@ pub(crate) struct ConnectionSlot<S> {
     pub(crate) adopted: Option<Adopted>,
     pub(super) kind: ConnectionKind,
     pub(super) rank: Priority,
-    /// Whether the input buffer may hold frames that the last turn did not process. The poll reports no event
-    /// for buffered input.
+    /// Whether the input buffer may hold frames that the last turn did not process. The poll
+    /// reports no event for buffered input.
     pub(crate) has_more: bool,
-    /// When the incomplete frame or request in the input buffer began to arrive, or reached a multiple of
-    /// [`PROGRESS_BYTES`].
+    /// When the incomplete frame or request in the input buffer began to arrive, or reached a
+    /// multiple of [`PROGRESS_BYTES`].
     pub(super) input_since: Option<Instant>,
     /// The number of those multiples that it has reached.
     pub(super) input_steps: usize,
@@ -99,7 +102,12 @@ pub(crate) enum KeyExchange {
 }
 
 impl<S: Socket> ConnectionSlot<S> {
-    pub(super) fn new(id: ConnectionId, stream: Stream<S>, kind: ConnectionKind, now: Instant) -> Self {
+    pub(super) fn new(
+        id: ConnectionId,
+        stream: Stream<S>,
+        kind: ConnectionKind,
+        now: Instant,
+    ) -> Self {
         Self {
             id,
             stream,
@@ -128,7 +136,8 @@ impl<S: Socket> ConnectionSlot<S> {
         matches!(self.adopted, Some(Adopted::Pipe | Adopted::Passed { is_confined: true, .. }))
     }
 
-    /// Returns when the incomplete frame or request in the input began to arrive, or last made progress.
+    /// Returns when the incomplete frame or request in the input began to arrive, or last made
+    /// progress.
     pub(crate) fn input_since(&self) -> Option<Instant> {
         self.input_since
     }
@@ -138,8 +147,8 @@ impl<S: Socket> ConnectionSlot<S> {
         self.due_within = Some(interval);
     }
 
-    /// Marks the connection as queued for a flush, so that `Connections` does not queue it too. The caller
-    /// must flush the connection later.
+    /// Marks the connection as queued for a flush, so that `Connections` does not queue it too. The
+    /// caller must flush the connection later.
     pub(crate) fn defer_flush(&mut self) {
         self.is_dirty = true;
     }
@@ -149,8 +158,8 @@ impl<S: Socket> ConnectionSlot<S> {
         self.stream.is_readable() || self.has_more
     }
 
-    /// Returns whether the socket has accepted no output for longer than `timeout`. A connection that awaits a flush
-    /// does not count, because the pause may have been this node's.
+    /// Returns whether the socket has accepted no output for longer than `timeout`. A connection
+    /// that awaits a flush does not count, because the pause may have been this node's.
     pub(crate) fn is_blocked(&self, now: Instant, timeout: Duration) -> bool {
         !self.is_dirty && self.output_since.is_some_and(|since| now.since(since) > timeout)
     }
@@ -160,25 +169,26 @@ impl<S: Socket> ConnectionSlot<S> {
         self.is_ready
     }
 
-    /// Returns when the connection times out for lack of progress, or `None` if no input or output is
-    /// pending.
+    /// Returns when the connection times out for lack of progress, or `None` if no input or output
+    /// is pending.
     pub(crate) fn stalls_at(&self) -> Option<Instant> {
         let input = self.input_since.filter(|_| !self.has_input());
         let since = input.into_iter().chain(self.output_since).min()?;
         Some(since + PROGRESS_TIMEOUT)
     }
 
-    /// Returns whether the remote end has been sending nothing for too long. The limit is the interval set by
-    /// `expect_input_every`, or `timeout` if none is set.
+    /// Returns whether the remote end has been sending nothing for too long. The limit is the
+    /// interval set by `expect_input_every`, or `timeout` if none is set.
     pub(crate) fn is_unresponsive(&self, now: Instant, timeout: Duration) -> bool {
         now.since(self.heard_at) > self.due_within.unwrap_or(timeout)
     }
 
     /// Returns whether a partly received frame is worth waiting for before starting an election.
     ///
-    /// It is if bytes arrived within the last heartbeat interval, and the frame began or made progress less than
-    /// `MAX_FRAME_HEARTBEATS` intervals ago. With the default interval, a link of 5 Mbit/s is fast enough, but a leader
-    /// that trickles bytes cannot delay an election indefinitely.
+    /// It is if bytes arrived within the last heartbeat interval, and the frame began or made
+    /// progress less than `MAX_FRAME_HEARTBEATS` intervals ago. With the default interval, a link
+    /// of 5 Mbit/s is fast enough, but a leader that trickles bytes cannot delay an election
+    /// indefinitely.
     pub(crate) fn may_end_soon(&self, now: Instant, heartbeat: Duration) -> bool {
         let is_young = |since| now.since(since) < heartbeat * MAX_FRAME_HEARTBEATS;
         self.input_since.is_some_and(is_young) && now.since(self.heard_at) < heartbeat

@@ -1,15 +1,17 @@
-//! Limits on the number of connections, which keep clients and idle connections from locking out other nodes.
+//! Limits on the number of connections, which keep clients and idle connections from locking out
+//! other nodes.
 //!
-//! Nodes and clients share one port, and only the first frame shows which of the two a connection is. The
-//! limits therefore apply at two points:
+//! Nodes and clients share one port, and only the first frame shows which of the two a connection
+//! is. The limits therefore apply at two points:
 //!
-//! * Before the first frame: if too many connections are unidentified, the oldest is closed. Connections that
-//!   claim to be nodes but are not verified yet have a separate limit that works the same way.
+//! * Before the first frame: if too many connections are unidentified, the oldest is closed.
+//!   Connections that claim to be nodes but are not verified yet have a separate limit that works
+//!   the same way.
 //! * At the first frame: a client beyond the client limit is rejected with an explanation.
 //!
-//! With TLS, the first frame arrives one round trip after the TLS hello. To protect handshakes in progress,
-//! unidentified connections form three groups: no TLS hello yet, a TLS hello, and a node's TLS hello. The
-//! oldest connection of the largest group is closed.
+//! With TLS, the first frame arrives one round trip after the TLS hello. To protect handshakes in
+//! progress, unidentified connections form three groups: no TLS hello yet, a TLS hello, and a
+//! node's TLS hello. The oldest connection of the largest group is closed.
 
 use std::collections::BTreeSet;
 
@@ -20,17 +22,17 @@ use kvstore_protocol::hello::DialBack;
 
 use crate::replica::Budget;
 
-/// File descriptors reserved for everything except connections: log files, the poll, signals, the listener,
-/// the standard streams and a few spares.
+/// File descriptors reserved for everything except connections: log files, the poll, signals, the
+/// listener, the standard streams and a few spares.
 const RESERVED_DESCRIPTORS: u64 = 32;
-/// File descriptors reserved per peer: one connection in each direction, one left over from before the peer's
-/// restart, and one dial-back (verification) connection in each direction.
+/// File descriptors reserved per peer: one connection in each direction, one left over from before
+/// the peer's restart, and one dial-back (verification) connection in each direction.
 const DESCRIPTORS_PER_PEER: u64 = 5;
 /// The limit on open files is divided by this number to get the minimum number of peers to reserve
 /// descriptors for (at most `MAX_MEMBERS`), so that the cluster can grow without a restart.
 const DESCRIPTORS_PER_JOINING: u64 = 64;
-/// The minimum number of file descriptors for connections other than those to peers. It is enough for every
-/// connection limit to be at least 1.
+/// The minimum number of file descriptors for connections other than those to peers. It is enough
+/// for every connection limit to be at least 1.
 const LEAST_CONNECTIONS: u64 = 8;
 /// The maximum number of client connections, however many file descriptors are available.
 const MAX_CLIENTS: u64 = 65_536;
@@ -48,10 +50,12 @@ const MAX_VIEWERS: u64 = 16;
 const ACCEPTS_PER_TURN: usize = 64;
 
 /// A client connection is closed if it has more than this many bytes of unsent output. That allows
-/// the largest response and the largest event of a watch, each behind the output at which further ones wait.
+/// the largest response and the largest event of a watch, each behind the output at which further
+/// ones wait.
 const CLIENT_OUTPUT_BYTES: usize = 42 << 20;
-/// A connection to another node is closed if it has more than this many bytes of unsent output. Raft resends
-/// the messages that are lost. The limit allows the largest entry, the largest relayed message and a full window.
+/// A connection to another node is closed if it has more than this many bytes of unsent output.
+/// Raft resends the messages that are lost. The limit allows the largest entry, the largest relayed
+/// message and a full window.
 const PEER_OUTPUT_BYTES: usize = 50 << 20;
 
 /// Limits on the number of connections and on the unsent output of each.
@@ -67,10 +71,11 @@ pub struct Limits {
     pub http: usize,
     /// The maximum number of viewers (HTTP connections that receive the event stream).
     pub viewers: usize,
-    /// The maximum unsent output per client, in bytes. Must exceed the largest response by at least 1 MiB.
+    /// The maximum unsent output per client, in bytes. Must exceed the largest response by at least
+    /// 1 MiB.
     pub client_output_bytes: usize,
-    /// The maximum unsent output per link to a node, in bytes. Must exceed what Raft may have in flight to
-    /// one node.
+    /// The maximum unsent output per link to a node, in bytes. Must exceed what Raft may have in
+    /// flight to one node.
     pub peer_output_bytes: usize,
     /// The limits on the buffers of all clients together.
     pub budget: Budget,
@@ -82,8 +87,8 @@ impl Limits {
         RESERVED_DESCRIPTORS + DESCRIPTORS_PER_PEER * peers as u64 + LEAST_CONNECTIONS
     }
 
-    /// Derives the limits from `descriptors`, the process's limit on open files, after reserving enough for
-    /// `peers` other nodes and for nodes that join later.
+    /// Derives the limits from `descriptors`, the process's limit on open files, after reserving
+    /// enough for `peers` other nodes and for nodes that join later.
     pub fn for_descriptors(descriptors: u64, peers: usize) -> Self {
         let joining = (descriptors / DESCRIPTORS_PER_JOINING).min(MAX_MEMBERS as u64);
         let peers = peers.max(joining as usize);
@@ -116,14 +121,14 @@ impl Limits {
 
 /// Tracks which connections count against each limit.
 ///
-/// Invariant: between calls, `unknown`, `claims` and `http` are within their limits, and no connection is in
-/// more than one of them.
+/// Invariant: between calls, `unknown`, `claims` and `http` are within their limits, and no
+/// connection is in more than one of them.
 #[derive(Debug)]
 pub(crate) struct ConnectionLimits {
     pub(crate) max: Limits,
     clients: Usage,
-    /// Unidentified connections in three groups: those that have sent no TLS hello yet, those that have sent
-    /// one, and those whose TLS hello claims to come from a node.
+    /// Unidentified connections in three groups: those that have sent no TLS hello yet, those that
+    /// have sent one, and those whose TLS hello claims to come from a node.
     unknown: [BTreeSet<ConnectionId>; 3],
     claims: BTreeSet<ConnectionId>,
     /// HTTP connections, least recently used first. There are few, so a `Vec` is enough.
@@ -144,14 +149,15 @@ impl ConnectionLimits {
         }
     }
 
-    /// Returns how many connections may be accepted in one turn. This never exceeds the limit on unidentified
-    /// connections, because an evicted connection keeps its file descriptor until the end of the turn.
+    /// Returns how many connections may be accepted in one turn. This never exceeds the limit on
+    /// unidentified connections, because an evicted connection keeps its file descriptor until the
+    /// end of the turn.
     pub(crate) fn accepts_per_turn(&self) -> usize {
         self.max.unknown.min(ACCEPTS_PER_TURN)
     }
 
-    /// Counts a connection that was just accepted or is being closed. If that exceeds the limit, returns the
-    /// connection to evict.
+    /// Counts a connection that was just accepted or is being closed. If that exceeds the limit,
+    /// returns the connection to evict.
     pub(super) fn on_unknown(&mut self, connection: ConnectionId) -> Option<ConnectionId> {
         self.forget(connection);
         self.unknown[0].insert(connection);
@@ -160,8 +166,8 @@ impl ConnectionLimits {
         most.filter(|_| is_too_much).and_then(BTreeSet::pop_first)
     }
 
-    /// Records that an unidentified connection has sent its TLS hello. `is_node` is whether the hello claims
-    /// to come from a node.
+    /// Records that an unidentified connection has sent its TLS hello. `is_node` is whether the
+    /// hello claims to come from a node.
     pub(super) fn on_hello(&mut self, connection: ConnectionId, is_node: bool) {
         if self.unknown[0].remove(&connection) {
             self.unknown[1 + usize::from(is_node)].insert(connection);
@@ -172,24 +178,24 @@ impl ConnectionLimits {
         self.unknown.iter().map(BTreeSet::len).sum()
     }
 
-    /// Counts an unverified connection that claims to be a node. If that exceeds the limit, returns the
-    /// oldest such connection, which the caller must close.
+    /// Counts an unverified connection that claims to be a node. If that exceeds the limit, returns
+    /// the oldest such connection, which the caller must close.
     pub(super) fn on_claim(&mut self, connection: ConnectionId) -> Option<ConnectionId> {
         self.forget(connection);
         self.claims.insert(connection);
         if self.claims.len() > self.max.claims { self.claims.pop_first() } else { None }
     }
 
-    /// Marks an HTTP connection as the most recently used. If there are too many, returns the least recently
-    /// used one, which the caller must close.
+    /// Marks an HTTP connection as the most recently used. If there are too many, returns the least
+    /// recently used one, which the caller must close.
     pub(super) fn on_http(&mut self, connection: ConnectionId) -> Option<ConnectionId> {
         self.forget(connection);
         self.http.push(connection);
         (self.http.len() > self.max.http).then(|| self.http.remove(0))
     }
 
-    /// Counts an HTTP connection as a viewer (a receiver of the event stream), to which a separate limit
-    /// applies.
+    /// Counts an HTTP connection as a viewer (a receiver of the event stream), to which a separate
+    /// limit applies.
     pub(crate) fn on_viewer(&mut self, connection: ConnectionId) {
         self.forget(connection);
         self.viewers.push(connection);
@@ -203,7 +209,8 @@ impl ConnectionLimits {
         self.viewers.retain(|viewer| *viewer != connection);
     }
 
-    /// Counts a new client against `account` if the limit allows it. Returns whether the client is accepted.
+    /// Counts a new client against `account` if the limit allows it. Returns whether the client is
+    /// accepted.
     pub(super) fn accept_client(&mut self, account: Account) -> bool {
         let is_allowed = self.clients.allows(account, 1, self.max.clients);
         self.clients.add(account, usize::from(is_allowed));

@@ -2,11 +2,11 @@
 
 use kvstore_net::ConnectionId;
 
-/// A map keyed by connection ID. It is backed by an array for speed, because every request needs several
-/// lookups.
+/// A map keyed by connection ID. It is backed by an array for speed, because every request needs
+/// several lookups.
 ///
-/// An entry lives until it is removed or another connection with the same slot is inserted. The map is
-/// therefore never larger than the highest number of connections that were open at one time.
+/// An entry lives until it is removed or another connection with the same slot is inserted. The map
+/// is therefore never larger than the highest number of connections that were open at one time.
 #[derive(Debug)]
 pub(crate) struct ConnectionMap<T> {
     slots: Vec<Option<(ConnectionId, T)>>,
@@ -38,7 +38,8 @@ impl<T> ConnectionMap<T> {
     }
 
     pub(crate) fn remove(&mut self, id: ConnectionId) -> Option<T> {
-        let (_, value) = self.slots.get_mut(id.slot as usize)?.take_if(|(owner, _)| *owner == id)?;
+        let (_, value) =
+            self.slots.get_mut(id.slot as usize)?.take_if(|(owner, _)| *owner == id)?;
         Some(value)
     }
 }
@@ -53,7 +54,11 @@ mod tests {
         let mut map = ConnectionMap::default();
         map.insert(closed, "closed");
         map.insert(open, "open");
-        assert!(map.get(closed).is_none() && map.get_mut(closed).is_none() && map.remove(closed).is_none());
+        assert!(
+            map.get(closed).is_none()
+                && map.get_mut(closed).is_none()
+                && map.remove(closed).is_none()
+        );
         assert_eq!(map.remove(open), Some("open"));
         assert_eq!(map.get(open), None);
     }

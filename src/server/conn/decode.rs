@@ -9,7 +9,8 @@ pub(crate) fn malformed(message: String) -> Reject {
     Reject::new(RejectReason::Malformed, message)
 }
 
-/// Decodes a payload, which must have no trailing bytes. `what` names the payload in the error message.
+/// Decodes a payload, which must have no trailing bytes. `what` names the payload in the error
+/// message.
 pub(crate) fn decode_all<T>(
     what: &str,
     payload: Bytes,

@@ -1,9 +1,9 @@
 //! Limits the time that each turn spends on incoming TLS handshakes.
 //!
-//! A handshake has two steps that each take a fraction of a millisecond, and any host that can reach the port
-//! can start any number of them. Handshakes therefore get only as much time as the rest of the turn took, but
-//! at least one step. The newest go first, because under overload most older ones belong to clients that have
-//! given up.
+//! A handshake has two steps that each take a fraction of a millisecond, and any host that can
+//! reach the port can start any number of them. Handshakes therefore get only as much time as the
+//! rest of the turn took, but at least one step. The newest go first, because under overload most
+//! older ones belong to clients that have given up.
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_net::{ConnectionId, Socket};
@@ -13,11 +13,12 @@ use super::{CloseCause, ConnectionKind, Connections};
 
 /// The maximum number of TLS handshake steps per turn. They take about 3 ms on a slow machine.
 pub(crate) const STEPS_PER_TURN: usize = 8;
-/// TLS handshake steps per turn that are reserved for connections that claim to be nodes. An attacker who
-/// falsely claims to be a node can delay only this queue, not the handshakes of clients.
+/// TLS handshake steps per turn that are reserved for connections that claim to be nodes. An
+/// attacker who falsely claims to be a node can delay only this queue, not the handshakes of
+/// clients.
 pub(crate) const NODE_STEPS_PER_TURN: usize = 2;
-/// How long a connection may wait in the queue for a TLS handshake step. After that it is closed, since the
-/// remote end has probably given up.
+/// How long a connection may wait in the queue for a TLS handshake step. After that it is closed,
+/// since the remote end has probably given up.
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// No connections are accepted while this many handshakes are waiting.
 const MAX_WAITING: usize = 64;
@@ -31,7 +32,8 @@ pub(crate) enum Queue {
     Others,
 }
 
-/// Connections that wait for a TLS handshake step, oldest first, with the time at which each was queued.
+/// Connections that wait for a TLS handshake step, oldest first, with the time at which each was
+/// queued.
 #[derive(Debug, Default)]
 pub(crate) struct Handshakes {
     nodes: Vec<(Instant, ConnectionId)>,
@@ -47,9 +49,13 @@ impl Handshakes {
         self.nodes.is_empty() && self.others.is_empty()
     }
 
-    /// Queues a connection if its next TLS handshake step is expensive and the input for that step has
-    /// arrived.
-    pub(crate) fn postpone<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
+    /// Queues a connection if its next TLS handshake step is expensive and the input for that step
+    /// has arrived.
+    pub(crate) fn postpone<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+    ) {
         let Some(connection) = connections.get(id) else { return };
         let Some(tls) = connection.stream.tls() else { return };
         if !is_costly(connections, id) || !(connection.stream.is_readable() || tls.is_greeted()) {
@@ -76,9 +82,9 @@ impl Handshakes {
 
     /// Takes the newest connection in `queue` whose TLS handshake should continue.
     ///
-    /// A connection that the remote end closed right after its TLS hello is dropped. One that was closed
-    /// after the remote end finished its side of the handshake is kept, because a request may have arrived
-    /// with it.
+    /// A connection that the remote end closed right after its TLS hello is dropped. One that was
+    /// closed after the remote end finished its side of the handshake is kept, because a request
+    /// may have arrived with it.
     pub(crate) fn next<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -90,7 +96,9 @@ impl Handshakes {
         };
         while let Some((_, id)) = queue.pop() {
             let is_hello = connections.tls(id).is_some_and(Tls::is_greeted);
-            if connections.get(id).is_some_and(|connection| !(is_hello && connection.stream.is_read_closed()))
+            if connections
+                .get(id)
+                .is_some_and(|connection| !(is_hello && connection.stream.is_read_closed()))
             {
                 return Some(id);
             }
@@ -102,11 +110,12 @@ impl Handshakes {
 
 /// Returns whether a connection must wait for an expensive TLS handshake step before it is read.
 pub(crate) fn is_costly<S: Socket>(connections: &Connections<S>, id: ConnectionId) -> bool {
-    connections.tls(id).is_some_and(Tls::is_costly) && connections.kind(id) != Some(ConnectionKind::Closing)
+    connections.tls(id).is_some_and(Tls::is_costly)
+        && connections.kind(id) != Some(ConnectionKind::Closing)
 }
 
-/// Closes a connection during its TLS handshake. The connection is not identified yet, so no other module has
-/// to be notified.
+/// Closes a connection during its TLS handshake. The connection is not identified yet, so no other
+/// module has to be notified.
 fn give_up<S: Socket>(connections: &mut Connections<S>, id: ConnectionId, why: &'static str) {
     connections.handshake_counts.given_up += 1;
     connections.close(id, &CloseCause::Local(why));

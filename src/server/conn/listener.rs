@@ -7,7 +7,8 @@ use kvstore_protocol::hello::{Reject, RejectReason};
 /// Whom a listener serves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ListenerRole {
-    /// Other members. No certificate makes it serve a client or a page, so it is no way around a client listener.
+    /// Other members. No certificate makes it serve a client or a page, so it is no way around a
+    /// client listener.
     Peers,
     /// Clients and browsers. None of its connections can become a link.
     Clients,
@@ -17,7 +18,8 @@ pub enum ListenerRole {
 }
 
 impl ListenerRole {
-    /// Checks that the listener serves a connection from a client or, if `is_client` is `false`, from another node.
+    /// Checks that the listener serves a connection from a client or, if `is_client` is `false`,
+    /// from another node.
     pub(crate) fn admit(self, is_client: bool) -> Result<(), Reject> {
         let why = match (self, is_client) {
             (Self::Peers, true) => "this port serves only cluster members: use the client port",
@@ -28,15 +30,18 @@ impl ListenerRole {
     }
 }
 
-/// A client's connection that the node did not accept itself. The TLS settings of the node's port do not apply to it.
+/// A client's connection that the node did not accept itself. The TLS settings of the node's port
+/// do not apply to it.
 #[derive(Debug)]
 pub(crate) enum Adopted {
-    /// A pipe from a proxy in this process, which may speak for any user and can reach no other member. The proxy limits
-    /// its own callers, and no other client may hold it up, so it is exempt from the limits that clients share.
+    /// A pipe from a proxy in this process, which may speak for any user and can reach no other
+    /// member. The proxy limits its own callers, and no other client may hold it up, so it is
+    /// exempt from the limits that clients share.
     Pipe,
     /// A connection that a listener for clients has accepted under its own TLS settings.
     Passed {
-        /// Whether the client can reach no other member. It is then told no addresses, and its requests are relayed.
+        /// Whether the client can reach no other member. It is then told no addresses, and its
+        /// requests are relayed.
         is_confined: bool,
         /// Counts the connection against that listener's limit until it is closed.
         _slot: Box<dyn Any + Send>,

@@ -1,11 +1,12 @@
 //! Protocol-independent connection handling.
 //!
-//! `Connections` owns every socket of a node, the queues of sockets with input or output, the timers, and the
-//! [`Limits`] on open connections. `Handshakes` spreads the cost of TLS handshakes over several turns.
+//! `Connections` owns every socket of a node, the queues of sockets with input or output, the
+//! timers, and the [`Limits`] on open connections. `Handshakes` spreads the cost of TLS handshakes
+//! over several turns.
 //!
-//! An accepted connection is `ConnectionKind::Unknown` until its first bytes identify it. From then on, the
-//! `clients`, `peers` or `http` module serves it. Those modules borrow `Connections` for each call and keep
-//! their state separately, so this module does not depend on them.
+//! An accepted connection is `ConnectionKind::Unknown` until its first bytes identify it. From then
+//! on, the `clients`, `peers` or `http` module serves it. Those modules borrow `Connections` for
+//! each call and keep their state separately, so this module does not depend on them.
 
 mod connection;
 mod connection_limits;
@@ -15,7 +16,9 @@ mod decode;
 pub(super) mod handshakes;
 mod listener;
 
-pub(super) use self::connection::{CloseCause, ConnectionKind, ConnectionSlot, KeyExchange, Priority};
+pub(super) use self::connection::{
+    CloseCause, ConnectionKind, ConnectionSlot, KeyExchange, Priority,
+};
 pub use self::connection_limits::Limits;
 pub(super) use self::connection_map::ConnectionMap;
 #[cfg(test)]

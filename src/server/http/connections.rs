@@ -1,7 +1,8 @@
-//! HTTP connections. Each handles one request at a time: the next request is read once the response has been
-//! sent.
+//! HTTP connections. Each handles one request at a time: the next request is read once the response
+//! has been sent.
 //!
-//! A *viewer* is a connection that receives the endless stream of server-sent events for the live view.
+//! A *viewer* is a connection that receives the endless stream of server-sent events for the live
+//! view.
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::{Account, Caller};
@@ -9,19 +10,21 @@ use kvstore_http::{MAX_HEAD_BYTES, Responder, Response};
 use kvstore_net::{ConnectionId, ListenerKind, Socket};
 
 use super::protocol::{self, AfterResponse, HttpResponse, HttpRoute, RequestOrigin};
-use crate::server::conn::{CloseCause, ConnectionKind, ConnectionMap, ConnectionSlot, Connections, Priority};
+use crate::server::conn::{
+    CloseCause, ConnectionKind, ConnectionMap, ConnectionSlot, Connections, Priority,
+};
 use crate::server::metrics::ElectionSteps;
 
 /// The time allowed for a request head to arrive, counted from its first byte.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long an idle connection stays open. This is longer than a typical scrape interval, so Prometheus can
-/// reuse its connection.
+/// How long an idle connection stays open. This is longer than a typical scrape interval, so
+/// Prometheus can reuse its connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The most unsent output for one viewer (a browser that receives `/events`). At this limit, the viewer gets
-/// no new events until it reads.
+/// The most unsent output for one viewer (a browser that receives `/events`). At this limit, the
+/// viewer gets no new events until it reads.
 pub(crate) const VIEWER_OUTPUT_BYTES: usize = 64 << 10;
-/// The server-sent event that notifies a browser that it has missed election steps, which the node no longer
-/// keeps.
+/// The server-sent event that notifies a browser that it has missed election steps, which the node
+/// no longer keeps.
 const GAP: &str = "event: gap\ndata: {}\n\n";
 /// The most bytes read in one call from an event stream connection. Such input is discarded.
 const DISCARD_BYTES: usize = 1 << 10;
@@ -41,28 +44,33 @@ pub(crate) struct Visitor {
 #[derive(Debug)]
 struct HttpConnection {
     listener: ListenerKind,
-    /// How to encode the response to the current request, or `None` if no request is waiting for a response.
+    /// How to encode the response to the current request, or `None` if no request is waiting for a
+    /// response.
     pending_response: Option<Responder>,
     /// What to do with the connection once the latest response has been sent.
     then: AfterResponse,
-    /// When the latest response was queued or, before the first response, when the connection began.
+    /// When the latest response was queued or, before the first response, when the connection
+    /// began.
     responded_at: Instant,
-    /// The number of the next election step to send, or `None` if the connection is not an `/events` stream.
+    /// The number of the next election step to send, or `None` if the connection is not an
+    /// `/events` stream.
     next_step: Option<u64>,
     /// See [`Visitor::ticket`].
     ticket: Option<String>,
 }
 
 impl HttpConnection {
-    /// Returns when the connection times out. Called when its timer fires, so an incomplete TLS handshake
-    /// counts as overdue and yields `now`.
+    /// Returns when the connection times out. Called when its timer fires, so an incomplete TLS
+    /// handshake counts as overdue and yields `now`.
     fn due<S: Socket>(&self, connection: &ConnectionSlot<S>, now: Instant) -> Option<Instant> {
-        // On the `--http` listener, a connection counts as HTTP even before its TLS handshake completes.
+        // On the `--http` listener, a connection counts as HTTP even before its TLS handshake
+        // completes.
         if connection.stream.tls().is_some_and(|tls| !tls.may_seal()) {
             return Some(now);
         }
         let input_since = connection.input_since().filter(|_| !connection.has_input());
-        let ends_at = input_since.map_or(self.responded_at + IDLE_TIMEOUT, |since| since + HEAD_TIMEOUT);
+        let ends_at =
+            input_since.map_or(self.responded_at + IDLE_TIMEOUT, |since| since + HEAD_TIMEOUT);
         connection.stalls_at().into_iter().chain(self.next_step.is_none().then_some(ends_at)).min()
     }
 }
@@ -77,8 +85,8 @@ pub(crate) struct HttpConnections {
 }
 
 impl HttpConnections {
-    /// Starts treating a connection as HTTP, because its first byte looks like HTTP or it arrived on the
-    /// `--http` listener.
+    /// Starts treating a connection as HTTP, because its first byte looks like HTTP or it arrived
+    /// on the `--http` listener.
     pub(crate) fn begin<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -102,8 +110,8 @@ impl HttpConnections {
         connections.on_http_activity(id);
     }
 
-    /// Reads the connection's next request and returns its route. Reads nothing until the previous response
-    /// has been sent.
+    /// Reads the connection's next request and returns its route. Reads nothing until the previous
+    /// response has been sent.
     ///
     /// # Errors
     /// Returns the cause if the connection must be closed.
@@ -119,8 +127,8 @@ impl HttpConnections {
             return read_viewer(connections, id).map(|()| None);
         }
         if http.pending_response.is_some() || stream.unsent() > 0 {
-            // The next request is read only after the previous response has been sent. If the client can no
-            // longer receive that response, close the connection.
+            // The next request is read only after the previous response has been sent. If the
+            // client can no longer receive that response, close the connection.
             if stream.is_write_closed() {
                 return Err(CloseCause::Local("the client can no longer receive responses"));
             }
@@ -153,8 +161,8 @@ impl HttpConnections {
         Ok(page)
     }
 
-    /// Reads until a request is complete or no more input is available. Returns the request's route, or the
-    /// response that rejects it.
+    /// Reads until a request is complete or no more input is available. Returns the request's
+    /// route, or the response that rejects it.
     fn read_request<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -166,11 +174,14 @@ impl HttpConnections {
             let Some((connection, http)) = self.get_mut(connections, id) else { break };
             let stream = &mut connection.stream;
             let is_loopback = stream.tls().is_none() && stream.socket().is_at_loopback();
-            let unauthenticated = rejection.as_ref().filter(|_| http.listener == ListenerKind::Main);
+            let unauthenticated =
+                rejection.as_ref().filter(|_| http.listener == ListenerKind::Main);
             let unauthenticated = unauthenticated.map(|rejection| rejection.message.as_str());
-            let request_origin = RequestOrigin { listener: http.listener, is_loopback, unauthenticated };
+            let request_origin =
+                RequestOrigin { listener: http.listener, is_loopback, unauthenticated };
             if let Some(mut request) = protocol::cut(&mut stream.input, request_origin) {
-                // The next request may be one that only the listener of an adopted connection can serve.
+                // The next request may be one that only the listener of an adopted connection can
+                // serve.
                 if connection.adopted.is_some() && request.then == AfterResponse::KeepAlive {
                     request.responder.closes = true;
                     request.then = AfterResponse::Close;
@@ -178,15 +189,16 @@ impl HttpConnections {
                 if let Ok(HttpRoute::Events(viewer)) = &request.page {
                     http.ticket.clone_from(&viewer.ticket);
                 }
-                // The buffer may hold another request, so check it again once the response has been sent.
+                // The buffer may hold another request, so check it again once the response has been
+                // sent.
                 connection.has_more = true;
                 (http.pending_response, http.then) = (Some(request.responder), request.then);
                 connections.on_http_activity(id);
                 return Ok(Some(request.page));
             }
             connection.has_more = false;
-            // Limit the bytes read per call. Otherwise a peer could keep this loop running forever by sending
-            // TLS records that contain no plaintext.
+            // Limit the bytes read per call. Otherwise a peer could keep this loop running forever
+            // by sending TLS records that contain no plaintext.
             if !connection.stream.is_readable() || read_bytes >= MAX_HEAD_BYTES {
                 break;
             }
@@ -198,8 +210,8 @@ impl HttpConnections {
         Ok(None)
     }
 
-    /// Queues the response to a connection's pending request. If the response starts an event stream,
-    /// registers the connection as a viewer, which receives live updates.
+    /// Queues the response to a connection's pending request. If the response starts an event
+    /// stream, registers the connection as a viewer, which receives live updates.
     pub(crate) fn respond<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -224,10 +236,11 @@ impl HttpConnections {
         connections.note_output(id);
     }
 
-    /// Sends new election steps, and the node's `state` if given, to all viewers (`/events` connections).
+    /// Sends new election steps, and the node's `state` if given, to all viewers (`/events`
+    /// connections).
     ///
-    /// A viewer with a full buffer skips the state, because the next state replaces it. It receives the
-    /// steps later, unless `steps` has dropped them by then.
+    /// A viewer with a full buffer skips the state, because the next state replaces it. It receives
+    /// the steps later, unless `steps` has dropped them by then.
     pub(crate) fn update_viewers<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -275,7 +288,8 @@ impl HttpConnections {
     ) -> Option<Visitor> {
         let user = connections.identify(id).unwrap_or_default().user;
         // The address is unknown only if the connection has already been reset.
-        let address = connections.get(id)?.stream.socket().peer_address().unwrap_or(([0; 4], 0).into());
+        let address =
+            connections.get(id)?.stream.socket().peer_address().unwrap_or(([0; 4], 0).into());
         Some(Visitor {
             certified: user.as_deref().map(str::to_owned),
             ticket: self.states.get(id)?.ticket.clone(),
@@ -284,7 +298,11 @@ impl HttpConnections {
     }
 
     /// Returns when a connection times out. See [`HttpConnection::due`].
-    pub(crate) fn due<S: Socket>(&self, connections: &Connections<S>, id: ConnectionId) -> Option<Instant> {
+    pub(crate) fn due<S: Socket>(
+        &self,
+        connections: &Connections<S>,
+        id: ConnectionId,
+    ) -> Option<Instant> {
         self.states.get(id)?.due(connections.get(id)?, connections.now())
     }
 
@@ -294,8 +312,9 @@ impl HttpConnections {
         connections: &'a mut Connections<S>,
         id: ConnectionId,
     ) -> Option<(&'a mut ConnectionSlot<S>, &'a mut HttpConnection)> {
-        let connection =
-            connections.get_mut(id).filter(|connection| connection.kind() == ConnectionKind::Http)?;
+        let connection = connections
+            .get_mut(id)
+            .filter(|connection| connection.kind() == ConnectionKind::Http)?;
         Some((connection, self.states.get_mut(id)?))
     }
 }
@@ -307,9 +326,12 @@ pub(crate) fn reject_plain_text<S: Socket>(connections: &mut Connections<S>, id:
     connections.dismiss(id);
 }
 
-/// Reads and discards the input of an `/events` connection. Reading is needed to detect that the browser has
-/// disconnected.
-fn read_viewer<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) -> Result<(), CloseCause> {
+/// Reads and discards the input of an `/events` connection. Reading is needed to detect that the
+/// browser has disconnected.
+fn read_viewer<S: Socket>(
+    connections: &mut Connections<S>,
+    id: ConnectionId,
+) -> Result<(), CloseCause> {
     connections.read(id, DISCARD_BYTES)?;
     if let Some(connection) = connections.get_mut(id) {
         connection.stream.input.clear();

@@ -1,7 +1,7 @@
 //! The HTTP endpoints: probes, metrics, status and the live view.
 //!
-//! `protocol` maps requests to routes. `HttpConnections` owns the state of each HTTP
-//! connection. `Pages` builds the response for an [`HttpRoute`], and `overview` builds the node state that
+//! `protocol` maps requests to routes. `HttpConnections` owns the state of each HTTP connection.
+//! `Pages` builds the response for an [`HttpRoute`], and `overview` builds the node state that
 //! `view.html` displays.
 
 mod connections;
@@ -9,7 +9,11 @@ mod overview;
 mod pages;
 mod protocol;
 
-pub(super) use self::connections::{HttpConnections, VIEWER_OUTPUT_BYTES, Visitor, reject_plain_text};
+pub(super) use self::connections::{
+    HttpConnections, VIEWER_OUTPUT_BYTES, Visitor, reject_plain_text,
+};
 pub(super) use self::pages::{Pages, view_page, yes_or_no};
 pub(super) use self::protocol::is_first_byte;
-pub use self::protocol::{AfterResponse, HttpRequest, HttpResponse, HttpRoute, RequestOrigin, Viewer, cut};
+pub use self::protocol::{
+    AfterResponse, HttpRequest, HttpResponse, HttpRoute, RequestOrigin, Viewer, cut,
+};

@@ -13,10 +13,11 @@ use crate::status_json;
 
 /// The number of most recent log entries whose terms are sent to the view.
 const LAST_ENTRIES: u64 = 24;
-/// The number of resource limits that the live view shows. Those closest to being reached are chosen.
+/// The number of resource limits that the live view shows. Those closest to being reached are
+/// chosen.
 const FULLEST_RESOURCES: usize = 5;
-/// The election timer is shown only if the heartbeat interval is at least this long. Otherwise it resets too
-/// fast to see.
+/// The election timer is shown only if the heartbeat interval is at least this long. Otherwise it
+/// resets too fast to see.
 const VISIBLE_HEARTBEAT: Duration = Duration::from_millis(100);
 
 /// Returns everything that the live view shows about a node as JSON, except the election steps.
@@ -29,7 +30,8 @@ pub(super) fn state<D: Disk>(node: &NodeRef<'_, D>) -> Value {
     let is_timed = status.role != RoleName::Leader && raft.config().heartbeat >= VISIBLE_HEARTBEAT;
     let deadline = Some(raft.next_deadline()).filter(|at| is_timed && *at < Instant::MAX);
     let commits = &node.replica.counters().commits;
-    let classes = commits.cumulative_buckets().map(|(resource, count)| json!([resource.as_micros(), count]));
+    let classes =
+        commits.cumulative_buckets().map(|(resource, count)| json!([resource.as_micros(), count]));
     json!({
         "node": status_json::id(status.id),
         "cluster": status.cluster.is_ok(),
@@ -55,8 +57,10 @@ pub(super) fn state<D: Disk>(node: &NodeRef<'_, D>) -> Value {
 fn members<D: Disk>(node: &NodeRef<'_, D>, status: &NodeStatus) -> Vec<Value> {
     let acknowledged: Vec<_> = node.replica.raft().acknowledged().collect();
     let member = |known: &MemberAddress| {
-        let record = node.replica.configuration().and_then(|configuration| configuration.record(known.id));
-        let has_link = record.and_then(MemberRecord::member).is_some_and(|member| node.network.hears(member));
+        let record =
+            node.replica.configuration().and_then(|configuration| configuration.record(known.id));
+        let has_link =
+            record.and_then(MemberRecord::member).is_some_and(|member| node.network.hears(member));
         let acknowledged = acknowledged.iter().find(|(member, _)| member.id == known.id);
         json!({
             "id": status_json::id(known.id),

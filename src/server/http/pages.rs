@@ -12,8 +12,8 @@ use crate::replica::Replica;
 use crate::server::metrics::{NodeRef, is_joining, prometheus};
 use crate::status_json;
 
-/// The HTML page of the live cluster view. It contacts only cluster members and never interprets their data
-/// as HTML.
+/// The HTML page of the live cluster view. It contacts only cluster members and never interprets
+/// their data as HTML.
 const VIEW: &str = include_str!("view.html");
 /// How long the rendered metrics are cached. This keeps frequent scrapes cheap.
 const METRICS_PERIOD: Duration = Duration::from_millis(100);
@@ -36,8 +36,8 @@ pub(crate) struct Pages {
 }
 
 impl Pages {
-    /// Returns the response for `page`. `may_watch` returns whether the node can accept one more `/events`
-    /// stream.
+    /// Returns the response for `page`. `may_watch` returns whether the node can accept one more
+    /// `/events` stream.
     pub(crate) fn show<D: Disk>(
         &mut self,
         now: Instant,
@@ -52,17 +52,24 @@ impl Pages {
                 yes_or_no(node.replica.restart_reason(now).or(Self::not_ready_reason(node.replica)))
             }
             HttpRoute::Leading => {
-                // A leader that has not heard from a majority recently may already have been replaced.
-                let is_leader = node.replica.raft().is_leader() && node.replica.raft().is_sticky(now);
-                yes_or_no((!is_leader || node.replica.raft().is_quarantined()).then_some("not leader"))
+                // A leader that has not heard from a majority recently may already have been
+                // replaced.
+                let is_leader =
+                    node.replica.raft().is_leader() && node.replica.raft().is_sticky(now);
+                yes_or_no(
+                    (!is_leader || node.replica.raft().is_quarantined()).then_some("not leader"),
+                )
             }
-            HttpRoute::Metrics => HttpResponse::ok(prometheus::CONTENT_TYPE, self.metrics(now, node)),
+            HttpRoute::Metrics => {
+                HttpResponse::ok(prometheus::CONTENT_TYPE, self.metrics(now, node))
+            }
             HttpRoute::Events(Viewer { origin, seen, .. }) => {
                 let members = node.replica.status().members;
                 if origin.as_ref().is_some_and(|origin| !is_of_member(origin, &members)) {
                     return HttpResponse::line(
                         403,
-                        "the Origin is not a cluster member: open the live view at a member's address",
+                        "the Origin is not a cluster member: open the live view at a member's \
+                         address",
                     );
                 }
                 if !may_watch() {
@@ -76,32 +83,34 @@ impl Pages {
                 let status = node.status();
                 let local = status.members.iter().find(|member| member.id == status.id);
                 let address = local.map_or("", |local| local.address.as_str());
-                let json = status_json::node(&status, &node.replica.warnings(now), address, status.commit);
+                let json =
+                    status_json::node(&status, &node.replica.warnings(now), address, status.commit);
                 HttpResponse::ok("application/json", format!("{json}\n"))
             }
         }
     }
 
-    /// Returns the node's state as JSON if the live view is due an update: at most every 100 ms while the
-    /// state changes, and otherwise once a second.
+    /// Returns the node's state as JSON if the live view is due an update: at most every 100 ms
+    /// while the state changes, and otherwise once a second.
     pub(crate) fn news<D: Disk>(&mut self, now: Instant, node: &NodeRef<'_, D>) -> Option<String> {
         if now < self.next_look {
             return None;
         }
-        // Align updates to the wall clock, so that the view compares states that all nodes sampled at about
-        // the same time.
+        // Align updates to the wall clock, so that the view compares states that all nodes sampled
+        // at about the same time.
         let since_look = Duration::from_micros(node.network.steps().micros_at(now)).as_nanos()
             % STATE_CHECK_PERIOD.as_nanos();
         self.next_look = now + (STATE_CHECK_PERIOD - Duration::from_nanos(since_look as u64));
         let state = overview::state(node);
-        let is_reported =
-            |(then, reported): &(Instant, _)| *reported == state && now.since(*then) < VIEWER_UPDATE_PERIOD;
+        let is_reported = |(then, reported): &(Instant, _)| {
+            *reported == state && now.since(*then) < VIEWER_UPDATE_PERIOD
+        };
         if self.last_sent.as_ref().is_some_and(is_reported) {
             return None;
         }
         let (_, state) = self.last_sent.insert((now, state));
-        // The browser uses the timestamp `at_us` to estimate this node's clock offset. The timestamp is kept
-        // outside `state`, because `state` would otherwise differ at every check.
+        // The browser uses the timestamp `at_us` to estimate this node's clock offset. The
+        // timestamp is kept outside `state`, because `state` would otherwise differ at every check.
         Some(format!(
             "{{\"at_us\":{},\"state\":{state}}}",
             node.network.steps().micros_at(node.network.now())
@@ -123,8 +132,9 @@ impl Pages {
             () if replica.raft().is_quarantined() => Some("quarantined"),
             () if replica.leader().is_none() => Some("no leader"),
             () if !replica.has_caught_up() || !replica.has_state() => Some("catching up"),
-            // Check uncommitted configurations too. Until this node's promotion to voter is committed,
-            // stopping another node could undo it, so this node must not report that it is ready.
+            // Check uncommitted configurations too. Until this node's promotion to voter is
+            // committed, stopping another node could undo it, so this node must not report that it
+            // is ready.
             () if log.configurations().any(|configuration| is_joining(configuration, local)) => {
                 Some("joining")
             }
@@ -134,8 +144,9 @@ impl Pages {
 
     fn metrics<D: Disk>(&mut self, now: Instant, node: &NodeRef<'_, D>) -> Bytes {
         self.metrics.take_if(|(made, _)| now.since(*made) >= METRICS_PERIOD);
-        let (_, text) =
-            self.metrics.get_or_insert_with(|| (now, prometheus::collect(node).page.finish().into()));
+        let (_, text) = self
+            .metrics
+            .get_or_insert_with(|| (now, prometheus::collect(node).page.finish().into()));
         text.clone()
     }
 }
@@ -145,28 +156,31 @@ pub(crate) fn view_page(ticket: &str) -> HttpResponse {
     HttpResponse::ok("text/html; charset=utf-8", VIEW.replacen("{ticket of the login}", ticket, 1))
 }
 
-/// Returns whether an `Origin` header names a cluster member. For a loopback origin, only the port has to
-/// match.
+/// Returns whether an `Origin` header names a cluster member. For a loopback origin, only the port
+/// has to match.
 fn is_of_member(origin: &str, members: &[MemberAddress]) -> bool {
     let address = origin.strip_prefix("https://").or(origin.strip_prefix("http://"));
     let Some(address) = address else { return false };
     let port = |address: &str| address.rsplit(':').next().map(str::to_owned);
     let is_local = kvstore_http::is_loopback(address);
-    members
-        .iter()
-        .any(|member| member.address == address || is_local && port(&member.address) == port(address))
+    members.iter().any(|member| {
+        member.address == address || is_local && port(&member.address) == port(address)
+    })
 }
 
 /// Returns the response to a probe: 200, or 503 with the reason.
 pub(crate) fn yes_or_no(why_not: Option<&str>) -> HttpResponse {
-    why_not.map_or_else(|| HttpResponse::line(200, "ok"), |why_not| HttpResponse::line(503, why_not))
+    why_not
+        .map_or_else(|| HttpResponse::line(200, "ok"), |why_not| HttpResponse::line(503, why_not))
 }
 
 #[cfg(test)]
 mod tests {
     use kvstore_core::raft::{AppendEntries, Config, Message, ReadIndexResponse};
     use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, NodeId, Term};
-    use kvstore_core::wire::entry::{Configuration, Entry, Goal, Member, MemberRecord, MemberRole, Payload};
+    use kvstore_core::wire::entry::{
+        Configuration, Entry, Goal, Member, MemberRecord, MemberRole, Payload,
+    };
     use kvstore_protocol::client::Response;
     use kvstore_protocol::peer::{JoinAccept, PeerMessage};
     use kvstore_storage::{FileDisk, Storage};
@@ -194,9 +208,16 @@ mod tests {
         replica.process_ready(NOW, || NOW, &mut outbox).unwrap();
         for (leader, message) in outbox.0 {
             let PeerMessage::Raft(Message::ReadIndex(asked)) = message else { continue };
-            let response =
-                ReadIndexResponse { term: asked.term, request: asked.request, read_index: Some(LogIndex(1)) };
-            replica.on_message(NOW, leader, PeerMessage::Raft(Message::ReadIndexResponse(response)));
+            let response = ReadIndexResponse {
+                term: asked.term,
+                request: asked.request,
+                read_index: Some(LogIndex(1)),
+            };
+            replica.on_message(
+                NOW,
+                leader,
+                PeerMessage::Raft(Message::ReadIndexResponse(response)),
+            );
             turn(replica);
         }
     }
@@ -204,8 +225,10 @@ mod tests {
     /// Returns node 2 of a two-node cluster that has not been bootstrapped.
     fn follower(directory: &TempDir) -> Replica<FileDisk> {
         let disk = FileDisk::open(directory.path()).unwrap();
-        let options =
-            kvstore_storage::StorageOptions { sync: false, ..kvstore_storage::StorageOptions::default() };
+        let options = kvstore_storage::StorageOptions {
+            sync: false,
+            ..kvstore_storage::StorageOptions::default()
+        };
         let (storage, recovered) = Storage::open(disk, NodeId(2), options, Incarnation(2)).unwrap();
         let options = ReplicaOptions {
             address: "b:2".to_owned(),
@@ -239,7 +262,8 @@ mod tests {
 
     #[test]
     fn only_member_origins_may_read_events() {
-        let member = |id, address: &str| MemberAddress { id: NodeId(id), address: address.to_owned() };
+        let member =
+            |id, address: &str| MemberAddress { id: NodeId(id), address: address.to_owned() };
         let members = [member(1, "127.0.0.1:9001"), member(2, "db2:9002")];
         for (origin, expected) in [
             ("http://db2:9002", true),
@@ -268,8 +292,9 @@ mod tests {
         replica.on_message(NOW, member(1), PeerMessage::JoinAccept(join_accept));
         turn(&mut replica);
         assert_eq!(Pages::not_ready_reason(&replica), Some("no leader"));
-        let entry =
-            |index, term, payload| Entry::new(LogIndex(index), Term(term), ClusterTime::ZERO, payload);
+        let entry = |index, term, payload| {
+            Entry::new(LogIndex(index), Term(term), ClusterTime::ZERO, payload)
+        };
         let entries = vec![
             entry(1, 0, Payload::Configuration(configuration)),
             entry(2, 1, Payload::NoOp { leader: NodeId(1) }),
@@ -303,10 +328,13 @@ mod tests {
         };
         let configuration = |role, has_predecessor: bool| {
             let mut members = vec![member(1, Voter, None), member(2, role, None)];
-            members.extend(has_predecessor.then(|| member(3, Voter, Some(Goal::ReplacedBy(NodeId(2))))));
+            members.extend(
+                has_predecessor.then(|| member(3, Voter, Some(Goal::ReplacedBy(NodeId(2))))),
+            );
             Configuration::new(ClusterId(1), 0, members).unwrap()
         };
-        let join_accept = JoinAccept { index: LogIndex(1), configuration: configuration(Joining, true) };
+        let join_accept =
+            JoinAccept { index: LogIndex(1), configuration: configuration(Joining, true) };
         replica.on_message(NOW, leader, PeerMessage::JoinAccept(join_accept));
         let steps = [
             (Some(configuration(Joining, true)), 1, Some("joining")),

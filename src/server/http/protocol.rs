@@ -1,7 +1,7 @@
 //! Maps requests to the node's pages, which accept only GET and HEAD.
 //!
-//! `http1` parses and encodes the bytes, `connections` manages the connections, and `pages` builds the
-//! content. No page reveals a key, a value or a client name, and no request changes any state.
+//! `http1` parses and encodes the bytes, `connections` manages the connections, and `pages` builds
+//! the content. No page reveals a key, a value or a client name, and no request changes any state.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -15,13 +15,15 @@ use kvstore_protocol::client::users::Secret;
 /// The headers of every response.
 const HEADERS: [(&str, &str); 3] =
     [("Allow", "GET, HEAD"), ("Cache-Control", "no-store"), ("X-Content-Type-Options", "nosniff")];
-/// The first bytes of an event stream. They make the browser reconnect 500 ms after the stream breaks.
+/// The first bytes of an event stream. They make the browser reconnect 500 ms after the stream
+/// breaks.
 const RECONNECT: &[u8] = b"retry: 500\n\n";
 
 /// The page that an HTTP request asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HttpRoute {
-    /// `/`: the live view of the cluster, for a browser. It carries the name and the password of a Basic login.
+    /// `/`: the live view of the cluster, for a browser. It carries the name and the password of a
+    /// Basic login.
     View(Option<(String, Secret)>),
     /// `/livez`: whether the event loop is running and the disk responds.
     Alive,
@@ -42,8 +44,8 @@ pub enum HttpRoute {
 pub struct Viewer {
     /// The `Origin` header, which a browser sends if the page was served from another address.
     pub origin: Option<String>,
-    /// The last election step that the browser received, from `Last-Event-ID`: the number that identifies the
-    /// node's process start, and the number of the step.
+    /// The last election step that the browser received, from `Last-Event-ID`: the number that
+    /// identifies the node's process start, and the number of the step.
     pub seen: Option<(BootNumber, u64)>,
     /// The query parameter `ticket`, which the page got from its login.
     pub ticket: Option<String>,
@@ -67,8 +69,9 @@ pub enum AfterResponse {
     KeepAlive,
     /// Close the connection once the response is written.
     Close,
-    /// Close the connection after the peer has had time to read the response. The peer may still be sending,
-    /// and closing a socket with unread input resets the connection, which can discard the response.
+    /// Close the connection after the peer has had time to read the response. The peer may still be
+    /// sending, and closing a socket with unread input resets the connection, which can discard the
+    /// response.
     Reject,
 }
 
@@ -79,9 +82,9 @@ pub struct RequestOrigin<'a> {
     pub listener: ListenerKind,
     /// Whether the request arrived in plain text on a loopback address. See [`Head::check_host`].
     pub is_loopback: bool,
-    /// Why the client failed authentication, which restricts it to the probes. `None` gives access to all
-    /// pages: the client has a valid certificate, uses plain text where that is allowed, or connected to the
-    /// `--http` listener.
+    /// Why the client failed authentication, which restricts it to the probes. `None` gives access
+    /// to all pages: the client has a valid certificate, uses plain text where that is allowed, or
+    /// connected to the `--http` listener.
     pub unauthenticated: Option<&'a str>,
 }
 
@@ -131,9 +134,12 @@ impl HttpResponse {
                 let mut headers = HEADERS.to_vec();
                 // Without this header nginx holds events back until its buffer is full.
                 headers.push(("X-Accel-Buffering", "no"));
-                headers.extend(reader.as_deref().map(|reader| ("Access-Control-Allow-Origin", reader)));
-                // Allow credentials only for an HTTPS origin. An attacker can forge a page served over plain
-                // HTTP, and could then read this response using the browser's client certificate.
+                headers.extend(
+                    reader.as_deref().map(|reader| ("Access-Control-Allow-Origin", reader)),
+                );
+                // Allow credentials only for an HTTPS origin. An attacker can forge a page served
+                // over plain HTTP, and could then read this response using the browser's client
+                // certificate.
                 if reader.as_ref().is_some_and(|reader| reader.starts_with("https://")) {
                     headers.push(("Access-Control-Allow-Credentials", "true"));
                 }
@@ -148,25 +154,29 @@ impl HttpResponse {
     }
 }
 
-/// Returns whether a connection that starts with `byte` is HTTP. Binary frames start with `K`, and no
-/// standard HTTP method does.
+/// Returns whether a connection that starts with `byte` is HTTP. Binary frames start with `K`, and
+/// no standard HTTP method does.
 pub(crate) fn is_first_byte(byte: u8) -> bool {
     byte.is_ascii_uppercase() && byte != b'K'
 }
 
-/// Removes one request from the front of `input`, or returns `None` if its head is incomplete. Invalid input
-/// yields an error response that closes the connection.
+/// Removes one request from the front of `input`, or returns `None` if its head is incomplete.
+/// Invalid input yields an error response that closes the connection.
 pub fn cut(input: &mut BytesMut, request_origin: RequestOrigin<'_>) -> Option<HttpRequest> {
     let head = Head::take(input).transpose()?;
     Some(match head.and_then(|head| check(&head, request_origin).map(|()| head)) {
         Ok(head) => {
-            let then = if head.responder.closes { AfterResponse::Close } else { AfterResponse::KeepAlive };
-            let page = route(&head, request_origin.listener).and_then(|page| authorise(page, request_origin));
+            let then =
+                if head.responder.closes { AfterResponse::Close } else { AfterResponse::KeepAlive };
+            let page = route(&head, request_origin.listener)
+                .and_then(|page| authorise(page, request_origin));
             HttpRequest { page, responder: head.responder, then }
         }
-        Err(error) => {
-            HttpRequest { page: Err(error), responder: Responder::LAST, then: AfterResponse::Reject }
-        }
+        Err(error) => HttpRequest {
+            page: Err(error),
+            responder: Responder::LAST,
+            then: AfterResponse::Reject,
+        },
     })
 }
 
@@ -200,9 +210,11 @@ fn basic_login(head: &Head) -> Option<(String, Secret)> {
 }
 
 fn route(head: &Head, listener: ListenerKind) -> Result<HttpRoute, Response> {
-    // Also accept `leader=...`, because some load balancers cannot send a query parameter without a value.
+    // Also accept `leader=...`, because some load balancers cannot send a query parameter without a
+    // value.
     let is_leader = |field: &str| field.split('=').next() == Some("leader");
-    let not_found = |paths| Err(Response::line(404, &format!("not found; available paths: {paths}")));
+    let not_found =
+        |paths| Err(Response::line(404, &format!("not found; available paths: {paths}")));
     match (head.path.as_str(), listener) {
         ("/", ListenerKind::Main) => Ok(HttpRoute::View(basic_login(head))),
         ("/livez", _) => Ok(HttpRoute::Alive),
@@ -212,7 +224,11 @@ fn route(head: &Head, listener: ListenerKind) -> Result<HttpRoute, Response> {
         ("/status", ListenerKind::Main) => Ok(HttpRoute::Status),
         ("/events", ListenerKind::Main) => Ok(HttpRoute::Events(Viewer {
             origin: head.header("origin").map(str::to_owned),
-            ticket: head.query.split('&').find_map(|field| field.strip_prefix("ticket=")).map(str::to_owned),
+            ticket: head
+                .query
+                .split('&')
+                .find_map(|field| field.strip_prefix("ticket="))
+                .map(str::to_owned),
             seen: head.header("last-event-id").and_then(|id| {
                 let (boot, number) = id.split_once('-')?;
                 Some((BootNumber(boot.parse().ok()?), number.parse().ok()?))
@@ -232,13 +248,19 @@ mod tests {
     const REMOTE: RequestOrigin<'_> =
         RequestOrigin { listener: ListenerKind::Main, is_loopback: false, unauthenticated: None };
 
-    /// Parses `bytes`. Returns each request's route or error status, and whether the connection stays open
-    /// after it.
-    fn asked_at(request_origin: RequestOrigin<'_>, bytes: &[u8]) -> Vec<(Result<HttpRoute, u16>, bool)> {
+    /// Parses `bytes`. Returns each request's route or error status, and whether the connection
+    /// stays open after it.
+    fn asked_at(
+        request_origin: RequestOrigin<'_>,
+        bytes: &[u8],
+    ) -> Vec<(Result<HttpRoute, u16>, bool)> {
         let mut input = BytesMut::from(bytes);
         std::iter::from_fn(|| cut(&mut input, request_origin))
             .map(|request| {
-                (request.page.map_err(|error| error.status), request.then == AfterResponse::KeepAlive)
+                (
+                    request.page.map_err(|error| error.status),
+                    request.then == AfterResponse::KeepAlive,
+                )
             })
             .collect()
     }
@@ -267,7 +289,8 @@ mod tests {
         let side = RequestOrigin { listener: ListenerKind::Http, ..REMOTE };
         let seen = asked_at(
             side,
-            b"GET /metrics HTTP/1.0\r\n\r\nGET /status HTTP/1.0\r\n\r\nGET / HTTP/1.1\r\nHost: x\r\n\r\n",
+            b"GET /metrics HTTP/1.0\r\n\r\nGET /status HTTP/1.0\r\n\r\nGET / HTTP/1.1\r\nHost: \
+              x\r\n\r\n",
         );
         let none = Err(404);
         assert_eq!(seen, [(Ok(HttpRoute::Metrics), false), (none.clone(), false), (none, true)]);
@@ -276,7 +299,9 @@ mod tests {
     #[test]
     fn events_request_parses_origin_and_last_event_id() {
         let seen = |id: &str| {
-            let head = format!("GET /events HTTP/1.0\r\nOrigin: http://b:2\r\nLast-Event-ID: {id}\r\n\r\n");
+            let head = format!(
+                "GET /events HTTP/1.0\r\nOrigin: http://b:2\r\nLast-Event-ID: {id}\r\n\r\n"
+            );
             let Ok(HttpRoute::Events(viewer)) = asked(&head).remove(0).0 else {
                 panic!("expected the events route")
             };
@@ -291,7 +316,9 @@ mod tests {
 
     #[test]
     fn invalid_or_unsupported_request_closes_the_connection() {
-        let head = |begin: &str| format!("{begin} HTTP/1.1\r\nHost: db1\r\n\r\nGET /livez HTTP/1.0\r\n\r\n");
+        let head = |begin: &str| {
+            format!("{begin} HTTP/1.1\r\nHost: db1\r\n\r\nGET /livez HTTP/1.0\r\n\r\n")
+        };
         for (bytes, status) in [
             (head("POST /livez").as_str(), 405),
             ("GET / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc", 400),
@@ -311,7 +338,10 @@ mod tests {
     fn foreign_host_header_is_rejected_only_on_loopback() {
         let head = b"GET /livez HTTP/1.1\r\nHost: evil.example\r\n\r\n";
         assert_eq!(asked_at(REMOTE, head), [(Ok(HttpRoute::Alive), true)]);
-        assert_eq!(asked_at(RequestOrigin { is_loopback: true, ..REMOTE }, head), [(Err(403), false)]);
+        assert_eq!(
+            asked_at(RequestOrigin { is_loopback: true, ..REMOTE }, head),
+            [(Err(403), false)]
+        );
     }
 
     #[test]
@@ -322,7 +352,11 @@ mod tests {
                 .encode(Responder::LAST, &mut out);
             let text = String::from_utf8(out.into_bytes().to_vec()).unwrap();
             assert!(text.contains(&format!("Access-Control-Allow-Origin: {reader}\r\n")), "{text}");
-            assert_eq!(text.contains("Access-Control-Allow-Credentials: true\r\n"), expected, "{text}");
+            assert_eq!(
+                text.contains("Access-Control-Allow-Credentials: true\r\n"),
+                expected,
+                "{text}"
+            );
         }
     }
 }

@@ -12,10 +12,12 @@
 //!     Connections       the sockets, their timers and limits, and the ready queues
 //! ```
 //!
-//! Each part calls only the parts that are indented further. Events for the replica are queued in order as
-//! [`Inbound`] values, and the replica sends through the bus's [`Transport`] implementation.
+//! Each part calls only the parts that are indented further. Events for the replica are queued in
+//! order as [`Inbound`] values, and the replica sends through the bus's [`Transport`]
+//! implementation.
 //!
-//! The bus never polls. The server's event loop or a simulator passes in readiness events and the time.
+//! The bus never polls. The server's event loop or a simulator passes in readiness events and the
+//! time.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -38,8 +40,8 @@ use kvstore_tls::Tls;
 use super::clients::{Clients, confinement};
 use super::conn::handshakes::{self, Handshakes, NODE_STEPS_PER_TURN, Queue, STEPS_PER_TURN};
 use super::conn::{
-    Adopted, CloseCause, ConnectionKind, ConnectionSlot, ConnectionTimer, Connections, Limits, ListenerRole,
-    Priority, malformed,
+    Adopted, CloseCause, ConnectionKind, ConnectionSlot, ConnectionTimer, Connections, Limits,
+    ListenerRole, Priority, malformed,
 };
 pub use super::encryption::Encryption;
 use super::handle::NodeHandle;
@@ -50,11 +52,12 @@ use super::metrics::{ElectionSteps, HandshakeCounts, NetworkMetrics, PeerTraffic
 use super::peers::{Links, MembershipView, Peers};
 use crate::replica::{ClientConnection, Transport, resource_usage};
 
-const HELLO_BUDGET: ReadBudget = ReadBudget { bytes: MAX_HELLO_BYTES as usize + HEADER_BYTES, frames: 1 };
+const HELLO_BUDGET: ReadBudget =
+    ReadBudget { bytes: MAX_HELLO_BYTES as usize + HEADER_BYTES, frames: 1 };
 const CLIENT_BUDGET: ReadBudget = ReadBudget { bytes: 64 << 10, frames: 128 };
 const PEER_BUDGET: ReadBudget = ReadBudget { bytes: 1 << 20, frames: usize::MAX };
-/// The maximum number of bytes read per turn from all unidentified connections together. The last read of a
-/// turn may overshoot this limit.
+/// The maximum number of bytes read per turn from all unidentified connections together. The last
+/// read of a turn may overshoot this limit.
 const UNAUTHENTICATED_BYTES: usize = 1 << 20;
 
 /// A limit on how much is read in one turn, so that one connection cannot starve the others.
@@ -87,8 +90,8 @@ impl ReadBudget {
 /// Invariants:
 ///
 /// * Each accepted client produces exactly one `ClientHello` and one `ClientGone`.
-/// * For each member, `LinkUp` and `LinkDown` alternate, except that `LinkUp` repeats when another connection
-///   replaces the link or the member's address is verified.
+/// * For each member, `LinkUp` and `LinkDown` alternate, except that `LinkUp` repeats when another
+///   connection replaces the link or the member's address is verified.
 pub struct MessageBus<S: Socket> {
     connections: Connections<S>,
     links: Links,
@@ -107,8 +110,8 @@ pub struct MessageBus<S: Socket> {
 }
 
 impl<S: Socket> MessageBus<S> {
-    /// Creates a bus that accepts connections from `driver`, and immediately starts dialling the addresses in
-    /// `peers`.
+    /// Creates a bus that accepts connections from `driver`, and immediately starts dialling the
+    /// addresses in `peers`.
     pub fn new(
         driver: S::Driver,
         peers: Peers,
@@ -135,13 +138,15 @@ impl<S: Socket> MessageBus<S> {
         bus
     }
 
-    /// Sets whom the main listeners serve. With a `handle`, they also respond to the surveys of peers.
+    /// Sets whom the main listeners serve. With a `handle`, they also respond to the surveys of
+    /// peers.
     pub(super) fn with_listener(mut self, role: ListenerRole, handle: Option<NodeHandle>) -> Self {
         self.connections.port_role = role;
         Self { handle, ..self }
     }
 
-    /// Adds a client's connection from elsewhere in this process, which `register` registers under the given id.
+    /// Adds a client's connection from elsewhere in this process, which `register` registers under
+    /// the given id.
     pub(super) fn adopt(
         &mut self,
         adopted: Adopted,
@@ -157,7 +162,12 @@ impl<S: Socket> MessageBus<S> {
     }
 
     /// Handles the result of the DNS lookup for `address`.
-    pub fn on_looked_up(&mut self, now: Instant, address: &str, found: &Result<Vec<SocketAddr>, String>) {
+    pub fn on_looked_up(
+        &mut self,
+        now: Instant,
+        address: &str,
+        found: &Result<Vec<SocketAddr>, String>,
+    ) {
         self.connections.set_now(now);
         self.links.on_looked_up(&mut self.connections, address, found);
         self.settle();
@@ -174,8 +184,9 @@ impl<S: Socket> MessageBus<S> {
         self.settle();
     }
 
-    /// Passes on the replica's state, which decides which nodes may connect. `high_water_mark` lists the
-    /// members whose highest observed boot number or log index has changed since the last call.
+    /// Passes on the replica's state, which decides which nodes may connect. `high_water_mark`
+    /// lists the members whose highest observed boot number or log index has changed since the last
+    /// call.
     pub fn set_peer_status(
         &mut self,
         last_index: LogIndex,
@@ -203,7 +214,8 @@ impl<S: Socket> MessageBus<S> {
         self.connections.on_listener_ready(listener);
     }
 
-    /// Returns whether work is pending that no poll event will announce, so the next poll must not block.
+    /// Returns whether work is pending that no poll event will announce, so the next poll must not
+    /// block.
     pub fn has_work(&self) -> bool {
         self.connections.has_work()
             || self.clients.has_work()
@@ -226,8 +238,9 @@ impl<S: Socket> MessageBus<S> {
         self.links.peers.link(node)
     }
 
-    /// Reads from the node connection or unidentified connection that has waited longest. An unidentified
-    /// connection is requeued instead if this turn's budget for such connections is used up.
+    /// Reads from the node connection or unidentified connection that has waited longest. An
+    /// unidentified connection is requeued instead if this turn's budget for such connections is
+    /// used up.
     pub fn read_next_peer(&mut self, now: Instant) {
         self.connections.set_now(now);
         let Some(id) = self.connections.next_ready(Priority::First) else { return };
@@ -242,11 +255,13 @@ impl<S: Socket> MessageBus<S> {
         self.settle();
     }
 
-    /// Reads from the client that has waited longest, and returns the budget used. A read counts as at least
-    /// one frame, because many clients that each send a single byte also take time.
+    /// Reads from the client that has waited longest, and returns the budget used. A read counts as
+    /// at least one frame, because many clients that each send a single byte also take time.
     pub fn read_next_client(&mut self, now: Instant) -> ReadBudget {
         self.connections.set_now(now);
-        let Some(id) = self.connections.next_ready(Priority::Later) else { return ReadBudget::NONE };
+        let Some(id) = self.connections.next_ready(Priority::Later) else {
+            return ReadBudget::NONE;
+        };
         self.connections.work = 0;
         let frames = self.read(id, CLIENT_BUDGET);
         self.settle();
@@ -268,8 +283,9 @@ impl<S: Socket> MessageBus<S> {
         self.settle();
     }
 
-    /// Runs queued TLS handshake steps. They get as much time as the rest of this turn has taken, but at
-    /// least one step runs. `now` is when the turn began, and `clock` returns the current time.
+    /// Runs queued TLS handshake steps. They get as much time as the rest of this turn has taken,
+    /// but at least one step runs. `now` is when the turn began, and `clock` returns the current
+    /// time.
     pub fn shake_hands(&mut self, now: Instant, mut clock: impl FnMut() -> Instant) {
         self.connections.set_now(now);
         self.unauthenticated_bytes = 0;
@@ -291,8 +307,8 @@ impl<S: Socket> MessageBus<S> {
         self.flush();
     }
 
-    /// Returns the latest time at which [`MessageBus::fire_timers`] must be called, or `None` if no timer is
-    /// set.
+    /// Returns the latest time at which [`MessageBus::fire_timers`] must be called, or `None` if no
+    /// timer is set.
     pub fn next_wake(&self) -> Option<Instant> {
         self.connections.next_wake()
     }
@@ -308,7 +324,9 @@ impl<S: Socket> MessageBus<S> {
                 ConnectionTimer::WaitingClients => {
                     self.clients.on_timer(&mut self.connections, &mut self.inbox)
                 }
-                ConnectionTimer::Redial(entry) => self.links.on_redial(&mut self.connections, entry),
+                ConnectionTimer::Redial(entry) => {
+                    self.links.on_redial(&mut self.connections, entry)
+                }
                 ConnectionTimer::DialBack(entry) => self.links.peers.on_dial_back_timer(now, entry),
                 ConnectionTimer::Bootstrap => self.links.on_bootstrap_timer(&mut self.connections),
             }
@@ -322,27 +340,32 @@ impl<S: Socket> MessageBus<S> {
         if self.is_confined(client) {
             confinement::hide_addresses(&mut hello.members);
         }
-        self.connections
-            .queue(ConnectionId::from_u64(client.0), FrameKind::ServerHello, |out| hello.encode(out));
+        self.connections.queue(ConnectionId::from_u64(client.0), FrameKind::ServerHello, |out| {
+            hello.encode(out)
+        });
     }
 
-    /// Returns the account of a client's machine, if the client is charged to that for lack of a certificate.
+    /// Returns the account of a client's machine, if the client is charged to that for lack of a
+    /// certificate.
     pub(super) fn machine_of(&self, client: ClientConnection) -> Option<Account> {
         self.clients.machine_of(ConnectionId::from_u64(client.0))
     }
 
     /// Returns whether a client can reach no other member.
     pub(super) fn is_confined(&self, client: ClientConnection) -> bool {
-        self.connections.get(ConnectionId::from_u64(client.0)).is_some_and(ConnectionSlot::is_confined)
+        self.connections
+            .get(ConnectionId::from_u64(client.0))
+            .is_some_and(ConnectionSlot::is_confined)
     }
 
-    /// Returns whether the connection to `node` has unread input, or a frame that is still arriving.
+    /// Returns whether the connection to `node` has unread input, or a frame that is still
+    /// arriving.
     pub(super) fn has_unread(&self, node: Member) -> bool {
         self.links.has_unread(&self.connections, node)
     }
 
-    /// Returns whether this node still has to rule out that its data directory was cloned from a running
-    /// node.
+    /// Returns whether this node still has to rule out that its data directory was cloned from a
+    /// running node.
     pub(super) fn may_be_clone(&mut self, now: Instant) -> bool {
         self.links.peers.may_be_clone(now)
     }
@@ -354,14 +377,22 @@ impl<S: Socket> MessageBus<S> {
             last_entry: (raft.log().last().term, raft.log().last_index()),
             is_leader: raft.is_leader(),
             high_water_marks: self.links.peers.high_water_marks(),
-            note: self.handle.as_ref().and_then(NodeHandle::survey_response).unwrap_or_default().note,
+            note: self
+                .handle
+                .as_ref()
+                .and_then(NodeHandle::survey_response)
+                .unwrap_or_default()
+                .note,
         }
     }
 
-    /// Returns the addresses of the members in the latest configuration to which this node has a link.
+    /// Returns the addresses of the members in the latest configuration to which this node has a
+    /// link.
     pub(super) fn linked_addresses(&self, raft: &Raft) -> Vec<String> {
-        let records = raft.configuration().into_iter().flat_map(|configuration| configuration.records());
-        let linked = records.filter(|record| record.member().and_then(|member| self.link(member)).is_some());
+        let records =
+            raft.configuration().into_iter().flat_map(|configuration| configuration.records());
+        let linked =
+            records.filter(|record| record.member().and_then(|member| self.link(member)).is_some());
         linked.flat_map(|record| record.addresses()).map(str::to_owned).collect()
     }
 
@@ -377,8 +408,8 @@ impl<S: Socket> MessageBus<S> {
         self.http.respond(&mut self.connections, id, response);
     }
 
-    /// Returns whether this HTTP connection may subscribe to the event stream without exceeding the limit on
-    /// viewers.
+    /// Returns whether this HTTP connection may subscribe to the event stream without exceeding the
+    /// limit on viewers.
     pub(super) fn may_watch(&self, id: ConnectionId) -> bool {
         self.connections.may_watch(id)
     }
@@ -401,21 +432,22 @@ impl<S: Socket> MessageBus<S> {
         !self.connections.limits.viewers.is_empty()
     }
 
-    /// Sends new election events to every HTTP client of the event stream, along with the node's `state` if
-    /// it is given.
+    /// Sends new election events to every HTTP client of the event stream, along with the node's
+    /// `state` if it is given.
     pub(super) fn update_viewers(&mut self, state: Option<&str>) {
         self.http.update_viewers(&mut self.connections, &self.steps, state);
     }
 
-    /// Closes connections whose certificate is no longer accepted and releases closed sockets, up to the
-    /// per-turn limits. Call this at the end of each turn.
+    /// Closes connections whose certificate is no longer accepted and releases closed sockets, up
+    /// to the per-turn limits. Call this at the end of each turn.
     pub fn reap(&mut self) {
         self.connections.evict_unwanted();
         self.settle();
         self.connections.reap();
     }
 
-    /// Closes failed connections and runs the effects queued by `Links`, until neither produces more work.
+    /// Closes failed connections and runs the effects queued by `Links`, until neither produces
+    /// more work.
     fn settle(&mut self) {
         loop {
             while let Some((id, cause)) = self.connections.next_failed() {
@@ -427,16 +459,20 @@ impl<S: Socket> MessageBus<S> {
         }
     }
 
-    /// Reads from a connection, unless it must wait for a TLS handshake step. Returns the number of frames
-    /// processed.
+    /// Reads from a connection, unless it must wait for a TLS handshake step. Returns the number of
+    /// frames processed.
     fn read(&mut self, id: ConnectionId, budget: ReadBudget) -> usize {
-        let frames = if handshakes::is_costly(&self.connections, id) { 0 } else { self.read_now(id, budget) };
+        let frames = if handshakes::is_costly(&self.connections, id) {
+            0
+        } else {
+            self.read_now(id, budget)
+        };
         self.handshakes.postpone(&mut self.connections, id);
         frames
     }
 
-    /// Reads from a connection even if that runs an expensive TLS handshake step. Returns the number of
-    /// frames processed.
+    /// Reads from a connection even if that runs an expensive TLS handshake step. Returns the
+    /// number of frames processed.
     fn read_now(&mut self, id: ConnectionId, mut budget: ReadBudget) -> usize {
         let Some(connection) = self.connections.get(id) else { return 0 };
         let stream = &connection.stream;
@@ -471,7 +507,8 @@ impl<S: Socket> MessageBus<S> {
         frames
     }
 
-    /// Reads from a connection within `budget` and dispatches each complete frame, counting them in `frames`.
+    /// Reads from a connection within `budget` and dispatches each complete frame, counting them in
+    /// `frames`.
     fn read_frames(
         &mut self,
         id: ConnectionId,
@@ -481,7 +518,9 @@ impl<S: Socket> MessageBus<S> {
         let mut bytes = 0;
         // Look the connection up in each iteration, because the previous frame may have closed it.
         loop {
-            if self.connections.kind(id) == Some(ConnectionKind::Unknown) && !self.detect_protocol(id)? {
+            if self.connections.kind(id) == Some(ConnectionKind::Unknown)
+                && !self.detect_protocol(id)?
+            {
                 break;
             }
             let Some(connection) = self.connections.get_mut(id) else { break };
@@ -513,13 +552,15 @@ impl<S: Socket> MessageBus<S> {
         Ok(())
     }
 
-    /// Detects from the first byte whether an unidentified connection uses TLS, HTTP or the binary protocol.
-    /// Returns whether frames may be read from it.
+    /// Detects from the first byte whether an unidentified connection uses TLS, HTTP or the binary
+    /// protocol. Returns whether frames may be read from it.
     fn detect_protocol(&mut self, id: ConnectionId) -> Result<bool, CloseCause> {
         if !self.connections.detect_tls(id)? {
             return Ok(false);
         }
-        let Some(ConnectionSlot { stream, .. }) = self.connections.get(id) else { return Ok(false) };
+        let Some(ConnectionSlot { stream, .. }) = self.connections.get(id) else {
+            return Ok(false);
+        };
         let Some(&first) = stream.input.first() else { return Ok(true) };
         let role = self.connections.role(id);
         let is_allowed = stream.tls().is_some()
@@ -533,7 +574,9 @@ impl<S: Socket> MessageBus<S> {
             (false, false) => {
                 let why = match role == ListenerRole::Peers {
                     true => "this port requires TLS: use it on all members or on none",
-                    false => "this node requires TLS: connect with its CA, and a client certificate",
+                    false => {
+                        "this node requires TLS: connect with its CA, and a client certificate"
+                    }
                 };
                 self.end(id, Reject::new(RejectReason::Certificate, why).into());
             }
@@ -567,8 +610,9 @@ impl<S: Socket> MessageBus<S> {
             (ConnectionKind::Unknown | ConnectionKind::Dialled(_), FrameKind::Proof) => {
                 links.on_proof(connections, id, payload)?
             }
-            // A node that is still loading its data directory is a new process, so the previous process at
-            // this address has exited. Report that as "connection refused", which proves the same.
+            // A node that is still loading its data directory is a new process, so the previous
+            // process at this address has exited. Report that as "connection refused", which proves
+            // the same.
             (ConnectionKind::Dialled(_) | ConnectionKind::DialBack(_), FrameKind::Reject)
                 if is_loading(&payload) =>
             {
@@ -585,15 +629,19 @@ impl<S: Socket> MessageBus<S> {
                 handle.on_survey(payload);
                 inbox.push_back(Inbound::Survey(id))
             }
-            (ConnectionKind::Unknown, FrameKind::DialBack) => links.on_dial_back(connections, id, payload)?,
+            (ConnectionKind::Unknown, FrameKind::DialBack) => {
+                links.on_dial_back(connections, id, payload)?
+            }
             (ConnectionKind::DialBack(entry), FrameKind::Confirmation) => {
                 links.on_confirmation(connections, id, entry, payload)?
             }
-            // The dial-back's rejection is not logged, because the regular dial to the same address is
-            // rejected too and logs the reason.
+            // The dial-back's rejection is not logged, because the regular dial to the same address
+            // is rejected too and logs the reason.
             (ConnectionKind::DialBack(_), FrameKind::Reject) => self.end(id, CloseCause::Rejected),
             (ConnectionKind::Closing, _) => {}
-            (_, kind) => return Err(malformed(format!("unexpected {kind:?} frame on this connection"))),
+            (_, kind) => {
+                return Err(malformed(format!("unexpected {kind:?} frame on this connection")));
+            }
         }
         Ok(())
     }
@@ -613,8 +661,8 @@ impl<S: Socket> MessageBus<S> {
         }
     }
 
-    /// Handles a connection's timer: closes the connection if its deadline has passed, and otherwise sets the
-    /// timer again.
+    /// Handles a connection's timer: closes the connection if its deadline has passed, and
+    /// otherwise sets the timer again.
     fn on_connection_timer(&mut self, id: ConnectionId, key: TimerKey) {
         let now = self.connections.now();
         if !self.connections.on_timer(id, key) {
@@ -634,7 +682,10 @@ impl<S: Socket> MessageBus<S> {
                 let rejection = self.links.peers.rejection_of_overdue(id);
                 self.end(
                     id,
-                    rejection.map_or(CloseCause::Local("the connection timed out"), CloseCause::Rejecting),
+                    rejection.map_or(
+                        CloseCause::Local("the connection timed out"),
+                        CloseCause::Rejecting,
+                    ),
                 );
             }
         }
@@ -667,7 +718,8 @@ impl<S: Socket> Transport for MessageBus<S> {
     }
 
     fn reply(&mut self, client: ClientConnection, response: &Response) {
-        let hidden = if self.is_confined(client) { confinement::without_addresses(response) } else { None };
+        let hidden =
+            if self.is_confined(client) { confinement::without_addresses(response) } else { None };
         let response = hidden.as_ref().unwrap_or(response);
         self.clients.respond(&mut self.connections, ConnectionId::from_u64(client.0), response);
     }
@@ -700,22 +752,28 @@ impl<S: Socket> Transport for MessageBus<S> {
         self.settle();
     }
 
-    /// Returns each limit with its current usage. For a per-connection limit, the usage is the highest of any
-    /// connection.
+    /// Returns each limit with its current usage. For a per-connection limit, the usage is the
+    /// highest of any connection.
     fn resources(&self) -> Vec<ResourceUsage> {
         let limits = &self.connections.limits.max;
         let peers = || self.links.peers.connections().filter_map(|id| self.connections.get(id));
         let input = peers().map(|peer| peer.stream.input.len()).max().unwrap_or(0);
         let output = peers().map(|peer| peer.stream.unsent()).max().unwrap_or(0);
-        let viewers = self.connections.limits.viewers.iter().filter_map(|id| self.connections.get(*id));
+        let viewers =
+            self.connections.limits.viewers.iter().filter_map(|id| self.connections.get(*id));
         let viewer_output = viewers.map(|viewer| viewer.stream.unsent()).max().unwrap_or(0);
         let others = [
             ("peer_input_bytes", input, MAX_PEER_FRAME_BYTES as usize + HEADER_BYTES),
             ("peer_output_bytes", output, limits.peer_output_bytes),
             ("viewer_output_bytes", viewer_output, VIEWER_OUTPUT_BYTES),
         ];
-        let all =
-            self.connections.limits.counts().into_iter().chain(self.clients.resources(limits)).chain(others);
+        let all = self
+            .connections
+            .limits
+            .counts()
+            .into_iter()
+            .chain(self.clients.resources(limits))
+            .chain(others);
         all.map(resource_usage).collect()
     }
 

@@ -127,7 +127,8 @@ impl World {
         configuration: Option<Configuration>,
     ) {
         let others: Vec<u64> = list.iter().copied().filter(|other| *other != place).collect();
-        let entries = others.iter().map(|id| PeerEntry { node: None, address: address(*id).to_string() });
+        let entries =
+            others.iter().map(|id| PeerEntry { node: None, address: address(*id).to_string() });
         let identity = LocalIdentity {
             node: NodeId(id),
             incarnation: member(id).incarnation,
@@ -173,7 +174,8 @@ impl World {
         for _ in 0..1000 {
             let now = self.now;
             let network = self.network.clone();
-            let moved = self.nodes.iter_mut().map(|node| node.turn(&network, now)).filter(|moved| *moved);
+            let moved =
+                self.nodes.iter_mut().map(|node| node.turn(&network, now)).filter(|moved| *moved);
             if moved.count() == 0 {
                 return;
             }
@@ -188,7 +190,8 @@ impl World {
         self.nodes[place].turn(&network, now)
     }
 
-    /// Advances the clock by `millis`, one millisecond at a time, and lets the nodes run after each.
+    /// Advances the clock by `millis`, one millisecond at a time, and lets the nodes run after
+    /// each.
     fn pass(&mut self, millis: u64) {
         for _ in 0..millis {
             self.settle();
@@ -217,7 +220,8 @@ impl World {
 }
 
 impl TestNode {
-    /// Runs one turn in the same order as the server's event loop. Returns whether there was any work.
+    /// Runs one turn in the same order as the server's event loop. Returns whether there was any
+    /// work.
     fn turn(&mut self, network: &Network, now: Instant) -> bool {
         let (events, is_listener_ready) = network.take_events(self.at);
         let moved = !events.is_empty() || is_listener_ready || self.bus.has_work();
@@ -281,7 +285,8 @@ impl TestClient {
             }
             break;
         }
-        std::iter::from_fn(|| frame::cut(&mut self.received, MAX_CLIENT_FRAME_BYTES).unwrap()).collect()
+        std::iter::from_fn(|| frame::cut(&mut self.received, MAX_CLIENT_FRAME_BYTES).unwrap())
+            .collect()
     }
 
     fn rejection(&mut self) -> RejectReason {
@@ -314,7 +319,10 @@ fn link_is_closed_when_its_output_exceeds_the_limit() {
     for _ in 0..17 {
         world.node(1).bus.connections.queue(link, FrameKind::Message, |out| out.put(&bytes));
     }
-    world.node(1).bus.send(member(2), &PeerMessage::Raft(Message::TimeoutNow(TimeoutNow { term: Term(1) })));
+    world
+        .node(1)
+        .bus
+        .send(member(2), &PeerMessage::Raft(Message::TimeoutNow(TimeoutNow { term: Term(1) })));
     world.node(1).bus.flush();
     let inbound: Vec<Inbound> = std::iter::from_fn(|| world.node(1).bus.next_inbound()).collect();
     assert_eq!(inbound[0], Inbound::LinkDown(member(2)));
@@ -339,7 +347,8 @@ fn event_for_a_connection_that_was_closed_is_ignored() {
     drop(client);
     world.settle();
     world.inbound(1);
-    let everything = Readiness { readable: true, writable: true, read_closed: true, write_closed: true };
+    let everything =
+        Readiness { readable: true, writable: true, read_closed: true, write_closed: true };
     world.node(1).bus.on_event(ConnectionId::from_u64(name.0), everything);
     assert!(!world.node(1).bus.has_work());
 }

@@ -1,5 +1,5 @@
-//! Records the recent election steps that this node observed. Most elections take only milliseconds, so the
-//! live view replays them in slow motion.
+//! Records the recent election steps that this node observed. Most elections take only
+//! milliseconds, so the live view replays them in slow motion.
 
 use std::cell::OnceCell;
 use std::collections::VecDeque;
@@ -28,8 +28,8 @@ pub(crate) enum Direction {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StepKind {
     LinkLost,
-    /// The peer's process is known to be dead: reconnecting to its address was refused or reached a newer
-    /// process.
+    /// The peer's process is known to be dead: reconnecting to its address was refused or reached a
+    /// newer process.
     KnownDead,
     PreVoteRequest(Direction),
     /// A response to a pre-vote request. The `bool` is true if the pre-vote was granted.
@@ -55,21 +55,27 @@ impl StepKind {
             Message::PreVote(m) => (StepKind::PreVoteRequest(way), m.term),
             Message::PreVoteResponse(m) => (StepKind::PreVoteResponse(way, m.vote_granted), m.term),
             Message::RequestVote(m) => (StepKind::VoteRequest(way), m.term),
-            Message::RequestVoteResponse(m) => (StepKind::VoteResponse(way, m.vote_granted), m.term),
+            Message::RequestVoteResponse(m) => {
+                (StepKind::VoteResponse(way, m.vote_granted), m.term)
+            }
             _ => return None,
         })
     }
 
-    /// Returns the step's name in the event stream, and its direction, vote result and cause where they
-    /// apply.
+    /// Returns the step's name in the event stream, and its direction, vote result and cause where
+    /// they apply.
     fn describe(self) -> (&'static str, Option<Direction>, Option<bool>, Option<Cause>) {
         match self {
             StepKind::LinkLost => ("link lost", None, None, None),
             StepKind::KnownDead => ("known dead", None, None, None),
             StepKind::PreVoteRequest(way) => ("pre-vote asked", Some(way), None, None),
-            StepKind::PreVoteResponse(way, granted) => ("pre-vote answered", Some(way), Some(granted), None),
+            StepKind::PreVoteResponse(way, granted) => {
+                ("pre-vote answered", Some(way), Some(granted), None)
+            }
             StepKind::VoteRequest(way) => ("vote asked", Some(way), None, None),
-            StepKind::VoteResponse(way, granted) => ("vote answered", Some(way), Some(granted), None),
+            StepKind::VoteResponse(way, granted) => {
+                ("vote answered", Some(way), Some(granted), None)
+            }
             StepKind::ElectionStarted(cause) => ("election started", None, None, Some(cause)),
             StepKind::Elected => ("elected", None, None, None),
             StepKind::FirstCommit => ("first commit", None, None, None),
@@ -86,11 +92,13 @@ struct ElectionStep {
     what: StepKind,
     member: Option<NodeId>,
     term: Term,
-    /// The step encoded as a server-sent event. It is built the first time that it is sent to a browser.
+    /// The step encoded as a server-sent event. It is built the first time that it is sent to a
+    /// browser.
     event: OnceCell<Box<str>>,
 }
 
-/// A ring buffer of the most recent election steps. Steps are numbered from 0 each time the process starts.
+/// A ring buffer of the most recent election steps. Steps are numbered from 0 each time the process
+/// starts.
 #[derive(Debug, Default)]
 pub(crate) struct ElectionSteps {
     kept: VecDeque<ElectionStep>,
@@ -102,8 +110,8 @@ pub(crate) struct ElectionSteps {
 }
 
 impl ElectionSteps {
-    /// Creates an empty buffer. `origin` is the wall-clock time of `Instant::ZERO`, as a duration since the
-    /// Unix epoch.
+    /// Creates an empty buffer. `origin` is the wall-clock time of `Instant::ZERO`, as a duration
+    /// since the Unix epoch.
     pub(crate) fn new(boot: BootNumber, origin: Duration) -> Self {
         Self { boot, origin, ..Self::default() }
     }
@@ -118,7 +126,13 @@ impl ElectionSteps {
     }
 
     /// Records a message sent to or received from `member`, if it is part of an election.
-    pub(crate) fn on_message(&mut self, at: Instant, way: Direction, member: NodeId, message: &PeerMessage) {
+    pub(crate) fn on_message(
+        &mut self,
+        at: Instant,
+        way: Direction,
+        member: NodeId,
+        message: &PeerMessage,
+    ) {
         if let PeerMessage::Raft(message) = message
             && let Some((what, term)) = StepKind::of(message, way)
         {
@@ -133,7 +147,9 @@ impl ElectionSteps {
                 (now, StepKind::ElectionStarted(cause), local, term)
             }
             RaftEvent::Won { term } => (now, StepKind::Elected, local, term),
-            RaftEvent::Elected { term, committed, .. } => (committed, StepKind::FirstCommit, local, term),
+            RaftEvent::Elected { term, committed, .. } => {
+                (committed, StepKind::FirstCommit, local, term)
+            }
             RaftEvent::NewLeader { leader, term } => (now, StepKind::NewLeader, leader.id, term),
             RaftEvent::SteppingDown { to, .. } => (now, StepKind::SteppingDown, local, to),
             RaftEvent::ProtocolViolation { .. } => return,
@@ -147,15 +163,16 @@ impl ElectionSteps {
         u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Returns the number of the first step to send to a browser whose last received step is `seen`. Returns
-    /// 0, so that all steps are sent, if `seen` is `None` or was not recorded by this process.
+    /// Returns the number of the first step to send to a browser whose last received step is
+    /// `seen`. Returns 0, so that all steps are sent, if `seen` is `None` or was not recorded by
+    /// this process.
     pub(crate) fn after(&self, seen: Option<(BootNumber, u64)>) -> u64 {
         let seen = seen.filter(|(boot, number)| *boot == self.boot && *number < self.next);
         seen.map_or(0, |(_, number)| number + 1)
     }
 
-    /// Returns the number of the first available step at or after `number`, and the encoded events from that
-    /// step on. The returned number is higher than `number` if steps have been dropped.
+    /// Returns the number of the first available step at or after `number`, and the encoded events
+    /// from that step on. The returned number is higher than `number` if steps have been dropped.
     pub(crate) fn events_from(&self, number: u64) -> (u64, impl Iterator<Item = &str>) {
         let oldest = self.next - self.kept.len() as u64;
         let first = number.max(oldest);
@@ -186,8 +203,9 @@ mod tests {
 
     fn steps(count: u64) -> ElectionSteps {
         let mut steps = ElectionSteps::new(BootNumber(9), Duration::from_secs(100));
-        (0..count)
-            .for_each(|term| steps.note(Instant::from_millis(term), StepKind::Elected, None, Term(term)));
+        (0..count).for_each(|term| {
+            steps.note(Instant::from_millis(term), StepKind::Elected, None, Term(term))
+        });
         steps
     }
 
@@ -201,7 +219,11 @@ mod tests {
         assert_eq!(reported(None), (0, 3));
         assert_eq!(reported(Some((BootNumber(9), 1))), (2, 1));
         assert_eq!(reported(Some((BootNumber(9), 2))), (3, 0));
-        assert_eq!(reported(Some((BootNumber(8), 2))), (0, 3), "a viewer of an earlier boot gets all steps");
+        assert_eq!(
+            reported(Some((BootNumber(8), 2))),
+            (0, 3),
+            "a viewer of an earlier boot gets all steps"
+        );
         assert_eq!(reported(Some((BootNumber(9), 7))), (0, 3), "an id from the future is ignored");
     }
 
@@ -234,9 +256,14 @@ mod tests {
             StepKind::SteppingDown,
         ] {
             let (name, ..) = what.describe();
-            assert!(view.contains(&format!("\"{name}\": (s) =>")), "the view has no text for {name}");
+            assert!(
+                view.contains(&format!("\"{name}\": (s) =>")),
+                "the view has no text for {name}"
+            );
         }
-        for cause in [Cause::Timeout, Cause::LostConnection, Cause::LeadershipTransfer, Cause::Bootstrap] {
+        for cause in
+            [Cause::Timeout, Cause::LostConnection, Cause::LeadershipTransfer, Cause::Bootstrap]
+        {
             assert!(
                 view.contains(&format!("\"{}\": \"", cause.as_str())),
                 "the view has no text for {cause:?}"

@@ -1,7 +1,8 @@
 //! A node's metrics and their Prometheus text format.
 //!
-//! `traffic` defines the counters, and `election_steps` records recent elections. Each is owned by the part
-//! of the server that updates it. A [`NodeRef`] borrows them all, and [`prometheus`] formats them.
+//! `traffic` defines the counters, and `election_steps` records recent elections. Each is owned by
+//! the part of the server that updates it. A [`NodeRef`] borrows them all, and [`prometheus`]
+//! formats them.
 
 mod election_steps;
 pub(super) mod prometheus;

@@ -1,7 +1,8 @@
 //! Formats a node's metrics in the Prometheus text format, version 0.0.4.
 //!
-//! `docs/reference/metrics.md` documents each metric, and a test checks that the two match. Every label value creates a
-//! time series, so labels have few possible values and never contain a client name.
+//! `docs/reference/metrics.md` documents each metric, and a test checks that the two match. Every
+//! label value creates a time series, so labels have few possible values and never contain a client
+//! name.
 
 use std::collections::BTreeMap;
 
@@ -49,17 +50,34 @@ pub(crate) fn collect<D: Disk>(node: &NodeRef<'_, D>) -> NodeMetrics {
     out.sample_of("result", "ok", handshakes.ok);
     out.sample_of("result", "failed", handshakes.failed);
     out.sample_of("result", "given up", handshakes.given_up);
-    out.family("gauge", "bound_used", "Current usage of each resource limit in docs/reference/bounds.md.");
-    status.resources.iter().for_each(|resource| out.sample_of("bound", &resource.name, resource.used));
-    out.family("gauge", "bound_limit", "Maximum of each resource limit in docs/reference/bounds.md.");
-    status.resources.iter().for_each(|resource| out.sample_of("bound", &resource.name, resource.limit));
-    let expires =
-        status.security.certificate_expires.map_or("+Inf".to_owned(), |expires| expires.to_string());
+    out.family(
+        "gauge",
+        "bound_used",
+        "Current usage of each resource limit in docs/reference/bounds.md.",
+    );
+    status
+        .resources
+        .iter()
+        .for_each(|resource| out.sample_of("bound", &resource.name, resource.used));
+    out.family(
+        "gauge",
+        "bound_limit",
+        "Maximum of each resource limit in docs/reference/bounds.md.",
+    );
+    status
+        .resources
+        .iter()
+        .for_each(|resource| out.sample_of("bound", &resource.name, resource.limit));
+    let expires = status
+        .security
+        .certificate_expires
+        .map_or("+Inf".to_owned(), |expires| expires.to_string());
     let help = "When the node's certificate or a CA in its chain expires, in seconds since 1970.";
     out.gauge("certificate_expiry_timestamp_seconds", help, expires);
     out.family("gauge", "build_info", "Always 1. The label gives the running version.");
     out.sample_of("version", &status.version, 1);
-    let help = "Memory that this process may use: the machine's, its cgroup's limit, or a configured one.";
+    let help =
+        "Memory that this process may use: the machine's, its cgroup's limit, or a configured one.";
     out.gauge("memory_limit_bytes", help, node.replica.memory_bytes());
     NodeMetrics { page: out, status, syncs: node.replica.counters().syncs.clone(), peers }
 }
@@ -67,10 +85,15 @@ pub(crate) fn collect<D: Disk>(node: &NodeRef<'_, D>) -> NodeMetrics {
 fn consensus<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &NodeStatus) {
     let is_leader = status.role == RoleName::Leader;
     let counters = node.replica.counters();
-    out.gauge("has_leader", "1 if this node knows the leader, else 0.", u8::from(status.leader.is_some()));
+    out.gauge(
+        "has_leader",
+        "1 if this node knows the leader, else 0.",
+        u8::from(status.leader.is_some()),
+    );
     out.gauge("is_leader", "1 if this node is the leader, else 0.", u8::from(is_leader));
     out.gauge("term", "Current Raft term of this node.", status.term);
-    let help = "Times this node learned of a new leader, including a leader re-elected in a new term.";
+    let help =
+        "Times this node learned of a new leader, including a leader re-elected in a new term.";
     out.counter("leader_changes_total", help, counters.leader_changes);
     out.family("counter", "elections_total", "Elections that this node started, by cause.");
     for (cause, count) in &counters.elections {
@@ -78,14 +101,20 @@ fn consensus<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &Node
     }
     out.gauge("commit_index", "Index of the last log entry known to be committed.", status.commit);
     out.gauge("applied_index", "Index of the last applied log entry.", status.applied);
-    let help = "1 while this node knows of a member that is quarantined or has different data, else 0.";
+    let help =
+        "1 while this node knows of a member that is quarantined or has different data, else 0.";
     out.gauge("corruption_alarm", help, u8::from(node.replica.has_corruption_alarm()));
-    out.counter("quarantines_total", "Times this node found its data to be wrong.", counters.quarantines);
+    out.counter(
+        "quarantines_total",
+        "Times this node found its data to be wrong.",
+        counters.quarantines,
+    );
 }
 
 fn durations<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     let counters = node.replica.counters();
-    let help = "Time from the old leader's last message to each phase of a failover that this node won.";
+    let help =
+        "Time from the old leader's last message to each phase of a failover that this node won.";
     out.family("histogram", "failover_duration_seconds", help);
     for (phase, histogram) in &counters.failovers {
         out.histogram(&format!("phase=\"{phase}\""), histogram);
@@ -97,7 +126,11 @@ fn durations<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     out.histogram("", &counters.syncs);
     out.family("histogram", "turn_duration_seconds", "Duration of each event loop turn.");
     out.histogram("", node.turn_durations);
-    out.counter("long_turns_total", "Event loop turns longer than the heartbeat interval.", node.long_turns);
+    out.counter(
+        "long_turns_total",
+        "Event loop turns longer than the heartbeat interval.",
+        node.long_turns,
+    );
 }
 
 fn quorum<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
@@ -105,11 +138,12 @@ fn quorum<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     let configuration = node.replica.configuration();
     let voters: Vec<Member> = configuration.into_iter().flat_map(Configuration::voters).collect();
     out.gauge("voters", "Number of voting members.", voters.len());
-    let help = "Additional voter failures the cluster can tolerate, as seen by this node. Negative without a \
-         majority.";
+    let help = "Additional voter failures the cluster can tolerate, as seen by this node. Negative \
+         without a majority.";
     out.family("gauge", "tolerated_failures", help);
     if !voters.is_empty() {
-        let connected = voters.iter().filter(|voter| **voter == local || node.network.hears(**voter)).count();
+        let connected =
+            voters.iter().filter(|voter| **voter == local || node.network.hears(**voter)).count();
         out.sample("", connected as i64 - (voters.len() / 2 + 1) as i64);
     }
     let is_joining = configuration.is_none_or(|configuration| is_joining(configuration, local));
@@ -128,12 +162,17 @@ fn members<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) -> BTreeMap<Nod
         out.sample_of("member", member.id, u8::from(node.network.hears(*member)));
     }
     let traffic = node.network.peer_traffic();
-    let peers: BTreeMap<_, _> = others.iter().map(|member| (member.id, traffic.get(member.id))).collect();
+    let peers: BTreeMap<_, _> =
+        others.iter().map(|member| (member.id, traffic.get(member.id))).collect();
     let help = "Size of the messages to the other member.";
     out.counters("peer_sent_bytes_total", help, "member", &peers, |peer| peer.sent_bytes);
     let help = "Size of the messages from the other member.";
     out.counters("peer_received_bytes_total", help, "member", &peers, |peer| peer.received_bytes);
-    out.family("histogram", "peer_round_trip_time_seconds", "Heartbeat round trips while this node led.");
+    out.family(
+        "histogram",
+        "peer_round_trip_time_seconds",
+        "Heartbeat round trips while this node led.",
+    );
     for (id, peer) in &peers {
         out.histogram(&format!("member=\"{id}\""), &peer.round_trips);
     }
@@ -162,7 +201,11 @@ fn storage<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &NodeSt
     out.gauge("keys", "Number of stored keys.", state.key_count());
     out.gauge("data_bytes", "Total size of the stored keys and values.", state.data_bytes());
     let quota = &status.quota;
-    out.gauge("live_bytes", "What the keys, values and leases count towards the quota.", quota.live_bytes);
+    out.gauge(
+        "live_bytes",
+        "What the keys, values and leases count towards the quota.",
+        quota.live_bytes,
+    );
     out.gauge("quota_bytes", "The cluster's limit on live data.", quota.quota_bytes);
     let help = "1 while the data is at the quota or a voter is nearly out of memory, else 0.";
     out.gauge("quota_alarm", help, u8::from(!quota.alarm.is_empty()));
@@ -173,7 +216,8 @@ fn storage<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &NodeSt
     }
     let help = "Free space needed for a snapshot and the log. With less, the node is low on space.";
     out.gauge("disk_reserve_bytes", help, status.disk.reserve_bytes);
-    let help = "When a client last reported a complete backup to this process, in seconds since 1970.";
+    let help =
+        "When a client last reported a complete backup to this process, in seconds since 1970.";
     out.family("gauge", "last_backup_timestamp_seconds", help);
     if let Some(at) = replica.counters().last_backup {
         // The system clock may have been set since the backup.
@@ -187,7 +231,11 @@ fn history<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     out.gauge("revision", "Current revision of the store.", state.revision());
     out.gauge("oldest_revision", "Oldest revision that can be read or watched.", history.oldest);
     out.gauge("history_bytes", "Size of the history.", history.bytes);
-    out.gauge("history_max_bytes", "Size above which old revisions are dropped.", history.max_bytes);
+    out.gauge(
+        "history_max_bytes",
+        "Size above which old revisions are dropped.",
+        history.max_bytes,
+    );
     let age = Duration::from_millis(history.age_ms).as_secs_f64();
     out.gauge("history_age_seconds", "Age of the oldest change in the history.", age);
 }
@@ -197,7 +245,11 @@ fn leases<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     out.gauge("leases", "Number of leases.", node.replica.state().leases().len());
     let help = "Successful lease renewals that this node applied.";
     out.counter("lease_renewals_total", help, counters.lease_renewals);
-    out.counter("leases_expired_total", "Lease expiries that this node applied.", counters.leases_expired);
+    out.counter(
+        "leases_expired_total",
+        "Lease expiries that this node applied.",
+        counters.leases_expired,
+    );
 }
 
 fn clients<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {

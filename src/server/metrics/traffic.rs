@@ -1,4 +1,5 @@
-//! Metrics about network traffic: client requests, TLS handshakes, and the bytes and round trips between nodes.
+//! Metrics about network traffic: client requests, TLS handshakes, and the bytes and round trips
+//! between nodes.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,8 @@ use kvstore_core::types::NodeId;
 use kvstore_process::histogram::{Histogram, doubling_bounds};
 use kvstore_protocol::client::properties::{Effect, Subject};
 use kvstore_protocol::client::{
-    Operation, Outcome, RangeEnd, RangeResult, RequestBody, RequestError, ResponseBody, StoreError, Write,
+    Operation, Outcome, RangeEnd, RangeResult, RequestBody, RequestError, ResponseBody, StoreError,
+    Write,
 };
 
 /// The values of the `kind` label on requests.
@@ -19,7 +21,8 @@ const RESULTS: [&str; 7] = ["ok", "no", "busy", "no space", "not leader", "no le
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// The buckets for round trips, from 0.1 ms to 3.2768 s.
 const ROUND_TRIP_BOUNDS: &[u64] = &doubling_bounds(100_000);
-/// The most nodes whose traffic is kept. Beyond that, all counts start again, which drops those of former members.
+/// The most nodes whose traffic is kept. Beyond that, all counts start again, which drops those of
+/// former members.
 const MAX_PEERS: usize = 256;
 
 /// Client requests and responses since the process started.
@@ -50,7 +53,9 @@ impl RequestCounts {
     pub(crate) fn on_response(&mut self, body: &ResponseBody) {
         use ResponseBody::{Error as No, Lease, Outline, Range, Txn, Value, Written};
         let result = match body {
-            Value(None) | Written { outcome: Outcome::NotFound | Outcome::Mismatch { .. }, .. } => 1,
+            Value(None) | Written { outcome: Outcome::NotFound | Outcome::Mismatch { .. }, .. } => {
+                1
+            }
             Range(RangeResult { count: 0, .. }) => 1,
             Txn(result)
             | Outline(result)
@@ -64,7 +69,9 @@ impl RequestCounts {
             No(RequestError::NoSpace(_))
             | Written { outcome: Outcome::Failed(StoreError::QuotaExceeded { .. }), .. } => 3,
             No(RequestError::NotLeader { .. }) => 4,
-            No(RequestError::NoLeader | RequestError::NoCluster(_) | RequestError::LeadershipLost) => 5,
+            No(
+                RequestError::NoLeader | RequestError::NoCluster(_) | RequestError::LeadershipLost,
+            ) => 5,
             No(_) | Written { outcome: Outcome::Failed(_), .. } => 6,
             _ => 0,
         };
@@ -110,8 +117,8 @@ pub struct PeerMetrics {
     pub round_trips: Histogram,
     /// The round-trip time, smoothed as in TCP: each new sample has a weight of 1/8.
     pub smoothed_round_trip: Option<Duration>,
-    /// The sequence number (round) of the heartbeat being timed, and when it was sent. Only one heartbeat is
-    /// timed at a time.
+    /// The sequence number (round) of the heartbeat being timed, and when it was sent. Only one
+    /// heartbeat is timed at a time.
     asked: Option<(u64, Instant)>,
 }
 
@@ -150,9 +157,14 @@ impl PeerTraffic {
         }
     }
 
-    /// Updates the round-trip time to `from` if `response` acknowledges the heartbeat being timed or a later
-    /// one.
-    pub(crate) fn on_heartbeat_answered(&mut self, now: Instant, from: NodeId, response: &HeartbeatResponse) {
+    /// Updates the round-trip time to `from` if `response` acknowledges the heartbeat being timed
+    /// or a later one.
+    pub(crate) fn on_heartbeat_answered(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        response: &HeartbeatResponse,
+    ) {
         let trip = self.of(from);
         if let Some((_, then)) = trip.asked.take_if(|(round, _)| response.round >= *round) {
             let took = now.since(then);
@@ -195,7 +207,11 @@ mod tests {
         trips.on_heartbeat(at(10), member, &beat(7));
         trips.on_heartbeat(at(2_000), member, &beat(8));
         trips.on_heartbeat_answered(at(2_016), member, &response(8));
-        assert_eq!(trips.get(member).smoothed_round_trip, Some(Duration::from_millis(9)), "round 7 was lost");
+        assert_eq!(
+            trips.get(member).smoothed_round_trip,
+            Some(Duration::from_millis(9)),
+            "round 7 was lost"
+        );
         let samples = trips.get(member).round_trips;
         assert_eq!((samples.count(), samples.sum()), (2, Duration::from_millis(24)));
     }

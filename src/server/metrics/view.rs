@@ -9,13 +9,14 @@ use kvstore_storage::Disk;
 use super::{ElectionSteps, HandshakeCounts, PeerTraffic, RequestCounts};
 use crate::replica::{Replica, Transport};
 
-/// The network measurements that the message bus provides. The bus depends on this module, so using it
-/// through a trait avoids an import cycle.
+/// The network measurements that the message bus provides. The bus depends on this module, so using
+/// it through a trait avoids an import cycle.
 pub(crate) trait NetworkMetrics: Transport {
-    /// Returns the message bus's latest clock reading. After a disk sync, this is later than the start of the
-    /// event loop turn.
+    /// Returns the message bus's latest clock reading. After a disk sync, this is later than the
+    /// start of the event loop turn.
     fn now(&self) -> Instant;
-    /// Returns whether this node has an established connection to `member` and has heard from it recently.
+    /// Returns whether this node has an established connection to `member` and has heard from it
+    /// recently.
     fn hears(&self, member: Member) -> bool;
     fn request_counts(&self) -> &RequestCounts;
     fn handshake_counts(&self) -> &HandshakeCounts;
@@ -47,9 +48,9 @@ impl<D: Disk> NodeRef<'_, D> {
 
 /// Returns whether `member` is still joining the cluster, according to `configuration`.
 ///
-/// A new voter is joining until it is promoted. A read-only member never votes, so it needs no promotion.
-/// A replacement node is joining until the node that it replaces has been removed, because the old node
-/// counts towards the majority until then.
+/// A new voter is joining until it is promoted. A read-only member never votes, so it needs no
+/// promotion. A replacement node is joining until the node that it replaces has been removed,
+/// because the old node counts towards the majority until then.
 pub(crate) fn is_joining(configuration: &Configuration, member: Member) -> bool {
     let local = configuration.record(member.id).filter(|local| local.member() == Some(member));
     let mut others = configuration.records().iter().filter(|other| other.id != member.id);

@@ -1,27 +1,29 @@
 //! The addresses of other nodes, and the rules for when a member is trusted at a new address.
 //!
-//! A clone of a member's data directory has the same ID, incarnation and key, and two processes that
-//! act as one member could elect two leaders. Only the address distinguishes them. A member is therefore
-//! trusted at another address only once its address in the log **refuses connections or leads to a different
-//! node**.
+//! A clone of a member's data directory has the same ID, incarnation and key, and two processes
+//! that act as one member could elect two leaders. Only the address distinguishes them. A member is
+//! therefore trusted at another address only once its address in the log **refuses connections or
+//! leads to a different node**.
 //!
-//! If the address in the log does not respond at all, the network may be partitioned, so an operator must have approved
-//! the move. While a leader is known, that approval arrives in the log. A node without a leader may have missed it, and
-//! trusts the addresses in `--peers`, and an address that the member's own, newer log records.
+//! If the address in the log does not respond at all, the network may be partitioned, so an
+//! operator must have approved the move. While a leader is known, that approval arrives in the log.
+//! A node without a leader may have missed it, and trusts the addresses in `--peers`, and an
+//! address that the member's own, newer log records.
 //!
-//! When a connection arrives from a new address, the member's address in the log is resolved and checked
-//! again. An earlier check is not enough: the member may have been stopped for cloning, and restarted since.
+//! When a connection arrives from a new address, the member's address in the log is resolved and
+//! checked again. An earlier check is not enough: the member may have been stopped for cloning, and
+//! restarted since.
 //!
-//! A member may also stay in place and advertise a new host name. Its link still uses the old name, while a
-//! dial-back (a verifying connection) tests the new name. Once the member responds there, the leader records
-//! the new name.
+//! A member may also stay in place and advertise a new host name. Its link still uses the old name,
+//! while a dial-back (a verifying connection) tests the new name. Once the member responds there,
+//! the leader records the new name.
 //!
-//! An address is not reserved for the member that the log lists there. A member that has moved may be at the
-//! address of another member, which may itself have moved or failed.
+//! An address is not reserved for the member that the log lists there. A member that has moved may
+//! be at the address of another member, which may itself have moved or failed.
 //!
-//! A node whose key is unknown could be any process, so it is trusted only at its address in the log. The one exception
-//! is the last resort of a node that is [cut off](AddressBook::is_cut_off), which accepts a node that knows the
-//! cluster's secret.
+//! A node whose key is unknown could be any process, so it is trusted only at its address in the
+//! log. The one exception is the last resort of a node that is [cut off](AddressBook::is_cut_off),
+//! which accepts a node that knows the cluster's secret.
 
 use std::ops::{Index, IndexMut, Range};
 
@@ -30,7 +32,9 @@ use kvstore_core::types::NodeId;
 use kvstore_core::wire::MAX_MEMBERS;
 use kvstore_core::wire::entry::{Configuration, Member};
 use kvstore_net::ConnectionId;
-use kvstore_protocol::hello::{Confirmation, DialBack, DialNumber, PeerHello, Reject, RejectReason};
+use kvstore_protocol::hello::{
+    Confirmation, DialBack, DialNumber, PeerHello, Reject, RejectReason,
+};
 use rand::rngs::StdRng;
 
 use super::addresses::{LOOK_UP_PAUSE, ProbeResult};
@@ -39,11 +43,11 @@ use super::cluster_view::ClusterView;
 use super::dialler::{Dial, Dialler, MAX_PAUSE};
 use super::{Effect, PeerEntry};
 
-/// The maximum size to which the address book grows. It holds `--peers`, the members' addresses, and
-/// addresses that moved nodes advertise.
+/// The maximum size to which the address book grows. It holds `--peers`, the members' addresses,
+/// and addresses that moved nodes advertise.
 const MAX_ENTRIES: usize = 4 * MAX_MEMBERS;
-/// The maximum number of address book entries for addresses that a node advertised in its hello, but that are
-/// neither in `--peers` nor in the log.
+/// The maximum number of address book entries for addresses that a node advertised in its hello,
+/// but that are neither in `--peers` nor in the log.
 const MAX_CLAIMED: usize = 16;
 
 /// Where a member may be trusted in addition to its address in the log.
@@ -53,14 +57,16 @@ pub(super) enum AlternateAddresses {
     No,
     /// The member is also trusted at the addresses in `--peers`.
     Listed,
-    /// The member is also trusted at the addresses in `--peers` and at the address that it advertises.
+    /// The member is also trusted at the addresses in `--peers` and at the address that it
+    /// advertises.
     Anywhere,
 }
 
-/// Every address at which this node looks for other nodes: from `--peers`, from the log, or from a hello.
+/// Every address at which this node looks for other nodes: from `--peers`, from the log, or from a
+/// hello.
 ///
-/// An *entry* is one address, identified by its index in the book. Timers and connections store that index,
-/// so entries are reused but never removed.
+/// An *entry* is one address, identified by its index in the book. Timers and connections store
+/// that index, so entries are reused but never removed.
 #[derive(Debug)]
 pub(super) struct AddressBook {
     diallers: Vec<Dialler>,
@@ -100,7 +106,8 @@ impl AddressBook {
         self.diallers.iter()
     }
 
-    /// Returns the index of the entry for a `HOST:PORT`, or `None` if the address book does not contain it.
+    /// Returns the index of the entry for a `HOST:PORT`, or `None` if the address book does not
+    /// contain it.
     pub(super) fn find(&self, address: &str) -> Option<usize> {
         self.iter().position(|dialler| dialler.address() == address)
     }
@@ -110,8 +117,8 @@ impl AddressBook {
         self.iter().any(|dialler| dialler.is_listed() && dialler.address() == address)
     }
 
-    /// Returns the index of the entry for `address`, adding one if needed. A new entry is treated as if
-    /// `--peers` listed it.
+    /// Returns the index of the entry for `address`, adding one if needed. A new entry is treated
+    /// as if `--peers` listed it.
     pub(super) fn find_or_list(&mut self, address: &str) -> usize {
         self.find(address).unwrap_or_else(|| {
             self.diallers.push(Dialler::new(PeerEntry { node: None, address: address.to_owned() }));
@@ -119,8 +126,8 @@ impl AddressBook {
         })
     }
 
-    /// Returns the entry for the address that `hello` advertises, adding it if needed. Returns `None` if the
-    /// book is full.
+    /// Returns the entry for the address that `hello` advertises, adding it if needed. Returns
+    /// `None` if the book is full.
     pub(super) fn entry_of_claimed(&mut self, hello: &PeerHello) -> Option<usize> {
         self.find(&hello.advertise).or_else(|| {
             let claimed = self.iter().filter(|dialler| !dialler.is_of_cluster()).count();
@@ -129,8 +136,8 @@ impl AddressBook {
         })
     }
 
-    /// Adds the addresses of the members in the trusted records, and dials the new ones. Returns the
-    /// existing entries that have just been assigned a member and are waiting to be dialled.
+    /// Adds the addresses of the members in the trusted records, and dials the new ones. Returns
+    /// the existing entries that have just been assigned a member and are waiting to be dialled.
     pub(super) fn place_members(
         &mut self,
         now: Instant,
@@ -138,9 +145,11 @@ impl AddressBook {
         effects: &mut Vec<Effect>,
     ) -> Vec<usize> {
         let others = view.trusted_records().filter(|record| record.id != view.local_id());
-        let places = Vec::from_iter(others.flat_map(|record| record.addresses().map(|at| (record.id, at))));
-        let noted_at =
-            |address: &str| places.iter().filter(|(_, at)| *at == address).map(|(id, _)| *id).collect();
+        let places =
+            Vec::from_iter(others.flat_map(|record| record.addresses().map(|at| (record.id, at))));
+        let noted_at = |address: &str| {
+            places.iter().filter(|(_, at)| *at == address).map(|(id, _)| *id).collect()
+        };
         let mut expected = Vec::new();
         for (entry, dialler) in self.diallers.iter_mut().enumerate() {
             let had_member = dialler.has_logged_member();
@@ -160,8 +169,8 @@ impl AddressBook {
         expected
     }
 
-    /// Adds an entry that is not in `--peers`, reusing an unused entry if possible. Returns its index, or
-    /// `None` if the address book would have to grow but is full or `may_grow` is false.
+    /// Adds an entry that is not in `--peers`, reusing an unused entry if possible. Returns its
+    /// index, or `None` if the address book would have to grow but is full or `may_grow` is false.
     fn add_entry(&mut self, dialler: Dialler, may_grow: bool) -> Option<usize> {
         if let Some(unused) = self.diallers.iter().position(Dialler::is_unused) {
             self.diallers[unused] = dialler;
@@ -183,8 +192,8 @@ impl AddressBook {
         }
     }
 
-    /// Dials `entry` if it has a known socket address. If the entry is a host name, also starts a DNS lookup
-    /// in parallel.
+    /// Dials `entry` if it has a known socket address. If the entry is a host name, also starts a
+    /// DNS lookup in parallel.
     pub(super) fn dial(&mut self, now: Instant, entry: usize, effects: &mut Vec<Effect>) {
         self.look_up(now, entry, effects);
         let addresses = self[entry].addresses();
@@ -195,8 +204,8 @@ impl AddressBook {
         }
     }
 
-    /// Starts or schedules a dial-back to `entry`, unless one is pending. `pause` is the minimum time until
-    /// the following dial-back.
+    /// Starts or schedules a dial-back to `entry`, unless one is pending. `pause` is the minimum
+    /// time until the following dial-back.
     pub(super) fn dial_back(
         &mut self,
         now: Instant,
@@ -216,14 +225,14 @@ impl AddressBook {
         self.iter().filter_map(Dialler::dial).find(|dial| dial.connection == connection)
     }
 
-    /// Forgets the dial that opened `connection`. If another node later asks whether this node made that
-    /// dial, this node no longer confirms it.
+    /// Forgets the dial that opened `connection`. If another node later asks whether this node made
+    /// that dial, this node no longer confirms it.
     pub(super) fn end_dial(&mut self, connection: ConnectionId) {
         self.diallers.iter_mut().for_each(|dialler| dialler.end_dial(connection));
     }
 
-    /// Records that the outgoing connection with this dial number has arrived at this node's listener, which
-    /// means that this node has dialled itself.
+    /// Records that the outgoing connection with this dial number has arrived at this node's
+    /// listener, which means that this node has dialled itself.
     pub(super) fn on_loopback(&mut self, number: DialNumber) {
         self.diallers.iter_mut().for_each(|dialler| dialler.on_loopback(number));
     }
@@ -253,9 +262,9 @@ impl AddressBook {
         self.diallers.iter_mut().for_each(Dialler::on_bootstrapped);
     }
 
-    /// Records that the link to `member` goes through `entry`. Marks the other entries at which the member
-    /// was seen. The member may have left those addresses, so a refused connection there does not prove that
-    /// it has exited.
+    /// Records that the link to `member` goes through `entry`. Marks the other entries at which the
+    /// member was seen. The member may have left those addresses, so a refused connection there
+    /// does not prove that it has exited.
     pub(super) fn note_link_entry(&mut self, entry: usize, member: Member) {
         for (other, dialler) in self.diallers.iter_mut().enumerate() {
             if other != entry && dialler.node() == Some(member) {
@@ -264,8 +273,8 @@ impl AddressBook {
         }
     }
 
-    /// Redials `node` after its link was lost. `settled` is whether the link lasted at least the shortest
-    /// redial pause, in which case the backoff is reset.
+    /// Redials `node` after its link was lost. `settled` is whether the link lasted at least the
+    /// shortest redial pause, in which case the backoff is reset.
     pub(super) fn on_link_lost(
         &mut self,
         now: Instant,
@@ -278,16 +287,16 @@ impl AddressBook {
             let dialler = &mut self.diallers[entry];
             if dialler.node() != Some(node) {
                 if dialler.is_waiting_fallback() {
-                    // The lost member may have moved to this `--peers` address. The address was dialled only
-                    // rarely while all members were connected, so dial it sooner.
+                    // The lost member may have moved to this `--peers` address. The address was
+                    // dialled only rarely while all members were connected, so dial it sooner.
                     effects.push(Effect::DialAfter(entry, MAX_PAUSE));
                 }
                 continue;
             }
             let is_wanted = dialler.on_link_lost(settled);
             if is_wanted || dialler.is_waiting() {
-                // Advance the backoff even when dialling immediately, so that a link that is soon lost again
-                // is redialled only after a pause.
+                // Advance the backoff even when dialling immediately, so that a link that is soon
+                // lost again is redialled only after a pause.
                 let pause = dialler.next_pause(self.heartbeat, random);
                 match is_wanted {
                     true => self.dial(now, entry, effects),
@@ -297,9 +306,14 @@ impl AddressBook {
         }
     }
 
-    /// Schedules a redial of `node` after this node has rejected it, because a later log entry may make it a
-    /// member again.
-    pub(super) fn on_link_dropped(&mut self, node: Member, random: &mut StdRng, effects: &mut Vec<Effect>) {
+    /// Schedules a redial of `node` after this node has rejected it, because a later log entry may
+    /// make it a member again.
+    pub(super) fn on_link_dropped(
+        &mut self,
+        node: Member,
+        random: &mut StdRng,
+        effects: &mut Vec<Effect>,
+    ) {
         for (entry, dialler) in self.diallers.iter_mut().enumerate() {
             if dialler.node() == Some(node) && dialler.end_rest() {
                 effects.push(Effect::DialAfter(entry, dialler.next_pause(self.heartbeat, random)));
@@ -307,24 +321,35 @@ impl AddressBook {
         }
     }
 
-    /// Builds the response to a dial-back, in which another node asks which of the listed dials came from
-    /// this node. A dial is confirmed only if this node made it and may have intended it for the asking node.
-    pub(super) fn confirmation(&mut self, view: &ClusterView, dial_back: &DialBack) -> Confirmation {
+    /// Builds the response to a dial-back, in which another node asks which of the listed dials
+    /// came from this node. A dial is confirmed only if this node made it and may have intended it
+    /// for the asking node.
+    pub(super) fn confirmation(
+        &mut self,
+        view: &ClusterView,
+        dial_back: &DialBack,
+    ) -> Confirmation {
         let is_listed = self.is_listed(&dial_back.advertise);
         self.diallers.iter_mut().for_each(|dialler| dialler.note_misled_dial(dial_back, is_listed));
         let is_confirmed = |number: &DialNumber| {
-            let entry =
-                self.iter().position(|dialler| dialler.dial().is_some_and(|dial| dial.number == *number));
-            // Confirm only a dial to an address where the asking node may be. Without TLS, a process at a former member's
-            // address could otherwise relay this node's handshake, and be accepted as this node.
+            let entry = self
+                .iter()
+                .position(|dialler| dialler.dial().is_some_and(|dial| dial.number == *number));
+            // Confirm only a dial to an address where the asking node may be. Without TLS, a
+            // process at a former member's address could otherwise relay this node's handshake, and
+            // be accepted as this node.
             let entry = entry.filter(|entry| {
                 let dialler = &self[*entry];
                 self.is_expected(view, *entry, dial_back.node)
                     || dialler.address() == dial_back.advertise
-                    || dialler.dial().is_some_and(|dial| dial_back.advertise.parse() == Ok(dial.address))
+                    || dialler
+                        .dial()
+                        .is_some_and(|dial| dial_back.advertise.parse() == Ok(dial.address))
                     || self.vacated(view, dial_back.node) != AlternateAddresses::No
             });
-            entry.is_some_and(|entry| self.may_lead_to(view, entry, dial_back.node, &dial_back.advertise))
+            entry.is_some_and(|entry| {
+                self.may_lead_to(view, entry, dial_back.node, &dial_back.advertise)
+            })
         };
         let identity = view.identity();
         Confirmation {
@@ -348,14 +373,15 @@ impl AddressBook {
         self.vacated(view, member.id).min(at_most)
     }
 
-    /// Returns where else node `id` may be, judging only by what was seen at its addresses in the log.
+    /// Returns where else node `id` may be, judging only by what was seen at its addresses in the
+    /// log.
     pub(super) fn vacated(&self, view: &ClusterView, id: NodeId) -> AlternateAddresses {
         let all = self.noted_for(id).map(|dialler| elsewhere_by(view, id, dialler.seen()));
         all.min().unwrap_or(AlternateAddresses::Anywhere)
     }
 
-    /// Returns whether the sender of `hello`, which has passed the check of its key, may be trusted at the address that
-    /// it advertises although the log has another.
+    /// Returns whether the sender of `hello`, which has passed the check of its key, may be trusted
+    /// at the address that it advertises although the log has another.
     pub(super) fn may_follow(&self, view: &ClusterView, hello: &PeerHello) -> bool {
         let vacated = self.vacated(view, hello.node);
         view.key_of(hello.member()).is_some()
@@ -363,10 +389,12 @@ impl AddressBook {
                 || vacated == AlternateAddresses::Listed && is_missed_move(view, hello))
     }
 
-    /// Returns whether this node has no leader, and finds most of the other voters gone from their addresses or unusable.
-    /// They may all have been replaced, so that no known member is left to introduce the current ones.
+    /// Returns whether this node has no leader, and finds most of the other voters gone from their
+    /// addresses or unusable. They may all have been replaced, so that no known member is left to
+    /// introduce the current ones.
     pub(super) fn is_cut_off(&self, view: &ClusterView) -> bool {
-        let voters = view.membership().configurations.last().into_iter().flat_map(Configuration::voters);
+        let voters =
+            view.membership().configurations.last().into_iter().flat_map(Configuration::voters);
         let others = voters.filter(|voter| *voter != view.local_member());
         let (there, gone): (Vec<_>, Vec<_>) = others.partition(|voter| {
             self.vacated(view, voter.id) == AlternateAddresses::No
@@ -375,9 +403,10 @@ impl AddressBook {
         !view.has_leader && gone.len() > there.len()
     }
 
-    /// Returns whether the sender of `hello` advertises an address that the log has for it. It is then trusted only at
-    /// those addresses, whatever was seen there while it was down. Without TLS, a process at another address could
-    /// otherwise relay the handshake of a member that has just restarted.
+    /// Returns whether the sender of `hello` advertises an address that the log has for it. It is
+    /// then trusted only at those addresses, whatever was seen there while it was down. Without
+    /// TLS, a process at another address could otherwise relay the handshake of a member that has
+    /// just restarted.
     pub(super) fn has_stayed(&self, hello: &PeerHello) -> bool {
         self.noted_for(hello.node).any(|dialler| dialler.address() == hello.advertise)
     }
@@ -387,8 +416,8 @@ impl AddressBook {
         !view.is_member() || self[entry].is_noted(id)
     }
 
-    /// Rejects a member that responded at `entry` if the log has a different address for it and the member
-    /// may still be running there. The responder could be a clone of that member.
+    /// Rejects a member that responded at `entry` if the log has a different address for it and the
+    /// member may still be running there. The responder could be a clone of that member.
     pub(super) fn check_place(
         &mut self,
         view: &ClusterView,
@@ -403,14 +432,17 @@ impl AddressBook {
             return Ok(());
         }
         self[entry].on_member_at_other_address(member);
-        // The remote node already considers this connection established, so it needs an explicit rejection.
-        let message = format!("node {id} has a different address in the log, which is checked first");
+        // The remote node already considers this connection established, so it needs an explicit
+        // rejection.
+        let message =
+            format!("node {id} has a different address in the log, which is checked first");
         Err(Reject::new(RejectReason::Early, message))
     }
 
-    /// Returns whether the sender of `hello` was found to have left every address that the log has for it, now that it has
-    /// responded at `entry`. Only dial-backs made since `since` count, unless a leader has recorded `entry`: a
-    /// dial-back to a silent address can take longer than a connection may wait.
+    /// Returns whether the sender of `hello` was found to have left every address that the log has
+    /// for it, now that it has responded at `entry`. Only dial-backs made since `since` count,
+    /// unless a leader has recorded `entry`: a dial-back to a silent address can take longer than a
+    /// connection may wait.
     pub(super) fn has_left(
         &self,
         view: &ClusterView,
@@ -423,15 +455,19 @@ impl AddressBook {
         }
         self.noted_for(hello.node).all(|dialler| {
             let seen = dialler.dial_back_queue.found_since(since);
-            seen.is_some_and(|seen| elsewhere_by(view, hello.node, seen) == AlternateAddresses::Anywhere)
+            seen.is_some_and(|seen| {
+                elsewhere_by(view, hello.node, seen) == AlternateAddresses::Anywhere
+            })
         })
     }
 
-    /// Returns whether a dial of `entry` may legitimately reach `node`, which advertises `advertise`.
+    /// Returns whether a dial of `entry` may legitimately reach `node`, which advertises
+    /// `advertise`.
     ///
-    /// Once this node is in a cluster, a node's advertised address and its address in the log are always
-    /// accepted. Otherwise the result is `false` if the entry is assigned to another node, if `advertise` is
-    /// a different entry in `--peers`, or if another member has responded at the dialled address.
+    /// Once this node is in a cluster, a node's advertised address and its address in the log are
+    /// always accepted. Otherwise the result is `false` if the entry is assigned to another node,
+    /// if `advertise` is a different entry in `--peers`, or if another member has responded at the
+    /// dialled address.
     pub(super) fn may_lead_to(
         &self,
         view: &ClusterView,
@@ -443,12 +479,15 @@ impl AddressBook {
         if view.has_joined() && (dialler.address() == advertise || self[entry].is_noted(node)) {
             return true;
         }
-        let found = dialler.found().filter(|found| view.is_member() && view.membership().has(*found));
+        let found =
+            dialler.found().filter(|found| view.is_member() && view.membership().has(*found));
         let is_elsewhere = dialler.address() != advertise && self.is_listed(advertise);
-        dialler.expected().or(found.map(|found| found.id)).is_none_or(|known| known == node) && !is_elsewhere
+        dialler.expected().or(found.map(|found| found.id)).is_none_or(|known| known == node)
+            && !is_elsewhere
     }
 
-    /// Returns whether the latest attempt to reach `address` failed or reached a node other than `member`.
+    /// Returns whether the latest attempt to reach `address` failed or reached a node other than
+    /// `member`.
     pub(super) fn is_missing_at(&self, address: &str, member: Member) -> bool {
         self.find(address).is_some_and(|entry| {
             ![ProbeResult::Unknown, ProbeResult::Node(member)].contains(&self[entry].seen())
@@ -461,16 +500,20 @@ impl AddressBook {
     }
 }
 
-/// Returns whether the sender's log lists it at its advertised address, and reaches beyond this node's latest
-/// configuration. A leader has then recorded that address later. A clone cannot record its own address unless it is the
-/// only voter.
+/// Returns whether the sender's log lists it at its advertised address, and reaches beyond this
+/// node's latest configuration. A leader has then recorded that address later. A clone cannot
+/// record its own address unless it is the only voter.
 fn is_missed_move(view: &ClusterView, hello: &PeerHello) -> bool {
     !hello.has_moved
         && hello.last_index > view.membership().configured_at()
-        && hello.committed_voters.as_ref().is_some_and(|committed| committed.voters != [hello.member()])
+        && hello
+            .committed_voters
+            .as_ref()
+            .is_some_and(|committed| committed.voters != [hello.member()])
 }
 
-/// Returns where else member `id` may be trusted, given what was seen at one of its addresses in the log.
+/// Returns where else member `id` may be trusted, given what was seen at one of its addresses in
+/// the log.
 fn elsewhere_by(view: &ClusterView, id: NodeId, seen: ProbeResult) -> AlternateAddresses {
     match seen {
         ProbeResult::ConnectionRefused => AlternateAddresses::Anywhere,
@@ -478,6 +521,8 @@ fn elsewhere_by(view: &ClusterView, id: NodeId, seen: ProbeResult) -> AlternateA
             AlternateAddresses::Anywhere
         }
         ProbeResult::NoResponse if !view.has_leader => AlternateAddresses::Listed,
-        ProbeResult::Unknown | ProbeResult::Node(_) | ProbeResult::NoResponse => AlternateAddresses::No,
+        ProbeResult::Unknown | ProbeResult::Node(_) | ProbeResult::NoResponse => {
+            AlternateAddresses::No
+        }
     }
 }

@@ -1,16 +1,17 @@
 //! The socket addresses of one address book entry.
 //!
-//! An entry is either an IP address or a host name. A name's addresses can change, for example when a
-//! container restarts, so each dial also triggers a DNS lookup. The dial does not wait for it: a lookup can
-//! take 30 seconds, and the address that responded last is almost always still correct. All addresses of a
-//! name are tried in turn.
+//! An entry is either an IP address or a host name. A name's addresses can change, for example when
+//! a container restarts, so each dial also triggers a DNS lookup. The dial does not wait for it: a
+//! lookup can take 30 seconds, and the address that responded last is almost always still correct.
+//! All addresses of a name are tried in turn.
 
 use std::net::SocketAddr;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::entry::Member;
 
-/// The minimum time between DNS lookups of one name. A node that is down is dialled more often than this.
+/// The minimum time between DNS lookups of one name. A node that is down is dialled more often than
+/// this.
 pub(super) const LOOK_UP_PAUSE: Duration = Duration::from_millis(500);
 /// The maximum number of addresses that are tried for one host name.
 const MAX_ADDRESSES: usize = 16;
@@ -36,9 +37,9 @@ pub(super) struct Addresses {
     known: Vec<SocketAddr>,
     /// The address at which the node last responded, if it is still in `known`.
     answered: Option<SocketAddr>,
-    /// The socket address that last rejected a dial. The rejection shows that a node listens there, so this
-    /// address is tried before untested ones. Otherwise, two nodes that verify each other could both time out
-    /// on unresponsive addresses at every attempt.
+    /// The socket address that last rejected a dial. The rejection shows that a node listens there,
+    /// so this address is tried before untested ones. Otherwise, two nodes that verify each other
+    /// could both time out on unresponsive addresses at every attempt.
     rejected: Option<SocketAddr>,
     /// The DNS lookup state, or `None` if the entry is an IP address.
     look_up: Option<LookUp>,
@@ -55,8 +56,8 @@ struct LookUp {
 }
 
 impl Addresses {
-    /// Creates the address list for a `HOST:PORT`. For a host name, it is empty until the first lookup
-    /// succeeds.
+    /// Creates the address list for a `HOST:PORT`. For a host name, it is empty until the first
+    /// lookup succeeds.
     pub(super) fn of(entry: &str) -> Self {
         let known: Vec<SocketAddr> = entry.parse().into_iter().collect();
         let look_up = known.is_empty().then(LookUp::default);
@@ -85,12 +86,13 @@ impl Addresses {
     pub(super) fn begin_look_up(&mut self, now: Instant) -> bool {
         let may_begin = |look_up: &&mut LookUp| !look_up.is_in_flight && look_up.not_before <= now;
         let Some(look_up) = self.look_up.as_mut().filter(may_begin) else { return false };
-        *look_up = LookUp { is_in_flight: true, not_before: now + LOOK_UP_PAUSE, began: now, ..*look_up };
+        *look_up =
+            LookUp { is_in_flight: true, not_before: now + LOOK_UP_PAUSE, began: now, ..*look_up };
         true
     }
 
-    /// Stores the result of a DNS lookup, which is empty if the lookup failed. Returns whether it contains a
-    /// new address.
+    /// Stores the result of a DNS lookup, which is empty if the lookup failed. Returns whether it
+    /// contains a new address.
     pub(super) fn on_looked_up(&mut self, mut found: Vec<SocketAddr>) -> bool {
         if let Some(look_up) = &mut self.look_up {
             look_up.is_in_flight = false;
@@ -120,13 +122,14 @@ impl Addresses {
         self.rejected = Some(address);
     }
 
-    /// Returns the address at which the node last responded, unless the name no longer resolves to it.
+    /// Returns the address at which the node last responded, unless the name no longer resolves to
+    /// it.
     pub(super) fn answered(&self) -> Option<SocketAddr> {
         self.answered
     }
 
-    /// Returns the next address to try that is not in `tried`: first the one that last responded, then the
-    /// one that last ended in a rejection, then the rest in the resolver's order.
+    /// Returns the next address to try that is not in `tried`: first the one that last responded,
+    /// then the one that last ended in a rejection, then the rest in the resolver's order.
     pub(super) fn next(&self, tried: &[SocketAddr]) -> Option<SocketAddr> {
         let preferred = [self.answered, self.rejected].into_iter().flatten();
         let preferred = preferred.filter(|address| self.known.contains(address));
@@ -188,7 +191,10 @@ mod tests {
         let mut addresses = Addresses::of("db2:9001");
         assert!(addresses.on_looked_up(vec![address(1), address(2), address(3)]));
         addresses.on_answered(address(2));
-        assert!(!addresses.on_looked_up(vec![address(3), address(1), address(2)]), "no address is new");
+        assert!(
+            !addresses.on_looked_up(vec![address(3), address(1), address(2)]),
+            "no address is new"
+        );
         assert_eq!(addresses.next(&[]), Some(address(2)));
         assert_eq!(addresses.next(&[address(2), address(3)]), Some(address(1)));
         assert!(!addresses.on_looked_up(Vec::new()), "a failed lookup changes nothing");

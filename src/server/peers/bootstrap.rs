@@ -1,20 +1,20 @@
 //! The rules for bootstrapping a cluster, and the reasons why a node may still have to wait.
 //!
-//! Every node dials each address in `--peers` and learns the remote node's ID, incarnation and cluster, and
-//! which nodes it has met. A node bootstraps only if:
+//! Every node dials each address in `--peers` and learns the remote node's ID, incarnation and
+//! cluster, and which nodes it has met. A node bootstraps only if:
 //!
 //! * it has met every address in `--peers`,
 //! * all IDs differ, and its ID is the lowest,
 //! * no node is already in a cluster, and
 //! * all nodes report the same set of nodes.
 //!
-//! One set of data directories therefore cannot form two clusters: all nodes agree on the set, and only one
-//! ID in it is the lowest.
+//! One set of data directories therefore cannot form two clusters: all nodes agree on the set, and
+//! only one ID in it is the lowest.
 //!
-//! An empty directory does not prove that there is no cluster: the disk may not be mounted. Each node
-//! therefore has a [`Veto`], a reason not to bootstrap yet. While the veto applies, the node also omits
-//! itself from the set of nodes that it reports. The reported sets then differ, so no other node bootstraps
-//! either.
+//! An empty directory does not prove that there is no cluster: the disk may not be mounted. Each
+//! node therefore has a [`Veto`], a reason not to bootstrap yet. While the veto applies, the node
+//! also omits itself from the set of nodes that it reports. The reported sets then differ, so no
+//! other node bootstraps either.
 
 use std::collections::BTreeSet;
 
@@ -25,8 +25,8 @@ use thiserror::Error;
 
 use super::dialler::DialError;
 
-/// The bootstrap state that a node in `--peers` reported when this node dialled it. The report is discarded
-/// when the connection to that node is lost.
+/// The bootstrap state that a node in `--peers` reported when this node dialled it. The report is
+/// discarded when the connection to that node is lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PeerReport {
     /// The node that responded.
@@ -35,7 +35,8 @@ pub(super) struct PeerReport {
     pub address: String,
     /// The node's cluster, if it has one.
     pub cluster: Option<ClusterId>,
-    /// The nodes that the reporting node has reached. It includes itself only once it agrees to a bootstrap.
+    /// The nodes that the reporting node has reached. It includes itself only once it agrees to a
+    /// bootstrap.
     pub met: Vec<Member>,
     /// The cluster versions that the node supports.
     pub versions: VersionRange,
@@ -57,10 +58,11 @@ pub(super) struct BootstrapNode<'a> {
 pub(super) struct PeerListEntry<'a> {
     /// The `HOST:PORT` as written in `--peers`.
     pub address: &'a str,
-    /// The bootstrap state reported by the node at this address, or `None` while that node is not connected.
+    /// The bootstrap state reported by the node at this address, or `None` while that node is not
+    /// connected.
     pub report: Option<&'a PeerReport>,
-    /// Why connecting to this address failed, such as a rejection or a DNS error. `None` if no specific cause
-    /// is known.
+    /// Why connecting to this address failed, such as a rejection or a DNS error. `None` if no
+    /// specific cause is known.
     pub last_error: Option<&'a DialError>,
 }
 
@@ -85,21 +87,22 @@ pub(super) enum Decision {
 /// Why a node takes no part in a bootstrap, whatever its peers report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Veto {
-    /// The node has just started, and waits in case an existing cluster dials it. Holds the remaining wait,
-    /// as a number of redial pauses.
+    /// The node has just started, and waits in case an existing cluster dials it. Holds the
+    /// remaining wait, as a number of redial pauses.
     #[error("waiting briefly in case an existing cluster dials this node")]
     Delay(u32),
-    /// The given node has dialled this node as a member of the given cluster, so a cluster already exists.
+    /// The given node has dialled this node as a member of the given cluster, so a cluster already
+    /// exists.
     #[error(
-        "this node will not bootstrap because node {0} of cluster {1} has dialled it. Check that --data-dir is \
-         mounted, or replace the member if its data is lost; to create a new cluster, stop the existing one and \
-         restart this node"
+        "this node will not bootstrap because node {0} of cluster {1} has dialled it. Check that \
+         --data-dir is mounted, or replace the member if its data is lost; to create a new \
+         cluster, stop the existing one and restart this node"
     )]
     Dialled(NodeId, ClusterId),
     /// The node was started with `--join`.
     #[error(
-        "the data directory is empty, and this node was started to join an existing cluster. Check that --data-dir is \
-         mounted, and that the peer list names a member"
+        "the data directory is empty, and this node was started to join an existing cluster. Check \
+         that --data-dir is mounted, and that the peer list names a member"
     )]
     Join,
 }
@@ -136,8 +139,8 @@ pub enum WaitReason {
          it is added as a member"
     )]
     InCluster(NodeId, String, ClusterId),
-    /// A node in `--peers` has reached a different set of nodes than this node has. Either it has not reached
-    /// all of them yet, or its `--peers` differs.
+    /// A node in `--peers` has reached a different set of nodes than this node has. Either it has
+    /// not reached all of them yet, or its `--peers` differs.
     #[error(
         "node {0} at {1} has reached {met} so far; check that each node lists all \
          the others in the peer list, then check that node's log",
@@ -200,16 +203,16 @@ fn last_error(entry: &PeerListEntry<'_>) -> Option<WaitReason> {
             Some(WaitReason::SameNode(*id, vec![entry.address.to_owned(), other.clone()]))
         }
         DialError::Other(id) => Some(WaitReason::Rejected(format!(
-            "node {id} responds at {}, but the peer list gives a different id for that address; correct \
-             the id or the address",
+            "node {id} responds at {}, but the peer list gives a different id for that address; \
+             correct the id or the address",
             entry.address
         ))),
         DialError::NoAddress(_) => None,
     }
 }
 
-/// Detects a node that is listed twice in `--peers`. The duplicate is not simply ignored: if it is a typo,
-/// the cluster would start without the node that was meant.
+/// Detects a node that is listed twice in `--peers`. The duplicate is not simply ignored: if it is
+/// a typo, the cluster would start without the node that was meant.
 fn same_node(entries: &[PeerListEntry<'_>]) -> Option<WaitReason> {
     let member = |entry: &PeerListEntry<'_>| entry.report.map(|report| report.member);
     entries.iter().filter_map(member).find_map(|one| {
@@ -219,12 +222,19 @@ fn same_node(entries: &[PeerListEntry<'_>]) -> Option<WaitReason> {
     })
 }
 
-fn same_id(local: Member, local_address: &str, entries: &[PeerListEntry<'_>]) -> Option<WaitReason> {
+fn same_id(
+    local: Member,
+    local_address: &str,
+    entries: &[PeerListEntry<'_>],
+) -> Option<WaitReason> {
     let known = entries.iter().filter_map(|entry| Some((entry.report?.member.id, entry.address)));
     let known: Vec<(NodeId, &str)> = [(local.id, local_address)].into_iter().chain(known).collect();
     known.iter().find_map(|(id, _)| {
-        let at: Vec<String> =
-            known.iter().filter(|(other, _)| other == id).map(|(_, address)| (*address).to_owned()).collect();
+        let at: Vec<String> = known
+            .iter()
+            .filter(|(other, _)| other == id)
+            .map(|(_, address)| (*address).to_owned())
+            .collect();
         (at.len() > 1).then_some(WaitReason::SameId(*id, at))
     })
 }
@@ -241,7 +251,8 @@ fn other_set(met: &BTreeSet<Member>, entries: &[PeerListEntry<'_>]) -> Option<Wa
         let report = entry.report?;
         let theirs: BTreeSet<Member> = report.met.iter().copied().collect();
         let ids = || theirs.iter().map(|member| member.id).collect();
-        (theirs != *met).then(|| WaitReason::OtherSet(report.member.id, entry.address.to_owned(), ids()))
+        (theirs != *met)
+            .then(|| WaitReason::OtherSet(report.member.id, entry.address.to_owned(), ids()))
     })
 }
 
@@ -273,7 +284,11 @@ mod tests {
         let entries: Vec<PeerListEntry<'_>> = reports
             .iter()
             .zip(addresses)
-            .map(|(report, address)| PeerListEntry { address, report: report.as_ref(), last_error: None })
+            .map(|(report, address)| PeerListEntry {
+                address,
+                report: report.as_ref(),
+                last_error: None,
+            })
             .collect();
         decide(BootstrapNode { member: member(local), address: "a:1" }, &entries)
     }
@@ -311,9 +326,10 @@ mod tests {
 
     #[test]
     fn peer_that_has_not_met_all_nodes_blocks_bootstrap() {
-        for (met, said) in
-            [(&[1, 2][..], "has reached node 1, node 2 so far"), (&[], "has reached no nodes so far")]
-        {
+        for (met, said) in [
+            (&[1, 2][..], "has reached node 1, node 2 so far"),
+            (&[], "has reached no nodes so far"),
+        ] {
             let waiting = waiting(1, &[report(2, &[1, 2, 3]), report(3, met)]);
             assert!(matches!(waiting, WaitReason::OtherSet(NodeId(3), ..)));
             assert!(waiting.to_string().contains(said), "{waiting}");
@@ -344,13 +360,21 @@ mod tests {
     #[test]
     fn node_listed_twice_blocks_bootstrap_and_both_addresses_are_named() {
         let waiting = waiting(1, &[report(2, &[1, 2]), report(2, &[1, 2])]);
-        assert_eq!(waiting, WaitReason::SameNode(NodeId(2), vec!["b:2".to_owned(), "c:3".to_owned()]));
-        assert!(waiting.to_string().starts_with("node 2 is in the peer list more than once, as b:2 and c:3"));
+        assert_eq!(
+            waiting,
+            WaitReason::SameNode(NodeId(2), vec!["b:2".to_owned(), "c:3".to_owned()])
+        );
+        assert!(
+            waiting
+                .to_string()
+                .starts_with("node 2 is in the peer list more than once, as b:2 and c:3")
+        );
     }
 
     #[test]
     fn rejection_and_dns_failure_appear_in_the_wait_reason() {
-        let rejection = DialError::Rejected("b:2 rejected this node: id 1 is taken".to_owned(), None);
+        let rejection =
+            DialError::Rejected("b:2 rejected this node: id 1 is taken".to_owned(), None);
         let no_address = DialError::NoAddress("Name or service not known".to_owned());
         let said = |errors: [Option<&DialError>; 2]| {
             let entry = |(address, last_error)| PeerListEntry { address, report: None, last_error };
@@ -361,15 +385,17 @@ mod tests {
             }
         };
         assert_eq!(said([None, Some(&rejection)]), "b:2 rejected this node: id 1 is taken");
-        let missing = "no link yet to b:2, c:3 (Name or service not known); start the missing nodes, or correct \
-             the peer list";
+        let missing = "no link yet to b:2, c:3 (Name or service not known); start the missing \
+             nodes, or correct the peer list";
         assert_eq!(said([None, Some(&no_address)]), missing);
     }
 
     #[test]
     fn id_used_twice_is_named_with_both_addresses() {
-        let twin = report(2, &[])
-            .map(|twin| PeerReport { member: Member { incarnation: Incarnation(7), ..twin.member }, ..twin });
+        let twin = report(2, &[]).map(|twin| PeerReport {
+            member: Member { incarnation: Incarnation(7), ..twin.member },
+            ..twin
+        });
         let other = waiting(1, &[report(2, &[]), twin]);
         assert_eq!(other, WaitReason::SameId(NodeId(2), vec!["b:2".to_owned(), "c:3".to_owned()]));
         let local = waiting(1, &[report(1, &[]), None]);

@@ -1,16 +1,17 @@
 //! Verifies that an incoming connection comes from the node that its hello names.
 //!
-//! A clone of a node has that node's key, and a new node's key is not known yet. But only the real node listens at its
-//! known address, so this node connects there to ask. Every dial carries a random number in its hello, and a
-//! **dial-back** asks the node at the known address which of these numbers belong to its dials.
+//! A clone of a node has that node's key, and a new node's key is not known yet. But only the real
+//! node listens at its known address, so this node connects there to ask. Every dial carries a
+//! random number in its hello, and a **dial-back** asks the node at the known address which of
+//! these numbers belong to its dials.
 //!
-//! The dial-back names its sender, and a node confirms only dials that it may have intended for that sender.
-//! Otherwise an attacker who took over a failed member's address could forward a dial to another member and
-//! relay all traffic between the two.
+//! The dial-back names its sender, and a node confirms only dials that it may have intended for
+//! that sender. Otherwise an attacker who took over a failed member's address could forward a dial
+//! to another member and relay all traffic between the two.
 //!
-//! Until it is confirmed, the connection is a **claim**: it is not read, gets no response and replaces no
-//! link, and its boot number is not trusted. One dial-back covers many claims and dial-backs are
-//! rate-limited, so a flood of claims is cheap.
+//! Until it is confirmed, the connection is a **claim**: it is not read, gets no response and
+//! replaces no link, and its boot number is not trusted. One dial-back covers many claims and
+//! dial-backs are rate-limited, so a flood of claims is cheap.
 
 use kvstore_core::time::Instant;
 use kvstore_core::types::NodeId;
@@ -36,15 +37,17 @@ impl Peers {
         self.claims.values().map(|claim| &claim.hello)
     }
 
-    /// Records an unverified incoming connection, and returns the address book entries at which to verify it.
-    /// Returns a rejection if its dial number is missing or reused, or if there is no such entry.
+    /// Records an unverified incoming connection, and returns the address book entries at which to
+    /// verify it. Returns a rejection if its dial number is missing or reused, or if there is no
+    /// such entry.
     pub(super) fn add_claim(
         &mut self,
         now: Instant,
         connection: ConnectionId,
         hello: PeerHello,
     ) -> Result<Vec<usize>, Reject> {
-        let is_shown = self.links.hellos().chain(self.claimants()).any(|other| other.dial == hello.dial);
+        let is_shown =
+            self.links.hellos().chain(self.claimants()).any(|other| other.dial == hello.dial);
         if hello.dial == DialNumber::NONE || is_shown {
             let why = "its hello has a missing or reused dial number; run the same release on both \
                  nodes";
@@ -69,18 +72,21 @@ impl Peers {
         Err(not_confirmed(&self.view, claimed.id, why))
     }
 
-    /// Returns the dial numbers of the unverified connections that a dial-back to `entry` could confirm.
+    /// Returns the dial numbers of the unverified connections that a dial-back to `entry` could
+    /// confirm.
     pub(super) fn claimed_at(&self, entry: usize) -> impl Iterator<Item = DialNumber> {
         let claims = self.claimants().filter(move |hello| self.may_respond(entry, hello.member()));
         claims.map(|hello| hello.dial)
     }
 
-    /// Returns the unverified connections that can be accepted or rejected now that `member` has responded to
-    /// a dial-back at `entry`. `asked` lists the dial numbers that the dial-back asked about.
+    /// Returns the unverified connections that can be accepted or rejected now that `member` has
+    /// responded to a dial-back at `entry`. `asked` lists the dial numbers that the dial-back asked
+    /// about.
     ///
-    /// A clone of the member would also confirm the dials that it made. A response from an unknown address
-    /// (neither the member's address in the log nor in `--peers`) therefore needs more proof: the member must
-    /// have left its address in the log. That must have been checked after the connection arrived.
+    /// A clone of the member would also confirm the dials that it made. A response from an unknown
+    /// address (neither the member's address in the log nor in `--peers`) therefore needs more
+    /// proof: the member must have left its address in the log. That must have been checked after
+    /// the connection arrived.
     pub(super) fn claims_decided_by(
         &self,
         entry: usize,
@@ -96,12 +102,16 @@ impl Peers {
                 && (is_noted || !self.is_member() || !self.book.has_stayed(hello))
                 && (is_expected || self.book.has_left(&self.view, entry, hello, *since))
         };
-        self.claims.iter().filter(|(_, claim)| is_decided(claim)).map(|(connection, _)| *connection).collect()
+        self.claims
+            .iter()
+            .filter(|(_, claim)| is_decided(claim))
+            .map(|(connection, _)| *connection)
+            .collect()
     }
 
-    /// Returns whether connections that claim to be `member` should be verified at `entry`. Normally only the
-    /// node's known address qualifies. If the node has no known address or has left it, any address at which
-    /// the node could be qualifies.
+    /// Returns whether connections that claim to be `member` should be verified at `entry`.
+    /// Normally only the node's known address qualifies. If the node has no known address or has
+    /// left it, any address at which the node could be qualifies.
     fn may_respond(&self, entry: usize, member: Member) -> bool {
         let node = member.id;
         let Self { view, book, links, .. } = self;
@@ -110,13 +120,16 @@ impl Peers {
             if dialler.is_noted(node) {
                 return true;
             }
-            let says_so =
-                |hello: &PeerHello| hello.member() == member && hello.advertise == dialler.address();
+            let says_so = |hello: &PeerHello| {
+                hello.member() == member && hello.advertise == dialler.address()
+            };
             let is_allowed = match book.elsewhere(view, member) {
                 AlternateAddresses::No => false,
                 AlternateAddresses::Listed => {
                     dialler.is_listed()
-                        || self.claimants().any(|hello| says_so(hello) && book.may_follow(view, hello))
+                        || self
+                            .claimants()
+                            .any(|hello| says_so(hello) && book.may_follow(view, hello))
                 }
                 AlternateAddresses::Anywhere => true,
             };
@@ -127,19 +140,22 @@ impl Peers {
                 return true;
             }
         }
-        let is_at =
-            |dialler: &Dialler| dialler.expected().or(dialler.node().map(|member| member.id)) == Some(node);
-        // Skip an address if it is the only one at which another connected node was seen. If that node was
-        // seen at two addresses, one of them may lead to a different node by now, so both are still tried.
+        let is_at = |dialler: &Dialler| {
+            dialler.expected().or(dialler.node().map(|member| member.id)) == Some(node)
+        };
+        // Skip an address if it is the only one at which another connected node was seen. If that
+        // node was seen at two addresses, one of them may lead to a different node by now, so both
+        // are still tried.
         let is_there = |other: Member| book.iter().filter(|d| d.node() == Some(other)).count() == 1;
-        let is_another = dialler.node().is_some_and(|other| links.is_linked(other) && is_there(other));
+        let is_another =
+            dialler.node().is_some_and(|other| links.is_linked(other) && is_there(other));
         let may_be_at = dialler.expected().is_none() && !dialler.is_local() && !is_another;
         let is_elsewhere = !view.is_member() && book.iter().any(is_at);
         is_at(dialler) || may_be_at && !is_elsewhere
     }
 
-    /// Returns the rejection for an incoming connection that was not verified in time, or `None` if the
-    /// connection is not awaiting verification.
+    /// Returns the rejection for an incoming connection that was not verified in time, or `None` if
+    /// the connection is not awaiting verification.
     #[must_use]
     pub fn rejection_of_overdue(&self, claim: ConnectionId) -> Option<Reject> {
         let Self { view, book, .. } = self;
@@ -147,8 +163,8 @@ impl Peers {
         let id = hello.node;
         let local = view.local_id();
         if hello.cluster.is_some() && !view.has_joined() {
-            // A joining node needs only one member in `--peers`, so failing to verify the other members is
-            // not a configuration error.
+            // A joining node needs only one member in `--peers`, so failing to verify the other
+            // members is not a configuration error.
             return Some(rejection_before_join(view));
         }
         let mut asked = book.entries().filter(|entry| self.may_respond(*entry, hello.member()));
@@ -162,11 +178,13 @@ impl Peers {
         let why = if noted.is_some_and(|noted| !noted.is_empty() && noted != moved_to) {
             let hint = match view.has_leader {
                 true => format!("update its address to {moved_to} through another member"),
-                false => format!("restart nodes {local} and {id} with the new addresses in their peer lists"),
+                false => format!(
+                    "restart nodes {local} and {id} with the new addresses in their peer lists"
+                ),
             };
             format!(
-                "it advertises {moved_to}, but its recorded address {first} does not respond; if it \
-                 has moved, {hint}"
+                "it advertises {moved_to}, but its recorded address {first} does not respond; if \
+                 it has moved, {hint}"
             )
         } else if noted.is_some() {
             format!(
@@ -175,16 +193,17 @@ impl Peers {
             )
         } else {
             format!(
-                "node {id} does not respond at {first}{others} in the peer list of node {local}; make sure \
-                 that node {local} can reach it, or correct the address and restart node {local}"
+                "node {id} does not respond at {first}{others} in the peer list of node {local}; \
+                 make sure that node {local} can reach it, or correct the address and restart node \
+                 {local}"
             )
         };
         Some(not_confirmed(view, id, &why))
     }
 }
 
-/// Returns the rejection for an incoming connection whose claimed sender, asked at `dialler`'s address,
-/// denies having opened it.
+/// Returns the rejection for an incoming connection whose claimed sender, asked at `dialler`'s
+/// address, denies having opened it.
 pub(super) fn denial(view: &ClusterView, dialler: &Dialler, hello: &PeerHello) -> Reject {
     let id = hello.node;
     let local = view.local_id();
@@ -193,27 +212,31 @@ pub(super) fn denial(view: &ClusterView, dialler: &Dialler, hello: &PeerHello) -
     let why = if dialler.has_logged_member() && advertise != at {
         format!(
             "node {id} is already running at {at} with the same data directory, so the process at \
-             {advertise} is a clone. Stop the clone; to add a node, start it with an empty directory \
-             and a new id"
+             {advertise} is a clone. Stop the clone; to add a node, start it with an empty \
+             directory and a new id"
         )
     } else {
         format!(
-            "node {id} at {at} did not open this connection; check the address of node {id} in \
-             the peer list of node {local}, and the address of node {local} ({}) in the peer list of node {id}, \
-             then restart the node that you corrected",
+            "node {id} at {at} did not open this connection; check the address of node {id} in the \
+             peer list of node {local}, and the address of node {local} ({}) in the peer list of \
+             node {id}, then restart the node that you corrected",
             view.local_address()
         )
     };
     not_confirmed(view, id, &why)
 }
 
-/// Returns the rejection that a node without a cluster sends to a cluster member that it cannot verify.
+/// Returns the rejection that a node without a cluster sends to a cluster member that it cannot
+/// verify.
 fn rejection_before_join(view: &ClusterView) -> Reject {
-    Reject::new(RejectReason::Early, format!("node {} has not joined the cluster yet", view.local_id()))
+    Reject::new(
+        RejectReason::Early,
+        format!("node {} has not joined the cluster yet", view.local_id()),
+    )
 }
 
-/// Builds the rejection for a connection that could not be verified. Both nodes log the message, so it names
-/// both.
+/// Builds the rejection for a connection that could not be verified. Both nodes log the message, so
+/// it names both.
 fn not_confirmed(view: &ClusterView, claimed: NodeId, why: &str) -> Reject {
     let local = view.local_id();
     let message = format!("node {local} cannot verify a connection from node {claimed}: {why}");

@@ -1,8 +1,8 @@
 //! Detects that this node runs on a clone of another node's data directory.
 //!
-//! Other nodes detect most clones, but a cluster's only voter can become leader without contacting them.
-//! Before it leads, the only voter therefore checks that no node with its identity is running at an address
-//! in `--peers` or at its previous address in the log.
+//! Other nodes detect most clones, but a cluster's only voter can become leader without contacting
+//! them. Before it leads, the only voter therefore checks that no node with its identity is running
+//! at an address in `--peers` or at its previous address in the log.
 
 use kvstore_core::time::{Duration, Instant};
 
@@ -11,8 +11,8 @@ use super::addresses::ProbeResult;
 use super::cluster_view::ClusterView;
 use super::dialler::Dialler;
 
-/// How long a cluster's only voter waits before it may lead, if its previous address or an address in
-/// `--peers` does not respond. A node with the same identity could be running there.
+/// How long a cluster's only voter waits before it may lead, if its previous address or an address
+/// in `--peers` does not respond. A node with the same identity could be running there.
 const CLONE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether this node runs on a cloned data directory.
@@ -20,14 +20,15 @@ const CLONE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 enum CloneSuspicion {
     /// There is no sign that this node's data directory is a clone.
     None,
-    /// This node's data directory may be a clone. The check continues until this deadline at the latest.
+    /// This node's data directory may be a clone. The check continues until this deadline at the
+    /// latest.
     Until(Instant),
     /// A member has rejected this node because its data directory is an outdated clone.
     Confirmed,
 }
 
-/// Checks whether this node runs on a clone of another node's data directory. The node must not become leader
-/// until that is ruled out.
+/// Checks whether this node runs on a clone of another node's data directory. The node must not
+/// become leader until that is ruled out.
 #[derive(Debug)]
 pub(super) struct CloneCheck {
     doubt: CloneSuspicion,
@@ -38,30 +39,34 @@ impl CloneCheck {
         Self { doubt: CloneSuspicion::None }
     }
 
-    /// Starts the clone check if this node is the only voter. If the node has moved, adds its previous
-    /// address to `book`, so that the original is found if it is still running there.
+    /// Starts the clone check if this node is the only voter. If the node has moved, adds its
+    /// previous address to `book`, so that the original is found if it is still running there.
     pub(super) fn start(&mut self, now: Instant, view: &ClusterView, book: &mut AddressBook) {
         let node = view.local_id();
         let advertise = view.local_address();
-        let Some(record) = view.membership().record(node).filter(|_| view.is_only_voter()) else { return };
+        let Some(record) = view.membership().record(node).filter(|_| view.is_only_voter()) else {
+            return;
+        };
         let address = &record.address;
         if !address.is_empty() && address != advertise {
             log::info!(
-                "node {node} has moved from {address} to {advertise}; checking that it is not still \
-                 running at the old address"
+                "node {node} has moved from {address} to {advertise}; checking that it is not \
+                 still running at the old address"
             );
             book.find_or_list(address);
         }
         self.doubt = CloneSuspicion::Until(now + CLONE_CHECK_TIMEOUT);
     }
 
-    /// Returns whether this node may run on a cloned data directory. Stops the check once it has timed out,
-    /// or every address in `--peers` has responded or refused the connection.
+    /// Returns whether this node may run on a cloned data directory. Stops the check once it has
+    /// timed out, or every address in `--peers` has responded or refused the connection.
     pub(super) fn may_be_clone(&mut self, now: Instant, book: &AddressBook) -> bool {
         let is_open = |dialler: &Dialler| {
-            dialler.is_listed() && matches!(dialler.seen(), ProbeResult::Unknown | ProbeResult::NoResponse)
+            dialler.is_listed()
+                && matches!(dialler.seen(), ProbeResult::Unknown | ProbeResult::NoResponse)
         };
-        if matches!(self.doubt, CloneSuspicion::Until(until) if until <= now || !book.iter().any(is_open)) {
+        if matches!(self.doubt, CloneSuspicion::Until(until) if until <= now || !book.iter().any(is_open))
+        {
             self.doubt = CloneSuspicion::None;
         }
         self.doubt != CloneSuspicion::None
@@ -72,7 +77,8 @@ impl CloneCheck {
         matches!(self.doubt, CloneSuspicion::Until(_))
     }
 
-    /// Returns whether a member has rejected this node because its data directory is an outdated clone.
+    /// Returns whether a member has rejected this node because its data directory is an outdated
+    /// clone.
     pub(super) fn is_confirmed(&self) -> bool {
         self.doubt == CloneSuspicion::Confirmed
     }
@@ -81,11 +87,12 @@ impl CloneCheck {
         self.doubt = CloneSuspicion::Confirmed;
     }
 
-    /// Extends the clone check after an unverified node has rejected this node's data directory as outdated.
+    /// Extends the clone check after an unverified node has rejected this node's data directory as
+    /// outdated.
     ///
-    /// A clone made before the cluster grew does not know the newer members, so it cannot verify their
-    /// rejections.
-    /// Instead of exiting, it delays its first election until [`CLONE_CHECK_TIMEOUT`] after the last one.
+    /// A clone made before the cluster grew does not know the newer members, so it cannot verify
+    /// their rejections. Instead of exiting, it delays its first election until
+    /// [`CLONE_CHECK_TIMEOUT`] after the last one.
     pub(super) fn extend_doubt(&mut self, now: Instant, dialler: &mut Dialler) {
         if self.is_in_doubt() && dialler.is_listed() {
             dialler.replace_seen(ProbeResult::Unknown);
@@ -93,18 +100,19 @@ impl CloneCheck {
         }
     }
 
-    /// Handles a dial that reached a node with this node's identity. If that node is another process and the
-    /// clone check is still running, returns the error message with which this node must exit.
+    /// Handles a dial that reached a node with this node's identity. If that node is another
+    /// process and the clone check is still running, returns the error message with which this node
+    /// must exit.
     pub(super) fn twin_error(&self, view: &ClusterView, dialler: &Dialler) -> Option<String> {
         let is_other = dialler.dial().is_some_and(|dial| !dial.leads_here);
         let node = view.local_id();
         let address = dialler.address();
         (is_other && self.is_in_doubt()).then(|| {
             format!(
-                "node {node} is already running at {address} with the same data directory, so one of \
-                 the two is a clone and this one may lack recent writes. To move node {node} here, \
-                 stop it there and copy its directory again; to add a node, start it with an empty \
-                 directory and a new id"
+                "node {node} is already running at {address} with the same data directory, so one \
+                 of the two is a clone and this one may lack recent writes. To move node {node} \
+                 here, stop it there and copy its directory again; to add a node, start it with an \
+                 empty directory and a new id"
             )
         })
     }

@@ -32,17 +32,19 @@ pub struct LocalIdentity {
     pub versions: VersionRange,
 }
 
-/// This node's identity and what its replica knows about the cluster. Every decision on whether to trust
-/// another node is based on this view.
+/// This node's identity and what its replica knows about the cluster. Every decision on whether to
+/// trust another node is based on this view.
 #[derive(Debug)]
 pub(super) struct ClusterView {
     identity: LocalIdentity,
     membership: MembershipView,
     /// Whether this node knows of a current leader.
     pub(super) has_leader: bool,
-    /// The records from other members' configurations that this node relies on (see [`Self::set_introduced`]).
+    /// The records from other members' configurations that this node relies on (see
+    /// [`Self::set_introduced`]).
     introduced: Vec<MemberRecord>,
-    /// The newer members that have [introduced themselves](Self::add_self_introduced) since this node last had a leader.
+    /// The newer members that have [introduced themselves](Self::add_self_introduced) since this
+    /// node last had a leader.
     self_introduced: Vec<MemberRecord>,
     /// The highest boot number and log index observed for each member.
     pub(super) high_water_mark: BTreeMap<Member, HighWaterMark>,
@@ -102,9 +104,12 @@ impl ClusterView {
 
     /// Takes over the records in the latest configurations of linked members.
     ///
-    /// Such a member may itself lag, and list members that were removed. A record therefore counts only while there is
-    /// no leader to ask, and while some member reports a link to that node.
-    pub(super) fn set_introduced<'a>(&mut self, introductions: impl Iterator<Item = &'a Configuration>) {
+    /// Such a member may itself lag, and list members that were removed. A record therefore counts
+    /// only while there is no leader to ask, and while some member reports a link to that node.
+    pub(super) fn set_introduced<'a>(
+        &mut self,
+        introductions: impl Iterator<Item = &'a Configuration>,
+    ) {
         let is_trusted = |record: &&MemberRecord| {
             !self.has_leader
                 && record.member().is_some_and(|member| self.membership.vouched.contains(&member))
@@ -116,14 +121,18 @@ impl ClusterView {
         }
     }
 
-    /// Trusts the key and the address in `hello` until there is a leader, if the sender is a member that the log lacks.
-    /// Returns whether it has done so.
+    /// Trusts the key and the address in `hello` until there is a leader, if the sender is a member
+    /// that the log lacks. Returns whether it has done so.
     ///
-    /// The endorsement shows that the sender has the cluster's log. That log must list it at its address, which excludes
-    /// a clone that was started elsewhere.
+    /// The endorsement shows that the sender has the cluster's log. That log must list it at its
+    /// address, which excludes a clone that was started elsewhere.
     pub(super) fn add_self_introduced(&mut self, hello: &PeerHello) -> bool {
         let is_known = self.knows(hello.member()) || self.membership.has(hello.member());
-        if is_known || !hello.is_endorsed || hello.has_moved || self.self_introduced.len() == MAX_MEMBERS {
+        if is_known
+            || !hello.is_endorsed
+            || hello.has_moved
+            || self.self_introduced.len() == MAX_MEMBERS
+        {
             return false;
         }
         self.self_introduced.push(MemberRecord {
@@ -136,11 +145,15 @@ impl ClusterView {
 
     /// Returns the records whose addresses and keys are trusted. A member may have several.
     ///
-    /// After a restart, the membership reaches back to the last snapshot. Only the last configuration can be
-    /// uncommitted, so an address that is in neither of the last two has been given up, and any process may have it now.
+    /// After a restart, the membership reaches back to the last snapshot. Only the last
+    /// configuration can be uncommitted, so an address that is in neither of the last two has been
+    /// given up, and any process may have it now.
     pub(super) fn trusted_records(&self) -> impl Iterator<Item = &MemberRecord> {
         let last_two = self.membership.configurations.iter().rev().take(2);
-        last_two.flat_map(Configuration::records).chain(&self.introduced).chain(&self.self_introduced)
+        last_two
+            .flat_map(Configuration::records)
+            .chain(&self.introduced)
+            .chain(&self.self_introduced)
     }
 
     /// Returns the endorsement of this node's key, or `None` if the log has no secret yet.
@@ -155,13 +168,16 @@ impl ClusterView {
 
     /// Returns the key that `member` must prove, or `None` if no trusted record has one.
     pub(super) fn key_of(&self, member: Member) -> Option<PublicKey> {
-        self.trusted_records().filter(|record| record.member() == Some(member)).find_map(|record| record.key)
+        self.trusted_records()
+            .filter(|record| record.member() == Some(member))
+            .find_map(|record| record.key)
     }
 
     /// Replaces the membership and returns the previous one.
     pub(super) fn replace_membership(&mut self, membership: MembershipView) -> MembershipView {
         let previous = std::mem::replace(&mut self.membership, membership);
-        // Forget the highest observed boot number and log index of nodes that are no longer members.
+        // Forget the highest observed boot number and log index of nodes that are no longer
+        // members.
         for member in previous.members().filter(|member| !self.membership.has(*member)) {
             self.high_water_mark.remove(&member);
         }
@@ -180,8 +196,8 @@ impl ClusterView {
         self.high_water_mark.entry(member).or_default().raise_to(high_water_mark);
     }
 
-    /// Builds the hello with which this node introduces itself to another node. `met` is the set of nodes
-    /// that it has reached before a bootstrap.
+    /// Builds the hello with which this node introduces itself to another node. `met` is the set of
+    /// nodes that it has reached before a bootstrap.
     pub(super) fn hello(&self, dial: DialNumber, met: BTreeSet<Member>) -> PeerHello {
         let join_record = self.membership.join_record;
         let record = self.membership.record(self.identity.node);
@@ -205,27 +221,29 @@ impl ClusterView {
         }
     }
 
-    /// Rejects a node that has not proven the key that is recorded for the member that it claims to be. Only a node
-    /// of release 0.1 may have proven none.
+    /// Rejects a node that has not proven the key that is recorded for the member that it claims to
+    /// be. Only a node of release 0.1 may have proven none.
     pub(super) fn check_key(&self, hello: &PeerHello) -> Result<(), Reject> {
         if hello.key.is_none() && hello.versions.highest >= MEMBER_KEYS {
-            let message =
-                format!("node {} has not proven a key; run the same release on all members", hello.node);
+            let message = format!(
+                "node {} has not proven a key; run the same release on all members",
+                hello.node
+            );
             return Err(Reject::new(RejectReason::NotConfirmed, message));
         }
         if self.key_of(hello.member()).is_none_or(|key| hello.key == Some(key)) {
             return Ok(());
         }
         let message = format!(
-            "node {} does not have the key that the cluster has recorded for it. If the file `key` in its data \
-             directory was lost, restore that file or replace the member",
+            "node {} does not have the key that the cluster has recorded for it. If the file `key` \
+             in its data directory was lost, restore that file or replace the member",
             hello.node
         );
         Err(Reject::new(RejectReason::NotConfirmed, message))
     }
 
-    /// Rejects a node whose boot number or log is behind what was observed earlier, which means that its data
-    /// directory was rolled back.
+    /// Rejects a node whose boot number or log is behind what was observed earlier, which means
+    /// that its data directory was rolled back.
     pub(super) fn check_no_rollback(&self, hello: &PeerHello) -> Result<(), Reject> {
         let PeerHello { node, boot, last_index, .. } = hello;
         let seen = self.high_water_mark.get(&hello.member()).copied().unwrap_or_default();
@@ -236,7 +254,9 @@ impl ClusterView {
                 (RejectReason::OldBoot, "has a lower boot number than it had before")
             }
             Some(RollbackEvidence::Index(seen)) => {
-                log::debug!("node {node} reports last index {last_index}, but index {seen} was seen before");
+                log::debug!(
+                    "node {node} reports last index {last_index}, but index {seen} was seen before"
+                );
                 (RejectReason::StaleDirectory, "lacks log entries that it had before")
             }
         };
@@ -247,14 +267,17 @@ impl ClusterView {
         Err(Reject::new(reason, message))
     }
 
-    /// Rejects a node of this cluster whose log has diverged from the local log, as shown by the committed
-    /// set of voters in its hello.
+    /// Rejects a node of this cluster whose log has diverged from the local log, as shown by the
+    /// committed set of voters in its hello.
     pub(super) fn check_history(&self, hello: &PeerHello) -> Result<(), Reject> {
         let local = self.local_member();
         let cluster = self.membership.join_record.map(|join_record| join_record.cluster);
-        let theirs =
-            hello.committed_voters.as_ref().filter(|_| cluster.is_some() && hello.cluster == cluster);
-        let Some(theirs) = theirs.filter(|theirs| self.membership.contradicts(local, theirs)) else {
+        let theirs = hello
+            .committed_voters
+            .as_ref()
+            .filter(|_| cluster.is_some() && hello.cluster == cluster);
+        let Some(theirs) = theirs.filter(|theirs| self.membership.contradicts(local, theirs))
+        else {
             return Ok(());
         };
         let advice = match self.membership.is_only_voter(local) {
@@ -265,7 +288,8 @@ impl ClusterView {
             false => "Stop the node whose directory is an old copy".to_owned(),
         };
         let message = format!(
-            "the logs of nodes {local} and {} have diverged: they have different voters at index {}. {advice}",
+            "the logs of nodes {local} and {} have diverged: they have different voters at index \
+             {}. {advice}",
             hello.node, theirs.index
         );
         Err(Reject::new(RejectReason::Contradiction, message))
@@ -273,17 +297,19 @@ impl ClusterView {
 
     /// Rejects a node that does not support this cluster's version.
     pub(super) fn check_cluster_version(&self, hello: &PeerHello) -> Result<(), Reject> {
-        // Check the cluster version of every configuration, committed or not. If neither node has a cluster,
-        // check the version at which they would bootstrap one.
+        // Check the cluster version of every configuration, committed or not. If neither node has a
+        // cluster, check the version at which they would bootstrap one.
         let bootstrap = self.identity.versions.highest.min(hello.versions.highest);
         let versions = self.membership.configurations.iter().map(|all| all.cluster_version);
         let mut versions =
             versions.chain((!self.is_member() && hello.cluster.is_none()).then_some(bootstrap));
-        versions.try_for_each(|cluster_version| hello.versions.check(cluster_version)).map_err(|error| {
-            Reject::new(
-                RejectReason::ClusterVersion,
-                format!("node {} cannot take part: {error}", hello.node),
-            )
-        })
+        versions.try_for_each(|cluster_version| hello.versions.check(cluster_version)).map_err(
+            |error| {
+                Reject::new(
+                    RejectReason::ClusterVersion,
+                    format!("node {} cannot take part: {error}", hello.node),
+                )
+            },
+        )
     }
 }

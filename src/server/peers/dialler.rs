@@ -3,13 +3,14 @@
 //! After a link is lost, a fast failover depends on learning whether the remote process has exited:
 //!
 //! * *Connection refused* proves it: the machine is up, and nothing listens on the port.
-//! * A connection that is *accepted and then closed* before the handshake proves nothing, because an exiting
-//!   process may close its listener last. The dial is repeated immediately a few times, and then every few
-//!   milliseconds for one heartbeat interval.
+//! * A connection that is *accepted and then closed* before the handshake proves nothing, because
+//!   an exiting process may close its listener last. The dial is repeated immediately a few times,
+//!   and then every few milliseconds for one heartbeat interval.
 //! * A timeout proves nothing either.
 //!
-//! In all other cases the pause between dials grows to [`MAX_PAUSE`], so that a restarted node is found
-//! quickly and a dead one costs little. If an entry has several addresses, all are tried before each pause.
+//! In all other cases the pause between dials grows to [`MAX_PAUSE`], so that a restarted node is
+//! found quickly and a dead one costs little. If an entry has several addresses, all are tried
+//! before each pause.
 
 use std::net::SocketAddr;
 
@@ -28,17 +29,17 @@ use super::dial_back::DialBackQueue;
 
 /// The timeout for a TCP connect. The operating system's default is minutes.
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_millis(300);
-/// The longest pause between dials, regardless of the heartbeat interval. A node with an empty data directory
-/// waits a multiple of this pause before it bootstraps, so a longer pause would delay the first leader of
-/// every new cluster.
+/// The longest pause between dials, regardless of the heartbeat interval. A node with an empty data
+/// directory waits a multiple of this pause before it bootstraps, so a longer pause would delay the
+/// first leader of every new cluster.
 pub(super) const MAX_PAUSE: Duration = Duration::from_millis(80);
 /// How many times an inconclusive redial (accepted, then closed) is repeated without a pause.
 const IMMEDIATE_REDIALS: u32 = 5;
 /// The pause between inconclusive redials once the immediate retries are used up.
 const UNDECIDED_PAUSE: Duration = Duration::from_millis(5);
 
-/// Returns the first pause between dials, which doubles after each failure. It scales with the heartbeat
-/// interval, so that a broken link is restored well within any election timeout.
+/// Returns the first pause between dials, which doubles after each failure. It scales with the
+/// heartbeat interval, so that a broken link is restored well within any election timeout.
 pub(super) fn min_pause(heartbeat: Duration) -> Duration {
     heartbeat / 3
 }
@@ -75,13 +76,14 @@ pub(super) struct Dial {
     pub connection: ConnectionId,
     /// The socket address that was dialled.
     pub address: SocketAddr,
-    /// The random number sent in the hello. The remote node quotes it when it dials back to ask whether this
-    /// node opened the connection.
+    /// The random number sent in the hello. The remote node quotes it when it dials back to ask
+    /// whether this node opened the connection.
     pub number: DialNumber,
-    /// Whether this node joined a cluster after the dial began. If so, its first hello may name no cluster,
-    /// and a second hello must be sent.
+    /// Whether this node joined a cluster after the dial began. If so, its first hello may name no
+    /// cluster, and a second hello must be sent.
     pub is_outdated: bool,
-    /// Whether the dial arrived at this node's listener, which means that this node has dialled itself.
+    /// Whether the dial arrived at this node's listener, which means that this node has dialled
+    /// itself.
     pub leads_here: bool,
 }
 
@@ -92,29 +94,29 @@ pub(super) struct Dialler {
     entry: PeerEntry,
     /// Whether the address is in `--peers`.
     is_listed: bool,
-    /// The members that the log records at this address. There can be several while the address passes from
-    /// one member to another.
+    /// The members that the log records at this address. There can be several while the address
+    /// passes from one member to another.
     noted: Vec<NodeId>,
     /// The socket addresses that the entry resolves to.
     addresses: Addresses,
 
     /// The node that last responded at this address.
     node: Option<Member>,
-    /// Whether the latest link to `node` went through another entry. If so, a refused connection here does
-    /// not prove that `node` has exited.
+    /// Whether the latest link to `node` went through another entry. If so, a refused connection
+    /// here does not prove that `node` has exited.
     is_linked_elsewhere: bool,
     /// The result of the latest dial or dial-back.
     seen: ProbeResult,
-    /// The bootstrap state that the remote node reported. It is kept only while that node is connected and
-    /// this node has no cluster.
+    /// The bootstrap state that the remote node reported. It is kept only while that node is
+    /// connected and this node has no cluster.
     report: Option<PeerReport>,
-    /// Why connecting to this address failed, such as a rejection or a DNS error. `None` if no specific cause
-    /// is known.
+    /// Why connecting to this address failed, such as a rejection or a DNS error. `None` if no
+    /// specific cause is known.
     last_error: Option<DialError>,
 
     state: DialState,
-    /// The current outgoing connection to this address. It is kept after the handshake, for as long as the
-    /// connection is open.
+    /// The current outgoing connection to this address. It is kept after the handshake, for as long
+    /// as the connection is open.
     dial: Option<Dial>,
     /// The addresses that were dialled since the last pause.
     tried: Vec<SocketAddr>,
@@ -130,8 +132,8 @@ pub(super) struct Dialler {
 pub(super) enum DialError {
     /// One side rejected the other. Holds the log line and the socket address that was dialled.
     Rejected(String, Option<SocketAddr>),
-    /// The given node responded, but it advertises the given address, which is another entry in `--peers`.
-    /// The node is therefore listed twice.
+    /// The given node responded, but it advertises the given address, which is another entry in
+    /// `--peers`. The node is therefore listed twice.
     Twice(NodeId, String),
     /// The given node responded, but `--peers` assigns the address to a different ID.
     Other(NodeId),
@@ -143,15 +145,15 @@ pub(super) enum DialError {
 #[derive(Clone, Copy, Debug)]
 struct Undecided {
     attempts: u32,
-    /// When the retries every `UNDECIDED_PAUSE` give way to the normal backoff. `None` until the immediate
-    /// retries are used up.
+    /// When the retries every `UNDECIDED_PAUSE` give way to the normal backoff. `None` until the
+    /// immediate retries are used up.
     until: Option<Instant>,
 }
 
 // The entry's address, and whether it comes from `--peers`, the log or a hello.
 impl Dialler {
-    /// Creates an entry from `--peers`. It starts in the waiting state, so the caller must dial it or set its
-    /// timer.
+    /// Creates an entry from `--peers`. It starts in the waiting state, so the caller must dial it
+    /// or set its timer.
     pub(super) fn new(entry: PeerEntry) -> Self {
         Self {
             addresses: Addresses::of(&entry.address),
@@ -172,8 +174,8 @@ impl Dialler {
         }
     }
 
-    /// Creates an entry that is not in `--peers`, at which `node` is expected. `noted` lists the members that
-    /// the log records at `address`.
+    /// Creates an entry that is not in `--peers`, at which `node` is expected. `noted` lists the
+    /// members that the log records at `address`.
     pub(super) fn unlisted(node: NodeId, address: String, noted: Vec<NodeId>) -> Self {
         Self { is_listed: false, noted, ..Self::new(PeerEntry { node: Some(node), address }) }
     }
@@ -206,19 +208,21 @@ impl Dialler {
         !self.noted.is_empty()
     }
 
-    /// Returns whether the address is in `--peers` or in the log, rather than known only from a hello.
+    /// Returns whether the address is in `--peers` or in the log, rather than known only from a
+    /// hello.
     pub(super) fn is_of_cluster(&self) -> bool {
         self.is_listed || self.has_logged_member()
     }
 
     /// Returns whether the address book may reuse this entry for another address.
     pub(super) fn is_unused(&self) -> bool {
-        let is_busy = self.dial.is_some() || self.dial_back_queue.is_busy() || self.addresses.is_looked_up();
+        let is_busy =
+            self.dial.is_some() || self.dial_back_queue.is_busy() || self.addresses.is_looked_up();
         !self.is_of_cluster() && !is_busy
     }
 
-    /// Sets the members that the log records at this address. If this node is a member (`is_member`), the log
-    /// overrides the ID that `--peers` gives for the address.
+    /// Sets the members that the log records at this address. If this node is a member
+    /// (`is_member`), the log overrides the ID that `--peers` gives for the address.
     pub(super) fn set_noted(&mut self, noted: Vec<NodeId>, is_member: bool) {
         self.noted = noted;
         if is_member && self.is_of_cluster() {
@@ -230,13 +234,14 @@ impl Dialler {
         &self.addresses
     }
 
-    /// Marks a DNS lookup of the entry's host name as started if one is due. Returns whether the caller must
-    /// perform it.
+    /// Marks a DNS lookup of the entry's host name as started if one is due. Returns whether the
+    /// caller must perform it.
     pub(super) fn begin_look_up(&mut self, now: Instant) -> bool {
         self.addresses.begin_look_up(now)
     }
 
-    /// Stores the result of a DNS lookup. Returns whether it contains a new address, which is worth dialling.
+    /// Stores the result of a DNS lookup. Returns whether it contains a new address, which is worth
+    /// dialling.
     pub(super) fn on_looked_up(&mut self, found: Result<Vec<SocketAddr>, String>) -> bool {
         let (found, error) = match found {
             Ok(found) => (found, None),
@@ -261,8 +266,8 @@ impl Dialler {
         self.node
     }
 
-    /// Returns the node that last responded at the socket address of the current dial. Returns `None` if the
-    /// name now resolves to a different address.
+    /// Returns the node that last responded at the socket address of the current dial. Returns
+    /// `None` if the name now resolves to a different address.
     pub(super) fn found(&self) -> Option<Member> {
         self.node.filter(|_| self.dial.map(|dial| dial.address) == self.addresses.answered())
     }
@@ -276,8 +281,8 @@ impl Dialler {
         self.is_linked_elsewhere = true;
     }
 
-    /// Records that a member responded at this address, although the log has another address for it. The
-    /// address in the log takes priority, so the caller rejects this connection.
+    /// Records that a member responded at this address, although the log has another address for
+    /// it. The address in the log takes priority, so the caller rejects this connection.
     pub(super) fn on_member_at_other_address(&mut self, node: Member) {
         self.node = Some(node);
         self.is_linked_elsewhere = true;
@@ -288,12 +293,17 @@ impl Dialler {
 
     /// Records that `node` responded to a dial-back at `address`.
     ///
-    /// If a different node was seen at `address` earlier, the entry keeps that earlier node. Connections that
-    /// claim to be from the earlier node are then still verified here. `node` replaces the earlier node only
-    /// if both have the same ID, or if `node` now advertises this address (`is_new`).
+    /// If a different node was seen at `address` earlier, the entry keeps that earlier node.
+    /// Connections that claim to be from the earlier node are then still verified here. `node`
+    /// replaces the earlier node only if both have the same ID, or if `node` now advertises this
+    /// address (`is_new`).
     pub(super) fn on_confirmation(&mut self, node: Member, address: SocketAddr, is_new: bool) {
         let is_successor = self.node.is_some_and(|before| before.id == node.id);
-        if is_new || self.node.is_none() || is_successor || self.addresses.answered() != Some(address) {
+        if is_new
+            || self.node.is_none()
+            || is_successor
+            || self.addresses.answered() != Some(address)
+        {
             self.node = Some(node);
             self.addresses.on_answered(address);
         }
@@ -315,21 +325,28 @@ impl Dialler {
 
     pub(super) fn set_report(&mut self, hello: &PeerHello) {
         let PeerHello { cluster, met, advertise, versions, key, .. } = hello.clone();
-        self.report =
-            Some(PeerReport { member: hello.member(), address: advertise, cluster, met, versions, key });
+        self.report = Some(PeerReport {
+            member: hello.member(),
+            address: advertise,
+            cluster,
+            met,
+            versions,
+            key,
+        });
     }
 
     /// Updates the stored bootstrap report from `hello`, if both come from the same node.
     pub(super) fn update_report(&mut self, hello: &PeerHello) {
-        if let Some(report) = self.report.as_mut().filter(|report| report.member == hello.member()) {
+        if let Some(report) = self.report.as_mut().filter(|report| report.member == hello.member())
+        {
             report.cluster = hello.cluster;
             report.met.clone_from(&hello.met);
             report.versions = hello.versions;
         }
     }
 
-    /// Discards the remote node's bootstrap report now that this node has a cluster. Marks the current dial
-    /// as outdated, because the hello sent on it may name no cluster.
+    /// Discards the remote node's bootstrap report now that this node has a cluster. Marks the
+    /// current dial as outdated, because the hello sent on it may name no cluster.
     pub(super) fn on_bootstrapped(&mut self) {
         self.report = None;
         if let Some(dial) = &mut self.dial {
@@ -337,7 +354,8 @@ impl Dialler {
         }
     }
 
-    /// Returns whether the last dial ended in a rejection by either side, and the node has not connected since.
+    /// Returns whether the last dial ended in a rejection by either side, and the node has not
+    /// connected since.
     pub(super) fn is_rejected(&self) -> bool {
         matches!(self.last_error, Some(DialError::Rejected(..))) && self.state != DialState::Resting
     }
@@ -346,8 +364,8 @@ impl Dialler {
         self.last_error.as_ref()
     }
 
-    /// Stores `line` as the reason why the current dial was rejected. A known ID mismatch in `--peers` is
-    /// more specific, so it is not overwritten.
+    /// Stores `line` as the reason why the current dial was rejected. A known ID mismatch in
+    /// `--peers` is more specific, so it is not overwritten.
     pub(super) fn on_rejected(&mut self, line: String) {
         if let Some(dial) = self.dial {
             self.addresses.on_rejected(dial.address);
@@ -357,9 +375,10 @@ impl Dialler {
         }
     }
 
-    /// Records a mistake in `--peers`, as revealed by a dial-back from the node that this entry's dial
-    /// reached. Either that node has the wrong ID, or another entry already lists it (`is_sender_listed`).
-    /// The mistake is recorded here because the rejection that follows does not name it.
+    /// Records a mistake in `--peers`, as revealed by a dial-back from the node that this entry's
+    /// dial reached. Either that node has the wrong ID, or another entry already lists it
+    /// (`is_sender_listed`). The mistake is recorded here because the rejection that follows does
+    /// not name it.
     pub(super) fn note_misled_dial(&mut self, dial_back: &DialBack, is_sender_listed: bool) {
         if !self.dial.is_some_and(|dial| dial_back.dials.contains(&dial.number)) {
             return;
@@ -388,8 +407,8 @@ impl Dialler {
         self.state == DialState::Waiting
     }
 
-    /// Returns whether this entry is waiting for a dial and is in `--peers` but not in the log. A member that
-    /// has moved may be found at such an entry.
+    /// Returns whether this entry is waiting for a dial and is in `--peers` but not in the log. A
+    /// member that has moved may be found at such an entry.
     pub(super) fn is_waiting_fallback(&self) -> bool {
         self.is_listed && !self.has_logged_member() && self.is_waiting()
     }
@@ -410,7 +429,8 @@ impl Dialler {
         self.state = DialState::Dialling;
     }
 
-    /// Records that this node has dialled itself, if `number` is the number of this entry's current dial.
+    /// Records that this node has dialled itself, if `number` is the number of this entry's current
+    /// dial.
     pub(super) fn on_loopback(&mut self, number: DialNumber) {
         if let Some(dial) = self.dial.as_mut().filter(|dial| dial.number == number) {
             dial.leads_here = true;
@@ -435,8 +455,8 @@ impl Dialler {
         self.undecided = None;
     }
 
-    /// Records that the dial or its handshake failed, and returns the pause before the next dial. The pause
-    /// is zero if the entry has an untried address.
+    /// Records that the dial or its handshake failed, and returns the pause before the next dial.
+    /// The pause is zero if the entry has an untried address.
     pub(super) fn on_failure(
         &mut self,
         now: Instant,
@@ -444,8 +464,8 @@ impl Dialler {
         heartbeat: Duration,
         jitter: &mut StdRng,
     ) -> Duration {
-        // Clear an outdated error, but keep a rejection from another socket address of the same host name.
-        // That rejection is more informative than a timeout at this address.
+        // Clear an outdated error, but keep a rejection from another socket address of the same
+        // host name. That rejection is more informative than a timeout at this address.
         let address = self.dial.take().map(|dial| dial.address);
         let is_over = |last_error: &DialError| match last_error {
             DialError::Rejected(_, at) => *at == address,
@@ -480,15 +500,16 @@ impl Dialler {
         self.dial.take_if(|dial| dial.connection == connection);
     }
 
-    /// Stops dialling, because the node at this address is already connected, whichever side dialled.
+    /// Stops dialling, because the node at this address is already connected, whichever side
+    /// dialled.
     pub(super) fn rest(&mut self) {
         if matches!(self.state, DialState::Waiting | DialState::Dialling) {
             self.state = DialState::Resting;
         }
     }
 
-    /// Makes the entry wait for a dial again after this node dropped the link. Returns whether the caller
-    /// must schedule that dial.
+    /// Makes the entry wait for a dial again after this node dropped the link. Returns whether the
+    /// caller must schedule that dial.
     pub(super) fn end_rest(&mut self) -> bool {
         let is_resting = self.state == DialState::Resting;
         if is_resting {
@@ -497,10 +518,11 @@ impl Dialler {
         is_resting
     }
 
-    /// Records that the link to this entry's node was lost, and returns whether to redial immediately.
+    /// Records that the link to this entry's node was lost, and returns whether to redial
+    /// immediately.
     ///
-    /// `settled` is whether the link lasted long enough to reset the backoff. If the result is `false` and
-    /// the entry is waiting, the caller must set a timer with [`Dialler::next_pause`].
+    /// `settled` is whether the link lasted long enough to reset the backoff. If the result is
+    /// `false` and the entry is waiting, the caller must set a timer with [`Dialler::next_pause`].
     pub(super) fn on_link_lost(&mut self, settled: bool) -> bool {
         self.report = None;
         self.tried.clear();
@@ -512,8 +534,9 @@ impl Dialler {
             return false;
         }
         self.state = DialState::Waiting;
-        // If the member was connected through another address, do not redial this one immediately. The new
-        // connection could displace the one to the member's address in the log, and then be rejected.
+        // If the member was connected through another address, do not redial this one immediately.
+        // The new connection could displace the one to the member's address in the log, and then be
+        // rejected.
         self.failures == 0 && (!self.is_linked_elsewhere || self.has_logged_member())
     }
 
@@ -604,8 +627,12 @@ mod tests {
         let mut longest = FIRST_PAUSE;
         for _ in 0..20 {
             dialler.on_dial(DIAL);
-            let pause =
-                dialler.on_failure(Instant::ZERO, DialFailure::ConnectionRefused, HEARTBEAT, &mut jitter);
+            let pause = dialler.on_failure(
+                Instant::ZERO,
+                DialFailure::ConnectionRefused,
+                HEARTBEAT,
+                &mut jitter,
+            );
             assert!(pause >= longest / 2 && pause <= longest, "{pause:?}");
             longest = (longest * 2).min(MAX_PAUSE);
         }
@@ -714,8 +741,14 @@ mod tests {
         let member = MEMBER;
         let met = vec![member];
         let versions = VersionRange::SUPPORTED;
-        dialler.report =
-            Some(PeerReport { member, address: String::new(), cluster: None, met, versions, key: None });
+        dialler.report = Some(PeerReport {
+            member,
+            address: String::new(),
+            cluster: None,
+            met,
+            versions,
+            key: None,
+        });
         dialler.on_link_lost(true);
         assert!(dialler.report.is_none(), "the report is discarded with the link");
         dialler.on_dial(DIAL);
@@ -731,7 +764,8 @@ mod tests {
     fn first_dial_closed_early_uses_backoff() {
         let (mut dialler, mut jitter) = dialler();
         dialler.on_dial(DIAL);
-        let pause = dialler.on_failure(Instant::ZERO, DialFailure::ClosedEarly, HEARTBEAT, &mut jitter);
+        let pause =
+            dialler.on_failure(Instant::ZERO, DialFailure::ClosedEarly, HEARTBEAT, &mut jitter);
         assert!(pause >= FIRST_PAUSE / 2);
     }
 

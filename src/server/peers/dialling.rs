@@ -1,5 +1,5 @@
-//! How [`Peers`] handles the two kinds of outgoing connection. A dial connects to another node. A dial-back
-//! asks another node whether it really opened an incoming connection.
+//! How [`Peers`] handles the two kinds of outgoing connection. A dial connects to another node. A
+//! dial-back asks another node whether it really opened an incoming connection.
 
 use std::net::SocketAddr;
 
@@ -16,10 +16,11 @@ use super::addresses::ProbeResult;
 use super::dialler::{Dial, DialFailure, MAX_PAUSE, min_pause};
 use super::{Effect, Peers, claims};
 
-/// How often to check whether an address that needs no dial now needs one. An example is an extra address in
-/// `--peers` while all members are connected.
+/// How often to check whether an address that needs no dial now needs one. An example is an extra
+/// address in `--peers` while all members are connected.
 const IDLE_PAUSE: Duration = Duration::from_secs(10);
-/// How often to resolve a host name that points to this node, since it may later point to another node.
+/// How often to resolve a host name that points to this node, since it may later point to another
+/// node.
 pub(super) const LOCAL_NAME_LOOKUP_PERIOD: Duration = Duration::from_secs(10);
 
 // Dials, which open connections to other nodes.
@@ -42,7 +43,12 @@ impl Peers {
     }
 
     /// Handles the result of the DNS lookup for `address`.
-    pub fn on_looked_up(&mut self, now: Instant, address: &str, found: &Result<Vec<SocketAddr>, String>) {
+    pub fn on_looked_up(
+        &mut self,
+        now: Instant,
+        address: &str,
+        found: &Result<Vec<SocketAddr>, String>,
+    ) {
         for entry in self.book.entries() {
             let dialler = &mut self.book[entry];
             if dialler.address() != address {
@@ -52,8 +58,8 @@ impl Peers {
             let is_waiting = dialler.is_waiting();
             let is_known = dialler.addresses().is_known();
             if !is_known && !dialler.addresses().is_looked_up() {
-                // The name does not resolve, so stop looking for an invited node there. If that node is still
-                // running, its next hello restarts the search.
+                // The name does not resolve, so stop looking for an invited node there. If that
+                // node is still running, its next hello restarts the search.
                 dialler.dial_back_queue.invited = None;
                 self.on_seen(now, entry, ProbeResult::NoResponse);
             }
@@ -64,11 +70,18 @@ impl Peers {
         }
     }
 
-    /// Records that a dial of `entry` starts on `connection`. Returns the socket address to connect to.
+    /// Records that a dial of `entry` starts on `connection`. Returns the socket address to connect
+    /// to.
     pub fn on_dial(&mut self, entry: usize, connection: ConnectionId) -> SocketAddr {
         let number = DialNumber(self.random.random_range(1..=u64::MAX));
         let address = self.book[entry].next_address();
-        self.book[entry].on_dial(Dial { connection, address, number, is_outdated: false, leads_here: false });
+        self.book[entry].on_dial(Dial {
+            connection,
+            address,
+            number,
+            is_outdated: false,
+            leads_here: false,
+        });
         address
     }
 
@@ -79,8 +92,9 @@ impl Peers {
 
     /// Handles a failed dial of `entry` and schedules the next one.
     ///
-    /// The failure is ignored if a newer dial has started. In that case the node connected and disconnected
-    /// in the meantime, so the older failure does not prove that its process has exited.
+    /// The failure is ignored if a newer dial has started. In that case the node connected and
+    /// disconnected in the meantime, so the older failure does not prove that its process has
+    /// exited.
     pub fn on_dial_failed(
         &mut self,
         now: Instant,
@@ -93,8 +107,8 @@ impl Peers {
         if dialler.dial().is_some_and(|dial| dial.connection != connection) {
             return;
         }
-        // A refused connection proves that a node has exited only if that node was seen at this exact socket
-        // address.
+        // A refused connection proves that a node has exited only if that node was seen at this
+        // exact socket address.
         if failure == DialFailure::ConnectionRefused
             && !dialler.is_linked_elsewhere()
             && let Some(node) = dialler.found()
@@ -105,12 +119,14 @@ impl Peers {
         if !dialler.is_local() {
             self.effects.push(Effect::DialAfter(entry, pause));
         }
-        // If a retry is due immediately, record nothing yet, because another address of the entry may still
-        // respond. After a rejection, check who sent it: another node may have taken over the member's
-        // address.
+        // If a retry is due immediately, record nothing yet, because another address of the entry
+        // may still respond. After a rejection, check who sent it: another node may have taken over
+        // the member's address.
         match failure {
             _ if pause == Duration::ZERO => {}
-            DialFailure::ConnectionRefused => self.on_seen(now, entry, ProbeResult::ConnectionRefused),
+            DialFailure::ConnectionRefused => {
+                self.on_seen(now, entry, ProbeResult::ConnectionRefused)
+            }
             DialFailure::ClosedEarly | DialFailure::Other => {
                 self.on_seen(now, entry, ProbeResult::NoResponse)
             }
@@ -118,9 +134,10 @@ impl Peers {
         }
     }
 
-    /// Returns whether `entry` should be dialled. A node without a cluster dials every entry. A member dials
-    /// the addresses in the log. A member dials the addresses in `--peers` in only two cases: while it checks
-    /// whether its data directory is a clone, and while a disconnected member may have moved.
+    /// Returns whether `entry` should be dialled. A node without a cluster dials every entry. A
+    /// member dials the addresses in the log. A member dials the addresses in `--peers` in only two
+    /// cases: while it checks whether its data directory is a clone, and while a disconnected
+    /// member may have moved.
     fn is_worth_a_dial(&self, entry: usize) -> bool {
         let dialler = &self.book[entry];
         let is_sought = |member: Member| {
@@ -134,16 +151,17 @@ impl Peers {
         !self.is_member() || dialler.has_logged_member() || dialler.is_listed() && needs_list
     }
 
-    /// Returns whether the log records a member at `entry`'s address that is not connected to this node.
+    /// Returns whether the log records a member at `entry`'s address that is not connected to this
+    /// node.
     fn has_unlinked_member_at(&self, entry: usize) -> bool {
         self.links.lacks_any(self.book[entry].noted())
     }
 
-    /// Records the result of a dial or dial-back to `entry`. If the member that the log records there has
-    /// left, searches for it at other addresses.
+    /// Records the result of a dial or dial-back to `entry`. If the member that the log records
+    /// there has left, searches for it at other addresses.
     ///
-    /// Results from before the bootstrap are ignored. A node that had simply not started yet must not count
-    /// as having moved, or a clone of it would be trusted later.
+    /// Results from before the bootstrap are ignored. A node that had simply not started yet must
+    /// not count as having moved, or a clone of it would be trusted later.
     pub(super) fn on_seen(&mut self, now: Instant, entry: usize, seen: ProbeResult) {
         if self.is_member() && self.book[entry].replace_seen(seen) != seen {
             for id in self.book[entry].noted().to_vec() {
@@ -173,19 +191,24 @@ impl Peers {
 
 // Deciding when to dial back.
 impl Peers {
-    /// Starts a dial-back (a connection that checks which node is at an address) to `entry`, if one is
-    /// needed.
+    /// Starts a dial-back (a connection that checks which node is at an address) to `entry`, if one
+    /// is needed.
     ///
-    /// A dial-back is needed to verify an incoming connection, an invited node, or the new address of a
-    /// connected member. It is also needed to search for a disconnected member at the other addresses of its
-    /// host name.
+    /// A dial-back is needed to verify an incoming connection, an invited node, or the new address
+    /// of a connected member. It is also needed to search for a disconnected member at the other
+    /// addresses of its host name.
     pub(super) fn request_dial_back(&mut self, now: Instant, entry: usize) {
         let dialler = &self.book[entry];
         let membership = self.view.membership();
-        let is_invited = dialler.dial_back_queue.invited.is_some_and(|member| membership.awaits(member));
+        let is_invited =
+            dialler.dial_back_queue.invited.is_some_and(|member| membership.awaits(member));
         let pause = if is_invited || self.claimed_at(entry).next().is_some() {
             min_pause(self.heartbeat())
-        } else if self.links.with_new_address(membership).any(|hello| hello.advertise == dialler.address()) {
+        } else if self
+            .links
+            .with_new_address(membership)
+            .any(|hello| hello.advertise == dialler.address())
+        {
             MAX_PAUSE
         } else if dialler.dial_back_queue.has_more_to_try() && self.has_unlinked_member_at(entry) {
             min_pause(self.heartbeat())
@@ -196,17 +219,19 @@ impl Peers {
         self.book.dial_back(now, entry, pause, &mut self.effects);
     }
 
-    /// Dials back `entry` to learn which node rejected a dial. A rejection need not name its sender, and
-    /// another node may have taken over the member's address.
+    /// Dials back `entry` to learn which node rejected a dial. A rejection need not name its
+    /// sender, and another node may have taken over the member's address.
     pub(super) fn identify_rejecting_node(&mut self, now: Instant, entry: usize) {
         if self.is_member() && self.has_unlinked_member_at(entry) {
             self.book.dial_back(now, entry, min_pause(self.heartbeat()), &mut self.effects);
         }
     }
 
-    /// Verifies each new address that a connected member advertises, by dialling back to that address.
+    /// Verifies each new address that a connected member advertises, by dialling back to that
+    /// address.
     pub(super) fn check_new_addresses(&mut self, now: Instant) {
-        let moved: Vec<PeerHello> = self.links.with_new_address(self.view.membership()).cloned().collect();
+        let moved: Vec<PeerHello> =
+            self.links.with_new_address(self.view.membership()).cloned().collect();
         for hello in moved {
             if let Some(entry) = self.book.entry_of_claimed(&hello) {
                 self.request_dial_back(now, entry);
@@ -214,20 +239,23 @@ impl Peers {
         }
     }
 
-    /// Dials back a node that is invited to join and has sent a hello. Its join request is passed on only
-    /// once it responds at the invitation's address, or at its advertised one if the invitation has none. Otherwise an unreachable node could use up the invitation,
-    /// or replace a member whose data directory may still come back.
+    /// Dials back a node that is invited to join and has sent a hello. Its join request is passed
+    /// on only once it responds at the invitation's address, or at its advertised one if the
+    /// invitation has none. Otherwise an unreachable node could use up the invitation, or replace a
+    /// member whose data directory may still come back.
     pub(super) fn note_join_request(&mut self, now: Instant, hello: &PeerHello) {
         let member = hello.member();
-        let may_come =
-            self.is_member() && hello.cluster.is_none() && self.view.check_cluster_version(hello).is_ok();
+        let may_come = self.is_member()
+            && hello.cluster.is_none()
+            && self.view.check_cluster_version(hello).is_ok();
         if !may_come || !self.view.membership().awaits(member) {
             return;
         }
-        let entry = match self.view.membership().record(member.id).and_then(MemberRecord::invited_at) {
-            Some(address) => self.book.find(address),
-            None => self.book.entry_of_claimed(hello),
-        };
+        let entry =
+            match self.view.membership().record(member.id).and_then(MemberRecord::invited_at) {
+                Some(address) => self.book.find(address),
+                None => self.book.entry_of_claimed(hello),
+            };
         if let Some(entry) = entry {
             self.book[entry].dial_back_queue.invited = Some(member);
             self.request_dial_back(now, entry);
@@ -256,7 +284,11 @@ impl Peers {
     pub fn dial_back(&mut self, entry: usize) -> DialBack {
         let dials: Vec<DialNumber> = self.claimed_at(entry).take(DialBack::MAX_DIALS).collect();
         self.book[entry].dial_back_queue.on_sent(dials.clone());
-        DialBack { node: self.view.local_id(), advertise: self.view.local_address().to_owned(), dials }
+        DialBack {
+            node: self.view.local_id(),
+            advertise: self.view.local_address().to_owned(),
+            dials,
+        }
     }
 
     /// Builds the response to another node's dial-back, listing the dials that this node confirms.
@@ -264,30 +296,44 @@ impl Peers {
         self.book.confirmation(&self.view, dial_back)
     }
 
-    /// Handles the response to a dial-back to `entry`, and accepts or rejects the incoming connections that
-    /// the dial-back asked about.
+    /// Handles the response to a dial-back to `entry`, and accepts or rejects the incoming
+    /// connections that the dial-back asked about.
     pub fn on_confirmation(&mut self, now: Instant, entry: usize, response: &Confirmation) {
         let member = Member { id: response.node, incarnation: response.incarnation };
         let dial_back_queue = &mut self.book[entry].dial_back_queue;
         let tried = dial_back_queue.last_tried();
         let Some(asked) = dial_back_queue.on_response(member) else { return };
         if let Some(invited) = &mut dial_back_queue.invited
-            && self.view.membership().record(invited.id).and_then(MemberRecord::invited_at).is_some()
+            && self
+                .view
+                .membership()
+                .record(invited.id)
+                .and_then(MemberRecord::invited_at)
+                .is_some()
         {
-            // The address decides which directory joins. Otherwise forged hellos could keep the invited node out.
+            // The address decides which directory joins. Otherwise forged hellos could keep the
+            // invited node out.
             invited.incarnation = member.incarnation;
         }
         self.on_seen(now, entry, ProbeResult::Node(member));
-        self.links.on_found_at(self.book[entry].address(), member, response.boot, &mut self.effects);
+        self.links.on_found_at(
+            self.book[entry].address(),
+            member,
+            response.boot,
+            &mut self.effects,
+        );
         if self.book[entry].take_invited(member) && self.view.membership().awaits(member) {
-            self.effects
-                .push(Effect::JoinRequest(JoinRequest { member, address: self.address(entry).to_owned() }));
+            self.effects.push(Effect::JoinRequest(JoinRequest {
+                member,
+                address: self.address(entry).to_owned(),
+            }));
         }
         let decided = self.claims_decided_by(entry, member, &asked);
         if let Some(address) = tried.filter(|_| !decided.is_empty()) {
             self.book.note_link_entry(entry, member);
             let mut hellos = decided.iter().map(|connection| &self.claims[connection].hello);
-            let is_new = self.is_member() && hellos.any(|hello| hello.advertise == self.address(entry));
+            let is_new =
+                self.is_member() && hellos.any(|hello| hello.advertise == self.address(entry));
             self.book[entry].on_confirmation(member, address, is_new);
         }
         for connection in decided {
@@ -295,8 +341,8 @@ impl Peers {
         }
     }
 
-    /// Accepts, closes or rejects an unverified incoming connection, according to the dial-back `response`
-    /// from the node that the connection names.
+    /// Accepts, closes or rejects an unverified incoming connection, according to the dial-back
+    /// `response` from the node that the connection names.
     fn decide_claim(
         &mut self,
         now: Instant,
@@ -304,14 +350,16 @@ impl Peers {
         connection: ConnectionId,
         response: &Confirmation,
     ) {
-        let hello = self.claims.remove(&connection).expect("the connection is awaiting verification").hello;
+        let hello =
+            self.claims.remove(&connection).expect("the connection is awaiting verification").hello;
         let has_restarted = hello.boot < response.boot;
-        let is_duplicate = self.links.hello_of(hello.member()).is_some_and(|link| link.boot == hello.boot);
+        let is_duplicate =
+            self.links.hello_of(hello.member()).is_some_and(|link| link.boot == hello.boot);
         if hello.boot == response.boot && response.dials.contains(&hello.dial) {
             self.on_confirmed(now, entry, connection, hello);
         } else if has_restarted || is_duplicate {
-            // The node has restarted or is already connected, so it may have opened this connection and
-            // abandoned it since. That is not an error, so close it without a rejection.
+            // The node has restarted or is already connected, so it may have opened this connection
+            // and abandoned it since. That is not an error, so close it without a rejection.
             self.effects.push(Effect::Close(connection));
         } else {
             let rejection = claims::denial(&self.view, &self.book[entry], &hello);
@@ -319,8 +367,8 @@ impl Peers {
         }
     }
 
-    /// Handles the end of a dial-back to `entry`, with or without a response. `is_refused` is whether the
-    /// connection was refused.
+    /// Handles the end of a dial-back to `entry`, with or without a response. `is_refused` is
+    /// whether the connection was refused.
     pub fn on_dial_back_ended(&mut self, now: Instant, entry: usize, is_refused: bool) {
         if let Some(seen) = self.book[entry].on_dial_back_ended(is_refused) {
             self.on_seen(now, entry, seen);

@@ -1,5 +1,5 @@
-//! Peer discovery before a cluster exists: which nodes this node has met, what it announces, and when it
-//! bootstraps.
+//! Peer discovery before a cluster exists: which nodes this node has met, what it announces, and
+//! when it bootstraps.
 
 use std::collections::BTreeSet;
 
@@ -16,13 +16,14 @@ use super::cluster_view::ClusterView;
 
 /// How long a new node waits before it may bootstrap, as a multiple of the longest redial pause.
 ///
-/// An existing cluster dials a missing member within one pause, and the other pauses allow for the handshake
-/// and a busy machine. The node counts the pauses one by one instead of setting a deadline. A deadline could
-/// pass while this process is stalled, and the node would then bootstrap before it reads the cluster's hello.
+/// An existing cluster dials a missing member within one pause, and the other pauses allow for the
+/// handshake and a busy machine. The node counts the pauses one by one instead of setting a
+/// deadline. A deadline could pass while this process is stalled, and the node would then bootstrap
+/// before it reads the cluster's hello.
 pub(super) const BOOTSTRAP_DELAY_PAUSES: u32 = 3;
 
-/// This node's progress towards bootstrapping a cluster. It applies the rules in [`bootstrap`] to what the
-/// nodes in `--peers` have reported.
+/// This node's progress towards bootstrapping a cluster. It applies the rules in [`bootstrap`] to
+/// what the nodes in `--peers` have reported.
 #[derive(Debug)]
 pub(super) struct Discovery {
     /// The set of nodes that this node had reached when it last announced that set in a hello.
@@ -48,24 +49,31 @@ impl Discovery {
         self.veto = Some(Veto::Join);
     }
 
-    /// Shortens the remaining wait before a bootstrap by one redial pause. Returns `false` if this node was
-    /// not waiting for that delay.
+    /// Shortens the remaining wait before a bootstrap by one redial pause. Returns `false` if this
+    /// node was not waiting for that delay.
     pub(super) fn advance_delay(&mut self) -> bool {
         let Some(Veto::Delay(pauses)) = self.veto else { return false };
         self.veto = (pauses > 1).then(|| Veto::Delay(pauses - 1));
         true
     }
 
-    /// Forbids a bootstrap if the hello of an incoming connection comes from a member of an existing cluster.
-    /// Returns whether this call changed the [`Veto`] (the reason not to bootstrap).
+    /// Forbids a bootstrap if the hello of an incoming connection comes from a member of an
+    /// existing cluster. Returns whether this call changed the [`Veto`] (the reason not to
+    /// bootstrap).
     ///
-    /// The hello cannot be verified, since a node with an empty data directory may know no member's address.
-    /// The veto is therefore kept in memory only, and the node can still join a cluster. After a forged
-    /// hello, the operator at worst has to restart the node.
-    pub(super) fn veto_if_dialled_by_cluster(&mut self, view: &ClusterView, hello: &PeerHello) -> bool {
-        // Ignore a sender with no durable log entry. It may still lose its cluster in a crash, and the nodes
-        // must then be able to bootstrap again.
-        let Some(cluster) = hello.cluster.filter(|_| hello.last_index > LogIndex::ZERO) else { return false };
+    /// The hello cannot be verified, since a node with an empty data directory may know no member's
+    /// address. The veto is therefore kept in memory only, and the node can still join a cluster.
+    /// After a forged hello, the operator at worst has to restart the node.
+    pub(super) fn veto_if_dialled_by_cluster(
+        &mut self,
+        view: &ClusterView,
+        hello: &PeerHello,
+    ) -> bool {
+        // Ignore a sender with no durable log entry. It may still lose its cluster in a crash, and
+        // the nodes must then be able to bootstrap again.
+        let Some(cluster) = hello.cluster.filter(|_| hello.last_index > LogIndex::ZERO) else {
+            return false;
+        };
         let is_new = !view.is_member() && matches!(self.veto, None | Some(Veto::Delay(_)));
         if is_new {
             self.veto = Some(Veto::Dialled(hello.node, cluster));
@@ -75,9 +83,9 @@ impl Discovery {
 
     /// Returns the set of nodes that this node reports as met in its hello.
     ///
-    /// The set includes this node only if every address in `--peers` has responded and there is no [`Veto`].
-    /// Otherwise a node with a shorter `--peers` could bootstrap without the remaining nodes, which may
-    /// already be in another cluster.
+    /// The set includes this node only if every address in `--peers` has responded and there is no
+    /// [`Veto`]. Otherwise a node with a shorter `--peers` could bootstrap without the remaining
+    /// nodes, which may already be in another cluster.
     pub(super) fn met(&self, view: &ClusterView, book: &AddressBook) -> BTreeSet<Member> {
         let local = view.local_member();
         let entries = entries(book);
@@ -88,8 +96,8 @@ impl Discovery {
         met
     }
 
-    /// Returns whether the set of nodes reached ([`Self::met`]) has changed since the last call. If so, the
-    /// other nodes need a new hello.
+    /// Returns whether the set of nodes reached ([`Self::met`]) has changed since the last call. If
+    /// so, the other nodes need a new hello.
     pub(super) fn take_announcement(&mut self, view: &ClusterView, book: &AddressBook) -> bool {
         if view.is_member() {
             return false;
@@ -114,15 +122,17 @@ impl Discovery {
         self.has_bootstrapped = true;
         let cluster = self.cluster.unwrap_or_else(|| ClusterId(random.random()));
         let version = common_cluster_version(view, book);
-        let voters = members.into_iter().map(|member| first_record(view, book, member, version)).collect();
+        let voters =
+            members.into_iter().map(|member| first_record(view, book, member, version)).collect();
         let configuration = Configuration::new(cluster, version, voters);
-        let mut configuration =
-            configuration.expect("the length of the peer list is limited, and the ids of its nodes differ");
+        let mut configuration = configuration
+            .expect("the length of the peer list is limited, and the ids of its nodes differ");
         configuration.secret = (version >= MEMBER_KEYS).then(|| ClusterSecret(random.random()));
         Some(configuration)
     }
 
-    /// Returns why this node has no cluster yet, or `None` if it has one or is about to bootstrap one.
+    /// Returns why this node has no cluster yet, or `None` if it has one or is about to bootstrap
+    /// one.
     pub(super) fn waiting(&self, view: &ClusterView, book: &AddressBook) -> Option<WaitReason> {
         if view.is_member() {
             return None;
@@ -139,13 +149,17 @@ impl Discovery {
     fn decision(&self, view: &ClusterView, book: &AddressBook) -> Decision {
         let local = BootstrapNode { member: view.local_member(), address: view.local_address() };
         match (bootstrap::decide(local, &entries(book)), self.veto) {
-            // A host name in `--peers` may point to this node by mistake, perhaps temporarily, and that must
-            // not start a single-node cluster. With more nodes, their differing reports reveal the mistake.
-            (Decision::Bootstrap(members), _) if members.len() == 1 && !aliases(view, book).is_empty() => {
+            // A host name in `--peers` may point to this node by mistake, perhaps temporarily, and
+            // that must not start a single-node cluster. With more nodes, their differing reports
+            // reveal the mistake.
+            (Decision::Bootstrap(members), _)
+                if members.len() == 1 && !aliases(view, book).is_empty() =>
+            {
                 Decision::Wait(WaitReason::Alone(aliases(view, book)))
             }
-            // While a `Veto` forbids the bootstrap, report it in place of the wait reasons `Bootstrapper` and
-            // `OtherSet`. Keep any other wait reason, because it shows the operator what to fix.
+            // While a `Veto` forbids the bootstrap, report it in place of the wait reasons
+            // `Bootstrapper` and `OtherSet`. Keep any other wait reason, because it shows the
+            // operator what to fix.
             (
                 Decision::Bootstrap(_)
                 | Decision::Wait(WaitReason::Bootstrapper(_) | WaitReason::OtherSet(..)),
@@ -176,10 +190,13 @@ fn aliases(view: &ClusterView, book: &AddressBook) -> Vec<String> {
 
 /// Returns the highest cluster version that this node and all nodes it has met support.
 fn common_cluster_version(view: &ClusterView, book: &AddressBook) -> u32 {
-    book.reports().map(|report| report.versions.highest).fold(view.identity().versions.highest, u32::min)
+    book.reports()
+        .map(|report| report.versions.highest)
+        .fold(view.identity().versions.highest, u32::min)
 }
 
-/// Returns the record of `member` in the first configuration. `member` is this node or one that it has met.
+/// Returns the record of `member` in the first configuration. `member` is this node or one that it
+/// has met.
 fn first_record(
     view: &ClusterView,
     book: &AddressBook,

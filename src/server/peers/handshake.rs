@@ -1,5 +1,5 @@
-//! How [`Peers`] handles the hellos on a connection to another node, and the rejection or closing of that
-//! connection.
+//! How [`Peers`] handles the hellos on a connection to another node, and the rejection or closing
+//! of that connection.
 
 use std::net::SocketAddr;
 
@@ -17,8 +17,9 @@ use super::{Effect, Peers, link_rules, rejections};
 
 // Handling hellos.
 impl Peers {
-    /// Handles a peer hello. A node sends one when it connects, and again whenever its contents change.
-    /// `entry` is the address book entry that this node dialled, or `None` for an incoming connection.
+    /// Handles a peer hello. A node sends one when it connects, and again whenever its contents
+    /// change. `entry` is the address book entry that this node dialled, or `None` for an incoming
+    /// connection.
     ///
     /// # Errors
     /// Returns the rejection that the caller must send before it closes the connection.
@@ -46,8 +47,8 @@ impl Peers {
         }
     }
 
-    /// Handles the first hello on a connection that this node dialled. No dial-back is needed, because this
-    /// node chose the address.
+    /// Handles the first hello on a connection that this node dialled. No dial-back is needed,
+    /// because this node chose the address.
     fn on_outgoing_hello(
         &mut self,
         now: Instant,
@@ -64,7 +65,8 @@ impl Peers {
         if dial.is_some_and(|dial| dial.is_outdated) {
             self.effects.push(Effect::Hello(connection));
         }
-        let is_address_verified = self.is_at(entry, &hello.advertise, dial.map(|dial| dial.address));
+        let is_address_verified =
+            self.is_at(entry, &hello.advertise, dial.map(|dial| dial.address));
         self.accept(
             now,
             connection,
@@ -73,16 +75,16 @@ impl Peers {
         Ok(())
     }
 
-    /// Handles the first hello on an incoming connection. The connection is not trusted until the node that
-    /// it names confirms it in a dial-back.
+    /// Handles the first hello on an incoming connection. The connection is not trusted until the
+    /// node that it names confirms it in a dial-back.
     fn on_incoming_hello(
         &mut self,
         now: Instant,
         connection: ConnectionId,
         hello: PeerHello,
     ) -> Result<(), Reject> {
-        // If no known member is left to introduce a newer one, its hello is the only way to learn its address. The same
-        // holds if the member that vouches for it lags too.
+        // If no known member is left to introduce a newer one, its hello is the only way to learn
+        // its address. The same holds if the member that vouches for it lags too.
         let is_vouched_for =
             !self.view.has_leader && self.view.membership().vouched.contains(&hello.member());
         if self.is_member()
@@ -108,8 +110,8 @@ impl Peers {
         hello: PeerHello,
     ) {
         self.effects.push(Effect::Accept(connection));
-        // Check the hello again, because the membership or what is known about the node's progress may have
-        // changed while the connection awaited verification.
+        // Check the hello again, because the membership or what is known about the node's progress
+        // may have changed while the connection awaited verification.
         if let Err(rejection) = self.may_link(None, &hello) {
             self.effects.push(Effect::Reject(connection, rejection));
             return;
@@ -118,22 +120,31 @@ impl Peers {
         self.book.learn_again(&hello);
         let is_address_verified =
             self.is_at(entry, &hello.advertise, self.book[entry].dial_back_queue.last_tried());
-        self.accept(now, connection, EstablishedConnection::new(hello, None, is_address_verified, now));
-        // Only nodes that this node has dialled count towards a bootstrap, so dial now instead of waiting for
-        // the timer.
+        self.accept(
+            now,
+            connection,
+            EstablishedConnection::new(hello, None, is_address_verified, now),
+        );
+        // Only nodes that this node has dialled count towards a bootstrap, so dial now instead of
+        // waiting for the timer.
         if !self.is_member() && self.book[entry].is_waiting() {
             self.book.dial(now, entry, &mut self.effects);
         }
     }
 
-    /// Returns whether a node that has responded at `entry` has thereby responded at `advertise`. In a cluster, the
-    /// socket address `answered` does not count: the node's certificate may be valid only for the host name.
+    /// Returns whether a node that has responded at `entry` has thereby responded at `advertise`.
+    /// In a cluster, the socket address `answered` does not count: the node's certificate may be
+    /// valid only for the host name.
     fn is_at(&self, entry: usize, advertise: &str, answered: Option<SocketAddr>) -> bool {
         self.address(entry) == advertise
             || !self.is_member() && answered.is_some_and(|address| advertise.parse() == Ok(address))
     }
 
-    fn on_hello_again(&mut self, connection: ConnectionId, hello: &PeerHello) -> Result<(), Reject> {
+    fn on_hello_again(
+        &mut self,
+        connection: ConnectionId,
+        hello: &PeerHello,
+    ) -> Result<(), Reject> {
         self.links.update_hello(connection, hello)?.belongs(&self.view, &self.book)?;
         self.book.learn_again(hello);
         self.send_join_accepts();
@@ -141,12 +152,12 @@ impl Peers {
         Ok(())
     }
 
-    /// Handles a hello that carries this node's identity, which usually means that this node has dialled
-    /// itself.
+    /// Handles a hello that carries this node's identity, which usually means that this node has
+    /// dialled itself.
     ///
-    /// An echo service would also return this node's hello. Its response still contains the dial number,
-    /// which a real node's response never does, so it is rejected. If this node mistook the service for
-    /// itself, it would bootstrap without the node that the address was meant for.
+    /// An echo service would also return this node's hello. Its response still contains the dial
+    /// number, which a real node's response never does, so it is rejected. If this node mistook the
+    /// service for itself, it would bootstrap without the node that the address was meant for.
     pub(super) fn on_hello_from_self(
         &mut self,
         now: Instant,
@@ -155,23 +166,27 @@ impl Peers {
         hello: &PeerHello,
     ) -> Result<(), Reject> {
         let Some(entry) = entry else {
-            // Respond, so that the dialling end learns that it has reached itself. Then close the connection,
-            // because the sender could also be an attacker that replays this node's hello endlessly.
+            // Respond, so that the dialling end learns that it has reached itself. Then close the
+            // connection, because the sender could also be an attacker that replays this node's
+            // hello endlessly.
             self.book.on_loopback(hello.dial);
             self.effects.extend([Effect::Hello(connection), Effect::Close(connection)]);
             return Ok(());
         };
         if hello.dial != DialNumber::NONE {
             let address = self.address(entry);
-            let message = format!("{address} is not a node: it only echoes its input; correct the peer list");
+            let message =
+                format!("{address} is not a node: it only echoes its input; correct the peer list");
             return Err(Reject::new(RejectReason::Contradiction, message));
         }
-        // Any process could otherwise make this node exit as a clone, or stop dialling a member's address.
+        // Any process could otherwise make this node exit as a clone, or stop dialling a member's
+        // address.
         self.view.check_key(hello)?;
-        // A stale DNS record can lead to this node if it has taken over another node's IP address. That node
-        // may have data, so a bootstrap must still wait for it.
+        // A stale DNS record can lead to this node if it has taken over another node's IP address.
+        // That node may have data, so a bootstrap must still wait for it.
         link_rules::check_listed_id(&self.view, &self.book[entry], self.view.local_id())?;
-        self.effects.extend(self.clone_check.twin_error(&self.view, &self.book[entry]).map(Effect::Exit));
+        self.effects
+            .extend(self.clone_check.twin_error(&self.view, &self.book[entry]).map(Effect::Exit));
         self.book.end_dial(connection);
         self.book[entry].on_reached_self();
         self.on_seen(now, entry, ProbeResult::Node(self.view.local_member()));
@@ -184,9 +199,15 @@ impl Peers {
         Ok(())
     }
 
-    /// Adds a verified connection to the link table and chooses the node's link. Then sends any configuration
-    /// or hello that is now due, and bootstraps a cluster if that has become possible.
-    fn accept(&mut self, now: Instant, connection: ConnectionId, handshaken: EstablishedConnection) {
+    /// Adds a verified connection to the link table and chooses the node's link. Then sends any
+    /// configuration or hello that is now due, and bootstraps a cluster if that has become
+    /// possible.
+    fn accept(
+        &mut self,
+        now: Instant,
+        connection: ConnectionId,
+        handshaken: EstablishedConnection,
+    ) {
         let node = handshaken.member();
         self.links.insert(connection, handshaken);
         self.choose_link(node);
@@ -210,16 +231,18 @@ impl Peers {
     pub fn on_closed(&mut self, now: Instant, connection: ConnectionId) {
         self.claims.remove(&connection);
         self.book.end_dial(connection);
-        let Some((node, since)) = self.links.on_closed(connection, &mut self.effects) else { return };
-        // A link that was short-lived does not reset the backoff, so that two nodes that keep closing it do
-        // not reconnect in a busy loop.
+        let Some((node, since)) = self.links.on_closed(connection, &mut self.effects) else {
+            return;
+        };
+        // A link that was short-lived does not reset the backoff, so that two nodes that keep
+        // closing it do not reconnect in a busy loop.
         let settled = now.since(since) >= min_pause(self.heartbeat());
         self.book.on_link_lost(now, node, settled, &mut self.random, &mut self.effects);
         self.announce();
     }
 
-    /// Rejects a verified connection whose node turns out not to be a member, or to have a rolled-back data
-    /// directory.
+    /// Rejects a verified connection whose node turns out not to be a member, or to have a
+    /// rolled-back data directory.
     pub(super) fn drop_link(&mut self, connection: ConnectionId, node: Member, rejection: Reject) {
         self.links.remove(connection, &mut self.effects);
         self.book.end_dial(connection);
@@ -227,16 +250,16 @@ impl Peers {
         self.effects.push(Effect::Reject(connection, rejection));
     }
 
-    /// Attaches this node's hello to a rejection that reports a removal or an outdated data directory. The
-    /// receiver acts on those only after verifying the sender.
+    /// Attaches this node's hello to a rejection that reports a removal or an outdated data
+    /// directory. The receiver acts on those only after verifying the sender.
     pub fn with_sender(&self, connection: ConnectionId, rejection: Reject) -> Reject {
         let sender = rejections::needs_sender(&rejection).then(|| Box::new(self.hello(connection)));
         Reject { sender, ..rejection }
     }
 
-    /// Handles a rejection that arrived on a link, or in response to a dial of `entry`. The caller has
-    /// filled in its sender's key. If the rejection proves that this node was
-    /// removed, returns the index of the configuration that removed it.
+    /// Handles a rejection that arrived on a link, or in response to a dial of `entry`. The caller
+    /// has filled in its sender's key. If the rejection proves that this node was removed, returns
+    /// the index of the configuration that removed it.
     pub fn on_rejection(
         &mut self,
         now: Instant,
@@ -261,9 +284,9 @@ impl Peers {
         rejections::removal(&self.view, rejection).filter(|_| is_verified)
     }
 
-    /// Makes this node exit if `hello` proves that the local data directory is outdated. The proof has two
-    /// parts: the local log lists this node as the only voter, and a current member, dialled at `entry`,
-    /// reports different committed voters.
+    /// Makes this node exit if `hello` proves that the local data directory is outdated. The proof
+    /// has two parts: the local log lists this node as the only voter, and a current member,
+    /// dialled at `entry`, reports different committed voters.
     fn exit_if_proven_stale(&mut self, entry: usize, hello: &PeerHello) {
         if let Err(rejection) = self.view.check_history(hello)
             && self.view.is_only_voter()
@@ -275,9 +298,9 @@ impl Peers {
 
     /// Handles a verified member's report that this node's data directory is outdated.
     ///
-    /// This node drops all links and accepts no new ones, because it could otherwise form a majority with
-    /// nodes that are unaware of the problem, such as other clones. A sole voter could lead alone, so it
-    /// exits.
+    /// This node drops all links and accepts no new ones, because it could otherwise form a
+    /// majority with nodes that are unaware of the problem, such as other clones. A sole voter
+    /// could lead alone, so it exits.
     pub(super) fn on_rejected_as_stale(&mut self, line: String) {
         self.clone_check.confirm();
         if self.view.is_only_voter() {

@@ -1,5 +1,5 @@
-//! The rules for which nodes may connect to this node as peers, and the rejections sent to those that may
-//! not.
+//! The rules for which nodes may connect to this node as peers, and the rejections sent to those
+//! that may not.
 
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::entry::{Member, MemberRecord};
@@ -12,13 +12,15 @@ use super::dialler::Dialler;
 use super::membership::MembershipView;
 
 impl Peers {
-    /// Checks that the sender of `hello` may connect as a peer. `entry` is the address book entry that this node
-    /// dialled, if any.
+    /// Checks that the sender of `hello` may connect as a peer. `entry` is the address book entry
+    /// that this node dialled, if any.
     pub(super) fn may_link(&self, entry: Option<usize>, hello: &PeerHello) -> Result<(), Reject> {
         let Self { view, book, clone_check, .. } = self;
         if hello.node == view.local_id() {
-            let message =
-                format!("id {} is already used by this node; give each node a different id", hello.node);
+            let message = format!(
+                "id {} is already used by this node; give each node a different id",
+                hello.node
+            );
             return Err(Reject::new(RejectReason::DuplicateId, message));
         }
         if clone_check.is_confirmed() {
@@ -27,8 +29,8 @@ impl Peers {
         belongs(view, book, hello)?;
         let member = hello.member();
         if view.is_member() && !view.knows(member) {
-            // Even a node with the secret could be a clone or a former member. While a leader or a known member can still
-            // show who the members are, that risk is unnecessary.
+            // Even a node with the secret could be a clone or a former member. While a leader or a
+            // known member can still show who the members are, that risk is unnecessary.
             if entry.is_none() || !book.is_cut_off(view) {
                 return Err(not_known_yet(member));
             }
@@ -43,8 +45,9 @@ impl Peers {
 
 /// Checks that a connection may stay open after the membership has changed from `previous`.
 ///
-/// Any node can claim to have joined after the end of this node's log, and [`belongs`] cannot refute that. A node that
-/// has only this claim left must connect again, and so pass [`Peers::may_link`].
+/// Any node can claim to have joined after the end of this node's log, and [`belongs`] cannot
+/// refute that. A node that has only this claim left must connect again, and so pass
+/// [`Peers::may_link`].
 pub(super) fn may_stay(
     view: &ClusterView,
     book: &AddressBook,
@@ -69,12 +72,16 @@ fn lacks_secret(view: &ClusterView, hello: &PeerHello) -> bool {
     view.membership().secret().is_some() && !hello.is_endorsed
 }
 
-/// Checks that the sender of `hello` may belong to this node's cluster, if there is one, supports the
-/// cluster version, and has the right key.
-pub(super) fn belongs(view: &ClusterView, book: &AddressBook, hello: &PeerHello) -> Result<(), Reject> {
+/// Checks that the sender of `hello` may belong to this node's cluster, if there is one, supports
+/// the cluster version, and has the right key.
+pub(super) fn belongs(
+    view: &ClusterView,
+    book: &AddressBook,
+    hello: &PeerHello,
+) -> Result<(), Reject> {
     if hello.cluster.is_none() {
-        // Check a new node's version first, so that the operator is not advised to invite a node that cannot
-        // take part.
+        // Check a new node's version first, so that the operator is not advised to invite a node
+        // that cannot take part.
         view.check_cluster_version(hello)?;
     }
     is_member_of_cluster(view, book, hello)?;
@@ -82,27 +89,33 @@ pub(super) fn belongs(view: &ClusterView, book: &AddressBook, hello: &PeerHello)
     view.check_key(hello)
 }
 
-fn is_member_of_cluster(view: &ClusterView, book: &AddressBook, hello: &PeerHello) -> Result<(), Reject> {
+fn is_member_of_cluster(
+    view: &ClusterView,
+    book: &AddressBook,
+    hello: &PeerHello,
+) -> Result<(), Reject> {
     let Some(join_record) = view.membership().join_record else { return Ok(()) };
     let cluster = join_record.cluster;
     let member = hello.member();
     if let Some(theirs) = hello.cluster.filter(|theirs| *theirs != cluster) {
         let message = format!(
-            "node {member} is in cluster {theirs}, not in cluster {cluster}; correct the peer list or --data-dir. If \
-             one side was wiped or restored without the other, stop the side with the wrong data"
+            "node {member} is in cluster {theirs}, not in cluster {cluster}; correct the peer list \
+             or --data-dir. If one side was wiped or restored without the other, stop the side \
+             with the wrong data"
         );
         return Err(Reject::new(RejectReason::WrongCluster, message));
     }
-    // Check for diverged logs first: a node whose log has diverged must neither replicate entries to the
-    // other node nor report that the other node was removed.
+    // Check for diverged logs first: a node whose log has diverged must neither replicate entries
+    // to the other node nor report that the other node was removed.
     view.check_history(hello)?;
     match hello.cluster {
         // A node with an empty log is accepted only once its membership is committed.
         None if view.membership().has_permanently(member) => Ok(()),
         Some(_) if view.membership().has(member) => Ok(()),
-        // The remote node claims to have joined, but the local log has no such entry. This node is the only
-        // voter, so it must have stored every join. The local data directory therefore appears to be
-        // outdated. Reject the node but keep running, because the hello could be forged.
+        // The remote node claims to have joined, but the local log has no such entry. This node is
+        // the only voter, so it must have stored every join. The local data directory therefore
+        // appears to be outdated. Reject the node but keep running, because the hello could be
+        // forged.
         Some(_) if hello.joined > view.membership().since && is_sure_only_voter(view) => {
             Err(rejection_of_forgotten(view, member))
         }
@@ -118,15 +131,22 @@ fn is_sure_only_voter(view: &ClusterView) -> bool {
     view.membership().configurations.len() == 1 && view.is_only_voter()
 }
 
-/// Checks that `--peers` does not give another ID for the address at which node `id` has responded. In a
-/// cluster, those IDs are not enforced, because members may have moved or swapped addresses.
-pub(super) fn check_listed_id(view: &ClusterView, dialler: &Dialler, id: NodeId) -> Result<(), Reject> {
-    let Some(expected) = dialler.expected().filter(|expected| *expected != id && !view.has_joined()) else {
+/// Checks that `--peers` does not give another ID for the address at which node `id` has responded.
+/// In a cluster, those IDs are not enforced, because members may have moved or swapped addresses.
+pub(super) fn check_listed_id(
+    view: &ClusterView,
+    dialler: &Dialler,
+    id: NodeId,
+) -> Result<(), Reject> {
+    let Some(expected) =
+        dialler.expected().filter(|expected| *expected != id && !view.has_joined())
+    else {
         return Ok(());
     };
     let address = dialler.address();
     let message = format!(
-        "the peer list says {expected}={address}, but node {id} responds at that address; correct the peer list"
+        "the peer list says {expected}={address}, but node {id} responds at that address; correct \
+         the peer list"
     );
     Err(Reject::new(RejectReason::Contradiction, message))
 }
@@ -141,9 +161,11 @@ fn check_dialled(
     check_listed_id(view, &book[entry], member.id)?;
     let address = book[entry].address();
     let reports = book.iter().enumerate().filter(|(index, _)| *index != entry);
-    let twin = reports
-        .filter_map(|(_, dialler)| Some((dialler, dialler.report()?)))
-        .find(|(_, report)| report.member.id == member.id && report.member.incarnation != member.incarnation);
+    let twin = reports.filter_map(|(_, dialler)| Some((dialler, dialler.report()?))).find(
+        |(_, report)| {
+            report.member.id == member.id && report.member.incarnation != member.incarnation
+        },
+    );
     if let Some((twin, _)) = twin {
         let message = format!(
             "id {} is used at {address} and at {}; give each node a different id",
@@ -157,12 +179,12 @@ fn check_dialled(
         let local = view.local_id();
         let message = match book[entry].found().filter(|found| found.id != id) {
             Some(found) => format!(
-                "node {id} responds at {address}, where node {found} responded before; if addresses \
-                 have changed, correct the peer list of node {local} and restart it"
+                "node {id} responds at {address}, where node {found} responded before; if \
+                 addresses have changed, correct the peer list of node {local} and restart it"
             ),
             None => format!(
-                "node {id} is in the peer list more than once, as {address} and {advertise}; remove \
-                 {address}, or correct it if you meant another node"
+                "node {id} is in the peer list more than once, as {address} and {advertise}; \
+                 remove {address}, or correct it if you meant another node"
             ),
         };
         return Err(Reject::new(RejectReason::NotConfirmed, message));
@@ -180,33 +202,40 @@ fn rejection_of_forgotten(view: &ClusterView, member: Member) -> Reject {
     Reject::new(RejectReason::Contradiction, message)
 }
 
-/// Returns the rejection for a node that names this cluster but is in none of the local configurations.
+/// Returns the rejection for a node that names this cluster but is in none of the local
+/// configurations.
 fn removal_of(view: &ClusterView, member: Member) -> Reject {
     let index = view.membership().removal_index(member);
     let local = view.local_id();
     let message = match index {
         LogIndex::ZERO => format!(
-            "node {local} has no record of node {member} as a member. If node {member} was removed, stop it; \
-                 otherwise stop node {local}, whose directory may be an old copy"
+            "node {local} has no record of node {member} as a member. If node {member} was \
+             removed, stop it; otherwise stop node {local}, whose directory may be an old copy"
         ),
         index => format!("node {member} was removed from the cluster at log index {index}"),
     };
     Reject::of_removal(index, message)
 }
 
-/// Returns the rejection for a node with an empty data directory. The message explains how the node can join.
-fn rejection_of_newcomer(view: &ClusterView, book: &AddressBook, member: Member, advertise: &str) -> Reject {
+/// Returns the rejection for a node with an empty data directory. The message explains how the node
+/// can join.
+fn rejection_of_newcomer(
+    view: &ClusterView,
+    book: &AddressBook,
+    member: Member,
+    advertise: &str,
+) -> Reject {
     let id = member.id;
     let record = view.membership().record(id);
     let address = record.and_then(MemberRecord::invited_at).unwrap_or(advertise);
     if view.membership().awaits(member) && book.is_missing_at(address, member) {
         let message = format!(
-            "node {id} is invited, but node {} cannot reach it at {address}; make it listen there, or give it an \
-             address that all members can reach",
+            "node {id} is invited, but node {} cannot reach it at {address}; make it listen there, \
+             or give it an address that all members can reach",
             view.local_id()
         );
-        // Use the transient reason `Early`, because the address may have been checked before the invited node
-        // started.
+        // Use the transient reason `Early`, because the address may have been checked before the
+        // invited node started.
         return Reject::new(RejectReason::Early, message);
     }
     if view.membership().awaits(member) || view.membership().has(member) {
@@ -215,19 +244,23 @@ fn rejection_of_newcomer(view: &ClusterView, book: &AddressBook, member: Member,
     }
     let message = match record {
         Some(record) => format!(
-            "id {id} belongs to another data directory{}. Start node {id} with that directory or, if \
-             it is lost, replace the member",
-            if record.address.is_empty() { String::new() } else { format!(", at {}", record.address) }
+            "id {id} belongs to another data directory{}. Start node {id} with that directory or, \
+             if it is lost, replace the member",
+            if record.address.is_empty() {
+                String::new()
+            } else {
+                format!(", at {}", record.address)
+            }
         ),
         None => format!("node {id} is not invited into this cluster; add it as a member first"),
     };
-    // Include the index of any removal, because the node may have been accepted and then removed before it
-    // received its first log entry.
+    // Include the index of any removal, because the node may have been accepted and then removed
+    // before it received its first log entry.
     Reject::of_removal(view.membership().removal_index(member), message)
 }
 
-/// Returns the rejection that this node sends to all others once it knows that its data directory is
-/// outdated.
+/// Returns the rejection that this node sends to all others once it knows that its data directory
+/// is outdated.
 pub(super) fn rejection_as_stale(view: &ClusterView) -> Reject {
     let node = view.local_id();
     let advertise = view.local_address();
@@ -239,14 +272,17 @@ pub(super) fn rejection_as_stale(view: &ClusterView) -> Reject {
 }
 
 fn not_known_yet(member: Member) -> Reject {
-    Reject::new(RejectReason::Early, format!("node {member} is not yet known to this node as a member"))
+    Reject::new(
+        RejectReason::Early,
+        format!("node {member} is not yet known to this node as a member"),
+    )
 }
 
 fn not_endorsed(view: &ClusterView, member: Member) -> Reject {
     let local = view.local_id();
     let message = format!(
-        "node {member} cannot prove to node {local} that it has joined the cluster. Stop it if it is not a member; \
-         otherwise start a member that both nodes know, or replace node {local}"
+        "node {member} cannot prove to node {local} that it has joined the cluster. Stop it if it \
+         is not a member; otherwise start a member that both nodes know, or replace node {local}"
     );
     Reject::new(RejectReason::NotConfirmed, message)
 }

@@ -1,5 +1,5 @@
-//! The verified connections to other nodes, and the choice of each member's link: the one connection that
-//! carries its messages.
+//! The verified connections to other nodes, and the choice of each member's link: the one
+//! connection that carries its messages.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -16,8 +16,8 @@ use super::cluster_view::ClusterView;
 use super::membership::MembershipView;
 use super::{Effect, link_rules};
 
-/// Two connections to one node count as simultaneous dials if their handshakes finish within this time of
-/// each other.
+/// Two connections to one node count as simultaneous dials if their handshakes finish within this
+/// time of each other.
 const CROSSED_DIAL_WINDOW: Duration = Duration::from_secs(3);
 
 /// A verified connection to another node.
@@ -55,7 +55,8 @@ impl EstablishedConnection {
     }
 }
 
-/// The connections that have completed their handshake, and which of them is the link to each member.
+/// The connections that have completed their handshake, and which of them is the link to each
+/// member.
 ///
 /// Invariants:
 ///
@@ -66,8 +67,8 @@ impl EstablishedConnection {
 pub(super) struct LinkTable {
     handshaken: BTreeMap<ConnectionId, EstablishedConnection>,
     links: BTreeMap<Member, ConnectionId>,
-    /// Members whose link was lost, each with its last boot number. A member stays in this map until it
-    /// reconnects or is known to have exited.
+    /// Members whose link was lost, each with its last boot number. A member stays in this map
+    /// until it reconnects or is known to have exited.
     suspects: BTreeMap<Member, BootNumber>,
 }
 
@@ -81,7 +82,8 @@ impl LinkTable {
         self.handshaken.keys().copied()
     }
 
-    /// Returns the latest hello of every verified connection, whether or not it was chosen as a link.
+    /// Returns the latest hello of every verified connection, whether or not it was chosen as a
+    /// link.
     pub(super) fn hellos(&self) -> impl Iterator<Item = &PeerHello> {
         self.handshaken.values().map(|handshaken| &handshaken.hello)
     }
@@ -113,15 +115,19 @@ impl LinkTable {
         self.link(node).map(|link| &self.handshaken[&link].hello)
     }
 
-    /// Returns the member at the remote end of `connection`, or `None` if the connection is not a link.
+    /// Returns the member at the remote end of `connection`, or `None` if the connection is not a
+    /// link.
     pub(super) fn node_behind(&self, connection: ConnectionId) -> Option<Member> {
         let node = self.get(connection)?.member();
         (self.link(node) == Some(connection)).then_some(node)
     }
 
-    /// Returns the hellos of connected members that advertise a new address: one that differs from the log
-    /// and is not verified yet.
-    pub(super) fn with_new_address(&self, membership: &MembershipView) -> impl Iterator<Item = &PeerHello> {
+    /// Returns the hellos of connected members that advertise a new address: one that differs from
+    /// the log and is not verified yet.
+    pub(super) fn with_new_address(
+        &self,
+        membership: &MembershipView,
+    ) -> impl Iterator<Item = &PeerHello> {
         let links = self.links.values().map(|link| &self.handshaken[link]);
         let unchecked = links.filter(|link| !link.is_address_verified).map(|link| &link.hello);
         unchecked.filter(|hello| {
@@ -129,22 +135,28 @@ impl LinkTable {
         })
     }
 
-    /// Rejects a node that advertises this node's address or the verified address of another node, since it
-    /// cannot be reached there.
-    pub(super) fn check_advertise(&self, view: &ClusterView, hello: &PeerHello) -> Result<(), Reject> {
+    /// Rejects a node that advertises this node's address or the verified address of another node,
+    /// since it cannot be reached there.
+    pub(super) fn check_advertise(
+        &self,
+        view: &ClusterView,
+        hello: &PeerHello,
+    ) -> Result<(), Reject> {
         if hello.cluster.is_some() {
-            // A member is still found at its address in the log, so a wrong advertised address must not lock it out.
+            // A member is still found at its address in the log, so a wrong advertised address must
+            // not lock it out.
             return Ok(());
         }
         let PeerHello { node, advertise, .. } = hello;
         let links = self.links.values().map(|link| &self.handshaken[link]);
-        let found = links.filter(|link| link.is_address_verified && link.hello.advertise == *advertise);
+        let found =
+            links.filter(|link| link.is_address_verified && link.hello.advertise == *advertise);
         let local = (view.local_address() == advertise).then_some(view.local_id());
         let mut there = found.map(|link| link.hello.node).chain(local);
         let Some(other) = there.find(|other| other != node) else { return Ok(()) };
         let message = format!(
-            "nodes {other} and {node} both advertise {advertise}; correct the advertised address of the node \
-             that is not at that address"
+            "nodes {other} and {node} both advertise {advertise}; correct the advertised address \
+             of the node that is not at that address"
         );
         Err(Reject::new(RejectReason::Contradiction, message))
     }
@@ -161,7 +173,8 @@ impl LinkTable {
         self.handshaken.entry(link).and_modify(|link| link.introduction = Some(configuration));
     }
 
-    /// Replaces the hello of a connection that is in the table. Fails if the new hello names another process.
+    /// Replaces the hello of a connection that is in the table. Fails if the new hello names
+    /// another process.
     pub(super) fn update_hello(
         &mut self,
         connection: ConnectionId,
@@ -178,13 +191,14 @@ impl LinkTable {
             ));
         }
         handshaken.hello = hello.clone();
-        // A new hello means that the node's state has changed, so it may now accept a configuration that it
-        // ignored before.
+        // A new hello means that the node's state has changed, so it may now accept a configuration
+        // that it ignored before.
         handshaken.is_notified = false;
         Ok(handshaken)
     }
 
-    /// Makes the preferred trusted connection to `node` its link, and closes the other trusted ones.
+    /// Makes the preferred trusted connection to `node` its link, and closes the other trusted
+    /// ones.
     pub(super) fn choose_link(
         &mut self,
         node: Member,
@@ -192,18 +206,21 @@ impl LinkTable {
         book: &mut AddressBook,
         effects: &mut Vec<Effect>,
     ) {
-        let is_candidate =
-            |other: &EstablishedConnection| other.member() == node && self.is_trusted(view, book, other);
+        let is_candidate = |other: &EstablishedConnection| {
+            other.member() == node && self.is_trusted(view, book, other)
+        };
         let all: Vec<ConnectionId> =
             self.connections().filter(|id| is_candidate(&self.handshaken[id])).collect();
-        let Some(best) = all.iter().copied().reduce(|old, new| self.preferred(view, old, new)) else {
+        let Some(best) = all.iter().copied().reduce(|old, new| self.preferred(view, old, new))
+        else {
             return;
         };
         let previous = self.links.insert(node, best);
-        // The advertised address counts as verified if any connection from the same run of the remote process
-        // verified it, even one that is about to be closed as a duplicate.
+        // The advertised address counts as verified if any connection from the same run of the
+        // remote process verified it, even one that is about to be closed as a duplicate.
         let boot = self.handshaken[&best].hello.boot;
-        let is_found = |other: &EstablishedConnection| other.hello.boot == boot && other.is_address_verified;
+        let is_found =
+            |other: &EstablishedConnection| other.hello.boot == boot && other.is_address_verified;
         let is_found = all.iter().any(|connection| is_found(&self.handshaken[connection]));
         let link = self.handshaken.get_mut(&best).expect("the chosen connection is in the table");
         let is_news = std::mem::replace(&mut link.is_address_verified, is_found) != is_found;
@@ -218,32 +235,40 @@ impl LinkTable {
         }
     }
 
-    /// Returns whether a connection may become a link. If this node is in a cluster, the remote node must
-    /// belong to that cluster. Otherwise, this node must have dialled the remote node or received a
-    /// configuration that lists it.
-    fn is_trusted(&self, view: &ClusterView, book: &AddressBook, handshaken: &EstablishedConnection) -> bool {
+    /// Returns whether a connection may become a link. If this node is in a cluster, the remote
+    /// node must belong to that cluster. Otherwise, this node must have dialled the remote node or
+    /// received a configuration that lists it.
+    fn is_trusted(
+        &self,
+        view: &ClusterView,
+        book: &AddressBook,
+        handshaken: &EstablishedConnection,
+    ) -> bool {
         if view.is_member() {
             return handshaken.belongs(view, book).is_ok();
         }
         let member = handshaken.member();
-        // A node stays trusted while it has a link, so that after the node restarts, its new connection can
-        // replace the stale link.
+        // A node stays trusted while it has a link, so that after the node restarts, its new
+        // connection can replace the stale link.
         book.reports().any(|report| report.member == member)
             || view.membership().has(member)
             || self.is_linked(member)
     }
 
-    /// Returns which of two connections to the same node to keep. The rules are in the documentation of the
-    /// `peers` module.
+    /// Returns which of two connections to the same node to keep. The rules are in the
+    /// documentation of the `peers` module.
     fn preferred(&self, view: &ClusterView, old: ConnectionId, new: ConnectionId) -> ConnectionId {
         let a = &self.handshaken[&old];
         let b = &self.handshaken[&new];
-        let by_lower =
-            |link: &EstablishedConnection| link.entry.is_some() == (view.local_id() < link.hello.node);
+        let by_lower = |link: &EstablishedConnection| {
+            link.entry.is_some() == (view.local_id() < link.hello.node)
+        };
         let keep_old = match a.hello.boot.cmp(&b.hello.boot) {
             Ordering::Greater => true,
             Ordering::Less => false,
-            Ordering::Equal => by_lower(a) && !by_lower(b) && b.since.since(a.since) <= CROSSED_DIAL_WINDOW,
+            Ordering::Equal => {
+                by_lower(a) && !by_lower(b) && b.since.since(a.since) <= CROSSED_DIAL_WINDOW
+            }
         };
         if keep_old { old } else { new }
     }
@@ -269,8 +294,8 @@ impl LinkTable {
         effects.push(Effect::Up(node, hello.boot, address, hello.versions));
     }
 
-    /// Records that `member` has responded to a dial-back at `address`. If that is the address that it
-    /// advertises on its link, marks the address as verified and reports it to the replica.
+    /// Records that `member` has responded to a dial-back at `address`. If that is the address that
+    /// it advertises on its link, marks the address as verified and reports it to the replica.
     pub(super) fn on_found_at(
         &mut self,
         address: &str,
@@ -278,7 +303,8 @@ impl LinkTable {
         boot: BootNumber,
         effects: &mut Vec<Effect>,
     ) {
-        let Some(link) = self.links.get(&member).and_then(|link| self.handshaken.get_mut(link)) else {
+        let Some(link) = self.links.get(&member).and_then(|link| self.handshaken.get_mut(link))
+        else {
             return;
         };
         if !link.is_address_verified && link.hello.boot == boot && link.hello.advertise == address {
@@ -287,8 +313,8 @@ impl LinkTable {
         }
     }
 
-    /// Removes a connection from the table. If it was a link, queues `Effect::Down` and returns the removed
-    /// connection.
+    /// Removes a connection from the table. If it was a link, queues `Effect::Down` and returns the
+    /// removed connection.
     pub(super) fn remove(
         &mut self,
         connection: ConnectionId,
@@ -302,8 +328,8 @@ impl LinkTable {
         handshaken
     }
 
-    /// Removes a connection that has closed. If it was a link, notes that the member's process may have
-    /// exited, and returns the member and the time of the handshake.
+    /// Removes a connection that has closed. If it was a link, notes that the member's process may
+    /// have exited, and returns the member and the time of the handshake.
     pub(super) fn on_closed(
         &mut self,
         connection: ConnectionId,
@@ -314,8 +340,8 @@ impl LinkTable {
         Some((link.member(), link.since))
     }
 
-    /// Handles a refused connection to `node`'s address. If the link to `node` was lost, reports that its
-    /// process has exited.
+    /// Handles a refused connection to `node`'s address. If the link to `node` was lost, reports
+    /// that its process has exited.
     pub(super) fn on_connection_refused(&mut self, node: Member, effects: &mut Vec<Effect>) {
         if self.suspects.remove(&node).is_some() {
             effects.push(Effect::Dead(node));
@@ -325,19 +351,28 @@ impl LinkTable {
 
 // Sending the configuration to members that lack it.
 impl LinkTable {
-    /// Sends the current configuration once to each connected member that may lack it. A lagging member needs
-    /// it because the leader may have moved to an address that the member does not know.
+    /// Sends the current configuration once to each connected member that may lack it. A lagging
+    /// member needs it because the leader may have moved to an address that the member does not
+    /// know.
     ///
-    /// A long log does not prove that a member has the configuration, because the log may end in entries from
-    /// a deposed leader. Only entry 1 is the same in every log of a cluster.
-    pub(super) fn send_join_accepts(&mut self, membership: &MembershipView, effects: &mut Vec<Effect>) {
-        let MembershipView { join_record: Some(_), configurations, committed, since, .. } = membership else {
+    /// A long log does not prove that a member has the configuration, because the log may end in
+    /// entries from a deposed leader. Only entry 1 is the same in every log of a cluster.
+    pub(super) fn send_join_accepts(
+        &mut self,
+        membership: &MembershipView,
+        effects: &mut Vec<Effect>,
+    ) {
+        let MembershipView { join_record: Some(_), configurations, committed, since, .. } =
+            membership
+        else {
             return;
         };
         let Some(configuration) = configurations.first() else { return };
         for connection in self.links.values() {
-            let link = self.handshaken.get_mut(connection).expect("every link is in the connection table");
-            let has_it = link.hello.cluster.is_some() && *since <= link.hello.last_index.min(LogIndex(1));
+            let link =
+                self.handshaken.get_mut(connection).expect("every link is in the connection table");
+            let has_it =
+                link.hello.cluster.is_some() && *since <= link.hello.last_index.min(LogIndex(1));
             if !has_it && !link.is_notified {
                 link.is_notified = true;
                 let index = (*committed).max(LogIndex(1));
@@ -347,10 +382,12 @@ impl LinkTable {
         }
     }
 
-    /// Makes the next [`Self::send_join_accepts`] resend the configuration to each node whose hello matches
-    /// `filter`.
+    /// Makes the next [`Self::send_join_accepts`] resend the configuration to each node whose hello
+    /// matches `filter`.
     pub(super) fn resend_configuration(&mut self, filter: impl Fn(&PeerHello) -> bool) {
-        for handshaken in self.handshaken.values_mut().filter(|handshaken| filter(&handshaken.hello)) {
+        for handshaken in
+            self.handshaken.values_mut().filter(|handshaken| filter(&handshaken.hello))
+        {
             handshaken.is_notified = false;
         }
     }

@@ -1,5 +1,5 @@
-//! The I/O for connections to other nodes. [`Peers`] holds the rules and has no sockets or timers. [`Links`]
-//! passes connection events to it and carries out its effects.
+//! The I/O for connections to other nodes. [`Peers`] holds the rules and has no sockets or timers.
+//! [`Links`] passes connection events to it and carries out its effects.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -26,21 +26,22 @@ use super::proof::{check_response, is_endorsed};
 use super::{Effect, MembershipView, Peers};
 use crate::replica::check_commands;
 use crate::server::conn::{
-    CloseCause, ConnectionKind, ConnectionTimer, Connections, HANDSHAKE_TIMEOUT, KeyExchange, Priority,
-    decode_all, malformed,
+    CloseCause, ConnectionKind, ConnectionTimer, Connections, HANDSHAKE_TIMEOUT, KeyExchange,
+    Priority, decode_all, malformed,
 };
 use crate::server::inbound::{Inbound, Inbox};
 use crate::server::metrics::{Direction, ElectionSteps, PeerTraffic, StepKind};
 
-/// The minimum time without input before a member counts as unresponsive, however short the heartbeat
-/// interval is.
+/// The minimum time without input before a member counts as unresponsive, however short the
+/// heartbeat interval is.
 const MIN_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long an incoming connection may wait to be verified by a dial-back. This is shorter than the handshake
-/// timeout, so that the dialling node is still connected and receives the reason for a rejection.
+/// How long an incoming connection may wait to be verified by a dial-back. This is shorter than the
+/// handshake timeout, so that the dialling node is still connected and receives the reason for a
+/// rejection.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
-/// The `TCP_USER_TIMEOUT` of links: the kernel closes a link whose data stays unacknowledged for this long.
-/// After a network partition heals, TCP's backoff could otherwise delay recovery for as long as the partition
-/// lasted, whereas a redial succeeds immediately.
+/// The `TCP_USER_TIMEOUT` of links: the kernel closes a link whose data stays unacknowledged for
+/// this long. After a network partition heals, TCP's backoff could otherwise delay recovery for as
+/// long as the partition lasted, whereas a redial succeeds immediately.
 const PEER_USER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a node without a cluster logs what it is waiting for.
 const BOOTSTRAP_LOG_PERIOD: Duration = Duration::from_secs(1);
@@ -100,10 +101,14 @@ impl Links {
     /// Describes what this node is waiting for before it can join or bootstrap a cluster.
     pub(crate) fn waiting_for(&self) -> String {
         let waiting = self.peers.waiting();
-        waiting.map_or_else(|| "the cluster is being bootstrapped".to_owned(), |waiting| waiting.to_string())
+        waiting.map_or_else(
+            || "the cluster is being bootstrapped".to_owned(),
+            |waiting| waiting.to_string(),
+        )
     }
 
-    /// Runs the effects that [`Peers`] has queued, which may queue more. Returns whether there were any.
+    /// Runs the effects that [`Peers`] has queued, which may queue more. Returns whether there were
+    /// any.
     pub(crate) fn run_effects<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -154,8 +159,12 @@ impl Links {
                 let message = PeerMessage::Introduction(configuration);
                 connections.queue(id, FrameKind::Message, |out| message.encode(out));
             }
-            Effect::JoinRequest(join_request) => inbox.push_back(Inbound::JoinRequest(join_request)),
-            Effect::UnrecordedKeys(keys, secret) => inbox.push_back(Inbound::UnrecordedKeys(keys, secret)),
+            Effect::JoinRequest(join_request) => {
+                inbox.push_back(Inbound::JoinRequest(join_request))
+            }
+            Effect::UnrecordedKeys(keys, secret) => {
+                inbox.push_back(Inbound::UnrecordedKeys(keys, secret))
+            }
             Effect::Up(node, boot, address, versions) => {
                 debug!("established a link to node {node}, boot {boot}");
                 inbox.push_back(Inbound::LinkUp(node, boot, address, versions));
@@ -183,8 +192,9 @@ impl Links {
         }
     }
 
-    /// Logs a failed dial, with a rate limit, and passes it to [`Peers`]. I/O errors are not logged before
-    /// the bootstrap, because the periodic "no cluster yet" line already names the missing nodes.
+    /// Logs a failed dial, with a rate limit, and passes it to [`Peers`]. I/O errors are not logged
+    /// before the bootstrap, because the periodic "no cluster yet" line already names the missing
+    /// nodes.
     fn on_dial_failed<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -230,12 +240,19 @@ impl Links {
                     failure(cause) == DialFailure::ConnectionRefused,
                 );
             }
-            ConnectionKind::Claimant | ConnectionKind::Peer => self.peers.on_closed(connections.now(), id),
+            ConnectionKind::Claimant | ConnectionKind::Peer => {
+                self.peers.on_closed(connections.now(), id)
+            }
             _ => {}
         }
     }
 
-    fn end<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId, cause: CloseCause) {
+    fn end<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+        cause: CloseCause,
+    ) {
         if let Some((kind, cause)) = connections.end(id, cause) {
             self.on_gone(connections, id, kind, &cause);
         }
@@ -249,8 +266,8 @@ impl Links {
         }
     }
 
-    /// Handles the result of the DNS lookup for `address`. A failure is logged, with a rate limit, because
-    /// the name may be mistyped.
+    /// Handles the result of the DNS lookup for `address`. A failure is logged, with a rate limit,
+    /// because the name may be mistyped.
     pub(crate) fn on_looked_up<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -260,8 +277,8 @@ impl Links {
         let now = connections.now();
         if let Err(error) = found {
             let line = format!(
-                "cannot resolve {address}: {error}; retrying (if this persists, check the host name \
-                 and DNS)"
+                "cannot resolve {address}: {error}; retrying (if this persists, check the host \
+                 name and DNS)"
             );
             match self.peers.is_address_of_cluster(address) {
                 true => connections.warn(line),
@@ -277,7 +294,12 @@ impl Links {
         }
     }
 
-    fn dial_after<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize, pause: Duration) {
+    fn dial_after<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        entry: usize,
+        pause: Duration,
+    ) {
         self.cancel_redial(connections, entry);
         self.redials.resize(self.redials.len().max(entry + 1), None);
         self.redials[entry] =
@@ -290,8 +312,8 @@ impl Links {
         self.peers.on_dial_timer(connections.now(), entry);
     }
 
-    /// Checks whether a non-blocking connect has finished. If it succeeded, queues this node's hello or its
-    /// dial-back request.
+    /// Checks whether a non-blocking connect has finished. If it succeeded, queues this node's
+    /// hello or its dial-back request.
     pub(crate) fn finish_connect<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -302,8 +324,8 @@ impl Links {
             return Ok(());
         }
         let kind = connection.kind();
-        // Start TLS only after the connect succeeds: a TLS hello is expensive to compute, and dials to a dead
-        // node fail often.
+        // Start TLS only after the connect succeeds: a TLS hello is expensive to compute, and dials
+        // to a dead node fail often.
         if let ConnectionKind::Dialled(entry) | ConnectionKind::DialBack(entry) = kind
             && !self.plain_fallback.on_connected(entry)
         {
@@ -322,8 +344,8 @@ impl Links {
         Ok(())
     }
 
-    /// Handles a peer hello frame. `entry` is the address book entry that this node dialled, or `None` for an
-    /// incoming connection.
+    /// Handles a peer hello frame. `entry` is the address book entry that this node dialled, or
+    /// `None` for an incoming connection.
     pub(crate) fn on_hello<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -343,7 +365,8 @@ impl Links {
                 let local = self.peers.hello(id).process();
                 let key = &self.peers.view.identity().key;
                 let endorsement = self.peers.view.endorsement();
-                let challenge = Proof { endorsement, ..key.challenge(&hello, local, nonce, binding) };
+                let challenge =
+                    Proof { endorsement, ..key.challenge(&hello, local, nonce, binding) };
                 connections.queue(id, FrameKind::Proof, |out| challenge.encode(out));
                 set_key_exchange(connections, id, KeyExchange::Challenged(hello, challenge));
                 Ok(())
@@ -368,7 +391,11 @@ impl Links {
                 let endorsement = self.peers.view.endorsement();
                 let response = Proof { endorsement, ..key.respond(&hello, &proof, binding)? };
                 connections.queue(id, FrameKind::Proof, |out| response.encode(out));
-                set_key_exchange(connections, id, KeyExchange::Proven(proof.acceptor.clone(), proof));
+                set_key_exchange(
+                    connections,
+                    id,
+                    KeyExchange::Proven(proof.acceptor.clone(), proof),
+                );
                 Ok(())
             }
             Some(KeyExchange::Challenged(hello, challenge)) => {
@@ -381,14 +408,24 @@ impl Links {
     }
 
     /// Adds to `hello` what its sender has proven on this connection.
-    fn add_proven<S: Socket>(&self, connections: &Connections<S>, id: ConnectionId, hello: &mut PeerHello) {
-        let exchange = connections.get(id).and_then(|connection| connection.key_exchange.as_deref());
+    fn add_proven<S: Socket>(
+        &self,
+        connections: &Connections<S>,
+        id: ConnectionId,
+        hello: &mut PeerHello,
+    ) {
+        let exchange =
+            connections.get(id).and_then(|connection| connection.key_exchange.as_deref());
         if let Some(KeyExchange::Proven(process, proof)) = exchange
             && *process == hello.process()
         {
             hello.key = Some(proof.key);
-            hello.is_endorsed =
-                self.peers.view.membership().secret().is_some_and(|secret| is_endorsed(proof, secret));
+            hello.is_endorsed = self
+                .peers
+                .view
+                .membership()
+                .secret()
+                .is_some_and(|secret| is_endorsed(proof, secret));
         }
     }
 
@@ -403,8 +440,8 @@ impl Links {
         self.add_proven(connections, id, &mut hello);
         let result = self.peers.on_hello(connections.now(), id, entry, hello);
         result.map_err(|rejection| self.peers.with_sender(id, rejection))?;
-        // If the connection is neither verified nor awaiting verification, it is a duplicate or leads back to
-        // this node. `Peers` has then already queued an effect that closes it.
+        // If the connection is neither verified nor awaiting verification, it is a duplicate or
+        // leads back to this node. `Peers` has then already queued an effect that closes it.
         if self.peers.is_handshaken(id) {
             become_peer(connections, id);
         } else if self.peers.is_claim(id)
@@ -413,7 +450,9 @@ impl Links {
             self.end(
                 connections,
                 oldest,
-                CloseCause::Local("evicted because too many connections are waiting for a dial-back"),
+                CloseCause::Local(
+                    "evicted because too many connections are waiting for a dial-back",
+                ),
             );
         }
         Ok(())
@@ -449,8 +488,8 @@ impl Links {
         Ok(())
     }
 
-    /// Logs a rejection by another node and closes the connection. [`Peers::on_rejection`] decides on any
-    /// further action.
+    /// Logs a rejection by another node and closes the connection. [`Peers::on_rejection`] decides
+    /// on any further action.
     pub(crate) fn on_reject_frame<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -499,16 +538,16 @@ impl Links {
         let bytes = payload.len() as u64;
         let decoded = PeerMessage::decode(payload);
         if let Some(hint) = upgrade_hint(&decoded) {
-            // The message contains a log entry that this binary cannot read. If a current member sent it,
-            // this node must exit, because continuing would mean skipping the entry.
+            // The message contains a log entry that this binary cannot read. If a current member
+            // sent it, this node must exit, because continuing would mean skipping the entry.
             if self.peers.is_link_to_current_member(id) {
                 inbox.push_back(Inbound::Unfit(hint.clone()));
             }
             return Err(malformed(hint));
         }
         let message = decoded.map_err(|error| malformed(format!("message: {error}")))?;
-        // Before the bootstrap, a node that this node has not dialled yet is not trusted, so drop its
-        // message. The sender repeats the message once the link is established.
+        // Before the bootstrap, a node that this node has not dialled yet is not trusted, so drop
+        // its message. The sender repeats the message once the link is established.
         let Some(from) = self.peers.node_behind(id) else { return Ok(()) };
         self.peer_traffic.of(from.id).received_bytes += bytes;
         steps.on_message(connections.now(), Direction::In, from.id, &message);
@@ -516,7 +555,9 @@ impl Links {
             self.peer_traffic.on_heartbeat_answered(connections.now(), from.id, response);
         }
         match message {
-            PeerMessage::Introduction(latest) => self.peers.on_introduction(connections.now(), id, latest),
+            PeerMessage::Introduction(latest) => {
+                self.peers.on_introduction(connections.now(), id, latest)
+            }
             message => inbox.push_back(Inbound::Message(from, message)),
         }
         Ok(())
@@ -538,8 +579,10 @@ impl Links {
         if let PeerMessage::Raft(Message::Heartbeat(heartbeat)) = message {
             self.peer_traffic.on_heartbeat(connections.now(), to.id, heartbeat);
         }
-        if matches!(message, PeerMessage::Raft(Message::Heartbeat(_) | Message::HeartbeatResponse(_)))
-            && let Some(link) = connections.get_mut(id)
+        if matches!(
+            message,
+            PeerMessage::Raft(Message::Heartbeat(_) | Message::HeartbeatResponse(_))
+        ) && let Some(link) = connections.get_mut(id)
         {
             link.expect_input_every(self.idle_timeout());
         }
@@ -550,12 +593,13 @@ impl Links {
         });
     }
 
-    /// Returns whether `node` is connected and has sent input recently. An open connection alone proves
-    /// little, because it stays open if the remote process is stopped or the network is partitioned.
+    /// Returns whether `node` is connected and has sent input recently. An open connection alone
+    /// proves little, because it stays open if the remote process is stopped or the network is
+    /// partitioned.
     pub(crate) fn hears<S: Socket>(&self, connections: &Connections<S>, node: Member) -> bool {
         let link = self.peers.link(node).and_then(|id| connections.get(id));
-        // A link between two followers carries no heartbeats, but it does carry a status message at least
-        // every ten heartbeat intervals. So a longer timeout applies to such links.
+        // A link between two followers carries no heartbeats, but it does carry a status message at
+        // least every ten heartbeat intervals. So a longer timeout applies to such links.
         link.is_some_and(|link| !link.is_unresponsive(connections.now(), 3 * self.idle_timeout()))
     }
 
@@ -573,9 +617,9 @@ impl Links {
         })
     }
 
-    /// Handles the bootstrap timer, which fires every [`MAX_PAUSE`] while it is needed. Advances the
-    /// bootstrap delay, logs why there is no cluster yet, and resends `JoinAccept` to members that have not
-    /// received it.
+    /// Handles the bootstrap timer, which fires every [`MAX_PAUSE`] while it is needed. Advances
+    /// the bootstrap delay, logs why there is no cluster yet, and resends `JoinAccept` to members
+    /// that have not received it.
     pub(crate) fn on_bootstrap_timer<S: Socket>(&mut self, connections: &mut Connections<S>) {
         self.has_bootstrap_timer = false;
         self.peers.on_redial_pause_elapsed();
@@ -613,7 +657,11 @@ fn connect<S: Socket>(
     Ok(())
 }
 
-fn set_key_exchange<S: Socket>(connections: &mut Connections<S>, id: ConnectionId, state: KeyExchange) {
+fn set_key_exchange<S: Socket>(
+    connections: &mut Connections<S>,
+    id: ConnectionId,
+    state: KeyExchange,
+) {
     if let Some(connection) = connections.get_mut(id) {
         connection.key_exchange = Some(Box::new(state));
     }
@@ -631,8 +679,8 @@ fn become_peer<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) {
     connections.recognise(id, ConnectionKind::Peer, Priority::First);
 }
 
-/// Returns an upgrade hint if `message` contains an entry that this binary cannot read. This is checked
-/// before the entry is stored, because it cannot be rejected once it has to be applied.
+/// Returns an upgrade hint if `message` contains an entry that this binary cannot read. This is
+/// checked before the entry is stored, because it cannot be rejected once it has to be applied.
 fn upgrade_hint(message: &Result<PeerMessage, DecodeError>) -> Option<String> {
     match message {
         Err(DecodeError::ClusterVersion(error)) => Some(error.to_string()),
@@ -645,12 +693,16 @@ fn upgrade_hint(message: &Result<PeerMessage, DecodeError>) -> Option<String> {
 
 /// Classifies why a dial or dial-back failed.
 fn failure(cause: &CloseCause) -> DialFailure {
-    use ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionRefused, ConnectionReset, UnexpectedEof};
+    use ErrorKind::{
+        BrokenPipe, ConnectionAborted, ConnectionRefused, ConnectionReset, UnexpectedEof,
+    };
     match cause {
         _ if cause.tls_error().is_some() => DialFailure::Rejected,
         CloseCause::Io(error) => match error.kind() {
             ConnectionRefused => DialFailure::ConnectionRefused,
-            UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe => DialFailure::ClosedEarly,
+            UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe => {
+                DialFailure::ClosedEarly
+            }
             _ => DialFailure::Other,
         },
         CloseCause::Rejecting(_) | CloseCause::Rejected => DialFailure::Rejected,

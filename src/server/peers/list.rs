@@ -1,5 +1,5 @@
-//! The `--peers` list. For a node in a cluster, it only supplies extra addresses to try; the log decides who
-//! the members are.
+//! The `--peers` list. For a node in a cluster, it only supplies extra addresses to try; the log
+//! decides who the members are.
 
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::entry::Configuration;
@@ -14,24 +14,25 @@ pub struct PeerEntry {
     pub address: String,
 }
 
-/// Warns if `--peers` contradicts the configuration in the log. This is not an error, because an outdated
-/// command line must not keep a member from starting.
+/// Warns if `--peers` contradicts the configuration in the log. This is not an error, because an
+/// outdated command line must not keep a member from starting.
 pub fn warn_of_list(entries: &[PeerEntry], configuration: Option<&Configuration>) {
     let Some(configuration) = configuration else { return };
-    let ids: Vec<String> = configuration.records().iter().map(|record| record.id.to_string()).collect();
+    let ids: Vec<String> =
+        configuration.records().iter().map(|record| record.id.to_string()).collect();
     let ids = ids.join(", ");
     if configuration.records().len() == 1 && !entries.is_empty() {
         warn!(
-            "the peer list does not add members: this data directory belongs to a cluster whose only \
-             member is node {ids}. To add a node, add it as a member"
+            "the peer list does not add members: this data directory belongs to a cluster whose \
+             only member is node {ids}. To add a node, add it as a member"
         );
     }
     for entry in entries {
         if let Some(node) = entry.node.filter(|node| configuration.record(*node).is_none()) {
             let address = &entry.address;
             warn!(
-                "the peer list names node {node} at {address}, but the members of this cluster are {ids}; \
-                 correct the peer list"
+                "the peer list names node {node} at {address}, but the members of this cluster are \
+                 {ids}; correct the peer list"
             );
         }
     }

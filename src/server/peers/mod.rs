@@ -1,29 +1,32 @@
 //! Discovers and verifies the other nodes, and keeps one link to each.
 //!
-//! A node is identified by its hello, never by a connection's source address, because there may be proxies in
-//! between. The configuration in the log lists each member's ID, incarnation, key and address. One rule decides whether
-//! the sender of a hello is that member:
+//! A node is identified by its hello, never by a connection's source address, because there may be
+//! proxies in between. The configuration in the log lists each member's ID, incarnation, key and
+//! address. One rule decides whether the sender of a hello is that member:
 //!
-//! 1. It must **prove the member's key** (`proof.rs`). That excludes every process without the member's data directory.
-//! 2. It must **respond at the member's address**, to a dial or to a *dial-back* (`claims.rs`). That excludes clones of
-//!    the directory. Another address counts once the member has evidently left its old one (`address_book.rs`).
+//! 1. It must **prove the member's key** (`proof.rs`). That excludes every process without the
+//!    member's data directory.
+//! 2. It must **respond at the member's address**, to a dial or to a *dial-back* (`claims.rs`).
+//!    That excludes clones of the directory. Another address counts once the member has evidently
+//!    left its old one (`address_book.rs`).
 //!
-//! Until the configuration has a member's key, only the address identifies the member, so it cannot move by itself. A
-//! node without a cluster trusts the addresses in `--peers`.
+//! Until the configuration has a member's key, only the address identifies the member, so it cannot
+//! move by itself. A node without a cluster trusts the addresses in `--peers`.
 //!
-//! Every node dials every other, so each pair starts with two connections. Both ends choose the same one as
-//! their **link**:
+//! Every node dials every other, so each pair starts with two connections. Both ends choose the
+//! same one as their **link**:
 //!
 //! * A connection to an older boot of the node always loses, because that process has exited.
-//! * Between the same two boots, the connection dialled by the lower ID wins. Closing the duplicate does not
-//!   count as a lost link.
-//! * If the existing link is too old for the two dials to have crossed, the new connection wins. The remote
-//!   node would dial again only if it had lost the link without this node noticing.
+//! * Between the same two boots, the connection dialled by the lower ID wins. Closing the duplicate
+//!   does not count as a lost link.
+//! * If the existing link is too old for the two dials to have crossed, the new connection wins.
+//!   The remote node would dial again only if it had lost the link without this node noticing.
 //!
-//! Both ends redial a lost link immediately. If the connection is refused, or a later boot responds, the
-//! previous process is known to be **dead**.
+//! Both ends redial a lost link immediately. If the connection is refused, or a later boot
+//! responds, the previous process is known to be **dead**.
 //!
-//! [`Peers`] is a state machine without sockets or timers: connection events go in, and [`Effect`]s come out.
+//! [`Peers`] is a state machine without sockets or timers: connection events go in, and [`Effect`]s
+//! come out.
 
 mod address_book;
 mod addresses;
@@ -72,8 +75,8 @@ pub use self::list::{PeerEntry, warn_of_list};
 pub use self::membership::MembershipView;
 pub use self::proof::NodeKey;
 
-/// An action that [`Peers`] asks its caller to perform, or an event for the replica. Effects must be handled
-/// in order.
+/// An action that [`Peers`] asks its caller to perform, or an event for the replica. Effects must
+/// be handled in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Dial this address book entry now.
@@ -84,11 +87,13 @@ pub enum Effect {
     LookUp(String),
     /// Send this node's hello on this connection.
     Hello(ConnectionId),
-    /// Start a dial-back to this address book entry now, to ask its node to confirm incoming connections.
+    /// Start a dial-back to this address book entry now, to ask its node to confirm incoming
+    /// connections.
     DialBack(usize),
     /// Start a dial-back to this address book entry after a pause.
     DialBackAfter(usize, Duration),
-    /// Start reading this incoming connection as a peer connection, because a dial-back has confirmed it.
+    /// Start reading this incoming connection as a peer connection, because a dial-back has
+    /// confirmed it.
     Accept(ConnectionId),
     /// Close this connection gracefully, without reporting a lost link to the replica.
     Close(ConnectionId),
@@ -96,15 +101,17 @@ pub enum Effect {
     Reject(ConnectionId, Reject),
     /// Send the current configuration on this link, because the remote member does not have it.
     SendJoinAccept(ConnectionId, JoinAccept),
-    /// Send this configuration on this link, so that a lagging member learns the addresses of the others.
+    /// Send this configuration on this link, so that a lagging member learns the addresses of the
+    /// others.
     Introduce(ConnectionId, Configuration),
     /// A node that the operator has invited with `member add` asks to join the cluster.
     JoinRequest(JoinRequest),
     /// The proven keys that the configuration lacks have changed to these. The random secret is
     /// for a configuration that has none.
     UnrecordedKeys(Vec<(Member, PublicKey)>, ClusterSecret),
-    /// A link (the verified connection to a member) was established or replaced. Carries the member's boot
-    /// number, its advertised address (empty unless verified), and the cluster versions that it supports.
+    /// A link (the verified connection to a member) was established or replaced. Carries the
+    /// member's boot number, its advertised address (empty unless verified), and the cluster
+    /// versions that it supports.
     Up(Member, BootNumber, String, VersionRange),
     /// The link to a member was lost.
     Down(Member),
@@ -118,9 +125,9 @@ pub enum Effect {
 
 /// The state machine that discovers and verifies the other nodes, and keeps one connection to each.
 ///
-/// Each field is a component. A component's methods receive the components declared above it as arguments.
-/// `Peers` routes each event to the components in the right order: events from the replica in this file, and
-/// connection events in `handshake.rs` and `dialling.rs`.
+/// Each field is a component. A component's methods receive the components declared above it as
+/// arguments. `Peers` routes each event to the components in the right order: events from the
+/// replica in this file, and connection events in `handshake.rs` and `dialling.rs`.
 #[derive(Debug)]
 pub struct Peers {
     /// This node's identity and the membership in its log.
@@ -133,8 +140,8 @@ pub struct Peers {
     discovery: Discovery,
     /// The verified connections, and the link to each member.
     links: LinkTable,
-    /// The unverified incoming connections. Each waits for a dial-back: this node connects to the claimed sender
-    /// and asks whether that sender opened the connection.
+    /// The unverified incoming connections. Each waits for a dial-back: this node connects to the
+    /// claimed sender and asks whether that sender opened the connection.
     claims: BTreeMap<ConnectionId, Claim>,
     /// The keys in the last [`Effect::UnrecordedKeys`].
     unrecorded_keys: Vec<(Member, PublicKey)>,
@@ -143,9 +150,9 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Creates the state machine from the `--peers` entries, the membership in the log, and the stored
-    /// high-water marks of other members. `seed` provides the randomness for jitter, dial numbers and a new
-    /// cluster's ID.
+    /// Creates the state machine from the `--peers` entries, the membership in the log, and the
+    /// stored high-water marks of other members. `seed` provides the randomness for jitter, dial
+    /// numbers and a new cluster's ID.
     pub fn new(
         identity: LocalIdentity,
         heartbeat: Duration,
@@ -167,8 +174,8 @@ impl Peers {
         }
     }
 
-    /// Dials every known address. If this node is the only voter, also starts checking that its data
-    /// directory was not cloned from a running node.
+    /// Dials every known address. If this node is the only voter, also starts checking that its
+    /// data directory was not cloned from a running node.
     pub fn start(&mut self, now: Instant) {
         self.clone_check.start(now, &self.view, &mut self.book);
         self.book.entries().for_each(|entry| self.book.dial(now, entry, &mut self.effects));
@@ -206,7 +213,8 @@ impl Peers {
         self.links.link(node)
     }
 
-    /// Returns the member at the remote end of `connection`, or `None` if the connection is not a link.
+    /// Returns the member at the remote end of `connection`, or `None` if the connection is not a
+    /// link.
     pub fn node_behind(&self, connection: ConnectionId) -> Option<Member> {
         self.links.node_behind(connection)
     }
@@ -245,18 +253,22 @@ impl Peers {
     /// Builds this node's current hello for `connection`.
     pub fn hello(&self, connection: ConnectionId) -> PeerHello {
         let dial = self.book.dial_on(connection).map_or(DialNumber::NONE, |dial| dial.number);
-        let met = if self.is_member() { BTreeSet::new() } else { self.discovery.met(&self.view, &self.book) };
+        let met = if self.is_member() {
+            BTreeSet::new()
+        } else {
+            self.discovery.met(&self.view, &self.book)
+        };
         self.view.hello(dial, met)
     }
 
-    /// Returns whether this node's data directory may have been cloned from a running node. This node must
-    /// not become leader until that is ruled out.
+    /// Returns whether this node's data directory may have been cloned from a running node. This
+    /// node must not become leader until that is ruled out.
     pub fn may_be_clone(&mut self, now: Instant) -> bool {
         self.clone_check.may_be_clone(now, &self.book)
     }
 
-    /// Returns whether failed dials are expected: before this node has a cluster, and while it checks whether it is a
-    /// clone.
+    /// Returns whether failed dials are expected: before this node has a cluster, and while it
+    /// checks whether it is a clone.
     pub fn expects_failed_dials(&self) -> bool {
         !self.is_member() || self.clone_check.is_in_doubt()
     }
@@ -264,20 +276,20 @@ impl Peers {
 
 // Events from the replica.
 impl Peers {
-    /// Applies a new membership from the log. From now on, it decides which nodes may connect and at which
-    /// addresses they are dialled.
+    /// Applies a new membership from the log. From now on, it decides which nodes may connect and
+    /// at which addresses they are dialled.
     pub fn set_membership(&mut self, now: Instant, membership: MembershipView) {
         let previous = self.view.replace_membership(membership);
         let expected = self.place_members(now);
         if !self.is_member() {
-            // The configuration sent to this joining node may list nodes that are already connected but were
-            // not trusted until now.
+            // The configuration sent to this joining node may list nodes that are already connected
+            // but were not trusted until now.
             let nodes: BTreeSet<Member> = self.links.hellos().map(PeerHello::member).collect();
             nodes.into_iter().for_each(|node| self.choose_link(node));
             return;
         }
-        // The log had no member at these addresses before, so their next dial may be a long time away. Dial
-        // them now.
+        // The log had no member at these addresses before, so their next dial may be a long time
+        // away. Dial them now.
         expected.into_iter().for_each(|entry| self.on_dial_timer(now, entry));
         let has_joined = previous.join_record.is_none();
         if has_joined {
@@ -308,22 +320,24 @@ impl Peers {
         self.view.set_committed(committed);
     }
 
-    /// Sets whether this node knows of a leader. After losing the leader, searches for unresponsive members
-    /// at other addresses.
+    /// Sets whether this node knows of a leader. After losing the leader, searches for unresponsive
+    /// members at other addresses.
     pub fn set_has_leader(&mut self, now: Instant, has_leader: bool) {
         if std::mem::replace(&mut self.view.has_leader, has_leader) == has_leader {
             return;
         }
         self.place_introduced(now);
         if !has_leader {
-            let unresponsive = self.book.iter().filter(|dialler| dialler.seen() == ProbeResult::NoResponse);
+            let unresponsive =
+                self.book.iter().filter(|dialler| dialler.seen() == ProbeResult::NoResponse);
             let ids: Vec<NodeId> = unresponsive.flat_map(Dialler::noted).copied().collect();
             ids.into_iter().for_each(|id| self.look_elsewhere(now, id));
         }
     }
 
-    /// Raises the highest boot number and log index observed for a member. Drops the link to the member if
-    /// its hello is now behind those values, which proves that its data directory was rolled back.
+    /// Raises the highest boot number and log index observed for a member. Drops the link to the
+    /// member if its hello is now behind those values, which proves that its data directory was
+    /// rolled back.
     pub fn on_high_water_mark(&mut self, node: Member, high_water_mark: HighWaterMark) {
         self.view.raise_high_water_mark(node, high_water_mark);
         if let Some((connection, hello)) = self.links.link(node).zip(self.links.hello_of(node))
@@ -333,19 +347,19 @@ impl Peers {
         }
     }
 
-    /// Adds the members' addresses to the address book. Returns the existing entries that have just been
-    /// assigned a member and are waiting to be dialled.
+    /// Adds the members' addresses to the address book. Returns the existing entries that have just
+    /// been assigned a member and are waiting to be dialled.
     fn place_members(&mut self, now: Instant) -> Vec<usize> {
         self.view.set_introduced(self.links.introductions());
         let expected = self.book.place_members(now, &self.view, &mut self.effects);
-        // An incoming connection may have arrived before its node's address was known, and can be verified
-        // now.
+        // An incoming connection may have arrived before its node's address was known, and can be
+        // verified now.
         self.book.entries().for_each(|entry| self.request_dial_back(now, entry));
         expected
     }
 
-    /// Checks every verified connection against the current membership, and rejects those whose node does not
-    /// belong to the cluster. Chooses a link among the rest.
+    /// Checks every verified connection against the current membership, and rejects those whose
+    /// node does not belong to the cluster. Chooses a link among the rest.
     fn recheck_connections(&mut self, previous: &MembershipView) {
         for connection in self.connections().collect::<Vec<_>>() {
             // An earlier iteration may have closed this connection as a duplicate.
@@ -362,20 +376,27 @@ impl Peers {
 // Keys and introductions.
 impl Peers {
     /// Handles the latest configuration of the member whose link is `connection`.
-    pub fn on_introduction(&mut self, now: Instant, connection: ConnectionId, configuration: Configuration) {
+    pub fn on_introduction(
+        &mut self,
+        now: Instant,
+        connection: ConnectionId,
+        configuration: Configuration,
+    ) {
         self.links.set_introduction(connection, configuration);
         self.place_introduced(now);
     }
 
-    /// Updates the address book after a change to the introduced members, and dials the new addresses.
+    /// Updates the address book after a change to the introduced members, and dials the new
+    /// addresses.
     fn place_introduced(&mut self, now: Instant) {
         for entry in self.place_members(now) {
             self.on_dial_timer(now, entry);
         }
     }
 
-    /// Sends the latest configuration to `nodes`, which may need members that their logs lack. A `JoinAccept` is not
-    /// enough: after a restart, this node does not know what is committed until an election, which may need their votes.
+    /// Sends the latest configuration to `nodes`, which may need members that their logs lack. A
+    /// `JoinAccept` is not enough: after a restart, this node does not know what is committed until
+    /// an election, which may need their votes.
     fn introduce(&mut self, nodes: impl IntoIterator<Item = Member>) {
         let membership = self.view.membership();
         // Entry 1 is the same in every log of a cluster.
@@ -390,10 +411,14 @@ impl Peers {
         }
     }
 
-    /// Reports the keys of this node and of its linked members that the configuration lacks, so that a leader can record
-    /// them. A linked member without a recorded key was verified by its address.
+    /// Reports the keys of this node and of its linked members that the configuration lacks, so
+    /// that a leader can record them. A linked member without a recorded key was verified by its
+    /// address.
     fn report_keys(&mut self) {
-        let linked = self.links.links().filter_map(|(node, _)| Some((node, self.links.hello_of(node)?.key?)));
+        let linked = self
+            .links
+            .links()
+            .filter_map(|(node, _)| Some((node, self.links.hello_of(node)?.key?)));
         let mut keys: Vec<_> =
             linked.chain([(self.view.local_member(), self.view.identity().key.public())]).collect();
         keys.retain(|(member, key)| self.view.membership().lacks_key(*member, *key));
@@ -411,14 +436,15 @@ impl Peers {
         self.discovery.forbid_bootstrap();
     }
 
-    /// Sets the id of the cluster that this node may bootstrap, and skips the wait for a dial from an existing cluster.
+    /// Sets the id of the cluster that this node may bootstrap, and skips the wait for a dial from
+    /// an existing cluster.
     pub fn plan_bootstrap(&mut self, cluster: Option<ClusterId>) {
         self.discovery.cluster = cluster;
         while self.discovery.advance_delay() {}
     }
 
-    /// Advances the countdown that delays a bootstrap, and bootstraps if this node is then ready. Call this
-    /// once every `MAX_PAUSE` (the longest pause between dials).
+    /// Advances the countdown that delays a bootstrap, and bootstraps if this node is then ready.
+    /// Call this once every `MAX_PAUSE` (the longest pause between dials).
     pub fn on_redial_pause_elapsed(&mut self) {
         if self.discovery.advance_delay() {
             self.announce();
@@ -426,18 +452,20 @@ impl Peers {
         }
     }
 
-    /// Returns why this node has no cluster yet, or `None` if it has one or is about to bootstrap one.
+    /// Returns why this node has no cluster yet, or `None` if it has one or is about to bootstrap
+    /// one.
     pub fn waiting(&self) -> Option<WaitReason> {
         self.discovery.waiting(&self.view, &self.book)
     }
 
-    /// Returns whether a connected node still reports that it has no cluster, although this node has one.
+    /// Returns whether a connected node still reports that it has no cluster, although this node
+    /// has one.
     pub fn has_unnotified_member(&self) -> bool {
         self.is_member() && self.links.hellos().any(|hello| hello.cluster.is_none())
     }
 
-    /// Sends the configuration again to connected members that have no cluster yet. They may have dropped it
-    /// the first time, because they did not trust this node yet.
+    /// Sends the configuration again to connected members that have no cluster yet. They may have
+    /// dropped it the first time, because they did not trust this node yet.
     pub fn resend_join_accepts(&mut self) {
         self.links.resend_configuration(|hello| hello.cluster.is_none());
         self.send_join_accepts();
@@ -447,8 +475,8 @@ impl Peers {
         self.links.send_join_accepts(self.view.membership(), &mut self.effects);
     }
 
-    /// Sends a new hello on every verified connection if the set of nodes that this node has reached has
-    /// changed.
+    /// Sends a new hello on every verified connection if the set of nodes that this node has
+    /// reached has changed.
     fn announce(&mut self) {
         if self.discovery.take_announcement(&self.view, &self.book) {
             self.send_hellos();

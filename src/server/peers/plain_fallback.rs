@@ -9,8 +9,8 @@ use super::dialler::DialFailure;
 pub(super) struct PlainFallback {
     /// Whether this node accepts plain text in addition to TLS.
     takes_plain: bool,
-    /// The address book entries whose next dial uses plain text, because a node without TLS closed the
-    /// previous one. The value is whether the plain-text dial has connected.
+    /// The address book entries whose next dial uses plain text, because a node without TLS closed
+    /// the previous one. The value is whether the plain-text dial has connected.
     plain_next: BTreeMap<usize, bool>,
 }
 
@@ -26,9 +26,9 @@ impl PlainFallback {
         true
     }
 
-    /// Records a failed dial to `entry`, which decides whether the next dial uses TLS or plain text. If two
-    /// TLS connections to the entry (a dial and a dial-back) fail together, the second failure does not undo
-    /// the switch to plain text.
+    /// Records a failed dial to `entry`, which decides whether the next dial uses TLS or plain
+    /// text. If two TLS connections to the entry (a dial and a dial-back) fail together, the second
+    /// failure does not undo the switch to plain text.
     pub(super) fn on_dial_failed(&mut self, entry: usize, failure: DialFailure) {
         // After a refused connection, try TLS first, because the node may restart with TLS enabled.
         if self.plain_next.get(&entry) == Some(&true) || failure == DialFailure::ConnectionRefused {

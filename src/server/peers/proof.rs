@@ -1,4 +1,5 @@
-//! The exchange in which both ends of a connection prove that they have the private key of their data directory.
+//! The exchange in which both ends of a connection prove that they have the private key of their
+//! data directory.
 //!
 //! ```text
 //! dialling node                 accepting node
@@ -8,14 +9,16 @@
 //!                 <----------   PeerHello or Reject
 //! ```
 //!
-//! Both nodes sign the same transcript, each with the name of its side. The dial number in the hello and the accepting
-//! node's nonce make the transcript unique, so a signature cannot be replayed. With TLS it also covers the session, so a
-//! process between two nodes cannot pass their signatures on.
+//! Both nodes sign the same transcript, each with the name of its side. The dial number in the
+//! hello and the accepting node's nonce make the transcript unique, so a signature cannot be
+//! replayed. With TLS it also covers the session, so a process between two nodes cannot pass their
+//! signatures on.
 //!
-//! The exchange only shows which key is at the other end. `link_rules.rs` compares that key with the configuration.
+//! The exchange only shows which key is at the other end. `link_rules.rs` compares that key with
+//! the configuration.
 //!
-//! One node may have joined after the end of the other's log. Each therefore adds an *endorsement* of its
-//! key, which only a node with the cluster's secret can compute.
+//! One node may have joined after the end of the other's log. Each therefore adds an *endorsement*
+//! of its key, which only a node with the cluster's secret can compute.
 
 use kvstore_core::wire::entry::{ClusterSecret, PublicKey};
 use kvstore_core::wire::layout::to_bytes;
@@ -23,7 +26,8 @@ use kvstore_protocol::hello::{PeerHello, Process, Proof, Reject, RejectReason};
 use ring::hmac;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
-/// The prefixes of the signed bytes. They differ, so that a node's signature cannot be reflected back to it.
+/// The prefixes of the signed bytes. They differ, so that a node's signature cannot be reflected
+/// back to it.
 const ACCEPTING: &[u8] = b"kvstore/accepting";
 const DIALLING: &[u8] = b"kvstore/dialling/";
 
@@ -37,7 +41,10 @@ pub struct NodeKey(Ed25519KeyPair);
 impl NodeKey {
     /// Derives the pair from a [private key](kvstore_storage::Storage::private_key).
     pub fn new(private_key: [u8; 32]) -> Self {
-        Self(Ed25519KeyPair::from_seed_unchecked(&private_key).expect("any 32 bytes are a private key"))
+        Self(
+            Ed25519KeyPair::from_seed_unchecked(&private_key)
+                .expect("any 32 bytes are a private key"),
+        )
     }
 
     /// Returns the key by which the configuration knows the directory.
@@ -45,7 +52,8 @@ impl NodeKey {
         PublicKey(self.0.public_key().as_ref().try_into().expect("a public key has 32 bytes"))
     }
 
-    /// Returns the proof of `acceptor` for a connection that began with `hello`. `nonce` must be random.
+    /// Returns the proof of `acceptor` for a connection that began with `hello`. `nonce` must be
+    /// random.
     pub fn challenge(
         &self,
         hello: &PeerHello,
@@ -53,11 +61,16 @@ impl NodeKey {
         nonce: u128,
         binding: ChannelBinding,
     ) -> Proof {
-        let unsigned = Proof { key: self.public(), acceptor, nonce, signature: [0; 64], endorsement: None };
-        Proof { signature: self.sign(&transcript(ACCEPTING, hello, &unsigned, binding)), ..unsigned }
+        let unsigned =
+            Proof { key: self.public(), acceptor, nonce, signature: [0; 64], endorsement: None };
+        Proof {
+            signature: self.sign(&transcript(ACCEPTING, hello, &unsigned, binding)),
+            ..unsigned
+        }
     }
 
-    /// Verifies the accepting node's proof for the `hello` that this node has sent, and returns this node's proof.
+    /// Verifies the accepting node's proof for the `hello` that this node has sent, and returns
+    /// this node's proof.
     ///
     /// # Errors
     /// Fails if the signature is invalid.
@@ -83,7 +96,8 @@ impl NodeKey {
     }
 }
 
-/// Verifies the dialling node's response to the [challenge](NodeKey::challenge) that this node has sent.
+/// Verifies the dialling node's response to the [challenge](NodeKey::challenge) that this node has
+/// sent.
 pub(super) fn check_response(
     hello: &PeerHello,
     challenge: &Proof,
@@ -95,22 +109,31 @@ pub(super) fn check_response(
 
 /// Returns whether a node that knows `secret` has endorsed the key in `proof`.
 pub(super) fn is_endorsed(proof: &Proof, secret: ClusterSecret) -> bool {
-    proof.endorsement.is_some_and(|tag| hmac::verify(&endorsing_key(secret), &proof.key.0, &tag).is_ok())
+    proof
+        .endorsement
+        .is_some_and(|tag| hmac::verify(&endorsing_key(secret), &proof.key.0, &tag).is_ok())
 }
 
 fn endorsing_key(secret: ClusterSecret) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, &secret.0)
 }
 
-fn transcript(side: &[u8], hello: &PeerHello, challenge: &Proof, binding: ChannelBinding) -> Vec<u8> {
+fn transcript(
+    side: &[u8],
+    hello: &PeerHello,
+    challenge: &Proof,
+    binding: ChannelBinding,
+) -> Vec<u8> {
     let Proof { key, acceptor, nonce, .. } = challenge;
-    [side, &to_bytes(hello), &key.0, &to_bytes(acceptor), &nonce.to_le_bytes(), &to_bytes(&binding)].concat()
+    [side, &to_bytes(hello), &key.0, &to_bytes(acceptor), &nonce.to_le_bytes(), &to_bytes(&binding)]
+        .concat()
 }
 
 fn verify(transcript: &[u8], proof: &Proof) -> Result<(), Reject> {
     UnparsedPublicKey::new(&ED25519, proof.key.0).verify(transcript, &proof.signature).map_err(|_| {
         let message =
-            "the signature of the handshake is invalid; a proxy between members must not terminate TLS";
+            "the signature of the handshake is invalid; a proxy between members must not terminate \
+             TLS";
         Reject::new(RejectReason::NotConfirmed, message)
     })
 }

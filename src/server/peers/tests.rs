@@ -26,7 +26,8 @@ fn connection(number: u32) -> ConnectionId {
 
 /// Returns the membership of a node whose log contains only `configuration`, committed at index 1.
 pub(in crate::server) fn membership_of(configuration: &Configuration) -> MembershipView {
-    let join_record = Some(JoinRecord { cluster: configuration.cluster, index: LogIndex(1), removed: None });
+    let join_record =
+        Some(JoinRecord { cluster: configuration.cluster, index: LogIndex(1), removed: None });
     let configurations = vec![configuration.clone()];
     MembershipView {
         join_record,
@@ -66,11 +67,15 @@ pub(in crate::server) fn configuration_of(records: Vec<MemberRecord>) -> Configu
     configuration
 }
 
-/// Returns one node of a three-node cluster. Its `--peers` lists proxies instead of the members' advertised
-/// addresses.
+/// Returns one node of a three-node cluster. Its `--peers` lists proxies instead of the members'
+/// advertised addresses.
 fn bootstrapped_behind_proxies(local: u64) -> Peers {
     let others = [1, 2, 3].into_iter().filter(|id| *id != local);
-    peers_at(local, others.map(|id| format!("192.0.2.{id}:9")).collect(), Some(cluster_of(&[1, 2, 3])))
+    peers_at(
+        local,
+        others.map(|id| format!("192.0.2.{id}:9")).collect(),
+        Some(cluster_of(&[1, 2, 3])),
+    )
 }
 
 /// Returns a node whose `--peers` lists `others`, with no pending effects.
@@ -149,15 +154,27 @@ fn dialling(number: u32, hello: PeerHello) -> PeerHello {
 /// Returns the dial-back response with which node `id` confirms `dials`.
 fn confirmation(id: u64, boot: u64, dials: &[u32]) -> Confirmation {
     let dials = dials.iter().map(|number| DialNumber(u64::from(*number))).collect();
-    Confirmation { node: NodeId(id), incarnation: member(id).incarnation, boot: BootNumber(boot), dials }
+    Confirmation {
+        node: NodeId(id),
+        incarnation: member(id).incarnation,
+        boot: BootNumber(boot),
+        dials,
+    }
 }
 
-/// Delivers `hello` on an incoming connection, and confirms it at the first entry that is dialled back.
-fn connect_and_confirm(peers: &mut Peers, now: Instant, number: u32, hello: PeerHello) -> Result<(), Reject> {
+/// Delivers `hello` on an incoming connection, and confirms it at the first entry that is dialled
+/// back.
+fn connect_and_confirm(
+    peers: &mut Peers,
+    now: Instant,
+    number: u32,
+    hello: PeerHello,
+) -> Result<(), Reject> {
     let id = hello.node.0;
     let boot = hello.boot.0;
     peers.on_hello(now, connection(number), None, dialling(number, hello))?;
-    let start_dial_back = |effect: &Effect| matches!(effect, Effect::DialBack(_) | Effect::DialBackAfter(..));
+    let start_dial_back =
+        |effect: &Effect| matches!(effect, Effect::DialBack(_) | Effect::DialBackAfter(..));
     let asked = peers.effects.iter().find_map(|effect| match effect {
         Effect::DialBack(entry) | Effect::DialBackAfter(entry, _) => Some(*entry),
         _ => None,
@@ -170,7 +187,11 @@ fn connect_and_confirm(peers: &mut Peers, now: Instant, number: u32, hello: Peer
     Ok(())
 }
 
-fn dial_back_of(node: u64, advertise: &str, dials: &[DialNumber]) -> kvstore_protocol::hello::DialBack {
+fn dial_back_of(
+    node: u64,
+    advertise: &str,
+    dials: &[DialNumber],
+) -> kvstore_protocol::hello::DialBack {
     let advertise = advertise.to_owned();
     kvstore_protocol::hello::DialBack { node: NodeId(node), advertise, dials: dials.to_vec() }
 }
@@ -194,14 +215,20 @@ fn duplicate_links_keep_the_one_dialled_by_the_lower_id_in_either_order() {
             links.sort_unstable();
             for (number, entry) in links {
                 match entry {
-                    Some(_) => peers.on_hello(at(0), connection(number), entry, hello(other, 1)).unwrap(),
-                    None => connect_and_confirm(&mut peers, at(0), number, hello(other, 1)).unwrap(),
+                    Some(_) => {
+                        peers.on_hello(at(0), connection(number), entry, hello(other, 1)).unwrap()
+                    }
+                    None => {
+                        connect_and_confirm(&mut peers, at(0), number, hello(other, 1)).unwrap()
+                    }
                 }
             }
             assert_eq!(peers.link(member(other)), Some(connection(lower)), "{local} {lower_first}");
             let effects = peers.take_effects();
             assert!(effects.contains(&Effect::Close(connection(higher))));
-            assert!(!effects.iter().any(|effect| matches!(effect, Effect::Down(_) | Effect::Dead(_))));
+            assert!(
+                !effects.iter().any(|effect| matches!(effect, Effect::Down(_) | Effect::Dead(_)))
+            );
             peers.on_closed(at(1), connection(higher));
             assert_eq!(peers.take_effects(), [], "closing a duplicate is not a lost link");
         }
@@ -230,7 +257,8 @@ fn old_link_is_replaced_by_a_new_dial_from_the_same_boot() {
 #[test]
 fn joining_node_prefers_a_later_boot_of_a_node_missing_from_its_configuration() {
     let mut peers = peers(3, &[2], None);
-    let joined_among = |ids: &[u64]| MembershipView { join_record: None, ..membership_of(&cluster_of(ids)) };
+    let joined_among =
+        |ids: &[u64]| MembershipView { join_record: None, ..membership_of(&cluster_of(ids)) };
     peers.set_membership(at(0), joined_among(&[2, 3]));
     connect_and_confirm(&mut peers, at(1), 1, hello(2, 1)).unwrap();
     peers.set_membership(at(2), joined_among(&[1, 3]));
@@ -272,7 +300,10 @@ fn link_from_a_later_boot_wins_and_proves_the_previous_boot_dead() {
 fn boot_number_below_the_high_water_mark_is_rejected() {
     let mut peers = bootstrapped(1);
     connect_and_confirm(&mut peers, at(0), 1, hello(2, 2)).unwrap();
-    assert_eq!(reason(connect_and_confirm(&mut peers, at(1), 2, hello(2, 1))), RejectReason::OldBoot);
+    assert_eq!(
+        reason(connect_and_confirm(&mut peers, at(1), 2, hello(2, 1))),
+        RejectReason::OldBoot
+    );
 
     let seen = [(member(2), high_water_mark(5, 0, 0))];
     let identity = LocalIdentity {
@@ -287,7 +318,10 @@ fn boot_number_below_the_high_water_mark_is_rejected() {
     let stored = membership_of(&cluster_of(&[1, 2, 3]));
     let entry = PeerEntry { node: Some(NodeId(2)), address: "10.0.0.2:9".to_owned() };
     let mut peers = Peers::new(identity, HEARTBEAT, vec![entry], stored, &seen, [7; 32]);
-    assert_eq!(reason(connect_and_confirm(&mut peers, at(0), 1, hello(2, 4))), RejectReason::OldBoot);
+    assert_eq!(
+        reason(connect_and_confirm(&mut peers, at(0), 1, hello(2, 4))),
+        RejectReason::OldBoot
+    );
     assert_eq!(connect_and_confirm(&mut peers, at(0), 2, hello(2, 5)), Ok(()));
 }
 
@@ -305,7 +339,11 @@ fn node_missing_entries_of_an_earlier_boot_is_rejected_at_any_boot_number() {
     let mut peers = bootstrapped(1);
     connect_and_confirm(&mut peers, at(0), 1, comes_with(3, 10)).unwrap();
     peers.on_high_water_mark(member(2), high_water_mark(3, 0, 90));
-    assert_eq!(peers.link(member(2)), Some(connection(1)), "progress within one boot is not a rollback");
+    assert_eq!(
+        peers.link(member(2)),
+        Some(connection(1)),
+        "progress within one boot is not a rollback"
+    );
     let again = connect_and_confirm(&mut peers, at(1), 2, comes_with(3, 50));
     assert_eq!(again, Ok(()), "the same boot may have advanced since it sent this hello");
     let clone = connect_and_confirm(&mut peers, at(2), 3, comes_with(4, 89)).unwrap_err();
@@ -352,7 +390,8 @@ fn non_member_wrong_incarnation_duplicate_id_and_wrong_cluster_are_rejected() {
 #[test]
 fn unsupported_cluster_version_is_rejected_with_an_upgrade_hint() {
     let mut peers = bootstrapped(1);
-    let with = |lowest, highest| PeerHello { versions: VersionRange { lowest, highest }, ..hello(2, 1) };
+    let with =
+        |lowest, highest| PeerHello { versions: VersionRange { lowest, highest }, ..hello(2, 1) };
     let mut rejected = |hello| connect_and_confirm(&mut peers, at(0), 1, hello).unwrap_err();
     for (hello, hint) in [
         (with(0, 0), "install kvstore 0.2 or later"),
@@ -361,7 +400,8 @@ fn unsupported_cluster_version_is_rejected_with_an_upgrade_hint() {
         let rejection = rejected(hello);
         assert_eq!(rejection.reason, RejectReason::ClusterVersion);
         assert!(
-            rejection.message.contains("node 2 cannot take part") && rejection.message.contains(hint),
+            rejection.message.contains("node 2 cannot take part")
+                && rejection.message.contains(hint),
             "{rejection:?}"
         );
     }
@@ -388,7 +428,8 @@ fn dropped_member_is_redialled_when_the_configuration_lists_it_again() {
 #[test]
 fn node_with_a_different_id_than_peers_specifies_is_rejected() {
     let mut peers = peers(1, &[2], None);
-    peers.book[0] = Dialler::new(PeerEntry { node: Some(NodeId(3)), address: "10.0.0.2:9".to_owned() });
+    peers.book[0] =
+        Dialler::new(PeerEntry { node: Some(NodeId(3)), address: "10.0.0.2:9".to_owned() });
     let result = peers.on_hello(at(0), connection(1), Some(0), hello_before_bootstrap(2, &[]));
     assert_eq!(reason(result), RejectReason::Contradiction);
 }
@@ -397,7 +438,8 @@ fn node_with_a_different_id_than_peers_specifies_is_rejected() {
 fn lost_link_is_redialled_immediately_regardless_of_which_side_dialled() {
     for entry in [Some(0), None] {
         let mut peers = bootstrapped(1);
-        // Both cases start with an outgoing dial, from which this node learns that node 2 is at entry 0.
+        // Both cases start with an outgoing dial, from which this node learns that node 2 is at
+        // entry 0.
         peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
         match entry {
             Some(_) => peers.on_hello(at(0), connection(2), entry, hello(2, 1)).unwrap(),
@@ -462,7 +504,11 @@ fn failure_of_a_superseded_dial_is_ignored() {
     assert!(peers.take_effects().contains(&Effect::Dial(0)), "the link was lost again");
     peers.on_dial(0, connection(1001));
     peers.on_dial_failed(at(201), 0, connection(1000), DialFailure::ConnectionRefused);
-    assert_eq!(peers.take_effects(), [], "an older dial does not prove that the last linked process is dead");
+    assert_eq!(
+        peers.take_effects(),
+        [],
+        "an older dial does not prove that the last linked process is dead"
+    );
     let number = peers.hello(connection(1001)).dial;
     assert_ne!(number, DialNumber::NONE);
     assert_eq!(peers.confirmation(&dial_back_of(2, "10.0.0.2:9", &[number])).dials, [number]);
@@ -490,8 +536,12 @@ fn redial_that_reaches_a_later_boot_reports_the_peer_dead() {
     peers.on_closed(at(100), connection(1));
     peers.take_effects();
     connect_and_confirm(&mut peers, at(101), 2, hello(2, 2)).unwrap();
-    let expected =
-        [Effect::Accept(connection(2)), Effect::Hello(connection(2)), Effect::Dead(member(2)), up(2, 2)];
+    let expected = [
+        Effect::Accept(connection(2)),
+        Effect::Hello(connection(2)),
+        Effect::Dead(member(2)),
+        up(2, 2),
+    ];
     assert_eq!(peers.take_effects(), expected);
 }
 
@@ -523,17 +573,29 @@ fn lowest_id_bootstraps_once_all_nodes_report_the_same_set() {
     let effects = peers.take_effects();
     let [Effect::Bootstrap(configuration)] = &effects[..] else { panic!("{effects:?}") };
     assert!(configuration.members().eq([1, 2, 3].map(member)));
-    assert!(configuration.records().iter().all(|record| record.key == Some(key_of(record.id.0).public())));
+    assert!(
+        configuration
+            .records()
+            .iter()
+            .all(|record| record.key == Some(key_of(record.id.0).public()))
+    );
 
     peers.set_membership(at(1), membership_of(configuration));
-    let reported =
-        peers.take_effects().into_iter().filter(|e| matches!(e, Effect::SendJoinAccept(..))).count();
+    let reported = peers
+        .take_effects()
+        .into_iter()
+        .filter(|e| matches!(e, Effect::SendJoinAccept(..)))
+        .count();
     assert_eq!(reported, 2);
     assert!(peers.has_unnotified_member());
-    // A node that sends a new hello may have ignored the configuration earlier, so it is sent again.
+    // A node that sends a new hello may have ignored the configuration earlier, so it is sent
+    // again.
     peers.on_hello(at(2), connection(1), None, hello_before_bootstrap(2, &[1, 2, 3])).unwrap();
     let reported = peers.take_effects();
-    assert!(matches!(&reported[..], [Effect::SendJoinAccept(to, _)] if *to == connection(1)), "{reported:?}");
+    assert!(
+        matches!(&reported[..], [Effect::SendJoinAccept(to, _)] if *to == connection(1)),
+        "{reported:?}"
+    );
 }
 
 #[test]
@@ -558,7 +620,10 @@ fn bootstrap_uses_the_report_from_a_restarted_nodes_latest_boot() {
     connect_and_confirm(&mut peers, at(1), 2, restarted).unwrap();
     peers.on_hello(at(2), connection(3), Some(1), hello_before_bootstrap(3, &[1, 2, 3])).unwrap();
     let bootstraps = |effect: &Effect| matches!(effect, Effect::Bootstrap(_));
-    assert!(!peers.take_effects().iter().any(bootstraps), "node 2 has not met all nodes since its restart");
+    assert!(
+        !peers.take_effects().iter().any(bootstraps),
+        "node 2 has not met all nodes since its restart"
+    );
     let met_all = PeerHello { boot: BootNumber(2), ..hello_before_bootstrap(2, &[1, 2, 3]) };
     peers.on_hello(at(3), connection(2), None, met_all).unwrap();
     assert!(peers.take_effects().iter().any(bootstraps));
@@ -571,7 +636,11 @@ fn incoming_connection_before_bootstrap_is_linked_only_after_an_outgoing_dial() 
     assert_eq!(peers.take_effects(), [Effect::Accept(connection(1)), Effect::Hello(connection(1))]);
     assert_eq!(peers.link(member(1)), None);
     peers.on_hello(at(0), connection(2), Some(0), hello_before_bootstrap(1, &[1])).unwrap();
-    assert_eq!(peers.link(member(1)), Some(connection(1)), "the connection dialled by the lower ID is kept");
+    assert_eq!(
+        peers.link(member(1)),
+        Some(connection(1)),
+        "the connection dialled by the lower ID is kept"
+    );
 }
 
 #[test]
@@ -677,7 +746,10 @@ fn removal_by(sender: Option<PeerHello>) -> Reject {
 fn removal_counts_only_from_a_current_member_at_its_address() {
     let mut peers = bootstrapped(1);
     let dial = connection(1000);
-    peers.on_high_water_mark(member(2), HighWaterMark { boot: BootNumber(2), ..HighWaterMark::default() });
+    peers.on_high_water_mark(
+        member(2),
+        HighWaterMark { boot: BootNumber(2), ..HighWaterMark::default() },
+    );
     for sender in [
         None,
         Some(hello(3, 2)),
@@ -685,17 +757,33 @@ fn removal_counts_only_from_a_current_member_at_its_address() {
         Some(PeerHello { cluster: Some(ClusterId(8)), ..hello(2, 2) }),
         Some(PeerHello { incarnation: Incarnation(7), ..hello(2, 2) }),
     ] {
-        assert_eq!(peers.on_rejection(at(0), dial, Some(0), &removal_by(sender.clone())), None, "{sender:?}");
+        assert_eq!(
+            peers.on_rejection(at(0), dial, Some(0), &removal_by(sender.clone())),
+            None,
+            "{sender:?}"
+        );
     }
     let removal = removal_by(Some(hello(2, 2)));
-    assert_eq!(peers.on_rejection(at(0), dial, None, &removal), None, "the connection is not a link");
+    assert_eq!(
+        peers.on_rejection(at(0), dial, None, &removal),
+        None,
+        "the connection is not a link"
+    );
     assert_eq!(peers.on_rejection(at(0), dial, Some(0), &removal), Some(LogIndex(7)));
     peers.set_committed(LogIndex(7));
-    assert_eq!(peers.on_rejection(at(0), dial, Some(0), &removal), None, "the committed log contradicts it");
+    assert_eq!(
+        peers.on_rejection(at(0), dial, Some(0), &removal),
+        None,
+        "the committed log contradicts it"
+    );
 
-    // Simulate a restart, after which the configuration from before the removal of node 2 is still listed.
+    // Simulate a restart, after which the configuration from before the removal of node 2 is still
+    // listed.
     let configurations = vec![cluster_of(&[1, 2, 3]), cluster_of(&[1, 3])];
-    peers.set_membership(at(1), MembershipView { configurations, ..membership_of(&cluster_of(&[1, 2, 3])) });
+    peers.set_membership(
+        at(1),
+        MembershipView { configurations, ..membership_of(&cluster_of(&[1, 2, 3])) },
+    );
     assert_eq!(peers.on_rejection(at(1), dial, Some(0), &removal), None);
 }
 
@@ -707,7 +795,10 @@ fn removal_is_reported_only_by_a_node_that_has_applied_it() {
         Some(LogIndex::ZERO)
     );
     let removed = BTreeMap::from([(member(4), LogIndex(7))]);
-    peers.set_membership(at(1), MembershipView { removed, ..membership_of(&cluster_of(&[1, 2, 3])) });
+    peers.set_membership(
+        at(1),
+        MembershipView { removed, ..membership_of(&cluster_of(&[1, 2, 3])) },
+    );
     assert_eq!(
         connect_and_confirm(&mut peers, at(1), 1, hello(4, 1)).unwrap_err().removed,
         Some(LogIndex(7))
@@ -718,9 +809,13 @@ fn removal_is_reported_only_by_a_node_that_has_applied_it() {
 fn stale_directory_rejection_drops_links_only_if_its_sender_is_verified() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1)).unwrap();
-    for (sender, stays_linked) in [(None, true), (Some(hello(4, 1)), true), (Some(hello(3, 1)), false)] {
-        let rejection =
-            Reject { sender: sender.map(Box::new), ..Reject::new(RejectReason::StaleDirectory, "old") };
+    for (sender, stays_linked) in
+        [(None, true), (Some(hello(4, 1)), true), (Some(hello(3, 1)), false)]
+    {
+        let rejection = Reject {
+            sender: sender.map(Box::new),
+            ..Reject::new(RejectReason::StaleDirectory, "old")
+        };
         peers.on_rejection(at(0), connection(1001), Some(1), &rejection);
         assert_eq!(peers.link(member(2)).is_some(), stays_linked);
     }
@@ -731,7 +826,10 @@ fn node_with_a_leader_does_not_link_to_an_unknown_node_at_a_listed_address() {
     let mut peers = peers(1, &[4], Some(cluster_of(&[1, 2, 3])));
     peers.set_has_leader(at(0), true);
     let claim = PeerHello { joined: LogIndex(1 << 60), ..hello(4, 1) };
-    assert_eq!(reason(peers.on_hello(at(0), connection(1000), Some(0), claim)), RejectReason::Early);
+    assert_eq!(
+        reason(peers.on_hello(at(0), connection(1000), Some(0), claim)),
+        RejectReason::Early
+    );
 }
 
 #[test]
@@ -760,7 +858,8 @@ fn voters_contradict_only_a_committed_log_or_that_of_the_only_voter() {
     assert!(!grown.contradicts(member(1), &at(9, &[1, 2])));
     assert!(!grown.contradicts(member(1), &at(4, &[2])), "compacted");
     assert!(!grown.contradicts(member(1), &at(20, &[3])), "this node lags");
-    let alone = MembershipView { voter_history: vec![at(1, &[1])], ..membership_of(&cluster_of(&[1])) };
+    let alone =
+        MembershipView { voter_history: vec![at(1, &[1])], ..membership_of(&cluster_of(&[1])) };
     assert!(alone.contradicts(member(1), &at(8, &[1, 2])));
     assert!(!alone.contradicts(member(2), &at(8, &[1, 2])), "a learner lags");
 }

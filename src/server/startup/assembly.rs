@@ -20,7 +20,8 @@ use crate::server::metrics::ElectionSteps;
 use crate::server::node::{self, Node};
 use crate::server::peers::{self, LocalIdentity, NodeKey, Peers};
 
-/// Loads the replica, and creates the message bus that takes over `ports` and registers them with `registry`.
+/// Loads the replica, and creates the message bus that takes over `ports` and registers them with
+/// `registry`.
 pub(in crate::server) fn create_node<D: Disk>(
     config: &ServerConfig,
     ports: Ports,
@@ -36,14 +37,17 @@ pub(in crate::server) fn create_node<D: Disk>(
     let node = recovered.node;
     let incarnation = recovered.incarnation;
     let boot = recovered.boot;
-    // Raise the limit on open files before listening, because the listener needs a higher file descriptor than
-    // any connection.
+    // Raise the limit on open files before listening, because the listener needs a higher file
+    // descriptor than any connection.
     let descriptors = net::raise_descriptor_limit();
     let state = config.restored_state.clone();
-    let replica =
-        Replica::with_state(replica_options(config, random.random()), storage, recovered, state, || {
-            clock.now()
-        })?;
+    let replica = Replica::with_state(
+        replica_options(config, random.random()),
+        storage,
+        recovered,
+        state,
+        || clock.now(),
+    )?;
     if config.users.root_hash.is_some() && !replica.supports_users() {
         return Err(StartError::RootPasswordTooEarly);
     }
@@ -91,8 +95,13 @@ pub(in crate::server) fn create_node<D: Disk>(
     Ok(Node::new(bus, replica, config.timing.heartbeat, now))
 }
 
-/// Fails if the log has another key for this node. A cluster's only member is exempt, and records its new key itself.
-fn check_key<D: Disk>(config: &ServerConfig, replica: &Replica<D>, key: &NodeKey) -> Result<(), StartError> {
+/// Fails if the log has another key for this node. A cluster's only member is exempt, and records
+/// its new key itself.
+fn check_key<D: Disk>(
+    config: &ServerConfig,
+    replica: &Replica<D>,
+    key: &NodeKey,
+) -> Result<(), StartError> {
     let local = replica.raft().member();
     if let Some(configuration) = replica.configuration()
         && configuration.members().count() > 1
@@ -108,14 +117,15 @@ fn check_key<D: Disk>(config: &ServerConfig, replica: &Replica<D>, key: &NodeKey
 fn warn_of_memory(config: &ServerConfig) {
     if config.max_data_bytes > config::default_max_data_bytes(config.memory_bytes) {
         warn!(
-            "the quota of {} bytes exceeds the default for this node's {} bytes of memory: puts may be rejected \
-                 below the quota, for example during a backup",
+            "the quota of {} bytes exceeds the default for this node's {} bytes of memory: puts \
+             may be rejected below the quota, for example during a backup",
             config.max_data_bytes, config.memory_bytes
         );
     }
     if !kvstore_process::resources::has_huge_pages() {
         info!(
-            "transparent huge pages are off, which slows failover with much data; see docs/internals/failover.md"
+            "transparent huge pages are off, which slows failover with much data; see \
+             docs/internals/failover.md"
         );
     }
 }

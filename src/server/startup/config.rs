@@ -1,7 +1,7 @@
 //! Defines and validates the server's command-line flags.
 //!
-//! Validation does no I/O. Names are resolved and files are opened later, so every rule can be tested with
-//! plain values.
+//! Validation does no I/O. Names are resolved and files are opened later, so every rule can be
+//! tested with plain values.
 
 use std::path::PathBuf;
 
@@ -32,37 +32,40 @@ pub const DEFAULT_HEARTBEAT_MS: u64 = 30;
 pub const DEFAULT_ELECTION_MS: &str = "150-250";
 /// The default log size that triggers a snapshot, in KiB.
 pub const DEFAULT_SNAPSHOT_LOG_KIB: u64 = 64 << 10;
-/// The default time, in seconds, that all members must run a new release before the cluster enables its
-/// features. The delay gives the operator time to notice a bad release and roll back.
+/// The default time, in seconds, that all members must run a new release before the cluster enables
+/// its features. The delay gives the operator time to notice a bad release and roll back.
 pub const DEFAULT_UPGRADE_AFTER_SECS: u32 = 600;
 
-/// The minimum number of heartbeat intervals in the shortest election timeout, so that one lost or late
-/// heartbeat does not start an election.
+/// The minimum number of heartbeat intervals in the shortest election timeout, so that one lost or
+/// late heartbeat does not start an election.
 const HEARTBEATS_PER_ELECTION: u64 = 3;
 /// The largest accepted election timeout. A larger value is almost certainly a typo.
 const MAX_ELECTION_MS: u64 = 60_000;
-/// The smallest accepted `--snapshot-log-kib`. With less, the node would take snapshots almost constantly.
+/// The smallest accepted `--snapshot-log-kib`. With less, the node would take snapshots almost
+/// constantly.
 const MIN_SNAPSHOT_LOG_KIB: u64 = 64;
 /// The largest accepted `--snapshot-log-kib`: 1 TiB.
 const MAX_SNAPSHOT_LOG_KIB: u64 = 1 << 30;
 /// The memory that a node needs whatever it stores.
 const BASE_MEMORY_BYTES: u64 = 64 << 20;
-/// The default quota, as a percentage of the remaining memory. The allocator's rounding can add a quarter to the data,
-/// and snapshots and exports can keep as much again in old versions. Buffers and queues need a fifth of the memory.
+/// The default quota, as a percentage of the remaining memory. The allocator's rounding can add a
+/// quarter to the data, and snapshots and exports can keep as much again in old versions. Buffers
+/// and queues need a fifth of the memory.
 const DEFAULT_DATA_PERCENT: u64 = 30;
 /// The smallest default quota.
 const MIN_DEFAULT_DATA_BYTES: u64 = 8 << 20;
 /// The smallest accepted `--max-data-bytes`. A smaller value is almost certainly in the wrong unit.
 const MIN_DATA_BYTES: u64 = 1 << 20;
 
-/// The command-line flags of `kvstore`, before validation. The field comments are the `--help` text.
+/// The command-line flags of `kvstore`, before validation. The field comments are the `--help`
+/// text.
 #[derive(Args, Clone, Debug, PartialEq, Eq)]
-// List the group's arguments explicitly. clap leaves the group empty for a struct with a flattened field, and
-// `Option<Flags>` would then always be `None`.
+// List the group's arguments explicitly. clap leaves the group empty for a struct with a flattened
+// field, and `Option<Flags>` would then always be `None`.
 #[group(args = ["id", "port"])]
 pub struct Flags {
-    /// This node's id: 1 or greater, and unique within the cluster. The name of a StatefulSet's pod stands for
-    /// its ordinal plus 1, so kv-0 is node 1.
+    /// This node's id: 1 or greater, and unique within the cluster. The name of a StatefulSet's pod
+    /// stands for its ordinal plus 1, so kv-0 is node 1.
     #[arg(long, value_name = "N", value_parser = parse_id)]
     pub id: u64,
     /// The TCP port to listen on, for both clients and other nodes.
@@ -72,19 +75,19 @@ pub struct Flags {
     /// single-node cluster.
     #[arg(long, value_name = "LIST")]
     pub peers: Option<String>,
-    /// Never bootstrap a new cluster, even if the data directory is empty. Set it on every node once the
-    /// cluster exists.
+    /// Never bootstrap a new cluster, even if the data directory is empty. Set it on every node
+    /// once the cluster exists.
     #[arg(long)]
     pub join: bool,
     /// The address to listen on.
     #[arg(long, value_name = "ADDR", default_value = DEFAULT_HOST)]
     pub host: String,
-    /// The address that other nodes and clients use to reach this node; required with a wildcard --host
-    /// [default: HOST:PORT].
+    /// The address that other nodes and clients use to reach this node; required with a wildcard
+    /// --host [default: HOST:PORT].
     #[arg(long, value_name = "HOST:PORT")]
     pub advertise: Option<String>,
-    /// The directory for the log and snapshots; created if missing and locked while in use [default:
-    /// data/node-N].
+    /// The directory for the log and snapshots; created if missing and locked while in use
+    /// [default: data/node-N].
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
     /// The heartbeat interval, in milliseconds.
@@ -93,15 +96,15 @@ pub struct Flags {
     /// The range of the randomized election timeout, in milliseconds.
     #[arg(long, value_name = "MIN-MAX", default_value = DEFAULT_ELECTION_MS)]
     pub election_ms: String,
-    /// Take a snapshot when the log since the last snapshot reaches this many KiB and at least half that
-    /// snapshot's size.
+    /// Take a snapshot when the log since the last snapshot reaches this many KiB and at least half
+    /// that snapshot's size.
     #[arg(long, value_name = "KIB", default_value_t = DEFAULT_SNAPSHOT_LOG_KIB)]
     pub snapshot_log_kib: u64,
     /// An extra address for probes and Prometheus that serves only /livez, /readyz and /metrics.
     #[arg(long, value_name = "ADDR:PORT")]
     pub http: Option<String>,
-    /// Enable a new release's features after all members have run it for this many seconds. Until then, you
-    /// can roll back.
+    /// Enable a new release's features after all members have run it for this many seconds. Until
+    /// then, you can roll back.
     #[arg(long, value_name = "S", default_value_t = DEFAULT_UPGRADE_AFTER_SECS)]
     pub upgrade_after_secs: u32,
     /// Log calls that take at least this many milliseconds, at most one per second. 0 logs none.
@@ -110,26 +113,27 @@ pub struct Flags {
     /// The options for passwords and tokens
     #[command(flatten)]
     pub users: UserFlags,
-    /// The maximum number of watches on this node. Their keys may take 256 bytes per watch on average
-    /// [default: 48 per MiB of memory, up to 65536].
+    /// The maximum number of watches on this node. Their keys may take 256 bytes per watch on
+    /// average [default: 48 per MiB of memory, up to 65536].
     #[arg(long, value_name = "N")]
     pub max_watches: Option<u32>,
-    /// The memory that this node may use. Set it if other programs share the memory [default: the cgroup's
-    /// limit, or the machine's memory].
+    /// The memory that this node may use. Set it if other programs share the memory [default: the
+    /// cgroup's limit, or the machine's memory].
     #[arg(long, value_name = "BYTES", default_value_t = memory_limit_bytes(), hide_default_value = true)]
     pub max_memory_bytes: u64,
-    /// The most keys, values and leases that this node can store. The smallest voter's value is the cluster's quota
-    /// [default: 30% of the memory beyond 64 MiB].
+    /// The most keys, values and leases that this node can store. The smallest voter's value is the
+    /// cluster's quota [default: 30% of the memory beyond 64 MiB].
     #[arg(long, value_name = "BYTES")]
     pub max_data_bytes: Option<u64>,
     /// The options for TLS, which apply to both clients and other nodes
     #[command(flatten)]
     pub tls: ListenFlags,
-    /// Accept plain-text connections even on a non-loopback address or with --cert-file. Unless authentication is on,
-    /// any client that can reach the port then has full access.
+    /// Accept plain-text connections even on a non-loopback address or with --cert-file. Unless
+    /// authentication is on, any client that can reach the port then has full access.
     #[arg(long)]
     pub insecure: bool,
-    /// Do not sync writes to disk (for experiments only). A machine crash can lose acknowledged writes.
+    /// Do not sync writes to disk (for experiments only). A machine crash can lose acknowledged
+    /// writes.
     #[arg(long)]
     pub unsafe_no_fsync: bool,
 }
@@ -147,22 +151,23 @@ pub struct ServerConfig {
     pub role: ListenerRole,
     /// The `HOST:PORT` that other nodes use to reach this node.
     pub advertise: String,
-    /// Gives the members' names and client addresses, or is `None` if clients use the same addresses as the members.
+    /// Gives the members' names and client addresses, or is `None` if clients use the same
+    /// addresses as the members.
     pub contact_of: Option<ContactOf>,
     /// The other nodes listed in `--peers`, without duplicates.
     pub peers: Vec<PeerEntry>,
     /// Whether the node must never bootstrap a cluster.
     pub join: bool,
-    /// The error for an item of `--peers` that has this node's id with another address, or its address with
-    /// another id. An existing member ignores the item as outdated. A new node reports the error, because it
-    /// could otherwise bootstrap or join under the wrong identity.
+    /// The error for an item of `--peers` that has this node's id with another address, or its
+    /// address with another id. An existing member ignores the item as outdated. A new node reports
+    /// the error, because it could otherwise bootstrap or join under the wrong identity.
     pub outdated: Option<String>,
     /// The directory that holds all durable state.
     pub data_dir: PathBuf,
     /// The heartbeat interval and election timeouts.
     pub timing: Timing,
-    /// The log size, in bytes since the last snapshot, that triggers a new snapshot. The log must also be at
-    /// least half as large as the last snapshot.
+    /// The log size, in bytes since the last snapshot, that triggers a new snapshot. The log must
+    /// also be at least half as large as the last snapshot.
     pub snapshot_log_bytes: u64,
     /// The `HOST:PORT` of an extra listener for probes and metrics, if any.
     pub http: Option<String>,
@@ -182,18 +187,19 @@ pub struct ServerConfig {
     pub tls: ListenFlags,
     /// Whether plain-text connections are accepted even with TLS or on a non-loopback address.
     pub insecure: bool,
-    /// Whether writes are synced to disk. Disable this only for experiments, because a crash can then lose
-    /// acknowledged writes.
+    /// Whether writes are synced to disk. Disable this only for experiments, because a crash can
+    /// then lose acknowledged writes.
     pub fsync: bool,
     /// The TLS of a listener that serves only peers, in place of `tls`.
     pub peer_tls: Option<Credential>,
     /// The handle through which other threads use the node, if there are any.
     pub handle: Option<NodeHandle>,
-    /// A unique id for the cluster, if the caller has ruled out that one exists already. A node with an empty log then
-    /// bootstraps as soon as its peers agree.
+    /// A unique id for the cluster, if the caller has ruled out that one exists already. A node
+    /// with an empty log then bootstraps as soon as its peers agree.
     pub new_cluster: Option<ClusterId>,
-    /// The state in the node's snapshot, if the caller has just written that. The node then need not load it. Drop
-    /// this clone once the node exists, because it keeps replaced values in memory.
+    /// The state in the node's snapshot, if the caller has just written that. The node then need
+    /// not load it. Drop this clone once the node exists, because it keeps replaced values in
+    /// memory.
     pub restored_state: Option<StateMachine>,
 }
 
@@ -215,7 +221,10 @@ impl Timing {
             .split_once('-')
             .and_then(|(min, max)| Some((min.trim().parse().ok()?, max.trim().parse().ok()?)));
         let (min, max) = range.with_context(|| {
-            format!("invalid --election-ms {election:?}: expected MIN-MAX, such as {DEFAULT_ELECTION_MS}")
+            format!(
+                "invalid --election-ms {election:?}: expected MIN-MAX, such as \
+                 {DEFAULT_ELECTION_MS}"
+            )
         })?;
         // Without a spread, all nodes would start their elections at the same time.
         ensure!(
@@ -224,8 +233,9 @@ impl Timing {
         );
         ensure!(
             (1..=min / HEARTBEATS_PER_ELECTION).contains(&heartbeat),
-            "invalid --heartbeat-ms {heartbeat}: it must be at least 1, and {HEARTBEATS_PER_ELECTION} \
-             heartbeats must fit into the minimum of --election-ms ({min})"
+            "invalid --heartbeat-ms {heartbeat}: it must be at least 1, and \
+             {HEARTBEATS_PER_ELECTION} heartbeats must fit into the minimum of --election-ms \
+             ({min})"
         );
         Ok(Self {
             heartbeat: Duration::from_millis(heartbeat),
@@ -255,26 +265,32 @@ impl ServerConfig {
             "invalid --port 0: choose a fixed port so that other nodes can find this one"
         );
         let listen = address::join(&host, flags.port).with_context(|| {
-            format!("invalid --host {host:?}: give a host name or IP address, and set the port with --port")
+            format!(
+                "invalid --host {host:?}: give a host name or IP address, and set the port with \
+                 --port"
+            )
         })?;
         let advertise = advertise(flags.advertise, &host, &listen)?;
         let has_tls = flags.tls.check().map_err(anyhow::Error::msg)?;
         ensure!(
             !has_tls || flags.tls.trusted_ca_file.is_some(),
-            "--cert-file requires --trusted-ca-file, with which this node verifies its clients and the other nodes"
+            "--cert-file requires --trusted-ca-file, with which this node verifies its clients and \
+             the other nodes"
         );
         ensure!(
             address::is_loopback(&host) || has_tls || flags.insecure,
-            "--host {host} would let the whole network read and write: add --cert-file, --key-file and --trusted-ca-file \
-             (`kvstore certs` creates the files), or allow it with --insecure"
+            "--host {host} would let the whole network read and write: add --cert-file, --key-file \
+             and --trusted-ca-file (`kvstore certs` creates the files), or allow it with \
+             --insecure"
         );
-        let list = flags.peers.map(|list| peers(&list, node, &[&listen, &advertise])).transpose()?;
+        let list =
+            flags.peers.map(|list| peers(&list, node, &[&listen, &advertise])).transpose()?;
         let (peers, outdated) = list.unwrap_or_default();
         let http = flags.http.map(|address| http_address(&address, &listen)).transpose()?;
         ensure!(
             (MIN_SNAPSHOT_LOG_KIB..=MAX_SNAPSHOT_LOG_KIB).contains(&snapshot_log_kib),
-            "invalid --snapshot-log-kib {snapshot_log_kib}: it must be from {MIN_SNAPSHOT_LOG_KIB} to \
-             {MAX_SNAPSHOT_LOG_KIB}; the default is {DEFAULT_SNAPSHOT_LOG_KIB}"
+            "invalid --snapshot-log-kib {snapshot_log_kib}: it must be from {MIN_SNAPSHOT_LOG_KIB} \
+             to {MAX_SNAPSHOT_LOG_KIB}; the default is {DEFAULT_SNAPSHOT_LOG_KIB}"
         );
         Ok(Self {
             node,
@@ -320,13 +336,16 @@ impl ServerConfig {
     }
 }
 
-/// Returns the default of `--max-data-bytes` for a node that may use `memory_bytes`. It is a whole number of MiB.
+/// Returns the default of `--max-data-bytes` for a node that may use `memory_bytes`. It is a whole
+/// number of MiB.
 pub fn default_max_data_bytes(memory_bytes: u64) -> u64 {
-    let mebibytes = (memory_bytes.saturating_sub(BASE_MEMORY_BYTES) >> 20) * DEFAULT_DATA_PERCENT / 100;
+    let mebibytes =
+        (memory_bytes.saturating_sub(BASE_MEMORY_BYTES) >> 20) * DEFAULT_DATA_PERCENT / 100;
     MIN_DEFAULT_DATA_BYTES.max(mebibytes << 20)
 }
 
-/// Returns the memory in bytes with which [`default_max_data_bytes`] reaches `quota_bytes`. It is a whole number of MiB.
+/// Returns the memory in bytes with which [`default_max_data_bytes`] reaches `quota_bytes`. It is a
+/// whole number of MiB.
 pub fn memory_for_quota(quota_bytes: u64) -> u64 {
     let mebibytes = (quota_bytes.div_ceil(1 << 20) * 100).div_ceil(DEFAULT_DATA_PERCENT);
     mebibytes.saturating_mul(1 << 20).saturating_add(BASE_MEMORY_BYTES)
@@ -337,21 +356,27 @@ fn max_data_bytes(flag: Option<u64>, memory_bytes: u64) -> Result<u64> {
     let max = memory_bytes / 3 * 2;
     ensure!(
         (MIN_DATA_BYTES..=max).contains(&bytes),
-        "invalid --max-data-bytes {bytes}: it must be from {MIN_DATA_BYTES} to {max}, two thirds of this node's memory"
+        "invalid --max-data-bytes {bytes}: it must be from {MIN_DATA_BYTES} to {max}, two thirds \
+         of this node's memory"
     );
     Ok(bytes)
 }
 
-/// Parses `--id`: a number, or the name of a StatefulSet's pod. Ordinals start at 0, and node ids at 1.
+/// Parses `--id`: a number, or the name of a StatefulSet's pod. Ordinals start at 0, and node ids
+/// at 1.
 fn parse_id(text: &str) -> Result<u64, &'static str> {
-    let pod =
-        text.rsplit_once('-').filter(|(set, _)| set.starts_with(|first: char| first.is_ascii_lowercase()));
+    let pod = text
+        .rsplit_once('-')
+        .filter(|(set, _)| set.starts_with(|first: char| first.is_ascii_lowercase()));
     let id = match pod {
-        // Our own file names use `node-1` for node 1, so the operator probably does not mean node 2.
+        // Our own file names use `node-1` for node 1, so the operator probably does not mean
+        // node 2.
         Some(("node", _)) => {
             return Err("give the number alone, or rename a StatefulSet called node");
         }
-        Some((_, ordinal)) => ordinal.parse::<u64>().ok().and_then(|ordinal| ordinal.checked_add(1)),
+        Some((_, ordinal)) => {
+            ordinal.parse::<u64>().ok().and_then(|ordinal| ordinal.checked_add(1))
+        }
         None => text.parse().ok().map(|NodeId(id)| id),
     };
     id.ok_or("give a number, or the name of a StatefulSet's pod, such as kv-0")
@@ -361,8 +386,8 @@ fn advertise(flag: Option<String>, host: &str, listen: &str) -> Result<String> {
     let Some(address) = flag else {
         ensure!(
             !address::is_wildcard(host),
-            "--host {host} listens on all interfaces: add --advertise HOST:PORT with an address that other \
-             nodes can connect to"
+            "--host {host} listens on all interfaces: add --advertise HOST:PORT with an address \
+             that other nodes can connect to"
         );
         return Ok(listen.to_owned());
     };
@@ -371,7 +396,8 @@ fn advertise(flag: Option<String>, host: &str, listen: &str) -> Result<String> {
     let (host, _) = host_and_port(&canonical);
     ensure!(
         !address::is_wildcard(host),
-        "--advertise {address} is a wildcard address: give an address that other nodes can connect to"
+        "--advertise {address} is a wildcard address: give an address that other nodes can connect \
+         to"
     );
     Ok(canonical)
 }
@@ -387,22 +413,30 @@ fn with_port(address: &str) -> Option<String> {
 
 /// Validates the `--http` address, which must not overlap with the main address `listen`.
 fn http_address(address: &str, listen: &str) -> Result<String> {
-    let canonical = with_port(address).with_context(|| format!("--http {address:?} is not ADDR:PORT"))?;
+    let canonical =
+        with_port(address).with_context(|| format!("--http {address:?} is not ADDR:PORT"))?;
     let (host, port) = host_and_port(&canonical);
     let (main_host, main_port) = host_and_port(listen);
-    let hosts_overlap = host == main_host || address::is_wildcard(host) || address::is_wildcard(main_host);
+    let hosts_overlap =
+        host == main_host || address::is_wildcard(host) || address::is_wildcard(main_host);
     ensure!(
         port != main_port || !hosts_overlap,
-        "--http {address:?} is the node's main port, which already serves HTTP: omit the flag or choose another port"
+        "--http {address:?} is the node's main port, which already serves HTTP: omit the flag or \
+         choose another port"
     );
     Ok(canonical)
 }
 
-/// Parses `--peers` and leaves out this node, so that all nodes can be given the same list. Also returns the
-/// error for the first list item that contradicts this node's id or address.
-fn peers(list: &str, local: NodeId, local_addresses: &[&str]) -> Result<(Vec<PeerEntry>, Option<String>)> {
+/// Parses `--peers` and leaves out this node, so that all nodes can be given the same list. Also
+/// returns the error for the first list item that contradicts this node's id or address.
+fn peers(
+    list: &str,
+    local: NodeId,
+    local_addresses: &[&str],
+) -> Result<(Vec<PeerEntry>, Option<String>)> {
     let (mut peers, mut outdated): (Vec<PeerEntry>, _) = (Vec::new(), None);
-    // An empty list may come from an unset shell variable, and must not silently start a single-node cluster.
+    // An empty list may come from an unset shell variable, and must not silently start a
+    // single-node cluster.
     ensure!(
         address::split_list(list).next().is_some(),
         "--peers is empty: list the other nodes, or omit the flag for a single-node cluster"
@@ -414,14 +448,16 @@ fn peers(list: &str, local: NodeId, local_addresses: &[&str]) -> Result<(Vec<Pee
         if local_addresses.contains(&entry.address.as_str()) {
             if entry.node.is_some_and(|node| node != local) {
                 outdated.get_or_insert(format!(
-                    "--peers: {text:?} has this node's address but a different id; correct the entry or --id"
+                    "--peers: {text:?} has this node's address but a different id; correct the \
+                     entry or --id"
                 ));
             }
             continue;
         }
         if entry.node == Some(local) {
             outdated.get_or_insert(format!(
-                "--peers: {text:?} has this node's id but a different address; correct the entry or --id"
+                "--peers: {text:?} has this node's id but a different address; correct the entry \
+                 or --id"
             ));
             continue;
         }
@@ -441,14 +477,17 @@ fn peers(list: &str, local: NodeId, local_addresses: &[&str]) -> Result<(Vec<Pee
     let nodes = peers.len() + 1;
     ensure!(
         nodes <= MAX_MEMBERS,
-        "--peers: the cluster would have {nodes} nodes including this one, but the maximum is {MAX_MEMBERS}"
+        "--peers: the cluster would have {nodes} nodes including this one, but the maximum is \
+         {MAX_MEMBERS}"
     );
     Ok((peers, outdated))
 }
 
 fn parse_entry(text: &str) -> Option<PeerEntry> {
     let (node, address) = match text.split_once('=') {
-        Some((id, address)) => (Some(id.parse::<NodeId>().ok().filter(|id| *id >= NodeId::MIN)?), address),
+        Some((id, address)) => {
+            (Some(id.parse::<NodeId>().ok().filter(|id| *id >= NodeId::MIN)?), address)
+        }
         None => (None, text),
     };
     Some(PeerEntry { node, address: address::parse(address, DEFAULT_HOST)? })
@@ -521,8 +560,10 @@ mod tests {
 
     #[test]
     fn snapshot_log_size_out_of_range_is_rejected() {
-        let bytes =
-            |kib| checked(Flags { snapshot_log_kib: kib, ..flags() }).map(|config| config.snapshot_log_bytes);
+        let bytes = |kib| {
+            checked(Flags { snapshot_log_kib: kib, ..flags() })
+                .map(|config| config.snapshot_log_bytes)
+        };
         assert_eq!(bytes(64), Ok(64 << 10));
         assert_eq!(bytes(1 << 30), Ok(1 << 40));
         for kib in [0, 63, (1 << 30) + 1, u64::MAX] {
@@ -533,7 +574,8 @@ mod tests {
     #[test]
     fn quota_follows_the_memory_and_must_fit_it() {
         let quota = |max_memory_bytes, max_data_bytes| {
-            checked(Flags { max_memory_bytes, max_data_bytes, ..flags() }).map(|config| config.max_data_bytes)
+            checked(Flags { max_memory_bytes, max_data_bytes, ..flags() })
+                .map(|config| config.max_data_bytes)
         };
         assert_eq!([quota(1 << 30, None), quota(32 << 20, None)], [Ok(288 << 20), Ok(8 << 20)]);
         assert_eq!(quota(3 << 30, Some(2 << 30)), Ok(2 << 30));
@@ -548,7 +590,8 @@ mod tests {
     #[test]
     fn peers_are_parsed_in_every_form() {
         let peers = with_peers("9002, db3:9003 ,4=[::1]:9004,").unwrap();
-        let expected = [entry(None, "127.0.0.1:9002"), entry(None, "db3:9003"), entry(Some(4), "[::1]:9004")];
+        let expected =
+            [entry(None, "127.0.0.1:9002"), entry(None, "db3:9003"), entry(Some(4), "[::1]:9004")];
         assert_eq!(peers, expected);
         let repeated = with_peers("9002,db3:9003,127.0.0.1:9002 2=127.0.0.1:9002").unwrap();
         assert_eq!(repeated, [entry(Some(2), "127.0.0.1:9002"), entry(None, "db3:9003")]);
@@ -556,8 +599,11 @@ mod tests {
 
     #[test]
     fn peer_entry_that_contradicts_this_node_is_dropped_and_reported() {
-        for (wrong, error) in [("1=h:9002", "has this node's id"), ("2=9001", "has this node's address")] {
-            let config = checked(Flags { peers: listing(&format!("9002,{wrong}")), ..flags() }).unwrap();
+        for (wrong, error) in
+            [("1=h:9002", "has this node's id"), ("2=9001", "has this node's address")]
+        {
+            let config =
+                checked(Flags { peers: listing(&format!("9002,{wrong}")), ..flags() }).unwrap();
             assert_eq!(config.peers, [entry(None, "127.0.0.1:9002")]);
             assert!(config.outdated.unwrap().contains(&format!("{wrong:?} {error}")));
         }
@@ -568,13 +614,17 @@ mod tests {
         for list in ["", " ", ",,"] {
             assert_fails(with_peers(list), "--peers is empty");
         }
-        assert_eq!(checked(Flags { peers: None, ..flags() }).map(|config| config.peers), Ok(vec![]));
+        assert_eq!(
+            checked(Flags { peers: None, ..flags() }).map(|config| config.peers),
+            Ok(vec![])
+        );
     }
 
     #[test]
     fn host_may_have_brackets_but_no_port() {
-        let listen =
-            |host: &str| checked(Flags { host: host.to_owned(), ..flags() }).map(|config| config.listen);
+        let listen = |host: &str| {
+            checked(Flags { host: host.to_owned(), ..flags() }).map(|config| config.listen)
+        };
         assert_eq!(listen("::1").as_deref(), Ok("[::1]:9001"));
         assert_eq!(listen("[::1]").as_deref(), Ok("[::1]:9001"));
         for host in ["", "db1:9001", "http://db1"] {
@@ -591,7 +641,9 @@ mod tests {
 
     #[test]
     fn invalid_or_contradictory_peers_are_rejected() {
-        for list in ["x", "0", "65536", ":9002", "0=h:9002", "a=h:9002", "::1:9002", "h:9002:", "2=,9003"] {
+        for list in
+            ["x", "0", "65536", ":9002", "0=h:9002", "a=h:9002", "::1:9002", "h:9002:", "2=,9003"]
+        {
             assert_fails(with_peers(list), "invalid entry");
         }
         for list in ["2=h:9002,2=h:9003", "2=h:9002,3=h:9002", "h:9002,2=h:9003,2=h:9002"] {
@@ -612,7 +664,8 @@ mod tests {
             assert_fails(checked(flags), "is a wildcard address");
         }
         let reported = Some("db1:9001".to_owned());
-        let flags_of_all = Flags { host: "::".to_owned(), advertise: reported, insecure: true, ..flags() };
+        let flags_of_all =
+            Flags { host: "::".to_owned(), advertise: reported, insecure: true, ..flags() };
         let config = checked(flags_of_all).unwrap();
         assert_eq!((config.listen.as_str(), config.advertise.as_str()), ("[::]:9001", "db1:9001"));
         let bare = Flags { advertise: Some("9001".to_owned()), ..flags() };
@@ -620,7 +673,8 @@ mod tests {
     }
 
     fn tls_flags() -> ListenFlags {
-        let [cert_file, key_file, trusted_ca_file] = ["crt", "key", "ca"].map(|name| Some(name.into()));
+        let [cert_file, key_file, trusted_ca_file] =
+            ["crt", "key", "ca"].map(|name| Some(name.into()));
         ListenFlags { cert_file, key_file, trusted_ca_file, ..ListenFlags::default() }
     }
 
@@ -637,10 +691,13 @@ mod tests {
         let check = |host: &str, tls: bool, insecure| {
             let tls = if tls { tls_flags() } else { ListenFlags::default() };
             let advertise = Some("db1:9001".to_owned());
-            let result = checked(Flags { host: host.to_owned(), advertise, tls, insecure, ..flags() });
+            let result =
+                checked(Flags { host: host.to_owned(), advertise, tls, insecure, ..flags() });
             result.map(|config| (config.tls.cert_file.is_some(), config.is_exposed()))
         };
-        for host in ["127.0.0.1", "127.0.3.1", "localhost", "LOCALHOST", "::1", "[::1]", "::ffff:127.0.0.1"] {
+        for host in
+            ["127.0.0.1", "127.0.3.1", "localhost", "LOCALHOST", "::1", "[::1]", "::ffff:127.0.0.1"]
+        {
             assert_eq!(check(host, false, false), Ok((false, false)), "{host}");
         }
         for host in ["0.0.0.0", "0", "::", "10.0.0.1", "db1", "localhost.example.org"] {
@@ -685,7 +742,9 @@ mod tests {
     #[test]
     fn pod_name_stands_for_its_ordinal_plus_one() {
         assert_eq!(["7", "kv-0", "prod-2-kv-11"].map(parse_id), [Ok(7), Ok(1), Ok(12)]);
-        for wrong in ["kv", "kv-", "kv-a", "-1", "1-2", "node-1", "kv-0.kv", "kv-18446744073709551615"] {
+        for wrong in
+            ["kv", "kv-", "kv-a", "-1", "1-2", "node-1", "kv-0.kv", "kv-18446744073709551615"]
+        {
             assert!(parse_id(wrong).is_err(), "{wrong}");
         }
     }

@@ -10,19 +10,22 @@ use thiserror::Error;
 
 use crate::replica;
 
-/// An error that prevents a node from starting. The messages name no options, because each program has its own.
+/// An error that prevents a node from starting. The messages name no options, because each program
+/// has its own.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// A root password is configured, but the cluster cannot store it yet. The node would serve nothing meanwhile.
+    /// A root password is configured, but the cluster cannot store it yet. The node would serve
+    /// nothing meanwhile.
     #[error(
-        "a root password needs cluster version 0.2. Start without it, upgrade all nodes, and add it once \
-         the cluster has that version"
+        "a root password needs cluster version 0.2. Start without it, upgrade all nodes, and add \
+         it once the cluster has that version"
     )]
     RootPasswordTooEarly,
-    /// The data directory's key differs from the one in its log, so the other members would reject this node.
+    /// The data directory's key differs from the one in its log, so the other members would reject
+    /// this node.
     #[error(
-        "the file `key` in {directory} was lost or damaged: the cluster knows this member by another key. Restore that \
-         file, or replace the member"
+        "the file `key` in {directory} was lost or damaged: the cluster knows this member by \
+         another key. Restore that file, or replace the member"
     )]
     WrongKey {
         /// The path of the data directory.
@@ -62,7 +65,8 @@ pub enum StartError {
     /// The files for TLS are unusable.
     #[error(transparent)]
     Tls(#[from] CredentialError),
-    /// The limit on open files is too low, so the node could run out of file descriptors while running.
+    /// The limit on open files is too low, so the node could run out of file descriptors while
+    /// running.
     #[error(
         "the limit on open files is {allowed}, but the node needs {needed}: raise it with `ulimit \
          -n`, or with LimitNOFILE= in a systemd unit"
@@ -90,18 +94,21 @@ pub enum StartError {
     #[error(transparent)]
     State(#[from] replica::StateError),
     /// Setting up polling, signal handling or a worker thread failed.
-    #[error("cannot set up the event loop: {0}; raise the limit on open files, or free some memory")]
+    #[error(
+        "cannot set up the event loop: {0}; raise the limit on open files, or free some memory"
+    )]
     System(#[from] io::Error),
 }
 
 impl StartError {
-    /// Returns whether the error may be temporary. Just after boot, network interfaces and DNS records are
-    /// often not ready yet.
+    /// Returns whether the error may be temporary. Just after boot, network interfaces and DNS
+    /// records are often not ready yet.
     pub fn may_pass(&self) -> bool {
         matches!(self, StartError::Resolve { .. } | StartError::NotHere { .. })
     }
 
-    /// Returns the `Removed` error if the data directory records that this node was removed from its cluster.
+    /// Returns the `Removed` error if the data directory records that this node was removed from
+    /// its cluster.
     pub fn of_removed(recovered: &Recovered, directory: &Path) -> Option<Self> {
         let index = recovered.join_record?.removed?;
         let directory = directory.display().to_string();
@@ -115,8 +122,8 @@ pub enum RunError {
     /// Writing the log failed. No unsynced write has been acknowledged.
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// The cluster uses features that this binary does not support, or another node is running on a duplicate
-    /// of this node's data directory.
+    /// The cluster uses features that this binary does not support, or another node is running on a
+    /// duplicate of this node's data directory.
     #[error("{0}")]
     Unfit(String),
     /// Polling for events failed.

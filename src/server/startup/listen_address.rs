@@ -12,7 +12,8 @@ use super::loading::LoadingResponder;
 use crate::server::conn::Limits;
 use crate::server::encryption::Encryption;
 
-/// The node's bound ports (the main port and the optional `--http` port) and the TLS settings for them.
+/// The node's bound ports (the main port and the optional `--http` port) and the TLS settings for
+/// them.
 #[derive(Debug)]
 pub struct Ports {
     pub(super) main: Port,
@@ -24,10 +25,11 @@ pub struct Ports {
     pub(super) responder: LoadingResponder,
 }
 
-/// Listens on the node's ports. Until the event loop starts, they respond to probes and reject clients and
-/// other nodes.
+/// Listens on the node's ports. Until the event loop starts, they respond to probes and reject
+/// clients and other nodes.
 ///
-/// Call this before opening the data directory, so that a wrong flag does not leave a new directory behind.
+/// Call this before opening the data directory, so that a wrong flag does not leave a new directory
+/// behind.
 ///
 /// # Errors
 /// Fails if the credential is unusable, a port is in use, or an address cannot be bound.
@@ -36,7 +38,8 @@ pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
     let encryption = encryption(config)?.with_exposure(config.is_exposed());
     let main = take(&config.listen)?;
     let side = config.http.as_deref().map(take).transpose()?;
-    let further = config.also_listen.iter().map(|address| take(address)).collect::<Result<Vec<_>, _>>()?;
+    let further =
+        config.also_listen.iter().map(|address| take(address)).collect::<Result<Vec<_>, _>>()?;
     let mut listeners = vec![(ListenerKind::Main, main.try_clone()?)];
     for port in &further {
         listeners.push((ListenerKind::Main, port.try_clone()?));
@@ -61,8 +64,8 @@ fn encryption(config: &ServerConfig) -> Result<Encryption, StartError> {
 }
 
 fn take(address: &str) -> Result<Port, StartError> {
-    let mut found =
-        resolve(address).map_err(|cause| StartError::Resolve { address: address.to_owned(), cause })?;
+    let mut found = resolve(address)
+        .map_err(|cause| StartError::Resolve { address: address.to_owned(), cause })?;
     found.sort_by_key(preference);
     let address = address.to_owned();
     for candidate in found {
@@ -78,9 +81,9 @@ fn take(address: &str) -> Result<Port, StartError> {
     Err(StartError::NotHere { address })
 }
 
-/// Returns the sort key that picks one address to listen on when a name resolves to several. Non-loopback
-/// addresses come first, then IPv4 before IPv6 because it is more widely reachable. Listening on one address
-/// is enough, because peers try every address of the name.
+/// Returns the sort key that picks one address to listen on when a name resolves to several.
+/// Non-loopback addresses come first, then IPv4 before IPv6 because it is more widely reachable.
+/// Listening on one address is enough, because peers try every address of the name.
 fn preference(address: &SocketAddr) -> (bool, bool) {
     (address.ip().is_loopback(), address.is_ipv6())
 }

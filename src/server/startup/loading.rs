@@ -1,12 +1,12 @@
 //! Serves a node's ports while it loads its data directory, which can take minutes.
 //!
-//! `/livez` responds with 200, so that a liveness probe does not kill the node. Every other page responds
-//! with 503. Clients and other nodes are rejected with [`RejectReason::Loading`], which they treat like a
-//! refused connection: a client moves on to the next node, and a follower knows that the previous process at
-//! this address is dead.
+//! `/livez` responds with 200, so that a liveness probe does not kill the node. Every other page
+//! responds with 503. Clients and other nodes are rejected with [`RejectReason::Loading`], which
+//! they treat like a refused connection: a client moves on to the next node, and a follower knows
+//! that the previous process at this address is dead.
 //!
-//! The main thread is busy loading, so a worker thread serves the ports. It shares no state with the event
-//! loop.
+//! The main thread is busy loading, so a worker thread serves the ports. It shares no state with
+//! the event loop.
 
 use std::collections::VecDeque;
 use std::io::{self, Read};
@@ -31,17 +31,19 @@ use crate::server::encryption::Encryption;
 use crate::server::handle::NodeHandle;
 use crate::server::http::{self, AfterResponse, HttpResponse, HttpRoute, RequestOrigin, yes_or_no};
 
-/// Serves the node's ports on a worker thread while the data directory loads. Dropping this value makes the
-/// worker release its listeners, but the worker still responds on connections that it has already accepted.
+/// Serves the node's ports on a worker thread while the data directory loads. Dropping this value
+/// makes the worker release its listeners, but the worker still responds on connections that it has
+/// already accepted.
 #[derive(Debug)]
 pub(crate) struct LoadingResponder {
-    /// One end of a socket pair. Shutting it down stops the worker, which confirms by closing the other end.
+    /// One end of a socket pair. Shutting it down stops the worker, which confirms by closing the
+    /// other end.
     stop: UnixStream,
 }
 
 impl LoadingResponder {
-    /// Starts serving `listeners`, with at most `max_connections` open at a time. The main ones have the role in
-    /// `config`, and respond to surveys with what its handle holds.
+    /// Starts serving `listeners`, with at most `max_connections` open at a time. The main ones
+    /// have the role in `config`, and respond to surveys with what its handle holds.
     ///
     /// # Errors
     /// The process cannot open another file or start another thread.
@@ -84,8 +86,8 @@ impl Drop for LoadingResponder {
 /// Invariant: `connections` is ordered by deadline.
 struct ResponderThread {
     listeners: Vec<(ListenerKind, Port)>,
-    /// Becomes readable when loading is over. Closing it signals to the main thread that the listeners are
-    /// released, so it is declared, and therefore dropped, after `listeners`.
+    /// Becomes readable when loading is over. Closing it signals to the main thread that the
+    /// listeners are released, so it is declared, and therefore dropped, after `listeners`.
     stop_signal: Option<UnixStream>,
     connections: VecDeque<EarlyConnection>,
     max_connections: usize,
@@ -109,8 +111,8 @@ impl ResponderThread {
             }
             let now = clock.now();
             self.accept(now);
-            // Close connections that are finished, have failed or have timed out. Their errors are not worth
-            // logging.
+            // Close connections that are finished, have failed or have timed out. Their errors are
+            // not worth logging.
             self.connections.retain_mut(|connection| {
                 connection.serve(&self.service).unwrap_or(false) && now < connection.deadline
             });
@@ -118,12 +120,13 @@ impl ResponderThread {
         Ok(())
     }
 
-    /// Blocks until a socket is ready or the oldest connection times out. Returns whether the stop signal has
-    /// arrived.
+    /// Blocks until a socket is ready or the oldest connection times out. Returns whether the stop
+    /// signal has arrived.
     fn wait(&self, now: Instant) -> io::Result<bool> {
         let listeners = self.listeners.iter().map(|(_, port)| port.as_fd());
         let readers = self.stop_signal.iter().map(AsFd::as_fd).chain(listeners);
-        let mut files: Vec<_> = readers.map(|file| PollFd::from_borrowed_fd(file, PollFlags::IN)).collect();
+        let mut files: Vec<_> =
+            readers.map(|file| PollFd::from_borrowed_fd(file, PollFlags::IN)).collect();
         files.extend(self.connections.iter().map(|EarlyConnection { stream, .. }| {
             let output = if stream.has_output() { PollFlags::OUT } else { PollFlags::empty() };
             PollFd::new(stream.socket(), PollFlags::IN | output)
@@ -131,7 +134,9 @@ impl ResponderThread {
         let timeout = self.connections.front().map(|oldest| oldest.deadline.since(now));
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
         match poll(&mut files, timeout.as_ref()) {
-            Ok(_) | Err(Errno::INTR) => Ok(self.stop_signal.is_some() && !files[0].revents().is_empty()),
+            Ok(_) | Err(Errno::INTR) => {
+                Ok(self.stop_signal.is_some() && !files[0].revents().is_empty())
+            }
             Err(error) => Err(error.into()),
         }
     }
@@ -156,7 +161,8 @@ impl ResponderThread {
     }
 }
 
-/// A connection that was accepted while the data directory loads. It gets one response and is then closed.
+/// A connection that was accepted while the data directory loads. It gets one response and is then
+/// closed.
 struct EarlyConnection {
     stream: Stream<TcpSocket>,
     listener: ListenerKind,
@@ -166,8 +172,8 @@ struct EarlyConnection {
 }
 
 impl EarlyConnection {
-    /// Reads from the socket once, then writes as much pending output as the socket accepts. Returns whether
-    /// the connection stays open.
+    /// Reads from the socket once, then writes as much pending output as the socket accepts.
+    /// Returns whether the connection stays open.
     fn serve(&mut self, service: &Service) -> io::Result<bool> {
         self.stream.on_event(Readiness { readable: true, writable: true, ..Readiness::default() });
         self.stream.read(&mut [0; MAX_HEAD_BYTES])?;
@@ -187,22 +193,26 @@ impl EarlyConnection {
         Ok(self.responded != Some(AfterResponse::Close) || self.stream.has_output())
     }
 
-    /// Queues the response and returns what to do with the connection after sending it. Returns `None` if too
-    /// little of the request has arrived.
+    /// Queues the response and returns what to do with the connection after sending it. Returns
+    /// `None` if too little of the request has arrived.
     fn respond(&mut self, service: &Service) -> Option<AfterResponse> {
         let stream = &mut self.stream;
         let is_main = self.listener == ListenerKind::Main;
         let is_plain = stream.tls().is_none();
-        let is_http = http::is_first_byte(*stream.input.first()?) && service.role != ListenerRole::Peers;
+        let is_http =
+            http::is_first_byte(*stream.input.first()?) && service.role != ListenerRole::Peers;
         let lacks_tls = is_plain && service.encryption.rejects_plain();
         if is_main && !is_http {
             if let Some(handle) = &service.handle
                 && !lacks_tls
                 && let Ok(frame) = frame::cut(&mut stream.input, MAX_HELLO_BYTES).transpose()?
             {
-                if let (FrameKind::Survey, Some(response)) = (frame.kind, handle.survey_response()) {
+                if let (FrameKind::Survey, Some(response)) = (frame.kind, handle.survey_response())
+                {
                     handle.on_survey(frame.payload);
-                    frame::encode(FrameKind::SurveyResponse, stream.output(), |out| response.encode(out));
+                    frame::encode(FrameKind::SurveyResponse, stream.output(), |out| {
+                        response.encode(out)
+                    });
                     return Some(AfterResponse::Close);
                 }
                 if frame.kind == FrameKind::PeerHello
@@ -211,7 +221,8 @@ impl EarlyConnection {
                     handle.on_caller(hello.advertise);
                 }
             }
-            let rejection = Reject::new(RejectReason::Loading, "the node is loading its data directory");
+            let rejection =
+                Reject::new(RejectReason::Loading, "the node is loading its data directory");
             frame::encode(FrameKind::Reject, stream.output(), |out| rejection.encode(out));
             return Some(AfterResponse::Reject);
         }
@@ -220,8 +231,8 @@ impl EarlyConnection {
             return Some(AfterResponse::Reject);
         }
         let is_loopback = is_plain && stream.socket().is_at_loopback();
-        // During loading, responses reveal nothing about the node's data, so no client certificate is
-        // required.
+        // During loading, responses reveal nothing about the node's data, so no client certificate
+        // is required.
         let request = http::cut(
             &mut stream.input,
             RequestOrigin { listener: self.listener, is_loopback, unauthenticated: None },
@@ -231,6 +242,10 @@ impl EarlyConnection {
             Err(rejection) => HttpResponse::Whole(rejection),
         };
         response.encode(Responder { closes: true, ..request.responder }, stream.output());
-        Some(if request.then == AfterResponse::Reject { request.then } else { AfterResponse::Close })
+        Some(if request.then == AfterResponse::Reject {
+            request.then
+        } else {
+            AfterResponse::Close
+        })
     }
 }

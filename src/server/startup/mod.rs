@@ -1,8 +1,9 @@
 //! Everything that happens before the event loop starts.
 //!
-//! [`config`] validates the command line, and `process` sets up signals and the limit on open files.
-//! `listen_address` binds the ports before anything is written to disk, and `loading` serves them while the
-//! data directory is loaded. `assembly` then creates the node. `restored` writes a data directory from existing data.
+//! [`config`] validates the command line, and `process` sets up signals and the limit on open
+//! files. `listen_address` binds the ports before anything is written to disk, and `loading` serves
+//! them while the data directory is loaded. `assembly` then creates the node. `restored` writes a
+//! data directory from existing data.
 
 mod assembly;
 pub mod config;

@@ -15,10 +15,11 @@ use crate::server::conn::Limits;
 /// The exit status when a second SIGTERM or SIGINT forces an immediate exit.
 const FORCED_EXIT_STATUS: i32 = 1;
 
-/// Ignores log rotation signals, raises the limit on open files and grows the file descriptor table.
+/// Ignores log rotation signals, raises the limit on open files and grows the file descriptor
+/// table.
 ///
-/// Call this before opening any file or starting any thread. In a multi-threaded process, Linux takes tens of
-/// milliseconds to grow the descriptor table.
+/// Call this before opening any file or starting any thread. In a multi-threaded process, Linux
+/// takes tens of milliseconds to grow the descriptor table.
 ///
 /// # Errors
 /// Fails if the limit on open files is too low for a node with this number of `peers`.
@@ -30,9 +31,9 @@ pub fn prepare_process(peers: usize) -> Result<(), StartError> {
     if allowed < needed { Err(StartError::Descriptors { allowed, needed }) } else { Ok(()) }
 }
 
-/// Ignores SIGUSR1, SIGUSR2 and, unless stderr is a terminal, SIGHUP. Log rotation tools send these signals
-/// to make a daemon reopen its log file. A node has no log file to reopen, and by default the signals would
-/// kill it.
+/// Ignores SIGUSR1, SIGUSR2 and, unless stderr is a terminal, SIGHUP. Log rotation tools send these
+/// signals to make a daemon reopen its log file. A node has no log file to reopen, and by default
+/// the signals would kill it.
 fn ignore_signals() -> io::Result<()> {
     let hangup = (!exits_on_hangup()).then_some(SIGHUP);
     for signal in hangup.into_iter().chain([SIGUSR1, SIGUSR2]) {
@@ -41,22 +42,27 @@ fn ignore_signals() -> io::Result<()> {
     Ok(())
 }
 
-/// Returns whether SIGHUP should shut the node down. The signal means either that the terminal was closed or
-/// that the log file was rotated. Only a node that logs to a terminal should exit with that terminal.
+/// Returns whether SIGHUP should shut the node down. The signal means either that the terminal was
+/// closed or that the log file was rotated. Only a node that logs to a terminal should exit with
+/// that terminal.
 fn exits_on_hangup() -> bool {
     io::stderr().is_terminal()
 }
 
-/// Makes a second SIGTERM or SIGINT exit from within the signal handler, even if the loop is blocked in a sync. A
-/// second SIGHUP does not, because closing a terminal can send it twice: once from the shell and once from
-/// the kernel.
+/// Makes a second SIGTERM or SIGINT exit from within the signal handler, even if the loop is
+/// blocked in a sync. A second SIGHUP does not, because closing a terminal can send it twice: once
+/// from the shell and once from the kernel.
 ///
 /// # Errors
 /// Fails if the operating system rejects a handler.
 pub fn exit_on_second_signal() -> io::Result<()> {
     let shutdown_requested = Arc::new(AtomicBool::new(false));
     for signal in [SIGTERM, SIGINT] {
-        flag::register_conditional_shutdown(signal, FORCED_EXIT_STATUS, Arc::clone(&shutdown_requested))?;
+        flag::register_conditional_shutdown(
+            signal,
+            FORCED_EXIT_STATUS,
+            Arc::clone(&shutdown_requested),
+        )?;
         flag::register(signal, Arc::clone(&shutdown_requested))?;
     }
     Ok(())

@@ -10,23 +10,25 @@ use kvstore_store::{SnapshotWriter, StateMachine};
 
 /// The time from which [`revision_at`] counts: the start of 2026, in Unix time.
 const REVISION_EPOCH: Duration = Duration::from_secs(1_767_225_600);
-/// The time in which [`revision_at`] rises by one. At this rate, revisions stay below 10^14 until 2057. That matters
-/// because APISIX encodes them with Lua's JSON library, which rounds larger numbers.
+/// The time in which [`revision_at`] rises by one. At this rate, revisions stay below 10^14
+/// until 2057. That matters because APISIX encodes them with Lua's JSON library, which rounds
+/// larger numbers.
 const REVISION_TICK: Duration = Duration::from_micros(10);
 
 /// Returns the revision at which a cluster starts if it is restored at `time`.
 ///
-/// A backup does not record which revisions its cluster used afterwards, or whether it has been restored before. But
-/// the revision of a cluster that averages less than one write per 10 µs never reaches the result of this function.
-/// A restored cluster therefore repeats no revision, and no fencing token, of any earlier one.
+/// A backup does not record which revisions its cluster used afterwards, or whether it has been
+/// restored before. But the revision of a cluster that averages less than one write per 10 µs never
+/// reaches the result of this function. A restored cluster therefore repeats no revision, and no
+/// fencing token, of any earlier one.
 pub fn revision_at(time: SystemTime) -> Revision {
     let elapsed = time.duration_since(SystemTime::UNIX_EPOCH + REVISION_EPOCH).unwrap_or_default();
     Revision((elapsed.as_micros() / REVISION_TICK.as_micros()) as u64)
 }
 
-/// Turns the empty directory `disk` into the data directory of `member`. Its log starts with a snapshot of `state`,
-/// whose last entry is from `term`. Any other members of `configuration` must start empty, or with the same snapshot.
-/// Returns the snapshot's metadata.
+/// Turns the empty directory `disk` into the data directory of `member`. Its log starts with a
+/// snapshot of `state`, whose last entry is from `term`. Any other members of `configuration` must
+/// start empty, or with the same snapshot. Returns the snapshot's metadata.
 ///
 /// # Errors
 /// See [`RestoreError`].
@@ -38,10 +40,12 @@ pub fn write_restored(
     term: Term,
     state: StateMachine,
 ) -> Result<Snapshot, RestoreError> {
-    let snapshot = Snapshot { index: state.index(), term, timestamp: state.cluster_time(), configuration };
+    let snapshot =
+        Snapshot { index: state.index(), term, timestamp: state.cluster_time(), configuration };
     let mut writer = SnapshotWriter::new(state);
     let slices = std::iter::from_fn(move || writer.next_slice(MAX_SNAPSHOT_CHUNK_BYTES));
-    restore(disk, member.id, options, member.incarnation, snapshot.clone(), slices).map(|()| snapshot)
+    restore(disk, member.id, options, member.incarnation, snapshot.clone(), slices)
+        .map(|()| snapshot)
 }
 
 #[cfg(test)]

@@ -13,7 +13,8 @@ const WRONG_LENGTH: &str = "the root password must have 1 to 72 bytes";
 /// The options for passwords and tokens, as the operator has given them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub struct UserFlags {
-    /// Turn authentication on in a cluster that has never had users, with the root password in this file
+    /// Turn authentication on in a cluster that has never had users, with the root password in this
+    /// file
     #[arg(long, value_name = "FILE")]
     pub root_password_file: Option<PathBuf>,
     /// Set that password even if the cluster has users. Use it for one start of one node
@@ -22,19 +23,21 @@ pub struct UserFlags {
     /// Seconds for which the token of a login stays valid without being used [default: 300]
     #[arg(long, value_name = "S")]
     pub auth_token_ttl: Option<u32>,
-    /// The cost of new password hashes, from 4 to 31. Each step doubles the time of a check [default: 10]
+    /// The cost of new password hashes, from 4 to 31. Each step doubles the time of a check
+    /// [default: 10]
     #[arg(long, value_name = "N")]
     pub bcrypt_cost: Option<u32>,
 }
 
 impl UserFlags {
-    /// Reads and hashes the root password, and fills in the defaults, for which 0 also stands. `password` is used if
-    /// there is no file.
+    /// Reads and hashes the root password, and fills in the defaults, for which 0 also stands.
+    /// `password` is used if there is no file.
     ///
     /// # Errors
     /// Fails if an option or the password is unusable. No message contains the password.
     pub fn options(&self, password: Option<&str>) -> Result<UserOptions> {
-        let mut options = UserOptions { resets_root: self.reset_root_password, ..UserOptions::default() };
+        let mut options =
+            UserOptions { resets_root: self.reset_root_password, ..UserOptions::default() };
         if let Some(seconds @ 1..) = self.auth_token_ttl {
             options.token_ttl = Duration::from_secs(seconds.into());
         }
@@ -44,8 +47,9 @@ impl UserFlags {
             Some(cost) => bail!("invalid --bcrypt-cost {cost}: use 4 to 31"),
         }
         let read = |path: &PathBuf| {
-            fs::read_to_string(path)
-                .map_err(|error| anyhow!("cannot read --root-password-file {}: {error}", path.display()))
+            fs::read_to_string(path).map_err(|error| {
+                anyhow!("cannot read --root-password-file {}: {error}", path.display())
+            })
         };
         let text = self.root_password_file.as_ref().map(read).transpose()?;
         match text.as_deref().map(|text| text.trim_end_matches(['\r', '\n'])).or(password) {

@@ -23,8 +23,8 @@ fn with(mut bytes: Vec<u8>, offset: usize, value: u8) -> Vec<u8> {
     bytes
 }
 
-/// Returns invalid inputs, each with the expected reject reason. Input without a valid header gets no
-/// `Reject` frame.
+/// Returns invalid inputs, each with the expected reject reason. Input without a valid header gets
+/// no `Reject` frame.
 fn protocol_error(limit: u32) -> Vec<(&'static str, Vec<u8>, Option<RejectReason>)> {
     use FrameKind::Request;
     use RejectReason::{FrameTooLarge, Malformed};
@@ -65,10 +65,14 @@ fn invalid_input_is_closed_with_a_reject_if_its_header_is_valid() -> Result<()> 
         let hello = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03".to_vec();
         let tls = ("a TLS hello", hello, Some(RejectReason::Certificate));
         for (what, bytes, expected) in protocol_error(MAX_HELLO_BYTES).into_iter().chain([tls]) {
-            sent.push((format!("{what}, first"), say(Raw::connect(target.port())?, &bytes)?, expected));
+            sent.push((
+                format!("{what}, first"),
+                say(Raw::connect(target.port())?, &bytes)?,
+                expected,
+            ));
         }
-        // After the handshake there is no deadline, so only the invalid input can make the node close the
-        // connection.
+        // After the handshake there is no deadline, so only the invalid input can make the node
+        // close the connection.
         for (what, bytes, expected) in protocol_error(MAX_CLIENT_FRAME_BYTES) {
             let (raw, _) = Raw::client(target.port())?;
             sent.push((format!("{what}, from a client"), say(raw, &bytes)?, expected));
@@ -91,11 +95,17 @@ fn malformed_request_body_gets_an_error_and_the_connection_stays_open() -> Resul
         for cut in 8..body {
             raw.send(&frame(FrameKind::Request, |out| out.put(&bytes[..cut])))?;
             let response = raw.response()?;
-            ensure!(response.id == 7 && matches!(response.body, ResponseBody::Error(_)), "{response:?}");
+            ensure!(
+                response.id == 7 && matches!(response.body, ResponseBody::Error(_)),
+                "{response:?}"
+            );
         }
         bytes.push(0);
         raw.send(&frame(FrameKind::Request, |out| out.put(&bytes)))?;
-        ensure!(matches!(raw.response()?.body, ResponseBody::Error(_)), "a byte too many was taken");
+        ensure!(
+            matches!(raw.response()?.body, ResponseBody::Error(_)),
+            "a byte too many was taken"
+        );
         raw.send(&request(8, RequestBody::Status))?;
         ensure!(raw.response()?.id == 8);
         Ok(())
@@ -111,10 +121,12 @@ fn random_bytes_close_the_connection() -> Result<()> {
             let mut bytes = if round % 2 == 0 { Vec::new() } else { client_hello() };
             let garbage = random.random_range(1..2000);
             bytes.extend((0..garbage).map(|_| random.random::<u8>()));
-            // Avoid a leading capital letter, which the node would treat as the start of an HTTP request.
+            // Avoid a leading capital letter, which the node would treat as the start of an HTTP
+            // request.
             bytes[0] = if bytes[0].is_ascii_uppercase() && round % 2 == 0 { 0 } else { bytes[0] };
             if round % 3 == 0 {
-                // Insert the start of a valid header, so that only the length and the checksum are random.
+                // Insert the start of a valid header, so that only the length and the checksum are
+                // random.
                 let place = bytes.len().min(if round % 2 == 0 { 0 } else { HEADER_BYTES });
                 bytes.splice(place..place, frame(FrameKind::Request, |_| {})[..4].to_vec());
             }
@@ -163,7 +175,10 @@ fn valid_frames_are_served_however_they_are_split() -> Result<()> {
 }
 
 fn check_conversation(raw: &mut Raw) -> Result<()> {
-    ensure!(raw.next()?.is_some_and(|frame| frame.kind == FrameKind::ServerHello), "no server hello");
+    ensure!(
+        raw.next()?.is_some_and(|frame| frame.kind == FrameKind::ServerHello),
+        "no server hello"
+    );
     let mut ids = Vec::new();
     for _ in 0..3 {
         let response = raw.response()?;

@@ -44,7 +44,10 @@ fn node_without_descriptors_survives_and_recovers_and_its_peers_still_connect() 
     for node in 0..3 {
         let own = cluster.command(node);
         let mut command = Command::new("sh");
-        command.args(["-c", "ulimit -n 64; exec \"$@\"", "sh"]).arg(own.get_program()).args(own.get_args());
+        command
+            .args(["-c", "ulimit -n 64; exec \"$@\"", "sh"])
+            .arg(own.get_program())
+            .args(own.get_args());
         cluster.start_as(node, command)?;
     }
     ensure!(cluster.wait_until_whole()? == 0);
@@ -55,13 +58,18 @@ fn node_without_descriptors_survives_and_recovers_and_its_peers_still_connect() 
         crowd.push(raw);
     }
     // The node accepts as many clients as it can, and rejects or evicts the rest.
-    let kinds =
-        crowd.iter_mut().map(|raw| Ok(raw.next()?.map(|frame| frame.kind))).collect::<Result<Vec<_>>>()?;
-    let connected =
-        kinds.iter().filter(|kind| **kind == Some(kvstore_core::wire::frame::FrameKind::ServerHello)).count();
+    let kinds = crowd
+        .iter_mut()
+        .map(|raw| Ok(raw.next()?.map(|frame| frame.kind)))
+        .collect::<Result<Vec<_>>>()?;
+    let connected = kinds
+        .iter()
+        .filter(|kind| **kind == Some(kvstore_core::wire::frame::FrameKind::ServerHello))
+        .count();
     ensure!((5..64).contains(&connected), "{connected} of 200 clients were accepted");
 
-    // A restarted peer can still connect, although clients have used up their share of the descriptors.
+    // A restarted peer can still connect, although clients have used up their share of the
+    // descriptors.
     cluster.signal(2, rustix::process::Signal::KILL)?;
     cluster.wait_for_exit(2)?;
     cluster.start(2)?;

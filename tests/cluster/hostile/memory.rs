@@ -13,7 +13,8 @@ use crate::raw::{Raw, request};
 fn connections_that_never_read_share_the_value_that_they_request() -> Result<()> {
     const CONNECTIONS: u64 = 8;
     const VALUE_BYTES: u64 = 100_000;
-    /// The requests of each connection. Their responses would take 240 MB if each had a copy of the value.
+    /// The requests of each connection. Their responses would take 240 MB if each had a copy of the
+    /// value.
     const REQUESTS: u64 = 300;
     let range = Range::new(KeyRange::key("large"));
     for body in [
@@ -36,7 +37,8 @@ fn connections_that_never_read_share_the_value_that_they_request() -> Result<()>
             (is_served && withheld > CONNECTIONS * 50 * VALUE_BYTES).then_some(())
         })?;
         let growth = target.growth()?;
-        // The output buffers and the waiting responses take 10 to 18 MiB, which varies by whole huge pages.
+        // The output buffers and the waiting responses take 10 to 18 MiB, which varies by whole
+        // huge pages.
         ensure!(growth <= CONNECTIONS * REQUESTS * VALUE_BYTES / 8, "{growth} bytes for {body:?}");
     }
     Ok(())

@@ -1,8 +1,8 @@
 //! Attacks on a node's port.
 //!
-//! The node responds to input that it can parse, and closes the connection. The attack must have no other
-//! effect: the leader and the term stay the same, other clients are served, and the memory is released
-//! afterwards.
+//! The node responds to input that it can parse, and closes the connection. The attack must have no
+//! other effect: the leader and the term stay the same, other clients are served, and the memory is
+//! released afterwards.
 
 mod bytes;
 mod http;
@@ -24,8 +24,8 @@ use testkit::setup::{CALM, bootstrapped_with, client_of, eventually};
 
 /// How much more memory a node may hold after an attack than before it, including warm caches.
 const KEPT_BYTES: u64 = 24 << 20;
-/// The longest that a well-behaved client may wait during an attack, allowing for other tests on the same
-/// machine.
+/// The longest that a well-behaved client may wait during an attack, allowing for other tests on
+/// the same machine.
 const LONGEST_WAIT: Duration = Duration::from_secs(5);
 
 /// A cluster with long election timeouts, whose leader is attacked.
@@ -41,7 +41,8 @@ impl Target {
 
     fn with(options: &[&str]) -> Result<Self> {
         let cluster = bootstrapped_with(3, options)?;
-        // Warm the node up, so that the baseline includes the memory that normal requests keep allocated.
+        // Warm the node up, so that the baseline includes the memory that normal requests keep
+        // allocated.
         let client = cluster.client()?;
         for _ in 0..20 {
             client.put("bystander", vec![b'v'; 1 << 10])?;
@@ -64,11 +65,13 @@ impl Target {
     fn resource(&self, name: &str) -> Result<(u64, u64)> {
         let resources = self.cluster.status(0)?.resources;
         let resource = resources.iter().find(|resource| resource.name == name);
-        resource.map(|resource| (resource.used, resource.limit)).with_context(|| format!("no bound {name}"))
+        resource
+            .map(|resource| (resource.used, resource.limit))
+            .with_context(|| format!("no bound {name}"))
     }
 
-    /// Runs `attack` while another client reads and writes, and checks that neither that client nor the
-    /// cluster is affected.
+    /// Runs `attack` while another client reads and writes, and checks that neither that client nor
+    /// the cluster is affected.
     fn withstands(&self, attack: impl FnOnce() -> Result<()>) -> Result<()> {
         let is_over = AtomicBool::new(false);
         let client = self.cluster.client()?;
@@ -76,7 +79,8 @@ impl Target {
             let bystander = scope.spawn(|| stand_by(client, &is_over));
             let attacked = attack();
             is_over.store(true, Ordering::SeqCst);
-            let waited = bystander.join().expect("a bystander does not panic").context("the bystander")?;
+            let waited =
+                bystander.join().expect("a bystander does not panic").context("the bystander")?;
             attacked?;
             ensure!(waited <= LONGEST_WAIT, "a bystander waited {waited:?}");
             Ok(())
@@ -94,8 +98,8 @@ impl Target {
             ensure!(client.get("after")?.value.as_deref() == Some(&b"the attack"[..]));
         }
         eventually("the attacker's connections are gone", || {
-            // Allow two connections: the one for this status request, and one whose session has just been
-            // closed.
+            // Allow two connections: the one for this status request, and one whose session has
+            // just been closed.
             let clients = self.resource("client_connections").ok()?.0;
             (clients <= 2 && self.resource("unknown_connections").ok()?.0 == 0).then_some(())
         })?;
@@ -108,7 +112,8 @@ impl Target {
     }
 }
 
-/// Reads and writes until `is_over` is set. Returns the longest time that a put and a get took together.
+/// Reads and writes until `is_over` is set. Returns the longest time that a put and a get took
+/// together.
 fn stand_by(client: Client, is_over: &AtomicBool) -> Result<Duration> {
     let mut longest = Duration::ZERO;
     while !is_over.load(Ordering::SeqCst) {
@@ -135,7 +140,8 @@ pub(crate) fn resident_bytes(cluster: &Cluster, node: usize) -> Result<u64> {
 pub(crate) fn processor_time(cluster: &Cluster, node: usize) -> Result<Duration> {
     let pid = cluster.pid(node)?.as_raw_nonzero();
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // The process name may contain any character, so split after its closing parenthesis. Field 3 comes next.
+    // The process name may contain any character, so split after its closing parenthesis. Field 3
+    // comes next.
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or("").split_whitespace().collect();
     let ticks = |field: usize| fields.get(field - 3).and_then(|ticks| ticks.parse::<u64>().ok());
     let (user, system) = ticks(14).zip(ticks(15)).context("no times in stat")?;

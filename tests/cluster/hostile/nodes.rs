@@ -1,5 +1,5 @@
-//! Tests for connections that impersonate nodes with forged or replayed hellos, or that send absurd Raft
-//! messages.
+//! Tests for connections that impersonate nodes with forged or replayed hellos, or that send absurd
+//! Raft messages.
 
 use std::collections::VecDeque;
 use std::net::TcpListener;
@@ -17,7 +17,9 @@ use kvstore_core::wire::Reader;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::frame::FrameKind;
 use kvstore_local_cluster::{Cluster, TIMEOUT};
-use kvstore_protocol::hello::{Confirmation, DialBack, DialNumber, PeerHello, Proof, Reject, RejectReason};
+use kvstore_protocol::hello::{
+    Confirmation, DialBack, DialNumber, PeerHello, Proof, Reject, RejectReason,
+};
 use rustix::process::Signal;
 use testkit::setup::{client_of, eventually, stop};
 
@@ -52,14 +54,17 @@ fn introduce(port: u16, hello: &PeerHello, key: &NodeKey) -> Result<Raw> {
     let mut raw = Raw::connect(port)?;
     raw.send(&frame(FrameKind::PeerHello, |out| hello.encode(out)))?;
     if hello.node >= NodeId::MIN {
-        let challenge = raw.next()?.filter(|frame| frame.kind == FrameKind::Proof).context("no proof")?;
-        let response = key.respond(hello, &Proof::decode(&mut Reader::new(challenge.payload))?, None)?;
+        let challenge =
+            raw.next()?.filter(|frame| frame.kind == FrameKind::Proof).context("no proof")?;
+        let response =
+            key.respond(hello, &Proof::decode(&mut Reader::new(challenge.payload))?, None)?;
         raw.send(&frame(FrameKind::Proof, |out| response.encode(out)))?;
     }
     Ok(raw)
 }
 
-/// Returns the key of `who`, which a clone of its data directory has too. Only the dial-back can then expose a forger.
+/// Returns the key of `who`, which a clone of its data directory has too. Only the dial-back can
+/// then expose a forger.
 fn stolen_key(cluster: &Cluster, who: &Confirmation) -> Result<NodeKey> {
     let file = std::fs::read(cluster.data(who.node.0 as usize - 1).join("key"))?;
     Ok(NodeKey::new(file.as_slice().try_into()?))
@@ -69,8 +74,8 @@ fn message(message: &Message) -> Vec<u8> {
     frame(FrameKind::Message, |out| message.encode(out))
 }
 
-/// Returns Raft messages that would disrupt the cluster if accepted: a bid for the next term, and maximal
-/// terms and indexes.
+/// Returns Raft messages that would disrupt the cluster if accepted: a bid for the next term, and
+/// maximal terms and indexes.
 fn absurd() -> Vec<Message> {
     let term = Term(u64::MAX);
     let far = LogIndex(u64::MAX);
@@ -96,7 +101,12 @@ fn absurd() -> Vec<Message> {
             leadership_transfer: true,
         }),
         Message::RequestVoteResponse(RequestVoteResponse { term, vote_granted: true }),
-        Message::PreVote(PreVote { term, last_log_index: far, last_log_term: term, round: u64::MAX }),
+        Message::PreVote(PreVote {
+            term,
+            last_log_index: far,
+            last_log_term: term,
+            round: u64::MAX,
+        }),
         Message::PreVoteResponse(PreVoteResponse { term, round: u64::MAX, vote_granted: false }),
         Message::AppendEntries(AppendEntries {
             term,
@@ -134,13 +144,15 @@ fn forged_peer_hellos_are_rejected() -> Result<()> {
             (2, None, RejectReason::Removed),
             (0, ours, RejectReason::Malformed),
         ] {
-            let mut raw = introduce(target.port(), &hello(cluster, node, 99, 1), &NodeKey::new([6; 32]))?;
+            let mut raw =
+                introduce(target.port(), &hello(cluster, node, 99, 1), &NodeKey::new([6; 32]))?;
             // The node must ignore everything after the rejected hello.
             absurd().iter().try_for_each(|absurd| raw.send(&message(absurd)))?;
             sent.push((raw, node, cluster, reason));
         }
         for (mut raw, node, cluster, reason) in sent {
-            let seen = rejection(&mut raw).with_context(|| format!("node {node} of {cluster:?}"))?;
+            let seen =
+                rejection(&mut raw).with_context(|| format!("node {node} of {cluster:?}"))?;
             ensure!(seen == reason, "{seen:?} for node {node} of {cluster:?}");
         }
         Ok(())
@@ -164,12 +176,13 @@ fn raft_messages_without_a_hello_are_rejected() -> Result<()> {
     })
 }
 
-/// Gets a node's identity with a dial-back. Any caller can do this, and the result is enough to copy that
-/// node's hello.
+/// Gets a node's identity with a dial-back. Any caller can do this, and the result is enough to
+/// copy that node's hello.
 fn identity(cluster: &Cluster, node: usize) -> Result<Confirmation> {
     let mut raw = Raw::connect(cluster.port(node))?;
     raw.send(&frame(FrameKind::DialBack, |out| {
-        DialBack { node: NodeId(9), advertise: String::new(), dials: vec![DialNumber(1)] }.encode(out)
+        DialBack { node: NodeId(9), advertise: String::new(), dials: vec![DialNumber(1)] }
+            .encode(out)
     }))?;
     let response = raw.next()?.filter(|frame| frame.kind == FrameKind::Confirmation);
     let response = response.context("no response to a dial-back")?;
@@ -178,8 +191,8 @@ fn identity(cluster: &Cluster, node: usize) -> Result<Confirmation> {
     Ok(confirmation)
 }
 
-/// Sends node 1 a hello that impersonates `who` with this boot number, followed immediately by absurd
-/// messages.
+/// Sends node 1 a hello that impersonates `who` with this boot number, followed immediately by
+/// absurd messages.
 fn forge(target: &Target, who: &Confirmation, boot: u64) -> Result<Raw> {
     let (_, server_hello) = Raw::client(target.port())?;
     let forged = hello(server_hello.cluster, who.node.0, who.incarnation.0, boot);
@@ -219,8 +232,8 @@ fn restart_is_linked(cluster: &mut Cluster, is_running: bool) -> Result<()> {
 fn forged_or_replayed_hello_of_a_member_has_no_effect() -> Result<()> {
     let mut target = Target::new()?;
     let who = identity(&target.cluster, 1)?;
-    // Wait until the link is old enough that a new dial would replace it instead of being treated as a
-    // simultaneous dial.
+    // Wait until the link is old enough that a new dial would replace it instead of being treated
+    // as a simultaneous dial.
     thread::sleep(Duration::from_millis(3500));
     target.withstands(|| {
         let forged = [who.boot.0, who.boot.0 + 1, u64::MAX].map(|boot| forge(&target, &who, boot));
@@ -246,8 +259,8 @@ fn forged_hello_of_a_dead_member_is_rejected_and_the_member_can_return() -> Resu
     restart_is_linked(&mut target.cluster, false)
 }
 
-/// Waits until `node` dials `listener`. Returns the dial number and the accepted connections. The caller must
-/// keep them open, because a node never confirms a closed dial.
+/// Waits until `node` dials `listener`. Returns the dial number and the accepted connections. The
+/// caller must keep them open, because a node never confirms a closed dial.
 fn next_dial(listener: &TcpListener, node: u64) -> Result<(DialNumber, Vec<Raw>)> {
     let mut accepted = Vec::new();
     loop {
@@ -273,8 +286,8 @@ fn dial_relayed_from_a_dead_members_port_is_not_trusted() -> Result<()> {
     let listener = TcpListener::bind(("127.0.0.1", target.cluster.port(1)))?;
     listener.set_nonblocking(true)?;
     for boot in [who.boot.0, who.boot.0 + 1] {
-        // Node 3 dials the listener at node 2's address. Relay that dial's number to node 1, as if node 3 had
-        // dialled node 1.
+        // Node 3 dials the listener at node 2's address. Relay that dial's number to node 1, as if
+        // node 3 had dialled node 1.
         let (dial, kept_open) = next_dial(&listener, 3)?;
         let forged = PeerHello { dial, ..hello(cluster, 3, who.incarnation.0, boot) };
         let mut raw = introduce(target.port(), &forged, &stolen_key(&target.cluster, &who)?)?;

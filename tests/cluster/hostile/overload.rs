@@ -11,8 +11,9 @@ use testkit::setup::{PATIENT, eventually, kv, stop};
 use super::Target;
 use crate::raw::{Raw, get, put, request};
 
-/// The node reads each value only when it can send it, so a client can request far more data than the node
-/// could buffer. Requests that cannot even be queued get `Busy`, and the test retries them.
+/// The node reads each value only when it can send it, so a client can request far more data than
+/// the node could buffer. Requests that cannot even be queued get `Busy`, and the test retries
+/// them.
 #[test]
 fn pipelined_gets_of_a_large_value_all_succeed() -> Result<()> {
     const GETS: u64 = 200;
@@ -29,7 +30,9 @@ fn pipelined_gets_of_a_large_value_all_succeed() -> Result<()> {
             let response = raw.response().with_context(|| format!("after {answered} answers"))?;
             match response.body {
                 ResponseBody::Value(Some(value)) if value.len() == 1 << 20 => answered += 1,
-                ResponseBody::Error(RequestError::Busy(_)) => raw.send(&get(response.id, "large"))?,
+                ResponseBody::Error(RequestError::Busy(_)) => {
+                    raw.send(&get(response.id, "large"))?
+                }
                 other => anyhow::bail!("{other:?}"),
             }
         }
@@ -49,14 +52,19 @@ fn sessions_over_the_limit_are_rejected_as_busy() -> Result<()> {
         let mut busy = 0;
         for first in (0..limit + BEYOND).step_by(512) {
             let numbers = first..(first + 512).min(limit + BEYOND);
-            let name = |number: u64| ClientName::new(format!("flood-{number}").as_bytes()).expect("a name");
-            let puts =
-                numbers.clone().flat_map(|number| put(number, ClientId::Named(name(number)), "k", b"v"));
+            let name = |number: u64| {
+                ClientName::new(format!("flood-{number}").as_bytes()).expect("a name")
+            };
+            let puts = numbers
+                .clone()
+                .flat_map(|number| put(number, ClientId::Named(name(number)), "k", b"v"));
             raw.send(&puts.collect::<Vec<u8>>())?;
             for _ in numbers {
                 match raw.response()?.body {
                     ResponseBody::Written { .. } => written += 1,
-                    ResponseBody::Error(RequestError::Busy(hint)) if hint.contains("close some sessions") => {
+                    ResponseBody::Error(RequestError::Busy(hint))
+                        if hint.contains("close some sessions") =>
+                    {
                         busy += 1
                     }
                     other => anyhow::bail!("{other:?}"),
@@ -68,8 +76,8 @@ fn sessions_over_the_limit_are_rejected_as_busy() -> Result<()> {
     })
 }
 
-/// The followers are stopped, so nothing commits. The leader appends writes up to its limit, and then
-/// responds with `Busy`.
+/// The followers are stopped, so nothing commits. The leader appends writes up to its limit, and
+/// then responds with `Busy`.
 #[test]
 fn uncommitted_writes_over_the_limit_are_rejected_as_busy() -> Result<()> {
     let target = Target::with(&PATIENT)?;
@@ -89,9 +97,12 @@ fn uncommitted_writes_over_the_limit_are_rejected_as_busy() -> Result<()> {
     ensure!(used < limit + (2 << 20), "{used} uncommitted bytes, at most {limit} are allowed");
     let status = kv(cluster, 0, "--json status --timeout-ms 5000")?.json();
     ensure!(status["nodes"][0]["role"] == "leader", "{status}");
-    // On a busy machine the last response may miss the deadline, which makes the outcome unknown, so retry.
+    // On a busy machine the last response may miss the deadline, which makes the outcome unknown,
+    // so retry.
     let rejected = eventually("a definite no", || {
-        kv(cluster, 0, "--json put k v --timeout-ms 2000").ok().filter(|rejected| rejected.status == 4)
+        kv(cluster, 0, "--json put k v --timeout-ms 2000")
+            .ok()
+            .filter(|rejected| rejected.status == 4)
     })?;
     ensure!(rejected.json()["error"] == "busy", "{rejected:?}");
     ensure!(target.growth()? < 160 << 20, "{} bytes", target.growth()?);

@@ -1,4 +1,5 @@
-//! Tests for clients that are deliberately slow to send their hello, to finish a frame, or to read responses.
+//! Tests for clients that are deliberately slow to send their hello, to finish a frame, or to read
+//! responses.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -40,12 +41,14 @@ fn dribble(raw: &mut Raw, bytes: impl Iterator<Item = u8>) -> Result<()> {
 fn idle_and_slow_handshakes_are_closed() -> Result<()> {
     let target = Target::new()?;
     target.withstands(|| {
-        let mut idle: Vec<Raw> = (0..20).map(|_| Raw::connect(target.port())).collect::<Result<_>>()?;
+        let mut idle: Vec<Raw> =
+            (0..20).map(|_| Raw::connect(target.port())).collect::<Result<_>>()?;
         let mut begun = Raw::connect(target.port())?;
         begun.send(&client_hello()[..5])?;
         let mut slow = Raw::connect(target.port())?;
         // A frame with an allowed length that arrives too slowly to finish.
-        let endless = header(FrameKind::ClientHello, 1 << 10).into_iter().chain(std::iter::repeat(0));
+        let endless =
+            header(FrameKind::ClientHello, 1 << 10).into_iter().chain(std::iter::repeat(0));
         dribble(&mut slow, endless).context("a slow introduction")?;
         for raw in idle.iter_mut().chain([&mut begun]) {
             raw.rest().context("a silent connection")?;
@@ -71,7 +74,11 @@ fn unfinished_frame_is_closed_and_buffers_only_the_received_bytes() -> Result<()
             (target.resource("client_input_bytes").ok()?.0 as usize > SENT).then_some(())
         })?;
         let growth = target.growth()? as usize;
-        ensure!(growth < SENDERS * 5 * SENT, "{growth} bytes for {} that were sent", SENDERS * SENT);
+        ensure!(
+            growth < SENDERS * 5 * SENT,
+            "{growth} bytes for {} that were sent",
+            SENDERS * SENT
+        );
         let mut slow = senders.pop().context("there are some")?;
         dribble(&mut slow, std::iter::repeat(0)).context("a slow sender")?;
         senders.iter_mut().try_for_each(|raw| raw.rest().map(|_| ()))
@@ -98,22 +105,25 @@ fn client_that_never_reads_is_throttled_and_closed() -> Result<()> {
             most = target.growth().ok()?.max(most);
             (target.resource("client_connections").ok()?.0 <= 2).then_some(())
         };
-        // The node's timeout restarts once if the first responses were sent while it was running, so wait
-        // twice.
+        // The node's timeout restarts once if the first responses were sent while it was running,
+        // so wait twice.
         eventually("the clients that do not read are closed", &mut all_are_closed)
             .or_else(|_| {
-                eventually("the clients that do not read are closed, after all", &mut all_are_closed)
+                eventually(
+                    "the clients that do not read are closed, after all",
+                    &mut all_are_closed,
+                )
             })
             .with_context(|| format!("after {:?}", began.elapsed()))?;
-        // The allowance covers the output limit per client, the output limit for all clients, and allocator
-        // overhead.
+        // The allowance covers the output limit per client, the output limit for all clients, and
+        // allocator overhead.
         ensure!(most < 48 << 20, "{most} bytes for three clients");
         Ok(())
     })
 }
 
-/// The client sends three times the limit of pending requests before it reads anything. It must still get
-/// exactly one response to each.
+/// The client sends three times the limit of pending requests before it reads anything. It must
+/// still get exactly one response to each.
 #[test]
 fn client_that_reads_late_gets_all_responses_within_the_request_limit() -> Result<()> {
     const WRITES: u64 = 3000;
@@ -122,8 +132,10 @@ fn client_that_reads_late_gets_all_responses_within_the_request_limit() -> Resul
     ensure!(limit < WRITES, "the limit of {limit} pending requests is too high for this test");
     target.withstands(|| {
         let (mut raw, server_hello) = Raw::client(target.port())?;
-        let client =
-            |nonce| kvstore_core::types::ClientId::Ephemeral { born: server_hello.cluster_time, nonce };
+        let client = |nonce| kvstore_core::types::ClientId::Ephemeral {
+            born: server_hello.cluster_time,
+            nonce,
+        };
         let puts: Vec<u8> = (0..WRITES).flat_map(|id| put(id, client(id), "k", b"v")).collect();
         raw.send(&puts)?;
         let (waiting, _) = target.resource("client_requests")?;
@@ -177,8 +189,10 @@ fn reset_in_each_state_of_the_protocol_is_cleaned_up() -> Result<()> {
             let (raw, _) = Raw::client(target.port())?;
             raw.reset()?;
             let (mut raw, server_hello) = Raw::client(target.port())?;
-            let client =
-                kvstore_core::types::ClientId::Ephemeral { born: server_hello.cluster_time, nonce: round };
+            let client = kvstore_core::types::ClientId::Ephemeral {
+                born: server_hello.cluster_time,
+                nonce: round,
+            };
             let write = put(1, client, "reset", b"v");
             raw.send(&write[..20])?;
             raw.reset()?;
@@ -192,8 +206,8 @@ fn reset_in_each_state_of_the_protocol_is_cleaned_up() -> Result<()> {
     })
 }
 
-/// Many clients each send most of a frame. At the memory limit, the node closes the connection whose frame
-/// started first.
+/// Many clients each send most of a frame. At the memory limit, the node closes the connection
+/// whose frame started first.
 #[test]
 fn unfinished_frames_stay_within_the_total_input_limit() -> Result<()> {
     const SENT: usize = 2 << 20;

@@ -1,5 +1,6 @@
-//! Runs the fuzz targets of `fuzz/` on a stable toolchain, with the checked-in corpora and mutations of them.
-//! Save a failing input from `cargo fuzz` in its corpus as `regression-...` to keep testing it.
+//! Runs the fuzz targets of `fuzz/` on a stable toolchain, with the checked-in corpora and
+//! mutations of them. Save a failing input from `cargo fuzz` in its corpus as `regression-...` to
+//! keep testing it.
 
 #[expect(unreachable_pub, reason = "this module is also the library of the crate in `fuzz/`")]
 mod targets;
@@ -14,8 +15,8 @@ use rand::{RngExt, SeedableRng};
 
 /// The number of generated inputs per target.
 const MADE_INPUTS: usize = 40_000;
-/// The number of generated inputs for a slow target that opens a directory or a database, or verifies a signature, for each
-/// input.
+/// The number of generated inputs for a slow target that opens a directory or a database, or
+/// verifies a signature, for each input.
 const FEWER_INPUTS: usize = 4_000;
 /// The approximate maximum length of a generated input.
 const MADE_BYTES: usize = 600;
@@ -33,7 +34,8 @@ fn try_target(name: &str, target: fn(&[u8]), made: usize) {
 /// Returns a target's checked-in inputs, sorted by file name.
 fn corpus(name: &str) -> Vec<Vec<u8>> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(name);
-    let files = fs::read_dir(&folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
+    let files =
+        fs::read_dir(&folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
     let mut paths: Vec<_> = files.map(|file| file.expect("a readable folder").path()).collect();
     // Skip the files that `cargo fuzz` generated. Their names have no dash.
     paths.retain(|path| path.file_name().is_some_and(|name| name.to_string_lossy().contains('-')));
@@ -41,8 +43,8 @@ fn corpus(name: &str) -> Vec<Vec<u8>> {
     paths.iter().map(|path| fs::read(path).expect("a readable file")).collect()
 }
 
-/// Generates an input by splicing two corpus inputs, mutating some bytes, and sometimes appending random
-/// bytes.
+/// Generates an input by splicing two corpus inputs, mutating some bytes, and sometimes appending
+/// random bytes.
 fn made_of(corpus: &[Vec<u8>], rng: &mut StdRng) -> Vec<u8> {
     let mut input = Vec::new();
     for _ in 0..2 {
@@ -65,7 +67,8 @@ fn made_of(corpus: &[Vec<u8>], rng: &mut StdRng) -> Vec<u8> {
     input
 }
 
-/// Runs `target` on one input. If it panics, saves the input and prints how to add it to the corpus.
+/// Runs `target` on one input. If it panics, saves the input and prints how to add it to the
+/// corpus.
 fn try_input(name: &str, target: fn(&[u8]), input: &[u8]) {
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| target(input))) {
         let kept = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}-input"));
@@ -111,7 +114,8 @@ fn raft_corpus_reaches_every_role() {
     let corpus = corpus("raft_step");
     let roles: Vec<RoleName> =
         corpus.iter().flat_map(|input| targets::raft_step::roles_taken(input)).collect();
-    for role in [RoleName::Follower, RoleName::PreCandidate, RoleName::Candidate, RoleName::Leader] {
+    for role in [RoleName::Follower, RoleName::PreCandidate, RoleName::Candidate, RoleName::Leader]
+    {
         assert!(roles.contains(&role), "no kept input makes the core a {role:?}");
     }
 }

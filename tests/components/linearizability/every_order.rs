@@ -1,4 +1,5 @@
-//! Compares the linearizability search with a brute-force check of every order, on short random histories.
+//! Compares the linearizability search with a brute-force check of every order, on short random
+//! histories.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -12,9 +13,13 @@ const MAX_OPERATIONS: u32 = 6;
 
 pub(crate) type State = <Store as Model>::State;
 
-/// Returns whether some order that respects real time explains every response. Operations without a response
-/// are optional. Tries every order, without caching.
-fn some_order_explains(operations: &[Operation<Store>], placed: &mut Vec<usize>, state: &State) -> bool {
+/// Returns whether some order that respects real time explains every response. Operations without a
+/// response are optional. Tries every order, without caching.
+fn some_order_explains(
+    operations: &[Operation<Store>],
+    placed: &mut Vec<usize>,
+    state: &State,
+) -> bool {
     let next: Vec<usize> = (0..operations.len()).filter(|at| !placed.contains(at)).collect();
     if next.iter().all(|at| operations[*at].response.is_none()) {
         return true;
@@ -82,8 +87,8 @@ pub(crate) fn true_output(rng: &mut StdRng, state: &State, input: &Input) -> Out
     }
 }
 
-/// Generates a history from a sequential execution. A quarter of the operations get a random output, and a
-/// quarter get no response and may have had no effect. Many timestamps are equal.
+/// Generates a history from a sequential execution. A quarter of the operations get a random
+/// output, and a quarter get no response and may have had no effect. Many timestamps are equal.
 fn random_history(seed: u64) -> Vec<Operation<Store>> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut state = State::default();
@@ -94,10 +99,12 @@ fn random_history(seed: u64) -> Vec<Operation<Store>> {
         let call = moment - rng.random_range(0..=3);
         let at = moment + rng.random_range(0..=3);
         let lied = rng.random_bool(0.25);
-        let output = if lied { output(&mut rng, &input) } else { true_output(&mut rng, &state, &input) };
+        let output =
+            if lied { output(&mut rng, &input) } else { true_output(&mut rng, &state, &input) };
         let answered = rng.random_bool(0.75);
         if answered || rng.random_bool(0.5) {
-            state = Store::step(&state, &input, None).expect("a step without an output always succeeds");
+            state = Store::step(&state, &input, None)
+                .expect("a step without an output always succeeds");
         }
         operations.push(Operation {
             client,
@@ -112,10 +119,11 @@ fn random_history(seed: u64) -> Vec<Operation<Store>> {
     operations
 }
 
-/// Removes the responses that came after that of `stuck`, and also that of `stuck` unless `stuck_too` is set.
-/// Ties are broken by index, as in the checker.
+/// Removes the responses that came after that of `stuck`, and also that of `stuck` unless
+/// `stuck_too` is set. Ties are broken by index, as in the checker.
 fn cut(operations: &[Operation<Store>], stuck: usize, stuck_too: bool) -> Vec<Operation<Store>> {
-    let end = |at: usize| (operations[at].response.as_ref().map_or(u64::MAX, |response| response.at), at);
+    let end =
+        |at: usize| (operations[at].response.as_ref().map_or(u64::MAX, |response| response.at), at);
     let mut cut = operations.to_vec();
     for (at, operation) in cut.iter_mut().enumerate() {
         operation.response.take_if(|_| end(at) > end(stuck) || (at == stuck && !stuck_too));
@@ -126,7 +134,11 @@ fn cut(operations: &[Operation<Store>], stuck: usize, stuck_too: bool) -> Vec<Op
 /// Returns the state after `order`, or `None` if a response does not match the model.
 fn replay(order: &[Operation<Store>]) -> Option<State> {
     order.iter().try_fold(State::default(), |state, operation| {
-        Store::step(&state, &operation.input, operation.response.as_ref().map(|response| &response.output))
+        Store::step(
+            &state,
+            &operation.input,
+            operation.response.as_ref().map(|response| &response.output),
+        )
     })
 }
 
@@ -140,12 +152,18 @@ fn search_agrees_with_brute_force() {
         match check(&one_key(operations.clone()), STEP_LIMIT) {
             Verdict::Holds => assert!(expected, "seed {seed}: no order explains {operations:#?}"),
             Verdict::Violated(why) => {
-                assert!(!expected, "seed {seed}: a valid order exists, but the checker reported: {why}")
+                assert!(
+                    !expected,
+                    "seed {seed}: a valid order exists, but the checker reported: {why}"
+                )
             }
             Verdict::Unknown { .. } => panic!("seed {seed}: not decided"),
         }
     }
-    assert!(counts.iter().all(|count| *count > HISTORIES / 10), "both verdicts are common: {counts:?}");
+    assert!(
+        counts.iter().all(|count| *count > HISTORIES / 10),
+        "both verdicts are common: {counts:?}"
+    );
 }
 
 #[test]
@@ -153,14 +171,17 @@ fn violation_names_the_first_unexplainable_response() {
     let mut violations = 0;
     for seed in 0..HISTORIES {
         let operations = random_history(seed);
-        let Verdict::Violated(why) = check(&one_key(operations.clone()), STEP_LIMIT) else { continue };
+        let Verdict::Violated(why) = check(&one_key(operations.clone()), STEP_LIMIT) else {
+            continue;
+        };
         violations += 1;
         assert_eq!(
             replay(&why.order),
             Some(why.state.clone()),
             "seed {seed}: the reported order is invalid: {why}"
         );
-        let stuck = operations.iter().position(|operation| operation.client == why.stuck.client).unwrap();
+        let stuck =
+            operations.iter().position(|operation| operation.client == why.stuck.client).unwrap();
         let before = cut(&operations, stuck, false);
         for operation in before.iter().filter(|operation| operation.response.is_some()) {
             let placed = why.order.iter().any(|placed| placed.client == operation.client);

@@ -1,5 +1,5 @@
-//! Compares the revision check with a brute-force check on short random histories, trying every revision for
-//! each write with an unknown outcome.
+//! Compares the revision check with a brute-force check on short random histories, trying every
+//! revision for each write with an unknown outcome.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +15,8 @@ use super::every_order::{State, input, output, true_output};
 
 const HISTORIES: u64 = 6_000;
 
-/// Generates a history from a sequential execution. A tenth of the operations get a random output, a third
-/// get no response, and some revisions are skipped.
+/// Generates a history from a sequential execution. A tenth of the operations get a random output,
+/// a third get no response, and some revisions are skipped.
 fn random_history(seed: u64) -> Vec<Attempt> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut state = State::default();
@@ -30,7 +30,8 @@ fn random_history(seed: u64) -> Vec<Attempt> {
         let output = if rng.random_bool(0.1) { output(&mut rng, &input) } else { truth };
         let answered = rng.random_bool(0.66);
         if input != Input::Get && (answered || rng.random_bool(0.6)) {
-            state = Store::step(&state, &input, None).expect("a step without an output always succeeds");
+            state = Store::step(&state, &input, None)
+                .expect("a step without an output always succeeds");
             revision += u64::from(changes_key || answered && output == Output::Done);
         }
         let call_ns = op_id + 3 - rng.random_range(0..=3);
@@ -39,7 +40,16 @@ fn random_history(seed: u64) -> Vec<Attempt> {
         let ending = if answered { ok } else { Ending::Unknown { ret_ns: None } };
         let client = op_id;
         let key = "k".to_owned();
-        attempts.push(Attempt { op_id, client, sequence: None, node: None, key, input, call_ns, ending });
+        attempts.push(Attempt {
+            op_id,
+            client,
+            sequence: None,
+            node: None,
+            key,
+            input,
+            call_ns,
+            ending,
+        });
     }
     attempts
 }
@@ -47,12 +57,20 @@ fn random_history(seed: u64) -> Vec<Attempt> {
 /// Returns the highest revision in any response received before `call_ns`.
 fn known(attempts: &[Attempt], call_ns: u64) -> u64 {
     let responses = attempts.iter().filter_map(Attempt::response);
-    responses.filter(|(at, ..)| *at < call_ns).filter_map(|(.., revision)| revision).max().unwrap_or(0)
+    responses
+        .filter(|(at, ..)| *at < call_ns)
+        .filter_map(|(.., revision)| revision)
+        .max()
+        .unwrap_or(0)
 }
 
-/// Returns whether the operations from `next` on can be assigned revisions, other than those `taken`, such
-/// that a replay reproduces every response.
-fn some_revisions_explain(attempts: &[Attempt], next: usize, taken: &mut Vec<(u64, bool, usize)>) -> bool {
+/// Returns whether the operations from `next` on can be assigned revisions, other than those
+/// `taken`, such that a replay reproduces every response.
+fn some_revisions_explain(
+    attempts: &[Attempt],
+    next: usize,
+    taken: &mut Vec<(u64, bool, usize)>,
+) -> bool {
     let Some(attempt) = attempts.get(next) else { return replay(attempts, taken) };
     let is_read = !attempt.may_change_key();
     let made: BTreeSet<u64> =
@@ -102,5 +120,8 @@ fn revision_check_agrees_with_brute_force() {
         assert_eq!(holds, expected, "seed {seed}: {attempts:#?}");
         counts[usize::from(holds)] += 1;
     }
-    assert!(counts.iter().all(|count| *count > HISTORIES / 20), "both verdicts are common: {counts:?}");
+    assert!(
+        counts.iter().all(|count| *count > HISTORIES / 20),
+        "both verdicts are common: {counts:?}"
+    );
 }

@@ -1,6 +1,6 @@
-//! Checks the handwritten histories in `tests/components/linearizability/histories`. The first line of each
-//! file describes it and gives the expected result of both checks. The file name says whether it is a
-//! violation.
+//! Checks the handwritten histories in `tests/components/linearizability/histories`. The first line
+//! of each file describes it and gives the expected result of both checks. The file name says
+//! whether it is a violation.
 
 use std::fs;
 use std::path::Path;
@@ -16,7 +16,9 @@ use super::STEP_LIMIT;
 
 /// Returns the results of the linearizability check and the revision check.
 fn findings(attempts: Vec<Attempt>) -> [String; 2] {
-    let Ok(history) = History::new(attempts.clone()) else { return ["contradiction"; 2].map(str::to_owned) };
+    let Ok(history) = History::new(attempts.clone()) else {
+        return ["contradiction"; 2].map(str::to_owned);
+    };
     [by_time(&history), by_revision(&history)]
 }
 
@@ -29,7 +31,8 @@ fn by_time(history: &History) -> String {
 
 fn op_id(history: &History, key: &str, stuck: &Operation<Store>) -> u64 {
     let same = |operation: &&Attempt| {
-        (operation.key.as_str(), operation.client, operation.call_ns) == (key, stuck.client, stuck.call)
+        (operation.key.as_str(), operation.client, operation.call_ns)
+            == (key, stuck.client, stuck.call)
     };
     history.operations().iter().find(same).expect("what is stuck is part of the history").op_id
 }
@@ -45,7 +48,8 @@ fn by_revision(history: &History) -> String {
 
 /// Reads the history file `name`.
 fn read(name: &str) -> String {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/components/linearizability/histories");
+    let folder =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/components/linearizability/histories");
     fs::read_to_string(folder.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
@@ -56,14 +60,18 @@ fn history(name: &str) -> History {
 
 #[test]
 fn handwritten_histories_get_their_expected_verdicts() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/components/linearizability/histories");
-    let files = fs::read_dir(folder).expect("a readable folder").map(|entry| entry.unwrap().file_name());
-    let mut names: Vec<String> = files.map(|name| name.into_string().expect("names are text")).collect();
+    let folder =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/components/linearizability/histories");
+    let files =
+        fs::read_dir(folder).expect("a readable folder").map(|entry| entry.unwrap().file_name());
+    let mut names: Vec<String> =
+        files.map(|name| name.into_string().expect("names are text")).collect();
     names.sort();
     assert!(names.len() > 20, "{names:?}");
     for name in names {
         let text = read(&name);
-        let about: Json = serde_json::from_str(text.lines().next().expect("a first line")).expect("JSON");
+        let about: Json =
+            serde_json::from_str(text.lines().next().expect("a first line")).expect("JSON");
         let attempts = parse_attempts(&text).unwrap_or_else(|error| panic!("{name}: {error}"));
         let expected =
             ["linearizability", "revisions"].map(|check| about[check].as_str().unwrap().to_owned());
@@ -76,7 +84,8 @@ fn handwritten_histories_get_their_expected_verdicts() {
 
 #[test]
 fn explanation_of_a_stale_read_says_what_was_overwritten() {
-    let Verdict::Violated(why) = check(&history("stale-read-bad.jsonl").by_key(), STEP_LIMIT) else {
+    let Verdict::Violated(why) = check(&history("stale-read-bad.jsonl").by_key(), STEP_LIMIT)
+    else {
         panic!("a stale read is a violation");
     };
     assert_eq!(
@@ -93,17 +102,22 @@ fn explanation_of_a_stale_read_says_what_was_overwritten() {
 fn explanation_of_a_revision_that_went_back_shows_the_operation() {
     let verdict = revisions::check(&history("revision-behind-bad.jsonl"), STEP_LIMIT);
     let text = verdict.to_string();
-    assert!(text.starts_with("violated: revision 4 was known before this was asked:\n    {"), "{text}");
+    assert!(
+        text.starts_with("violated: revision 4 was known before this was asked:\n    {"),
+        "{text}"
+    );
     assert!(text.contains("\"op_id\":3"), "{text}");
 }
 
 #[test]
 fn retried_write_ends_at_its_first_response() {
     let history = history("retried-write-ok.jsonl");
-    let operation = history.operations().iter().find(|operation| operation.sequence == Some(7)).unwrap();
+    let operation =
+        history.operations().iter().find(|operation| operation.sequence == Some(7)).unwrap();
     let response = Ending::Ok { ret_ns: 60, output: Output::Done, revision: Some(3) };
     assert_eq!((operation.call_ns, &operation.ending), (10, &response));
-    let operations = history.operations().iter().map(|operation| operation.op_id).collect::<Vec<_>>();
+    let operations =
+        history.operations().iter().map(|operation| operation.op_id).collect::<Vec<_>>();
     assert_eq!(operations, [1, 2, 4, 5, 7]);
 }
 
@@ -132,7 +146,9 @@ fn different_writes_with_one_sequence_number_are_a_contradiction() {
 #[test]
 fn attempt_round_trips_through_json() {
     let mut kinds = 0;
-    for name in ["one-after-another-ok", "retried-write-ok", "failed-write-ok", "unknown-write-never-ok"] {
+    for name in
+        ["one-after-another-ok", "retried-write-ok", "failed-write-ok", "unknown-write-never-ok"]
+    {
         for attempt in parse_attempts(&read(&format!("{name}.jsonl"))).unwrap() {
             let line = attempt.to_string();
             assert!(!line.contains('\n'), "{line}");
@@ -146,8 +162,7 @@ fn attempt_round_trips_through_json() {
 #[test]
 fn malformed_line_is_reported_with_its_number_and_cause() {
     let noise = "{\"about\":\"a fault was set\"}\n\n";
-    let good =
-        "{\"op_id\":1,\"client\":1,\"kind\":\"get\",\"key\":\"k\",\"call_ns\":5,\"ret_ns\":9,\"out\":\"ok\"}";
+    let good = "{\"op_id\":1,\"client\":1,\"kind\":\"get\",\"key\":\"k\",\"call_ns\":5,\"ret_ns\":9,\"out\":\"ok\"}";
     assert_eq!(parse_attempts(&format!("{noise}{good}\n")).unwrap().len(), 1);
     let cases = [
         ("\"ret_ns\":9", "\"ret_ns\":4", "ret_ns is before call_ns"),

@@ -1,8 +1,9 @@
 //! A model of a compare-and-set register, and a parser for Jepsen's logs of it.
 //!
-//! A line has the form `INFO  jepsen.util - P<tab>:T<tab>:F<tab>VALUE`; other lines are ignored. `:invoke`
-//! starts an operation of process P and `:ok` completes it. `:fail` means a mismatch for a cas, and no effect
-//! for any other operation. After `:info`, or without a second line, the outcome is unknown.
+//! A line has the form `INFO  jepsen.util - P<tab>:T<tab>:F<tab>VALUE`; other lines are ignored.
+//! `:invoke` starts an operation of process P and `:ok` completes it. `:fail` means a mismatch for
+//! a cas, and no effect for any other operation. After `:info`, or without a second line, the
+//! outcome is unknown.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -90,14 +91,17 @@ pub(crate) fn parse(log: &str) -> Vec<Operation<Register>> {
     let mut nothing_happened = Vec::new();
     let mut in_flight: BTreeMap<u64, usize> = BTreeMap::new();
     for (at, line) in (0..).zip(log.lines()) {
-        let Some(Line { process: client, kind, function, value }) = Line::parse(line) else { continue };
+        let Some(Line { process: client, kind, function, value }) = Line::parse(line) else {
+            continue;
+        };
         if kind == ":invoke" {
             in_flight.insert(client, operations.len());
             let input = input(function, value).unwrap_or_else(|| panic!("line {at}: {line}"));
             operations.push(Operation { client, input, call: at, response: None });
             continue;
         }
-        let began = in_flight.remove(&client).unwrap_or_else(|| panic!("line {at} ends nothing: {line}"));
+        let began =
+            in_flight.remove(&client).unwrap_or_else(|| panic!("line {at} ends nothing: {line}"));
         let output = match (kind, function) {
             (":ok", ":read") => Output::Value(number(value)),
             (":ok", _) => Output::Done,
@@ -112,7 +116,8 @@ pub(crate) fn parse(log: &str) -> Vec<Operation<Register>> {
         operations[began].response = Some(Return { at, output });
     }
     let mut numbers = 0..;
-    operations.retain(|_| !nothing_happened.contains(&numbers.next().expect("numbers never run out")));
+    operations
+        .retain(|_| !nothing_happened.contains(&numbers.next().expect("numbers never run out")));
     operations
 }
 
@@ -128,7 +133,12 @@ impl<'a> Line<'a> {
         let (_, event) = line.split_once("jepsen.util - ")?;
         let mut fields = event.split('\t').map(str::trim);
         let process = fields.next()?.parse().ok()?;
-        Some(Self { process, kind: fields.next()?, function: fields.next()?, value: fields.next()? })
+        Some(Self {
+            process,
+            kind: fields.next()?,
+            function: fields.next()?,
+            value: fields.next()?,
+        })
     }
 }
 

@@ -1,7 +1,7 @@
 //! A model of string values with get, put and append, and a parser for client logs of it.
 //!
-//! Lines are in time order and have the form `{:process P, :type T, :f F, :key "K", :value V}`, where T is
-//! `:invoke` or `:ok`. V is the argument of a put or append, or the result of a get.
+//! Lines are in time order and have the form `{:process P, :type T, :f F, :key "K", :value V}`,
+//! where T is `:invoke` or `:ok`. V is the argument of a put or append, or the result of a get.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -75,13 +75,16 @@ pub(crate) fn parse(log: &str) -> BTreeMap<String, Vec<Operation<Text>>> {
     let mut keys: BTreeMap<String, Vec<Operation<Text>>> = BTreeMap::new();
     let mut in_flight: BTreeMap<u64, usize> = BTreeMap::new();
     for (at, line) in (0..).zip(log.lines()) {
-        let (client, kind, key, input, text) = fields(line).unwrap_or_else(|| panic!("line {at}: {line}"));
+        let (client, kind, key, input, text) =
+            fields(line).unwrap_or_else(|| panic!("line {at}: {line}"));
         let operations = keys.entry(key.to_owned()).or_default();
         if kind == ":invoke" {
             in_flight.insert(client, operations.len());
             operations.push(Operation { client, input, call: at, response: None });
         } else {
-            let began = in_flight.remove(&client).unwrap_or_else(|| panic!("line {at} ends nothing: {line}"));
+            let began = in_flight
+                .remove(&client)
+                .unwrap_or_else(|| panic!("line {at} ends nothing: {line}"));
             let output = Output(matches!(input, Input::Get).then(|| text.to_owned()));
             operations[began].response = Some(Return { at, output });
         }
@@ -114,6 +117,9 @@ fn kv_log_is_parsed_by_key() {
                {:process 0, :type :invoke, :f :put, :key \"8\", :value \"z\"}\n";
     let keys = parse(log);
     let lines = |key: &str| keys[key].iter().map(Operation::to_string).collect::<Vec<_>>();
-    assert_eq!(lines("7"), ["client 0: append \"x 0 y\" -> ok  [0, 2]", "client 1: get -> \"\"  [1, 3]"]);
+    assert_eq!(
+        lines("7"),
+        ["client 0: append \"x 0 y\" -> ok  [0, 2]", "client 1: get -> \"\"  [1, 3]"]
+    );
     assert_eq!(lines("8"), ["client 0: put \"z\" -> unknown  [4, ...]"]);
 }

@@ -12,8 +12,8 @@ use super::STEP_LIMIT;
 /// The usual number of concurrent clients.
 pub(crate) const CLIENTS: usize = 16;
 
-/// Generates a correct history of `clients` busy clients on one key. A tenth of the operations get no
-/// response, and half of those are never applied. Each value is written once.
+/// Generates a correct history of `clients` busy clients on one key. A tenth of the operations get
+/// no response, and half of those are never applied. Each value is written once.
 pub(crate) fn random_run(seed: u64, operations: u64, clients: usize) -> Vec<Attempt> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut moments = random_moments(&mut rng, operations, clients);
@@ -30,7 +30,8 @@ pub(crate) fn random_run(seed: u64, operations: u64, clients: usize) -> Vec<Atte
         };
         let answered = rng.random_bool(0.9);
         if input != Input::Get && (answered || rng.random_bool(0.5)) {
-            state = Store::step(&state, &input, None).expect("a step without an output always succeeds");
+            state = Store::step(&state, &input, None)
+                .expect("a step without an output always succeeds");
             revision += u64::from(output == Output::Done);
         }
         let ok = Ending::Ok { ret_ns, output, revision: Some(revision) };
@@ -42,9 +43,13 @@ pub(crate) fn random_run(seed: u64, operations: u64, clients: usize) -> Vec<Atte
     run
 }
 
-/// Returns, for each operation, the time at which it takes effect, its number, its client, and its call and
-/// return times.
-fn random_moments(rng: &mut StdRng, operations: u64, clients: usize) -> Vec<(u64, u64, u64, u64, u64)> {
+/// Returns, for each operation, the time at which it takes effect, its number, its client, and its
+/// call and return times.
+fn random_moments(
+    rng: &mut StdRng,
+    operations: u64,
+    clients: usize,
+) -> Vec<(u64, u64, u64, u64, u64)> {
     let mut clocks = vec![0; clients];
     let mut moments = Vec::new();
     for number in 0..operations {
@@ -106,8 +111,9 @@ fn run_of_three_hundred_operations_with_a_stale_read_is_a_violation() {
     }
 }
 
-/// Checks 10,000 operations on ten keys with five concurrent clients each. Fifty clients on one key, with a
-/// tenth of the outcomes unknown, exceed the step limit, so test drivers must spread their clients over keys.
+/// Checks 10,000 operations on ten keys with five concurrent clients each. Fifty clients on one
+/// key, with a tenth of the outcomes unknown, exceed the step limit, so test drivers must spread
+/// their clients over keys.
 #[test]
 fn run_of_fifty_clients_on_ten_keys_holds_and_with_a_stale_read_is_a_violation() {
     let on_key = |key: u64, run: Vec<Attempt>| -> Vec<Attempt> {
@@ -148,5 +154,8 @@ fn run_that_is_not_decided_within_the_limit_is_unknown() {
         ..run[0].clone()
     };
     let verdict = check(&history(run.into_iter().chain([read]).collect()).by_key(), 250);
-    assert!(matches!(verdict, Verdict::Violated(_)), "a violation of another key is still found: {verdict}");
+    assert!(
+        matches!(verdict, Verdict::Violated(_)),
+        "a violation of another key is still found: {verdict}"
+    );
 }

@@ -1,5 +1,5 @@
-//! Tests the history checkers against recorded and handwritten histories with known verdicts, and against
-//! brute force.
+//! Tests the history checkers against recorded and handwritten histories with known verdicts, and
+//! against brute force.
 
 mod every_order;
 mod every_revision;

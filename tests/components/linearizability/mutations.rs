@@ -15,7 +15,8 @@ use super::long_histories::{CLIENTS, random_run};
 const SEEDS: u64 = 20;
 const OPERATIONS: u64 = 300;
 
-/// A mutation that makes a history incorrect. It returns `None` if the history has no suitable operation.
+/// A mutation that makes a history incorrect. It returns `None` if the history has no suitable
+/// operation.
 type Lie = fn(&mut [Attempt], &mut StdRng) -> Option<()>;
 
 fn read_value(attempt: &Attempt) -> Option<&Value> {
@@ -33,13 +34,19 @@ fn written(attempt: &Attempt) -> Option<&Value> {
 }
 
 /// Returns the index of a random attempt that satisfies `is_fit`.
-fn some_place(run: &[Attempt], rng: &mut StdRng, is_fit: impl Fn(&Attempt) -> bool) -> Option<usize> {
+fn some_place(
+    run: &[Attempt],
+    rng: &mut StdRng,
+    is_fit: impl Fn(&Attempt) -> bool,
+) -> Option<usize> {
     let places: Vec<usize> = (0..run.len()).filter(|at| is_fit(&run[*at])).collect();
     (!places.is_empty()).then(|| places[rng.random_range(0..places.len())])
 }
 
 fn set_output(attempt: &mut Attempt, new: Output) {
-    let Ending::Ok { output, .. } = &mut attempt.ending else { panic!("the attempt has a response") };
+    let Ending::Ok { output, .. } = &mut attempt.ending else {
+        panic!("the attempt has a response")
+    };
     *output = new;
 }
 
@@ -140,21 +147,27 @@ fn both_checks_detect_a_mutated_history() {
             let by_time = check(&history.by_key(), STEP_LIMIT);
             assert!(matches!(by_time, Verdict::Violated(_)), "{name}, seed {seed}: {by_time}");
             let by_revision = revisions::check(&history, STEP_LIMIT);
-            assert!(matches!(by_revision, Verdict::Violated(_)), "{name}, seed {seed}: {by_revision}");
+            assert!(
+                matches!(by_revision, Verdict::Violated(_)),
+                "{name}, seed {seed}: {by_revision}"
+            );
         }
         assert!(reported > SEEDS / 2, "{name}: only {reported} histories could be mutated");
     }
 }
 
-/// Changing only a revision leaves the history linearizable, so only the revision check can detect it.
+/// Changing only a revision leaves the history linearizable, so only the revision check can detect
+/// it.
 #[test]
 fn duplicated_revision_is_a_violation() {
     for seed in 0..SEEDS {
         let mut rng = StdRng::seed_from_u64(seed);
         let run = random_run(seed, OPERATIONS, CLIENTS);
         let is_write = |attempt: &Attempt| attempt.may_change_key() && attempt.response().is_some();
-        let [first, second] = [(); 2].map(|()| some_place(&run, &mut rng, is_write).expect("writes"));
-        let revision_of = |attempt: &Attempt| attempt.response().and_then(|(.., revision)| revision);
+        let [first, second] =
+            [(); 2].map(|()| some_place(&run, &mut rng, is_write).expect("writes"));
+        let revision_of =
+            |attempt: &Attempt| attempt.response().and_then(|(.., revision)| revision);
         let mut twice = run.clone();
         let stolen = revision_of(&run[second]);
         let Ending::Ok { revision, .. } = &mut twice[first].ending else {

@@ -1,4 +1,5 @@
-//! Checks histories with known verdicts that other projects recorded. `recorded/README.md` gives their source.
+//! Checks histories with known verdicts that other projects recorded. `recorded/README.md` gives
+//! their source.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +10,9 @@ use super::{STEP_LIMIT, jepsen, kv_log, one_key};
 
 /// Returns the directory of a set of histories.
 fn folder(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/components/linearizability/recorded").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/components/linearizability/recorded")
+        .join(name)
 }
 
 fn read(path: &Path) -> String {
@@ -17,7 +20,11 @@ fn read(path: &Path) -> String {
 }
 
 /// Returns an error message if `verdict` is not the expected one.
-fn disagreement<M: Model>(name: &str, holds: bool, verdict: &Verdict<Violation<M>>) -> Option<String> {
+fn disagreement<M: Model>(
+    name: &str,
+    holds: bool,
+    verdict: &Verdict<Violation<M>>,
+) -> Option<String> {
     match verdict {
         Verdict::Holds if holds => None,
         Verdict::Violated(_) if !holds => None,
@@ -50,19 +57,24 @@ fn jepsen_logs_of_etcd_get_their_known_verdicts() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     assert!(checked.iter().all(|count| *count > 0), "both verdicts occur: {checked:?}");
     let logs = fs::read_dir(&folder).expect("a readable folder").flatten();
-    let logs = logs.filter(|entry| entry.path().extension().is_some_and(|extension| extension == "log"));
+    let logs =
+        logs.filter(|entry| entry.path().extension().is_some_and(|extension| extension == "log"));
     assert_eq!(logs.count(), checked[0] + checked[1], "each log has a verdict");
 }
 
 #[test]
 fn kv_histories_get_their_known_verdicts() {
     let folder = folder("kv");
-    let mut files: Vec<PathBuf> =
-        fs::read_dir(&folder).expect("a readable folder").map(|entry| entry.unwrap().path()).collect();
+    let mut files: Vec<PathBuf> = fs::read_dir(&folder)
+        .expect("a readable folder")
+        .map(|entry| entry.unwrap().path())
+        .collect();
     files.sort();
     let mut checked = [0, 0];
     let mut wrong = Vec::new();
-    for file in files.iter().filter(|file| file.extension().is_some_and(|extension| extension == "txt")) {
+    for file in
+        files.iter().filter(|file| file.extension().is_some_and(|extension| extension == "txt"))
+    {
         let name = file.file_stem().and_then(|stem| stem.to_str()).expect("names are text");
         let holds = name.ends_with("-ok");
         assert!(holds || name.ends_with("-bad"), "{name} says nothing about its verdict");

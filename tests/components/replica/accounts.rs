@@ -1,5 +1,5 @@
-//! Tests that one client identity cannot exhaust a replica's limits for the others, or hold memory that the
-//! limits do not count.
+//! Tests that one client identity cannot exhaust a replica's limits for the others, or hold memory
+//! that the limits do not count.
 
 use kvstore_protocol::client::{KeyRange, Range, Txn};
 
@@ -28,20 +28,32 @@ fn leaderless() -> (World, usize) {
     (world, 2)
 }
 
-/// Sends `count` requests as one identity, which must be too many, and then one as another, which must be
-/// accepted.
-fn assert_shared((mut world, node): (World, usize), count: u64, body: impl Fn(u64) -> RequestBody) -> World {
+/// Sends `count` requests as one identity, which must be too many, and then one as another, which
+/// must be accepted.
+fn assert_shared(
+    (mut world, node): (World, usize),
+    count: u64,
+    body: impl Fn(u64) -> RequestBody,
+) -> World {
     world.node(node).on_client_hello(CLIENT, Account::of_user("mallory"));
     world.node(node).on_client_hello(OTHER, Account::of_user("alice"));
     (1..=count).for_each(|id| world.ask(node, id, body(id)));
-    let request =
-        Request { id: OTHER_REQUEST, time_left_ms: 5_000, unresponsive_leader: None, body: body(count + 1) };
+    let request = Request {
+        id: OTHER_REQUEST,
+        time_left_ms: 5_000,
+        unresponsive_leader: None,
+        body: body(count + 1),
+    };
     let now = world.now;
     world.node(node).on_request(now, OTHER, request);
     world.turn(node);
     let last = world.response(count).expect("the last request is rejected").1.body;
     assert!(matches!(last, ResponseBody::Error(RequestError::Busy(_))), "{last:?}");
-    assert_eq!(world.response(count * 3 / 4), None, "an identity that is alone gets most of a limit");
+    assert_eq!(
+        world.response(count * 3 / 4),
+        None,
+        "an identity that is alone gets most of a limit"
+    );
     assert_eq!(world.response(OTHER_REQUEST), None, "the other identity's request waits");
     world
 }
@@ -84,11 +96,16 @@ fn waiting_request_does_not_keep_its_input_buffer() {
         for stale in [false, true] {
             world.ask(node, 1, RequestBody::Get { key: slice(), stale });
             let range = Range::new(KeyRange::between(slice(), slice()));
-            world.ask(node, 2, RequestBody::Read { txn: Txn::default().then(range.clone()), stale });
+            world.ask(
+                node,
+                2,
+                RequestBody::Read { txn: Txn::default().then(range.clone()), stale },
+            );
             world.ask(node, 4, RequestBody::Range { range, stale });
         }
         let RequestBody::Write(write) = put(1, "key", "value") else { unreachable!() };
-        let operation = Operation::CompareAndSet { key: slice(), expected: Some(slice()), new: slice() };
+        let operation =
+            Operation::CompareAndSet { key: slice(), expected: Some(slice()), new: slice() };
         world.ask(node, 3, RequestBody::Write(Write { operation, ..write }));
         assert!(buffer.is_unique());
     }

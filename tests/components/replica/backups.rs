@@ -118,7 +118,10 @@ fn backups_are_limited_resume_on_another_connection_and_are_released_on_request(
     let mut world = World::bootstrapped_with(1, TINY);
     let [resumed, ended, ..] = [10, 11, 12, 13].map(|client| begin(&mut world, client));
     assert!(is_busy(&ask_on(&mut world, 14, ExportStep::Begin)));
-    assert_eq!(ask_on(&mut world, 11, ExportStep::End { export: ended }), ResponseBody::ExportEnded);
+    assert_eq!(
+        ask_on(&mut world, 11, ExportStep::End { export: ended }),
+        ResponseBody::ExportEnded
+    );
     assert!(!continues(&mut world, 11, ended, 0));
     begin(&mut world, 14);
 
@@ -129,7 +132,10 @@ fn backups_are_limited_resume_on_another_connection_and_are_released_on_request(
     for offset in [0, CHUNK + 1, 4 * CHUNK, u64::MAX] {
         assert!(!continues(&mut world, 20, resumed, offset), "{offset}");
     }
-    assert!(continues(&mut world, 20, resumed, 2 * CHUNK) && continues(&mut world, 20, resumed, 3 * CHUNK));
+    assert!(
+        continues(&mut world, 20, resumed, 2 * CHUNK)
+            && continues(&mut world, 20, resumed, 3 * CHUNK)
+    );
 }
 
 #[test]

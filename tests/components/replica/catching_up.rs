@@ -15,12 +15,16 @@ impl World {
             let leader = self.leader().expect("there is a leader");
             self.ask(leader, number, put(number, &format!("key{number}"), &"x".repeat(bytes)));
             self.pass(1);
-            assert_eq!(self.response(number).expect("the write is acknowledged").1.body, written(false));
+            assert_eq!(
+                self.response(number).expect("the write is acknowledged").1.body,
+                written(false)
+            );
         }
     }
 
     fn snapshot_now(&mut self, node: usize) {
-        // The followers can confirm the snapshot once a heartbeat has carried the commit index to them.
+        // The followers can confirm the snapshot once a heartbeat has carried the commit index to
+        // them.
         self.pass(30);
         self.ask(node, 0, RequestBody::Snapshot);
         self.settle();
@@ -28,7 +32,8 @@ impl World {
     }
 }
 
-/// Returns a cluster whose node 3 is down and has missed a fifth of the data, and a snapshot on the other nodes.
+/// Returns a cluster whose node 3 is down and has missed a fifth of the data, and a snapshot on the
+/// other nodes.
 fn one_missed_a_snapshot() -> (World, LogIndex) {
     let mut world = World::bootstrapped_with(3, TINY);
     world.put_values(1..41, 10_000);
@@ -76,9 +81,9 @@ fn long_log_stays_out_of_memory_under_writes_during_catch_up_and_after_a_restart
     for node in 0..3 {
         assert!(held_bytes(&mut world, node) < LIMIT_BYTES);
         assert_eq!(world.snapshot_index(node), LogIndex::ZERO);
-        assert!(
-            (1..41).all(|number| world.node(node).state().get(format!("key{number}").as_bytes()).is_some())
-        );
+        assert!((1..41).all(|number| {
+            world.node(node).state().get(format!("key{number}").as_bytes()).is_some()
+        }));
     }
 }
 
@@ -124,9 +129,12 @@ fn local_export_has_the_snapshot_and_the_whole_log_and_leaves_the_state_unchange
         world.ask(1, 99, RequestBody::Export(next));
         world.settle();
         let body = world.response(99).unwrap().1.body;
-        let ResponseBody::ExportChunk { export, remaining_bytes, chunk } = body else { panic!("{body:?}") };
+        let ResponseBody::ExportChunk { export, remaining_bytes, chunk } = body else {
+            panic!("{body:?}")
+        };
         file.extend(chunk);
-        step = (remaining_bytes > 0).then_some(ExportStep::Read { export, offset: file.len() as u64 });
+        step =
+            (remaining_bytes > 0).then_some(ExportStep::Read { export, offset: file.len() as u64 });
     }
     let exported = EtcdSnapshot::read(std::io::Cursor::new(file)).unwrap().state;
     assert_eq!((exported.key_count(), world.node(1).state().key_count()), (30, 3));
@@ -138,7 +146,10 @@ fn node_with_a_leader_rejects_a_local_export() {
     for node in [0, 1] {
         world.ask(node, 99, RequestBody::Export(ExportStep::BeginLocal));
         world.settle();
-        assert!(matches!(world.response(99).unwrap().1.body, ResponseBody::Error(RequestError::Busy(_))));
+        assert!(matches!(
+            world.response(99).unwrap().1.body,
+            ResponseBody::Error(RequestError::Busy(_))
+        ));
     }
 }
 
@@ -148,7 +159,8 @@ fn local_export_fails_if_the_log_has_an_unfinished_live_move() {
     let RequestBody::Write(write) = put(1, "key", "value") else { unreachable!() };
     world.ask(0, 1, RequestBody::Write(write.clone()));
     world.turn(0);
-    // Only a leader of release 0.1 proposes a move, so replace the entry on its way to the followers.
+    // Only a leader of release 0.1 proposes a move, so replace the entry on its way to the
+    // followers.
     let step = FollowStep::Claim {
         source: 1,
         addresses: vec!["etcd:2379".into()],
@@ -159,7 +171,12 @@ fn local_export_fails_if_the_log_has_an_unfinished_live_move() {
         if let PeerMessage::Raft(Message::AppendEntries(append)) = message
             && let [entry] = &mut append.entries[..]
         {
-            *entry = Entry::new(entry.index, entry.term, entry.timestamp, Payload::Command(claim.to_bytes()));
+            *entry = Entry::new(
+                entry.index,
+                entry.term,
+                entry.timestamp,
+                Payload::Command(claim.to_bytes()),
+            );
         }
     }
     world.settle();

@@ -25,7 +25,10 @@ fn result(world: &mut World) -> Option<ResponseBody> {
 fn follower_relays_without_being_asked() {
     let mut world = cluster();
     assert_eq!(call(&mut world, put(1, "key", "value")), Some(written(false)));
-    assert_eq!(call(&mut world, RequestBody::LeaderWarnings), Some(ResponseBody::Warnings(Vec::new())));
+    assert_eq!(
+        call(&mut world, RequestBody::LeaderWarnings),
+        Some(ResponseBody::Warnings(Vec::new()))
+    );
 }
 
 #[test]
@@ -66,7 +69,10 @@ fn leader_flushes_a_relayed_response_together_with_the_next_entries() {
     let sent = world.sent_by(0);
     let flushed = &sent[..world.network.first_flush.unwrap()];
     assert!(
-        matches!(flushed, [PeerMessage::Raft(Message::AppendEntries(_)), .., PeerMessage::RelayResponse(_)]),
+        matches!(
+            flushed,
+            [PeerMessage::Raft(Message::AppendEntries(_)), .., PeerMessage::RelayResponse(_)]
+        ),
         "{flushed:?}"
     );
 }

@@ -1,5 +1,5 @@
-//! Tests disks that fill up while a snapshot or spare segment is written. No process exits, and the work
-//! completes once space is free.
+//! Tests disks that fill up while a snapshot or spare segment is written. No process exits, and the
+//! work completes once space is free.
 
 use super::limited_disk::FreeBytes;
 use super::taking_snapshots::{IMPATIENT, TINY};
@@ -34,7 +34,8 @@ impl World {
         self.directory.path().join(format!("{node}/snapshot.tmp")).exists()
     }
 
-    /// Runs turns, without advancing time, until exactly `count` nodes are writing or receiving a snapshot.
+    /// Runs turns, without advancing time, until exactly `count` nodes are writing or receiving a
+    /// snapshot.
     fn until_drafts(&mut self, count: usize) {
         let begun = (0..1_000).find(|_| {
             self.turns(1);
@@ -58,10 +59,15 @@ fn nodes_on_one_disk_that_gets_full_take_their_snapshots_one_after_the_other() {
     world.now += Duration::from_millis(150);
     world.until_drafts(3);
     world.pass(5_000);
-    let saved = |world: &mut World| (0..3).filter(|node| world.snapshot_index(*node) > LogIndex(0)).count();
+    let saved =
+        |world: &mut World| (0..3).filter(|node| world.snapshot_index(*node) > LogIndex(0)).count();
     assert!(saved(&mut world) > 0, "one node uses the space that the others released");
     world.pass(10_000);
-    assert_eq!(saved(&mut world), 3, "each snapshot releases log segments, which makes space for the next");
+    assert_eq!(
+        saved(&mut world),
+        3,
+        "each snapshot releases log segments, which makes space for the next"
+    );
 }
 
 #[test]
@@ -90,7 +96,10 @@ fn snapshot_that_no_longer_fits_is_abandoned_and_retried() {
     world.put_numbers(1..30);
     world.free[0].set(1 << 30);
     world.pass(5_000);
-    assert!(world.snapshot_index(0) > LogIndex(20), "the abandoned snapshot is retried automatically");
+    assert!(
+        world.snapshot_index(0) > LogIndex(20),
+        "the abandoned snapshot is retried automatically"
+    );
 
     world.put_numbers(30..31);
     world.ask(0, 1, RequestBody::Snapshot);
@@ -137,7 +146,10 @@ fn replaced_snapshot_counts_as_free_space_until_it_is_freed() {
     disk.set_stalled(false);
     world.pass(150);
     let response = world.write_at_leader(5, put(1_003, "key", "value"));
-    assert!(is_no_space(&response), "space that was not freed no longer counts as free: {response:?}");
+    assert!(
+        is_no_space(&response),
+        "space that was not freed no longer counts as free: {response:?}"
+    );
 }
 
 #[test]
@@ -181,7 +193,10 @@ fn local_snapshot_continues_if_the_leaders_does_not_fit() {
     assert!(world.snapshot_index(2) < LogIndex(20), "the leader's snapshot does not fit");
     world.free[2].set(1 << 30);
     world.pass(6_000);
-    assert!(world.snapshot_index(2) > LogIndex(150), "the leader's snapshot is installed once it fits");
+    assert!(
+        world.snapshot_index(2) > LogIndex(150),
+        "the leader's snapshot is installed once it fits"
+    );
 }
 
 #[test]

@@ -4,8 +4,8 @@ use kvstore_core::raft::{PreVoteResponse, RequestVoteResponse};
 
 use super::*;
 
-/// Returns a three-node cluster in which node 3 has received `TimeoutNow` and asked whether it is still
-/// valid. Node 1 has confirmed that, but has not sent its response yet.
+/// Returns a three-node cluster in which node 3 has received `TimeoutNow` and asked whether it is
+/// still valid. Node 1 has confirmed that, but has not sent its response yet.
 fn with_an_order_confirmed() -> World {
     let mut world = World::bootstrapped(3);
     world.ask(0, 1, RequestBody::Transfer { to: NodeId(3) });
@@ -44,7 +44,11 @@ fn confirmed_transfer_that_times_out_has_an_unknown_outcome() {
     world.pass(249);
     assert_eq!(rejection(&mut world, 1), None, "the target may be writing its vote");
     world.pass(2);
-    assert_eq!(rejection(&mut world, 1), Some(RequestError::LeadershipLost), "the target may still win");
+    assert_eq!(
+        rejection(&mut world, 1),
+        Some(RequestError::LeadershipLost),
+        "the target may still win"
+    );
 }
 
 #[test]
@@ -197,7 +201,10 @@ fn leader_responds_to_pending_writes_before_it_shuts_down() {
     assert!(world.leader().is_some_and(|leader| leader != 0));
     assert_eq!(world.response(1).unwrap().1.body, written(false));
     let referred = world.response(2).unwrap().1.body;
-    assert!(matches!(referred, ResponseBody::Error(RequestError::NotLeader { .. })), "{referred:?}");
+    assert!(
+        matches!(referred, ResponseBody::Error(RequestError::NotLeader { .. })),
+        "{referred:?}"
+    );
 }
 
 #[test]
@@ -210,7 +217,10 @@ fn transfer_request_gets_a_response_on_completion() {
     world.ask(2, 2, RequestBody::Transfer { to: NodeId(9) });
     world.settle();
     let rejected = world.response(2).unwrap().1.body;
-    assert!(matches!(rejected, ResponseBody::Error(RequestError::TransferFailed(_))), "{rejected:?}");
+    assert!(
+        matches!(rejected, ResponseBody::Error(RequestError::TransferFailed(_))),
+        "{rejected:?}"
+    );
 }
 
 #[test]
@@ -225,7 +235,9 @@ fn shutdown_transfer_waits_one_heartbeat_for_a_lagging_follower() {
         world.turn(0);
         let sent = world.sent_by(0);
         world.network.queue.clear();
-        sent.iter().filter(|message| matches!(message, PeerMessage::Raft(Message::TimeoutNow(_)))).count()
+        sent.iter()
+            .filter(|message| matches!(message, PeerMessage::Raft(Message::TimeoutNow(_))))
+            .count()
     };
     assert_eq!(timeouts_now(&mut world), 0, "it may catch up");
     world.now += Duration::from_millis(29);
@@ -257,6 +269,7 @@ fn waiting_transfer_requests_are_limited() {
         world.ask(0, id, RequestBody::Transfer { to: NodeId(2) });
     }
     world.turn(0);
-    let rejected = world.response(1_999).expect("the request over the limit gets a response").1.body;
+    let rejected =
+        world.response(1_999).expect("the request over the limit gets a response").1.body;
     assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy(_))), "{rejected:?}");
 }

@@ -24,12 +24,14 @@ fn store_error(error: StoreError) -> ResponseBody {
 
 fn attach(id: LeaseId, keys: impl IntoIterator<Item = String>) -> Operation {
     Operation::Txn(
-        keys.into_iter().fold(Txn::default(), |txn, key| txn.then(Put::new(key, "").with_lease(id))),
+        keys.into_iter()
+            .fold(Txn::default(), |txn, key| txn.then(Put::new(key, "").with_lease(id))),
     )
 }
 
 impl World {
-    /// Returns a cluster of `count` nodes with the lease `LEASE`, which was just granted and has one key.
+    /// Returns a cluster of `count` nodes with the lease `LEASE`, which was just granted and has
+    /// one key.
     fn leased(count: usize, ttl_ms: u64) -> Self {
         let mut world = Self::bootstrapped(count);
         world.grant_with_key(ttl_ms);
@@ -45,8 +47,14 @@ impl World {
     /// Returns a write from a new ephemeral session.
     fn new_write(&mut self, node: usize, operation: Operation) -> RequestBody {
         let born = self.node(node).state().cluster_time();
-        let client = ClientId::Ephemeral { born, nonce: self.node(node).raft().log().last_index().0 << 20 };
-        RequestBody::Write(Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation })
+        let client =
+            ClientId::Ephemeral { born, nonce: self.node(node).raft().log().last_index().0 << 20 };
+        RequestBody::Write(Write {
+            client,
+            sequence: Sequence(1),
+            acknowledged: Sequence(0),
+            operation,
+        })
     }
 
     /// Sends a request to `node` and returns the response, without advancing time.
@@ -70,7 +78,8 @@ impl World {
         self.running().into_iter().all(|node| self.node(node).state().get(b"app/key").is_some())
     }
 
-    /// Advances time until the key of `LEASE` is gone, for at most `limit_ms`. Returns the time that passed.
+    /// Advances time until the key of `LEASE` is gone, for at most `limit_ms`. Returns the time
+    /// that passed.
     fn time_to_expiry(&mut self, limit_ms: u64) -> u64 {
         let expired = (1..=limit_ms).find(|_| {
             self.pass(1);
@@ -109,7 +118,8 @@ fn renewals_of_one_turn_share_an_entry() {
     world.settle();
     assert_eq!(world.node(0).raft().log().last_index(), before.next());
     for id in (1..=100).map(LeaseId) {
-        let expected = if id == LEASE { renewed(500) } else { store_error(StoreError::LeaseNotFound(id)) };
+        let expected =
+            if id == LEASE { renewed(500) } else { store_error(StoreError::LeaseNotFound(id)) };
         assert_eq!(world.response(id.0.cast_unsigned()).unwrap().1.body, expected);
     }
 }
@@ -161,7 +171,10 @@ fn abandoned_lease_expires_although_the_leader_is_killed_every_second() {
         let mut world = World::leased(3, ttl_ms);
         let mut lived_ms = 0;
         while world.node(world.leader().unwrap()).state().leases().contains(LEASE) {
-            assert!(lived_ms < ttl_ms * 5 / 4, "a lease of {ttl_ms} ms is alive after {lived_ms} ms");
+            assert!(
+                lived_ms < ttl_ms * 5 / 4,
+                "a lease of {ttl_ms} ms is alive after {lived_ms} ms"
+            );
             let leader = world.leader().unwrap();
             world.kill(leader);
             world.pass(100);
@@ -204,10 +217,9 @@ fn leader_that_cannot_commit_expires_no_lease() {
     for _ in 0..5_000 {
         world.now += Duration::from_millis(1);
         (0..3).for_each(|node| world.turn(node));
-        world
-            .network
-            .queue
-            .retain(|(.., message)| !matches!(message, PeerMessage::Raft(Message::AppendEntries(_))));
+        world.network.queue.retain(|(.., message)| {
+            !matches!(message, PeerMessage::Raft(Message::AppendEntries(_)))
+        });
         world.deliver_all();
     }
     assert_eq!(world.leader(), Some(0));
@@ -242,7 +254,10 @@ fn deposed_leader_neither_expires_nor_renews_a_lease() {
     world.network.sender = 0;
     world.nodes[0].as_mut().unwrap().process_ready(now, || now, &mut world.network).unwrap();
     world.pass(600);
-    assert_eq!(world.response(1).unwrap().1.body, ResponseBody::Error(RequestError::LeadershipLost));
+    assert_eq!(
+        world.response(1).unwrap().1.body,
+        ResponseBody::Error(RequestError::LeadershipLost)
+    );
     assert!(world.has_leased_key());
 }
 
@@ -251,7 +266,10 @@ fn deposed_leader_neither_expires_nor_renews_a_lease() {
 fn renewal_right_after_the_grant_finds_the_lease_through_any_node() {
     let mut world = World::leased(3, 500);
     let redirect = world.exchange(1, renew(LEASE));
-    assert!(matches!(redirect, ResponseBody::Error(RequestError::NotLeader { .. })), "{redirect:?}");
+    assert!(
+        matches!(redirect, ResponseBody::Error(RequestError::NotLeader { .. })),
+        "{redirect:?}"
+    );
     // The new leader gets the renewal before it has applied the grant.
     let grant = world.new_write(0, Operation::grant_lease(LeaseId(8), 900));
     world.ask(0, 1, grant);
@@ -279,7 +297,10 @@ fn renewal_that_races_with_expiry_succeeds_only_if_the_keys_stay() {
         }
         let response = world.exchange(0, renew(LEASE));
         world.pass(100);
-        assert_eq!((response == renewed(500), world.has_leased_key()), (!is_expiry_first, !is_expiry_first));
+        assert_eq!(
+            (response == renewed(500), world.has_leased_key()),
+            (!is_expiry_first, !is_expiry_first)
+        );
     }
 }
 
@@ -302,7 +323,10 @@ fn renewal_is_accepted_while_the_uncommitted_log_is_full() {
     let large = "x".repeat(1 << 20);
     (1..=20).for_each(|id| world.ask(0, id, put(id, "key", &large)));
     assert_eq!(world.exchange(0, renew(LEASE)), renewed(500));
-    assert!(matches!(world.response(20).unwrap().1.body, ResponseBody::Error(RequestError::Busy(_))));
+    assert!(matches!(
+        world.response(20).unwrap().1.body,
+        ResponseBody::Error(RequestError::Busy(_))
+    ));
 }
 
 #[test]
@@ -310,7 +334,10 @@ fn waiting_renewals_are_limited() {
     let mut world = World::leased(3, 500);
     (0..=1 << 16).for_each(|id| world.ask(0, id, renew(LEASE)));
     world.settle();
-    assert!(matches!(world.response(1 << 16).unwrap().1.body, ResponseBody::Error(RequestError::Busy(_))));
+    assert!(matches!(
+        world.response(1 << 16).unwrap().1.body,
+        ResponseBody::Error(RequestError::Busy(_))
+    ));
     assert_eq!(world.response((1 << 16) - 1).unwrap().1.body, renewed(500));
     assert_eq!(world.exchange(0, renew(LEASE)), renewed(500));
 }
@@ -319,7 +346,8 @@ fn waiting_renewals_are_limited() {
 fn renewals_outlast_deletes_on_a_full_disk_and_leases_outlast_renewals() {
     let mut world = World::leased(1, 1_000);
     world.free[0].set(0);
-    let is_no_space = |body: &ResponseBody| matches!(body, ResponseBody::Error(RequestError::NoSpace(_)));
+    let is_no_space =
+        |body: &ResponseBody| matches!(body, ResponseBody::Error(RequestError::NoSpace(_)));
     let delete = || Operation::Delete { key: vec![7; 500].into() };
     for _ in 0..10_000 {
         let write = world.new_write(0, delete());
@@ -422,7 +450,10 @@ fn keys_of_a_lease_are_listed_in_pages_of_one_response() {
     }
     let request = RequestBody::LeaseInfo { id: LEASE, keys_from: Some(Bytes::new()) };
     let ResponseBody::Lease(Some(info)) = world.exchange(0, request) else { panic!("no lease") };
-    assert_eq!((info.keys.len(), info.more), (MAX_RESPONSE_BYTES / (4_096 + size_of::<Bytes>()), true));
+    assert_eq!(
+        (info.keys.len(), info.more),
+        (MAX_RESPONSE_BYTES / (4_096 + size_of::<Bytes>()), true)
+    );
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Tests that a leader that is being removed transfers leadership first, whatever happens to its successor.
+//! Tests that a leader that is being removed transfers leadership first, whatever happens to its
+//! successor.
 
 use kvstore_protocol::client::MemberChange;
 
@@ -78,7 +79,12 @@ fn leaving_leader_does_not_wait_for_pending_replacements() {
     let mut world = World::bootstrapped(3);
     world.pass(200);
     for (request, old, new) in [(2, 2, 4), (3, 3, 5)] {
-        change(&mut world, 0, request, MemberChange::Replace { old: NodeId(old), new: Some(NodeId(new)) });
+        change(
+            &mut world,
+            0,
+            request,
+            MemberChange::Replace { old: NodeId(old), new: Some(NodeId(new)) },
+        );
         world.pass(5);
         assert!(matches!(world.response(request).unwrap().1.body, ResponseBody::MembersChanged(_)));
     }
@@ -148,11 +154,16 @@ fn removed_node_responds_to_all_waiting_requests() {
         assert_eq!(replica.on_removed(LogIndex(9)).unwrap(), Some(LogIndex(9)));
         replica.dismiss_clients(&mut world.network);
     }
-    assert_eq!(world.response(1).unwrap().1.body, ResponseBody::Error(RequestError::LeadershipLost));
+    assert_eq!(
+        world.response(1).unwrap().1.body,
+        ResponseBody::Error(RequestError::LeadershipLost)
+    );
     for read in [2, 3] {
         let response = world.response(read).unwrap().1.body;
-        let is_referred =
-            matches!(response, ResponseBody::Error(RequestError::NotLeader { leader: Some(_), .. }));
+        let is_referred = matches!(
+            response,
+            ResponseBody::Error(RequestError::NotLeader { leader: Some(_), .. })
+        );
         assert!(is_referred, "{response:?}");
     }
 }
@@ -198,6 +209,10 @@ fn blocked_removal_completes_within_three_seconds_or_is_cancelled() {
         assert!(matches!(world.response(2).unwrap().1.body, ResponseBody::MembersChanged(_)));
         world.cut_off.clear();
         (0..200).for_each(|_| world.step(10));
-        assert_eq!(world.node(2).raft().log().voters().len(), voters, "node {leaving}, {outage_ms} ms");
+        assert_eq!(
+            world.node(2).raft().log().voters().len(),
+            voters,
+            "node {leaving}, {outage_ms} ms"
+        );
     }
 }

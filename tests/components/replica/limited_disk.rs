@@ -29,7 +29,8 @@ pub(crate) struct FreeBytes {
     pub(crate) sync_ms: Cell<u64>,
     /// The milliseconds until the log write in flight completes.
     pub(crate) sync_left_ms: Cell<u64>,
-    /// The `--max-data-bytes` of the node that next starts on this disk. There is initially no limit.
+    /// The `--max-data-bytes` of the node that next starts on this disk. There is initially no
+    /// limit.
     pub(crate) max_data_bytes: Cell<u64>,
     /// The memory of that node.
     pub(crate) memory_bytes: Cell<u64>,
@@ -190,7 +191,11 @@ impl Disk for LimitedDisk {
     }
 
     fn free_space(&mut self) -> io::Result<u64> {
-        if self.free.is_secret { Err(io::ErrorKind::Unsupported.into()) } else { Ok(self.free.bytes.get()) }
+        if self.free.is_secret {
+            Err(io::ErrorKind::Unsupported.into())
+        } else {
+            Ok(self.free.bytes.get())
+        }
     }
 
     fn path_of(&self, name: &str) -> String {

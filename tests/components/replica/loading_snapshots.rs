@@ -7,7 +7,8 @@ use kvstore_store::SnapshotWriter;
 use super::taking_snapshots::TINY;
 use super::*;
 
-/// Returns a cluster whose third node is cut off and has missed some writes. It has a snapshot and later entries.
+/// Returns a cluster whose third node is cut off and has missed some writes. It has a snapshot and
+/// later entries.
 fn one_behind() -> World {
     let mut world = World::bootstrapped_with(3, TINY);
     world.put_numbers(1..30);
@@ -19,14 +20,16 @@ fn one_behind() -> World {
     world
 }
 
-/// Returns the leader's state as a snapshot in one chunk. Its checksums are valid even if bytes are missing.
+/// Returns the leader's state as a snapshot in one chunk. Its checksums are valid even if bytes are
+/// missing.
 fn offer(world: &mut World, missing_bytes: usize) -> PeerMessage {
     let leader = world.node(0);
     let mut writer = SnapshotWriter::new(leader.state().clone());
     let mut state: Vec<u8> = std::iter::from_fn(|| writer.next_slice(1 << 16)).flatten().collect();
     state.truncate(state.len() - missing_bytes);
     let snapshot = leader.raft().applied_snapshot().unwrap();
-    let file: Vec<u8> = encode_snapshot(&snapshot, std::iter::once(state.into())).flatten().collect();
+    let file: Vec<u8> =
+        encode_snapshot(&snapshot, std::iter::once(state.into())).flatten().collect();
     let mut check = SnapshotCheck::begin(None);
     check.feed(&file).unwrap();
     let (term, (_, snapshot)) = (leader.raft().term(), check.finish().unwrap());
@@ -44,7 +47,8 @@ fn deliver(world: &mut World, message: PeerMessage) {
     world.turn(2);
 }
 
-/// Makes the third node receive `offer`, and stalls its background jobs as soon as it has given up its state.
+/// Makes the third node receive `offer`, and stalls its background jobs as soon as it has given up
+/// its state.
 fn stall_loading(world: &mut World, offer: PeerMessage) {
     deliver(world, offer);
     for _ in 0..100 {
@@ -137,7 +141,8 @@ fn follower_returns_to_its_state_if_an_intact_snapshot_cannot_be_decoded() {
 fn snapshot_that_does_not_fit_in_memory_is_ignored() {
     let mut world = one_behind();
     let offer = offer(&mut world, 0);
-    let PeerMessage::Raft(Message::InstallSnapshot(InstallSnapshot { snapshot, .. })) = &offer else {
+    let PeerMessage::Raft(Message::InstallSnapshot(InstallSnapshot { snapshot, .. })) = &offer
+    else {
         unreachable!()
     };
     for (memory_bytes, is_loaded) in [(snapshot.bytes, false), (2 * snapshot.bytes, true)] {

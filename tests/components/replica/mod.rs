@@ -1,5 +1,5 @@
-//! Tests complete replicas with real logs on disk but no sockets. The tests control message delivery and
-//! time.
+//! Tests complete replicas with real logs on disk but no sockets. The tests control message
+//! delivery and time.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
@@ -11,13 +11,14 @@ use kvstore_core::raft::{Config, Heartbeat, Message};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{
-    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Sequence, Term,
+    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId,
+    Sequence, Term,
 };
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Member, RollbackEvidence};
 use kvstore_protocol::client::{
-    KeyRange, Operation, Outcome, Put, Range, Request, RequestBody, RequestError, ResourceUsage, Response,
-    ResponseBody, Txn, UnresponsiveLeader, Write,
+    KeyRange, Operation, Outcome, Put, Range, Request, RequestBody, RequestError, ResourceUsage,
+    Response, ResponseBody, Txn, UnresponsiveLeader, Write,
 };
 use kvstore_protocol::peer::{JoinAccept, PeerMessage};
 use kvstore_storage::{self as storage, Recovered, Storage};
@@ -202,7 +203,8 @@ impl World {
     /// Opens one replica per disk in `directory` and links them all.
     fn linked(directory: TempDir, free: Vec<Free>, snapshots: SnapshotOptions) -> Self {
         let now = Instant::from_millis(1_000);
-        let start = |node| Some(open(directory.path(), node, now, snapshots, Free::clone(&free[node])));
+        let start =
+            |node| Some(open(directory.path(), node, now, snapshots, Free::clone(&free[node])));
         let nodes = (0..free.len()).map(start).collect();
         let cut_off = BTreeSet::new();
         let network = Network::default();
@@ -234,7 +236,13 @@ impl World {
         let now = self.now;
         let boot = self.node(peer).high_water_mark().boot;
         let address = format!("127.0.0.1:{}", 9001 + peer);
-        self.node(node).on_link_up(now, member(peer as u64 + 1), boot, &address, VersionRange::SUPPORTED);
+        self.node(node).on_link_up(
+            now,
+            member(peer as u64 + 1),
+            boot,
+            &address,
+            VersionRange::SUPPORTED,
+        );
     }
 
     /// Returns the evidence that `node` has of a rollback of `peer`, if any.
@@ -251,7 +259,9 @@ impl World {
                 self.turn(node);
                 kvstore_core::raft::invariants::check(self.node(node).raft());
             }
-            if self.network.queue.is_empty() && self.running().iter().all(|node| !self.has_work(*node)) {
+            if self.network.queue.is_empty()
+                && self.running().iter().all(|node| !self.has_work(*node))
+            {
                 return;
             }
             self.deliver_all();
@@ -302,7 +312,9 @@ impl World {
     /// Advances the time by `millis` in one step.
     fn step(&mut self, millis: u64) {
         self.now += Duration::from_millis(millis);
-        self.free.iter().for_each(|disk| disk.sync_left_ms.update(|left| left.saturating_sub(millis)));
+        self.free
+            .iter()
+            .for_each(|disk| disk.sync_left_ms.update(|left| left.saturating_sub(millis)));
         self.settle();
     }
 
@@ -361,7 +373,12 @@ fn put_by(client: ClientId, sequence: u64, key: &str, value: &str) -> RequestBod
         key: Bytes::copy_from_slice(key.as_bytes()),
         value: Bytes::copy_from_slice(value.as_bytes()),
     };
-    RequestBody::Write(Write { client, sequence: Sequence(sequence), acknowledged: Sequence(0), operation })
+    RequestBody::Write(Write {
+        client,
+        sequence: Sequence(sequence),
+        acknowledged: Sequence(0),
+        operation,
+    })
 }
 
 fn get(key: &str) -> RequestBody {
@@ -409,14 +426,18 @@ fn put_retried_after_failover_gets_the_first_response() {
     let first = world.response(1).unwrap().1;
     world.kill(0);
     world.pass(30);
-    let leader = world.leader().expect("a survivor is elected soon after the leader's death is detected");
+    let leader =
+        world.leader().expect("a survivor is elected soon after the leader's death is detected");
     world.ask(leader, 2, put(1, "key", "value"));
     world.pass(1);
     let again = world.response(2).unwrap().1;
     assert_eq!((again.body, again.revision), (written(true), first.revision));
     world.ask(leader, 3, put(1, "key", "another value"));
     world.pass(1);
-    assert_eq!(world.response(3).unwrap().1.body, ResponseBody::Error(RequestError::SequenceReused));
+    assert_eq!(
+        world.response(3).unwrap().1.body,
+        ResponseBody::Error(RequestError::SequenceReused)
+    );
 }
 
 #[test]
@@ -438,7 +459,8 @@ fn only_the_newest_attempt_of_a_write_gets_a_large_result() {
     let mut world = World::bootstrapped(1);
     world.write_at_leader(1, put(1, "large", &"x".repeat(2_000)));
     let RequestBody::Write(write) = ephemeral_put(1, "key", "") else { unreachable!() };
-    let txn = Txn::default().then(Range::new(KeyRange::key("large"))).then(Put::new("key", "value"));
+    let txn =
+        Txn::default().then(Range::new(KeyRange::key("large"))).then(Put::new("key", "value"));
     let write = Write { operation: Operation::Txn(txn), ..write };
     (2..5).for_each(|id| world.ask(0, id, RequestBody::Write(write.clone())));
     world.settle();
@@ -460,7 +482,10 @@ fn acknowledged_write_survives_killing_all_nodes() {
     world.pass(600);
     world.ask(2, 2, get("key"));
     world.settle();
-    assert_eq!(world.response(2).unwrap().1.body, ResponseBody::Value(Some(Bytes::from_static(b"value"))));
+    assert_eq!(
+        world.response(2).unwrap().1.body,
+        ResponseBody::Value(Some(Bytes::from_static(b"value")))
+    );
 }
 
 #[test]
@@ -488,24 +513,34 @@ fn request_parked_until_a_leader_is_elected_is_served() {
     assert_eq!(world.response(leader as u64).unwrap().1.body, written(false));
     let other = if leader == 1 { 2 } else { 1 };
     let referred = world.response(other).unwrap().1.body;
-    assert!(matches!(referred, ResponseBody::Error(RequestError::NotLeader { .. })), "{referred:?}");
+    assert!(
+        matches!(referred, ResponseBody::Error(RequestError::NotLeader { .. })),
+        "{referred:?}"
+    );
 }
 
 #[test]
 fn request_that_reports_the_leader_as_unresponsive_is_parked() {
     let mut world = World::bootstrapped(3);
-    let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: false });
-    let request = Request { id: 1, time_left_ms: 5_000, unresponsive_leader, body: put(1, "key", "value") };
+    let unresponsive_leader =
+        Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: false });
+    let request =
+        Request { id: 1, time_left_ms: 5_000, unresponsive_leader, body: put(1, "key", "value") };
     let now = world.now;
     world.node(1).on_request(now, CLIENT, request);
     world.settle();
     assert!(world.response(1).is_none(), "the client is not redirected to the unresponsive leader");
     world.pass(151);
-    let ResponseBody::Error(RequestError::NotLeader { leader, .. }) = world.response(1).unwrap().1.body
+    let ResponseBody::Error(RequestError::NotLeader { leader, .. }) =
+        world.response(1).unwrap().1.body
     else {
         panic!("{:?}", world.response(1));
     };
-    assert_eq!(leader.map(|leader| leader.id), Some(NodeId(1)), "this node still hears from the leader");
+    assert_eq!(
+        leader.map(|leader| leader.id),
+        Some(NodeId(1)),
+        "this node still hears from the leader"
+    );
 }
 
 #[test]
@@ -602,16 +637,21 @@ fn cluster_of_one_serves_by_itself() {
     assert_eq!(world.response(1).unwrap().1.body, written(false));
     world.ask(0, 2, get("key"));
     world.settle();
-    assert_eq!(world.response(2).unwrap().1.body, ResponseBody::Value(Some(Bytes::from_static(b"value"))));
+    assert_eq!(
+        world.response(2).unwrap().1.body,
+        ResponseBody::Value(Some(Bytes::from_static(b"value")))
+    );
 }
 
-/// Returns node 2 of three, running alone, which receives node 1's `JoinAccept` long after it started.
+/// Returns node 2 of three, running alone, which receives node 1's `JoinAccept` long after it
+/// started.
 fn follower_bootstrapped_late(segment_bytes: u64) -> (World, Instant) {
     let directory = TempDir::new().unwrap();
     let start = Instant::from_millis(1_000);
     let now = Instant::from_millis(9_000);
     let snapshots = SnapshotOptions::default();
-    let mut replica = open_with(directory.path(), 1, start, segment_bytes, (snapshots, Free::default()));
+    let mut replica =
+        open_with(directory.path(), 1, start, segment_bytes, (snapshots, Free::default()));
     for peer in [1, 3] {
         replica.on_link_up(
             now,
@@ -630,7 +670,11 @@ fn follower_bootstrapped_late(segment_bytes: u64) -> (World, Instant) {
 }
 
 fn heartbeat(term: u64) -> PeerMessage {
-    PeerMessage::Raft(Message::Heartbeat(Heartbeat { term: Term(term), commit: LogIndex(0), round: 1 }))
+    PeerMessage::Raft(Message::Heartbeat(Heartbeat {
+        term: Term(term),
+        commit: LogIndex(0),
+        round: 1,
+    }))
 }
 
 #[test]
@@ -640,10 +684,9 @@ fn node_bootstrapped_late_does_not_campaign_immediately() {
         world.turn(1);
         world.now += Duration::from_millis(1);
     }
-    let votes = world
-        .sent_by(1)
-        .into_iter()
-        .filter(|message| !matches!(message, PeerMessage::PeerStatus(_) | PeerMessage::DigestReport(_)));
+    let votes = world.sent_by(1).into_iter().filter(|message| {
+        !matches!(message, PeerMessage::PeerStatus(_) | PeerMessage::DigestReport(_))
+    });
     assert_eq!(votes.collect::<Vec<_>>(), [], "node 2 campaigns against the bootstrapping node");
 }
 
@@ -723,7 +766,8 @@ fn retries_of_a_pending_write_count_against_the_limit() {
         world.ask(0, id, put(1, "key", "value"));
     }
     world.turn(0);
-    let rejected = world.response(1 << 16).expect("the request over the limit gets a response").1.body;
+    let rejected =
+        world.response(1 << 16).expect("the request over the limit gets a response").1.body;
     assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy(_))), "{rejected:?}");
 }
 
@@ -743,7 +787,10 @@ fn parked_requests_are_limited_by_their_bytes_too() {
     assert!(world.response(1).is_none());
     world.ask(2, 102, put(102, "key", "small"));
     world.turn(2);
-    assert!(world.response(102).is_none(), "a small request is subject only to the limit on their number");
+    assert!(
+        world.response(102).is_none(),
+        "a small request is subject only to the limit on their number"
+    );
     world.pass(151);
     world.ask(2, 101, put(101, "key", &large));
     world.turn(2);
@@ -753,8 +800,10 @@ fn parked_requests_are_limited_by_their_bytes_too() {
 #[test]
 fn request_that_reports_an_unresponsive_leader_of_a_later_term_is_parked() {
     let mut world = World::bootstrapped(3);
-    let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(3), term: Term(7), relay: false });
-    let request = Request { id: 1, time_left_ms: 5_000, unresponsive_leader, body: put(1, "key", "value") };
+    let unresponsive_leader =
+        Some(UnresponsiveLeader { id: NodeId(3), term: Term(7), relay: false });
+    let request =
+        Request { id: 1, time_left_ms: 5_000, unresponsive_leader, body: put(1, "key", "value") };
     let now = world.now;
     world.node(1).on_request(now, CLIENT, request);
     world.settle();

@@ -1,13 +1,16 @@
-//! Tests that requests which cost far more than their size delay neither other requests nor a restart. The tests
-//! count work and log entries, and never measure time.
+//! Tests that requests which cost far more than their size delay neither other requests nor a
+//! restart. The tests count work and log entries, and never measure time.
 
 use kvstore_core::types::{LeaseId, Revision};
-use kvstore_protocol::client::{Compare, CompareTarget, KeyRange, Put, Range, Relation, SortTarget, Txn};
+use kvstore_protocol::client::{
+    Compare, CompareTarget, KeyRange, Put, Range, Relation, SortTarget, Txn,
+};
 
 use super::ranges::{delete_prefix, write};
 use super::*;
 
-/// The number of keys under `long/`. They are 4 kB long, so that examining them is much work and little time.
+/// The number of keys under `long/`. They are 4 kB long, so that examining them is much work and
+/// little time.
 const LONG_KEYS: usize = 32;
 /// The id of a request that competes with a flood, whose ids count from 0.
 const OTHER: u64 = 10_000;
@@ -23,7 +26,8 @@ fn long_keys() -> KeyRange {
 }
 
 fn put_long_keys() -> Txn {
-    (0..LONG_KEYS).fold(Txn::default(), |txn, key| txn.then(Put::new(format!("long/{key:04000}"), "")))
+    (0..LONG_KEYS)
+        .fold(Txn::default(), |txn, key| txn.then(Put::new(format!("long/{key:04000}"), "")))
 }
 
 /// Returns 128 compares of all long keys, which take 16 MiB of work.
@@ -45,7 +49,10 @@ fn repeated(range: Range) -> Operation {
 /// Returns a write from the ephemeral session with this nonce.
 fn write_by(nonce: u64, operation: Operation) -> RequestBody {
     let RequestBody::Write(write) = write(1, operation) else { unreachable!() };
-    RequestBody::Write(Write { client: ClientId::Ephemeral { born: ClusterTime(0), nonce }, ..write })
+    RequestBody::Write(Write {
+        client: ClientId::Ephemeral { born: ClusterTime(0), nonce },
+        ..write
+    })
 }
 
 fn is_busy(response: &Response) -> bool {
@@ -79,7 +86,8 @@ impl World {
     fn grant_with_many_keys(&mut self, id: LeaseId, ttl_ms: u64) {
         self.run(Operation::grant_lease(id, ttl_ms));
         for batch in 0..8 {
-            let puts = (0..128).map(|key| Put::new(format!("leased/{id}/{batch}/{key}"), "").with_lease(id));
+            let puts = (0..128)
+                .map(|key| Put::new(format!("leased/{id}/{batch}/{key}"), "").with_lease(id));
             self.run(Operation::Txn(puts.fold(Txn::default(), Txn::then)));
         }
     }
@@ -93,7 +101,9 @@ impl World {
     fn responses_before_other(&mut self) -> usize {
         self.settle();
         let responses = std::mem::take(&mut self.network.responses);
-        assert!(!responses.iter().any(|(_, response)| matches!(response.body, ResponseBody::Error(_))));
+        assert!(
+            !responses.iter().any(|(_, response)| matches!(response.body, ResponseBody::Error(_)))
+        );
         responses.iter().position(|(_, response)| response.id == OTHER).unwrap()
     }
 }
@@ -137,9 +147,21 @@ fn log_takes_little_unapplied_work_of_any_kind() {
     let kinds = [
         ("range compares", expensive(), 1),
         ("ranges", repeated(Range::new(long_keys()).with_keys_only(true)), 1),
-        ("sorted ranges", repeated(Range::new(long_keys()).with_sort(SortTarget::Mod).with_limit(1)), 1),
-        ("ranges sorted by value", repeated(large.with_sort(SortTarget::Value).with_keys_only(true)), 1),
-        ("puts that keep a value", Operation::Txn(Txn::default().then(keeping_the_value("large"))), 8),
+        (
+            "sorted ranges",
+            repeated(Range::new(long_keys()).with_sort(SortTarget::Mod).with_limit(1)),
+            1,
+        ),
+        (
+            "ranges sorted by value",
+            repeated(large.with_sort(SortTarget::Value).with_keys_only(true)),
+            1,
+        ),
+        (
+            "puts that keep a value",
+            Operation::Txn(Txn::default().then(keeping_the_value("large"))),
+            8,
+        ),
         ("revocations", Operation::RevokeLease { id: LeaseId(1) }, 8),
     ];
     for (kind, operation, proposed) in kinds {
@@ -158,7 +180,10 @@ fn log_takes_little_unapplied_work_of_any_kind() {
 fn long_queue_for_a_lock_is_not_mistaken_for_the_large_values_beside_it() {
     let mut world = World::bootstrapped(1);
     (0..4).for_each(|key| {
-        world.run(Operation::Put { key: format!("large/{key}").into(), value: vec![0; 1 << 20].into() })
+        world.run(Operation::Put {
+            key: format!("large/{key}").into(),
+            value: vec![0; 1 << 20].into(),
+        })
     });
     for batch in 0..6 {
         let keys = (0..100).map(|key| Put::new(format!("lock/{batch}/{key}"), ""));
@@ -173,7 +198,8 @@ fn long_queue_for_a_lock_is_not_mistaken_for_the_large_values_beside_it() {
 fn estimate_allows_for_keys_that_unapplied_entries_create() {
     let mut world = World::bootstrapped(1);
     (0..1_000).for_each(|key| {
-        world.send_write(key, Operation::Put { key: format!("long/{key}").into(), value: "".into() })
+        world
+            .send_write(key, Operation::Put { key: format!("long/{key}").into(), value: "".into() })
     });
     world.flood(10, &expensive());
     assert_eq!(world.unapplied(0), 1_001);
@@ -185,9 +211,14 @@ fn paced_write_that_gets_no_turn_is_rejected_before_its_deadline() {
     let revision = world.node(0).state().revision();
     world.flood(140, &expensive());
     world.turn(0);
-    let rejected =
-        |world: &World| world.network.responses.iter().filter(|(_, response)| is_busy(response)).count();
-    assert_eq!(rejected(&world), 140 - 1 - 128, "one is proposed, and one connection may queue 128");
+    let rejected = |world: &World| {
+        world.network.responses.iter().filter(|(_, response)| is_busy(response)).count()
+    };
+    assert_eq!(
+        rejected(&world),
+        140 - 1 - 128,
+        "one is proposed, and one connection may queue 128"
+    );
     world.now += Duration::from_millis(750);
     world.settle();
     assert_eq!((rejected(&world), world.node(0).state().revision()), (139, revision.next()));
@@ -200,7 +231,10 @@ fn paced_writes_are_redirected_to_a_new_leader() {
     let now = world.now;
     world.node(0).on_message(now, member(3), heartbeat(2));
     world.turn(0);
-    assert!(matches!(world.response(1).unwrap().1.body, ResponseBody::Error(RequestError::NotLeader { .. })));
+    assert!(matches!(
+        world.response(1).unwrap().1.body,
+        ResponseBody::Error(RequestError::NotLeader { .. })
+    ));
 }
 
 #[test]
@@ -225,7 +259,8 @@ fn slow_follower_does_not_fall_behind_without_limit() {
     let mut world = World::with_long_keys(3, SnapshotOptions::default());
     let mut sent = 0;
     let mut most_behind = 0;
-    // The others could apply a write every 20 ms. Node 2 gets a turn, for one or two writes, every 100 ms.
+    // The others could apply a write every 20 ms. Node 2 gets a turn, for one or two writes, every
+    // 100 ms.
     for step in 0..600 {
         if world.used(0, "paced_writes") == 0 {
             world.send_write(sent, expensive());
@@ -258,7 +293,10 @@ fn larger_store_takes_more_work_before_the_next_snapshot() {
     let mut world = World::with_long_keys(1, SnapshotOptions::for_log(64 << 10));
     world.turn_off_history();
     for key in 0..8 {
-        world.run(Operation::Put { key: format!("large/{key}").into(), value: vec![0; 1 << 20].into() });
+        world.run(Operation::Put {
+            key: format!("large/{key}").into(),
+            value: vec![0; 1 << 20].into(),
+        });
     }
     world.ask(0, OTHER, RequestBody::Snapshot);
     world.settle();
@@ -285,7 +323,8 @@ fn leases_with_many_keys_expire_a_few_at_a_time() {
 #[test]
 fn cheaper_scan_on_the_same_connection_overtakes_a_flood_of_expensive_reads() {
     let mut world = World::with_long_keys(1, SnapshotOptions::default());
-    let sorted = write_by(8, repeated(Range::new(long_keys()).with_sort(SortTarget::Mod).with_limit(1)));
+    let sorted =
+        write_by(8, repeated(Range::new(long_keys()).with_sort(SortTarget::Mod).with_limit(1)));
     world.ask(0, OTHER, sorted.clone());
     world.responses_before_other();
     for flood in [RequestBody::Read { txn: compares(), stale: true }, sorted] {

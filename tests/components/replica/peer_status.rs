@@ -1,4 +1,5 @@
-//! Tests how members track each other's progress, and how they detect a directory that was rolled back.
+//! Tests how members track each other's progress, and how they detect a directory that was rolled
+//! back.
 
 use std::fs;
 
@@ -13,7 +14,10 @@ impl World {
         let leader = self.leader().expect("there is a leader");
         self.ask(leader, number, put(number, &format!("key{number}"), "value"));
         self.pass(1);
-        assert_eq!(self.response(number).expect("the write is acknowledged").1.body, written(false));
+        assert_eq!(
+            self.response(number).expect("the write is acknowledged").1.body,
+            written(false)
+        );
     }
 
     fn seen(&mut self, node: usize, of: usize) -> HighWaterMark {
@@ -89,7 +93,13 @@ fn member_unknown_to_the_local_log_vouches_for_others_once_linked() {
     };
     world.node(0).on_message(now, later[0], PeerMessage::PeerStatus(status.clone()));
     assert!(!world.node(0).vouched().contains(&later[1]), "the sender is not linked yet");
-    world.node(0).on_link_up(now, later[0], BootNumber(1), "127.0.0.1:9005", VersionRange::SUPPORTED);
+    world.node(0).on_link_up(
+        now,
+        later[0],
+        BootNumber(1),
+        "127.0.0.1:9005",
+        VersionRange::SUPPORTED,
+    );
     world.node(0).on_message(now, later[0], PeerMessage::PeerStatus(status));
     assert!(world.node(0).vouched().contains(&later[1]));
 }
@@ -107,8 +117,10 @@ fn idle_members_send_their_status_every_ten_heartbeats() {
             world.turn(node);
         }
         let queue = &world.network.queue;
-        reported +=
-            queue.iter().filter(|(.., message)| matches!(message, PeerMessage::PeerStatus(_))).count();
+        reported += queue
+            .iter()
+            .filter(|(.., message)| matches!(message, PeerMessage::PeerStatus(_)))
+            .count();
         world.deliver_all();
     }
     assert_eq!(reported, 3 * 3 * 2, "each of the three tells two others every ten heartbeats");
@@ -140,7 +152,10 @@ fn rolled_back_follower_is_detected_by_both_peers() {
     world.put_back(2, &copy);
     for node in [0, 1] {
         assert!(
-            matches!(world.forgotten(node, 2), Some(RollbackEvidence::Index(_) | RollbackEvidence::Boot(_))),
+            matches!(
+                world.forgotten(node, 2),
+                Some(RollbackEvidence::Index(_) | RollbackEvidence::Boot(_))
+            ),
             "node {node}"
         );
     }
@@ -224,7 +239,10 @@ fn reported_progress_of_the_local_node_or_a_non_member_is_ignored() {
     };
     let now = world.now;
     world.node(0).on_message(now, member(2), PeerMessage::PeerStatus(status));
-    assert_eq!((world.seen(0, 0), world.seen(0, 76)), (HighWaterMark::default(), HighWaterMark::default()));
+    assert_eq!(
+        (world.seen(0, 0), world.seen(0, 76)),
+        (HighWaterMark::default(), HighWaterMark::default())
+    );
     world.put_key(1);
 }
 
@@ -233,16 +251,22 @@ fn lagging_node_links_by_a_peers_configuration_until_it_catches_up() {
     let mut world = World::bootstrapped(3);
     let now = world.now;
     let last = world.node(0).raft().log().last_index();
-    let place = |id| if id == 2 { "10.0.0.2:9001".to_owned() } else { format!("127.0.0.1:{}", 9000 + id) };
+    let place =
+        |id| if id == 2 { "10.0.0.2:9001".to_owned() } else { format!("127.0.0.1:{}", 9000 + id) };
     let voters = (1..=3).map(|id| (member(id), place(id)));
-    let moved = Configuration::bootstrap(ClusterId(77), VersionRange::SUPPORTED.highest, voters).unwrap();
+    let moved =
+        Configuration::bootstrap(ClusterId(77), VersionRange::SUPPORTED.highest, voters).unwrap();
     let mut is_taken = |index| {
         let join_accept = JoinAccept { index, configuration: moved.clone() };
         world.node(0).on_message(now, member(3), PeerMessage::JoinAccept(join_accept));
         world.node(0).configurations().last() == Some(&moved)
     };
     assert!(!is_taken(last) && is_taken(last.next()));
-    assert_eq!(world.node(0).configuration(), Some(&cluster_of(3)), "only the log determines the quorum");
+    assert_eq!(
+        world.node(0).configuration(),
+        Some(&cluster_of(3)),
+        "only the log determines the quorum"
+    );
     world.put_key(1);
     assert_eq!(world.node(0).configurations(), [cluster_of(3)]);
 }
@@ -250,7 +274,8 @@ fn lagging_node_links_by_a_peers_configuration_until_it_catches_up() {
 #[test]
 fn uncommitted_entries_do_not_hide_a_peers_configuration() {
     let with_node_2_at = |address: &str| {
-        let place = |id| if id == 2 { address.to_owned() } else { format!("127.0.0.1:{}", 9000 + id) };
+        let place =
+            |id| if id == 2 { address.to_owned() } else { format!("127.0.0.1:{}", 9000 + id) };
         Configuration::bootstrap(
             ClusterId(77),
             VersionRange::SUPPORTED.highest,
@@ -261,7 +286,8 @@ fn uncommitted_entries_do_not_hide_a_peers_configuration() {
     let moved = with_node_2_at("10.0.0.2:9001");
     let address = "10.0.9.2:9001".to_owned();
     let seen = World::bootstrapped(3).node(0).seen_members();
-    let change = RequestBody::ChangeMembers { seen, change: MemberChange::Move { id: NodeId(2), address } };
+    let change =
+        RequestBody::ChangeMembers { seen, change: MemberChange::Move { id: NodeId(2), address } };
     for uncommitted in [put(1, "key", "value"), change] {
         let mut world = World::bootstrapped(3);
         world.kill(1);

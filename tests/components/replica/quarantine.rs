@@ -1,4 +1,5 @@
-//! Tests members whose state is wrong: how that is noticed, what is withheld, and how they are repaired.
+//! Tests members whose state is wrong: how that is noticed, what is withheld, and how they are
+//! repaired.
 
 use kvstore_core::wire::entry::MemberRole;
 use kvstore_protocol::client::{ExportStep, WarningKind};
@@ -37,14 +38,18 @@ impl World {
         self.node(node).state().get(b"key").unwrap()
     }
 
-    /// Makes each of `nodes` apply a compare-and-set in a different wrong way. The bits flip back afterwards, so each
-    /// state matches its digest, as after a bug.
+    /// Makes each of `nodes` apply a compare-and-set in a different wrong way. The bits flip back
+    /// afterwards, so each state matches its digest, as after a bug.
     fn diverge(&mut self, nodes: &[usize]) {
-        let values: Vec<Bytes> = nodes.iter().map(|node| self.stored(*node).slice(node..)).collect();
+        let values: Vec<Bytes> =
+            nodes.iter().map(|node| self.stored(*node).slice(node..)).collect();
         values.iter().for_each(|value| flip(&value[0]));
         let RequestBody::Write(write) = ephemeral_put(1, "", "") else { unreachable!() };
-        let operation =
-            Operation::CompareAndSet { key: "key".into(), expected: Some(VALUE.into()), new: "new".into() };
+        let operation = Operation::CompareAndSet {
+            key: "key".into(),
+            expected: Some(VALUE.into()),
+            new: "new".into(),
+        };
         self.ask(0, 2, RequestBody::Write(Write { operation, ..write }));
         self.idle(40);
         values.iter().for_each(|value| flip(&value[0]));
@@ -85,7 +90,10 @@ impl World {
         for node in self.running() {
             self.ask(node, 99, get("key"));
             self.settle();
-            assert_eq!(self.response(99).unwrap().1.body, ResponseBody::Value(Some(value.to_owned().into())));
+            assert_eq!(
+                self.response(99).unwrap().1.body,
+                ResponseBody::Value(Some(value.to_owned().into()))
+            );
             assert_eq!(self.node(node).state().digest(), self.node(0).state().digest());
             assert!(!self.node(node).has_corruption_alarm(), "node {node}");
         }
@@ -177,7 +185,8 @@ fn export_gets_no_checksum_if_a_bit_flips_after_it_began() {
     let mut world = World::with_value(cluster_of(1));
     world.ask(0, 3, BACKUP);
     world.settle();
-    let ResponseBody::ExportChunk { export, chunk, remaining_bytes: 32 } = world.response(3).unwrap().1.body
+    let ResponseBody::ExportChunk { export, chunk, remaining_bytes: 32 } =
+        world.response(3).unwrap().1.body
     else {
         panic!("the first chunk is not the whole database")
     };
@@ -204,7 +213,8 @@ fn wrong_snapshot_is_replaced_despite_a_crash_at_any_step_of_the_repair() {
 
         world.until_quarantined(2);
         (0..steps).for_each(|_| world.step_once());
-        let durable = |world: &mut World| (world.node(2).raft().hard_state(), world.node(2).durable_index());
+        let durable =
+            |world: &mut World| (world.node(2).raft().hard_state(), world.node(2).durable_index());
         let before = durable(&mut world);
         let is_repaired = world.node(2).has_state();
         world.kill(2);
@@ -235,7 +245,10 @@ fn difference_without_a_majority_raises_an_alarm_and_replaces_nothing() {
         world.kill(1);
         assert_eq!(world.files(1, ".snap"), 1);
         let mut disk = storage::FileDisk::read_only(&world.directory.path().join("1")).unwrap();
-        assert!(storage::salvage(&mut disk).unwrap().snapshot.is_none(), "a restore prefers the log");
+        assert!(
+            storage::salvage(&mut disk).unwrap().snapshot.is_none(),
+            "a restore prefers the log"
+        );
         drop(disk);
         world.restart(1);
         world.idle(1_500);
@@ -274,7 +287,12 @@ fn late_and_repeated_reports_quarantine_no_good_member() {
     for _ in 0..200 {
         (0..3).for_each(|node| world.turn(node));
         reports.extend(
-            world.network.queue.iter().filter(|sent| matches!(sent.2, PeerMessage::DigestReport(_))).cloned(),
+            world
+                .network
+                .queue
+                .iter()
+                .filter(|sent| matches!(sent.2, PeerMessage::DigestReport(_)))
+                .cloned(),
         );
         world.deliver_all();
         world.now += Duration::from_millis(5);
@@ -310,7 +328,8 @@ fn cluster_with_a_member_down_saves_snapshots_and_backups_at_either_version() {
         assert!(!world.has_failed(3) && !world.has_failed(4));
         world.now += Duration::from_millis(250);
         world.turn(0);
-        let has_reported = world.sent_by(0).iter().any(|sent| matches!(sent, PeerMessage::DigestReport(_)));
+        let has_reported =
+            world.sent_by(0).iter().any(|sent| matches!(sent, PeerMessage::DigestReport(_)));
         assert_eq!(has_reported, cluster_version == 2);
     }
 }
@@ -371,8 +390,10 @@ fn quarantined_follower_relays_no_write() {
     let mut world = World::with_value(cluster_of(3));
     world.diverge(&[1]);
     world.until_quarantined(1);
-    let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: true });
-    let request = Request { id: 3, time_left_ms: 5_000, unresponsive_leader, body: put(2, "key", "relayed") };
+    let unresponsive_leader =
+        Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: true });
+    let request =
+        Request { id: 3, time_left_ms: 5_000, unresponsive_leader, body: put(2, "key", "relayed") };
     let now = world.now;
     world.node(1).on_request(now, CLIENT, request);
     world.settle();
@@ -381,7 +402,9 @@ fn quarantined_follower_relays_no_write() {
 
 #[test]
 fn node_with_damaged_memory_asks_for_a_restart_only_without_an_intact_leader() {
-    for (count, running, needs_restart) in [(1, 1, true), (3, 1, true), (2, 2, false), (3, 2, false)] {
+    for (count, running, needs_restart) in
+        [(1, 1, true), (3, 1, true), (2, 2, false), (3, 2, false)]
+    {
         let mut world = World::with_value(cluster_of(count));
         (running..count as usize).for_each(|node| world.kill(node));
         flip(&world.stored(0)[0]);
@@ -390,7 +413,11 @@ fn node_with_damaged_memory_asks_for_a_restart_only_without_an_intact_leader() {
         world.idle(500);
         let now = world.now;
         assert!(world.node(0).raft().is_quarantined());
-        assert_eq!(world.node(0).restart_reason(now).is_some(), needs_restart, "{running} of {count}");
+        assert_eq!(
+            world.node(0).restart_reason(now).is_some(),
+            needs_restart,
+            "{running} of {count}"
+        );
     }
 }
 

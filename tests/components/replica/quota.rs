@@ -42,7 +42,10 @@ impl World {
 fn quota_is_that_of_the_smallest_voter_even_while_it_is_down() {
     let mut world = World::with_max_data_mib(&[1, 3, 2]);
     let rejected = Outcome::Failed(StoreError::QuotaExceeded { quota_bytes: MIB });
-    assert_eq!(world.put_kib(1, "key", 1_500), ResponseBody::Written { outcome: rejected, cached: false });
+    assert_eq!(
+        world.put_kib(1, "key", 1_500),
+        ResponseBody::Written { outcome: rejected, cached: false }
+    );
     world.kill(0);
     world.pass(1_000);
     assert_eq!(world.quota_mib(), 1);
@@ -57,7 +60,8 @@ fn quota_is_that_of_the_smallest_voter_even_while_it_is_down() {
 
 #[test]
 fn learner_that_is_too_small_for_the_data_gets_no_vote_and_does_not_lower_the_quota() {
-    let mut world = World::linked(TempDir::new().unwrap(), disks(&[4, 1]), SnapshotOptions::default());
+    let mut world =
+        World::linked(TempDir::new().unwrap(), disks(&[4, 1]), SnapshotOptions::default());
     let now = world.now;
     world.node(0).bootstrap(now, cluster_of(1));
     world.pass(200);
@@ -67,22 +71,32 @@ fn learner_that_is_too_small_for_the_data_gets_no_vote_and_does_not_lower_the_qu
     world.ask(0, 2, RequestBody::ChangeMembers { seen, change });
     world.pass(150);
     let now = world.now;
-    world
-        .node(0)
-        .on_join_request(now, JoinRequest { member: member(2), address: "127.0.0.1:9002".to_owned() });
+    world.node(0).on_join_request(
+        now,
+        JoinRequest { member: member(2), address: "127.0.0.1:9002".to_owned() },
+    );
     world.pass(50);
     let now = world.now;
     let index = world.node(0).seen_members().index;
     let configuration = world.node(0).configuration().unwrap().clone();
-    world.node(1).on_message(now, member(1), PeerMessage::JoinAccept(JoinAccept { index, configuration }));
+    world.node(1).on_message(
+        now,
+        member(1),
+        PeerMessage::JoinAccept(JoinAccept { index, configuration }),
+    );
     world.link_all();
     world.pass(3_000);
-    let ResponseBody::Members(list) = world.write_at_leader(3, RequestBody::Members) else { panic!() };
+    let ResponseBody::Members(list) = world.write_at_leader(3, RequestBody::Members) else {
+        panic!()
+    };
     assert!(list.summary.contains("node 2 is too small for the data"), "{}", list.summary);
     assert_eq!(world.quota_mib(), 4);
     world.write_at_leader(4, write(4, delete_prefix("")));
     world.pass(1_000);
-    assert_eq!((world.node(0).configuration().unwrap().voters().count(), world.quota_mib()), (2, 1));
+    assert_eq!(
+        (world.node(0).configuration().unwrap().voters().count(), world.quota_mib()),
+        (2, 1)
+    );
 }
 
 #[test]
@@ -106,7 +120,8 @@ fn history_gives_way_to_a_disk_and_grows_again_afterwards() {
     let last = world.node(0).durable_index();
     world.pass(250);
     assert!(
-        world.node(0).state().storage_limits().history_bytes < whole && world.node(0).durable_index() == last
+        world.node(0).state().storage_limits().history_bytes < whole
+            && world.node(0).durable_index() == last
     );
     world.free[0].set(1 << 30);
     world.pass(150);
@@ -115,8 +130,7 @@ fn history_gives_way_to_a_disk_and_grows_again_afterwards() {
 
 #[test]
 fn voter_that_is_low_on_memory_stops_puts_until_it_recovers_or_keys_are_deleted() {
-    let is_rejected =
-        |body| matches!(body, ResponseBody::Error(RequestError::NoSpace(why)) if why.contains("node 3"));
+    let is_rejected = |body| matches!(body, ResponseBody::Error(RequestError::NoSpace(why)) if why.contains("node 3"));
     let mut world = World::with_max_data_mib(&[16; 3]);
     for (sequence, key) in (1..).zip(["a", "a", "a", "b/1", "b/2", "b/3", "c", "d", "e"]) {
         assert_eq!(world.put_kib(sequence, key, 800), written(false));
@@ -136,7 +150,11 @@ fn voter_that_is_low_on_memory_stops_puts_until_it_recovers_or_keys_are_deleted(
 
     world.cut_off.insert(2);
     world.pass(400);
-    assert_eq!(world.put_kib(23, "small", 0), written(false), "the report of a frozen node does not count");
+    assert_eq!(
+        world.put_kib(23, "small", 0),
+        written(false),
+        "the report of a frozen node does not count"
+    );
     world.cut_off.clear();
     world.pass(400);
     assert!(is_rejected(world.put_kib(24, "small", 0)));
@@ -155,10 +173,9 @@ fn idle_leader_proposes_a_lower_quota_once() {
     for _ in 0..400 {
         world.now += Duration::from_millis(1);
         (0..3).for_each(|node| world.turn(node));
-        world
-            .network
-            .queue
-            .retain(|(.., message)| !matches!(message, PeerMessage::Raft(Message::AppendEntries(_))));
+        world.network.queue.retain(|(.., message)| {
+            !matches!(message, PeerMessage::Raft(Message::AppendEntries(_)))
+        });
         world.deliver_all();
     }
     assert_eq!(world.node(0).durable_index(), before.next());
@@ -187,7 +204,11 @@ fn new_leader_does_not_propose_the_limits_of_its_predecessor_again() {
     world.kill(0);
     world.pass(500);
     assert_eq!(world.quota_mib(), 2);
-    assert_eq!(world.node(1).durable_index(), limits.next(), "the new leader appends only its no-op");
+    assert_eq!(
+        world.node(1).durable_index(),
+        limits.next(),
+        "the new leader appends only its no-op"
+    );
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Tests ranges, transactions and compaction as a replica serves them: paged scans, and entries that take
-//! several turns to apply.
+//! Tests ranges, transactions and compaction as a replica serves them: paged scans, and entries
+//! that take several turns to apply.
 
 use std::ops::ControlFlow;
 
@@ -7,8 +7,8 @@ use kvstore::client::Reply;
 use kvstore::client::nonblocking::{Completion, Pager};
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::{
-    Compare, CompareTarget, DeleteRange, KeyRange, OpResult, Put, Range, RangeResult, Relation, SortTarget,
-    StoreError, Txn, TxnResult,
+    Compare, CompareTarget, DeleteRange, KeyRange, OpResult, Put, Range, RangeResult, Relation,
+    SortTarget, StoreError, Txn, TxnResult,
 };
 
 use super::taking_snapshots::IMPATIENT;
@@ -72,12 +72,16 @@ impl World {
         }
     }
 
-    /// Keeps only the newest revision from now on, so that the size of a snapshot depends only on the keys.
+    /// Keeps only the newest revision from now on, so that the size of a snapshot depends only on
+    /// the keys.
     pub(crate) fn turn_off_history(&mut self) {
         let client = ClientId::Named(ClientName::new(b"history").unwrap());
         let operation = Operation::SetHistoryLimit { max_bytes: 0 };
         let write = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
-        assert!(matches!(self.call(0, RequestBody::Write(write)).body, ResponseBody::Written { .. }));
+        assert!(matches!(
+            self.call(0, RequestBody::Write(write)).body,
+            ResponseBody::Written { .. }
+        ));
     }
 
     /// Sends a request, runs all nodes until they are idle, and returns the response.
@@ -87,14 +91,19 @@ impl World {
         self.response(7_777).expect("the request gets a response").1
     }
 
-    /// Sets four keys to values so large that each fills a page. Uses four sequence numbers from `sequence`.
+    /// Sets four keys to values so large that each fills a page. Uses four sequence numbers from
+    /// `sequence`.
     fn put_pages(&mut self, sequence: u64, letter: &str) {
         for (sequence, key) in (sequence..).zip(["a", "b", "c", "d"]) {
-            assert_eq!(self.call(0, put(sequence, key, &letter.repeat(700_000))).body, written(false));
+            assert_eq!(
+                self.call(0, put(sequence, key, &letter.repeat(700_000))).body,
+                written(false)
+            );
         }
     }
 
-    /// Overwrites the keys of `put_pages` and drops all older revisions. Uses the sequence numbers 5 to 9.
+    /// Overwrites the keys of `put_pages` and drops all older revisions. Uses the sequence numbers
+    /// 5 to 9.
     fn overwrite_and_compact(&mut self) {
         self.put_pages(5, "n");
         let revision = self.node(0).state().revision();
@@ -134,11 +143,14 @@ fn read_only_transaction_is_served_by_any_node_without_a_log_entry() {
     let mut world = World::bootstrapped(3);
     let revision = world.call(0, put(1, "key", "value")).revision;
     let last_index = world.node(0).raft().log().last_index();
-    let txn = Txn::default().when(Compare::value("key", Relation::Equal, "value")).then(everything());
+    let txn =
+        Txn::default().when(Compare::value("key", Relation::Equal, "value")).then(everything());
     for (node, stale) in [(0, false), (1, false), (2, true)] {
         let response = world.call(node, RequestBody::Read { txn: txn.clone(), stale });
         assert_eq!(response.revision, revision);
-        let ResponseBody::Txn(TxnResult { succeeded: true, results, .. }) = response.body else { panic!() };
+        let ResponseBody::Txn(TxnResult { succeeded: true, results, .. }) = response.body else {
+            panic!()
+        };
         assert!(matches!(&results[..], [OpResult::Range(page)] if page.pairs[0].value == "value"));
     }
     assert_eq!(world.node(0).raft().log().last_index(), last_index);
@@ -160,7 +172,8 @@ fn isolated_leader_serves_only_stale_ranges_and_transactions() {
     let requests = [count(true), read(true), count(false), read(false), RequestBody::History];
     (0..).zip(requests).for_each(|(id, body)| world.ask(0, id, body));
     world.pass(5);
-    let served: Vec<u64> = world.network.responses.iter().map(|(_, response)| response.id).collect();
+    let served: Vec<u64> =
+        world.network.responses.iter().map(|(_, response)| response.id).collect();
     assert_eq!(served, [0, 1]);
 }
 
@@ -193,9 +206,11 @@ fn concurrent_writes_each_get_their_own_revision() {
 fn transaction_retried_after_failover_gets_the_first_results() {
     let mut world = World::bootstrapped(3);
     world.call(0, put(1, "key", "old"));
-    let txn = write(2, Operation::Txn(Txn::default().then(everything()).then(Put::new("key", "new"))));
+    let txn =
+        write(2, Operation::Txn(Txn::default().then(everything()).then(Put::new("key", "new"))));
     let first = world.call(0, txn.clone());
-    let ResponseBody::Written { outcome: outcome @ Outcome::Txn(_), cached: false } = first.body else {
+    let ResponseBody::Written { outcome: outcome @ Outcome::Txn(_), cached: false } = first.body
+    else {
         panic!()
     };
     world.call(0, put(3, "key", "newest"));
@@ -253,7 +268,8 @@ fn large_results_survive_a_compaction_and_a_failover() {
     let revision = world.node(0).state().revision();
     world.put_pages(5, "p");
     let delete = DeleteRange::new(KeyRange::prefix("")).with_previous(true);
-    let operation = Operation::Txn(Txn::default().then(everything().with_revision(revision)).then(delete));
+    let operation =
+        Operation::Txn(Txn::default().then(everything().with_revision(revision)).then(delete));
     world.call(0, write(9, operation.clone()));
     world.turn_off_history();
     world.call(0, put(10, "a", "later"));
@@ -272,7 +288,8 @@ fn large_results_survive_a_compaction_and_a_failover() {
     else {
         panic!("no results")
     };
-    let letters = |result: &OpResult| result.pairs().iter().map(|pair| pair.value[0]).collect::<Vec<_>>();
+    let letters =
+        |result: &OpResult| result.pairs().iter().map(|pair| pair.value[0]).collect::<Vec<_>>();
     assert_eq!(whole.results.iter().map(letters).collect::<Vec<_>>(), [b"oooo", b"pppp"]);
 }
 
@@ -342,7 +359,9 @@ fn snapshot_requested_during_a_large_delete_has_all_of_it() {
     let before = world.node(0).raft().log().applied();
     world.ask(0, 1, write(sequence, delete_prefix("many/")));
     world.run_until_busy(0);
-    let ResponseBody::SnapshotSaved(snapshot) = world.call(0, RequestBody::Snapshot).body else { panic!() };
+    let ResponseBody::SnapshotSaved(snapshot) = world.call(0, RequestBody::Snapshot).body else {
+        panic!()
+    };
     assert_eq!(snapshot.index, before.next());
     let revision = world.node(0).state().revision();
     world.kill(0);
@@ -358,7 +377,9 @@ fn small_responses_that_examine_many_keys_are_spread_over_turns() {
     let newest = everything().with_sort(SortTarget::Mod).with_descending(true).with_limit(1);
     let txn = Txn::default().then(newest.clone());
     let ephemeral = ClientId::Ephemeral { born: ClusterTime(0), nonce: 7 };
-    let RequestBody::Write(retry) = write(sequence, Operation::Txn(txn.clone())) else { unreachable!() };
+    let RequestBody::Write(retry) = write(sequence, Operation::Txn(txn.clone())) else {
+        unreachable!()
+    };
     let retry = RequestBody::Write(Write { client: ephemeral, ..retry });
     world.call(0, retry.clone());
     for body in [linearizable(newest), RequestBody::Read { txn, stale: true }, retry] {
@@ -383,7 +404,8 @@ fn turn_serves_one_very_expensive_read_and_connections_take_turns() {
     (0..5).for_each(|id| world.ask(0, id, RequestBody::Read { txn: expensive(), stale: true }));
     world.turn(0);
     assert_eq!(world.network.responses.len(), 1);
-    let request = Request { id: 9, time_left_ms: 5_000, unresponsive_leader: None, body: count(true) };
+    let request =
+        Request { id: 9, time_left_ms: 5_000, unresponsive_leader: None, body: count(true) };
     let now = world.now;
     world.node(0).on_request(now, ClientConnection(2), request);
     world.turn(0);
@@ -414,7 +436,8 @@ fn expensive_reads_and_writes_alternate_and_delay_no_get() {
     for expected in [10, 1, 11, 2, 12] {
         world.ask(0, 99, RequestBody::Get { key: "key".into(), stale: true });
         world.turn(0);
-        let mut ids: Vec<_> = world.network.responses.drain(..).map(|(_, response)| response.id).collect();
+        let mut ids: Vec<_> =
+            world.network.responses.drain(..).map(|(_, response)| response.id).collect();
         ids.sort_unstable();
         assert_eq!(ids, [expected, 99]);
     }
@@ -449,8 +472,10 @@ fn follower_responds_to_heartbeats_between_expensive_writes_that_it_receives_tog
 
 #[test]
 fn snapshot_installed_during_a_large_delete_replaces_it() {
-    let snapshots =
-        SnapshotOptions { kept_log_percent: IMPATIENT.kept_log_percent, ..SnapshotOptions::default() };
+    let snapshots = SnapshotOptions {
+        kept_log_percent: IMPATIENT.kept_log_percent,
+        ..SnapshotOptions::default()
+    };
     let mut world = World::bootstrapped_with(3, snapshots);
     world.turn_off_history();
     let sequence = world.put_many();
@@ -469,7 +494,9 @@ fn snapshot_installed_during_a_large_delete_replaces_it() {
         world.call(0, put(sequence, "later", &"x".repeat(bytes)));
     }
     world.pass(30); // The other follower must apply these writes before it can confirm the snapshot.
-    let ResponseBody::SnapshotSaved(snapshot) = world.call(0, RequestBody::Snapshot).body else { panic!() };
+    let ResponseBody::SnapshotSaved(snapshot) = world.call(0, RequestBody::Snapshot).body else {
+        panic!()
+    };
     world.pass(50);
     world.nodes[2] = busy;
     world.link_all();
@@ -499,11 +526,17 @@ fn snapshot_installed_during_a_large_delete_replaces_it() {
 fn limited_read_fails_instead_of_returning_a_larger_result() {
     let mut world = World::bootstrapped(1);
     for (sequence, key) in [(1, "a"), (2, "b")] {
-        world.call(0, write(sequence, Operation::Put { key: key.into(), value: vec![0; 600 << 10].into() }));
+        world.call(
+            0,
+            write(sequence, Operation::Put { key: key.into(), value: vec![0; 600 << 10].into() }),
+        );
     }
-    let limited =
-        |max_bytes, body: &RequestBody| RequestBody::Limited { max_bytes, body: Box::new(body.clone()) };
-    let txn = RequestBody::Read { txn: Txn::default().then(Range::new(KeyRange::key("a"))), stale: true };
+    let limited = |max_bytes, body: &RequestBody| RequestBody::Limited {
+        max_bytes,
+        body: Box::new(body.clone()),
+    };
+    let txn =
+        RequestBody::Read { txn: Txn::default().then(Range::new(KeyRange::key("a"))), stale: true };
     for read in [txn, linearizable(everything())] {
         let rejected = world.call(0, limited(600 << 10, &read)).body;
         assert_eq!(rejected, ResponseBody::Error(RequestError::Store(StoreError::ResultTooLarge)));

@@ -1,5 +1,5 @@
-//! Tests a node that was removed and added again with the same data directory, and that then receives a
-//! lagging member's report of the old removal.
+//! Tests a node that was removed and added again with the same data directory, and that then
+//! receives a lagging member's report of the old removal.
 
 use kvstore_core::raft::{AppendEntries, Message};
 use kvstore_core::types::{ClusterId, ClusterTime, LogIndex, Term};
@@ -36,7 +36,12 @@ fn accept(index: LogIndex, configuration: Configuration) -> PeerMessage {
 
 /// Returns an `AppendEntries` with only the first entry, so that the receiver stays far behind.
 fn first_entry(leader_commit: LogIndex) -> PeerMessage {
-    let entry = Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, Payload::Configuration(cluster_of(3)));
+    let entry = Entry::new(
+        LogIndex(1),
+        Term::ZERO,
+        ClusterTime::ZERO,
+        Payload::Configuration(cluster_of(3)),
+    );
     PeerMessage::Raft(Message::AppendEntries(AppendEntries {
         term: Term(1),
         prev_log_index: LogIndex::ZERO,
@@ -66,7 +71,8 @@ fn node_that_missed_its_second_acceptance_ignores_the_old_removal_even_after_a_r
 }
 
 #[test]
-fn node_with_entries_from_its_first_membership_ignores_the_old_removal_once_it_hears_of_the_second() {
+fn node_with_entries_from_its_first_membership_ignores_the_old_removal_once_it_hears_of_the_second()
+{
     for message in [accept(ADDED_AGAIN, cluster_of(3)), first_entry(ADDED_AGAIN)] {
         let mut world = accepted();
         receive(&mut world, first_entry(ADDED));

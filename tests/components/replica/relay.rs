@@ -11,9 +11,14 @@ const LOST: ResponseBody = ResponseBody::Error(RequestError::LeadershipLost);
 
 impl World {
     fn relay(&mut self, client: ClientConnection, id: u64, body: RequestBody) {
-        let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: true });
+        let unresponsive_leader =
+            Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: true });
         let now = self.now;
-        self.node(1).on_request(now, client, Request { id, time_left_ms: 5_000, unresponsive_leader, body });
+        self.node(1).on_request(
+            now,
+            client,
+            Request { id, time_left_ms: 5_000, unresponsive_leader, body },
+        );
     }
 
     /// Relays a request and returns its response, without advancing time.
@@ -29,13 +34,16 @@ impl World {
         response.body
     }
 
-    /// Relays a put, and runs the cluster until the leader's response is on its way. Returns that message.
+    /// Relays a put, and runs the cluster until the leader's response is on its way. Returns that
+    /// message.
     fn intercept_response(&mut self, id: u64, body: RequestBody) -> PeerMessage {
         self.relay(CLIENT, id, body);
         for _ in 0..10 {
             (0..3).for_each(|node| self.turn(node));
             let queue = &mut self.network.queue;
-            if let Some(at) = queue.iter().position(|sent| matches!(sent.2, PeerMessage::RelayResponse(_))) {
+            if let Some(at) =
+                queue.iter().position(|sent| matches!(sent.2, PeerMessage::RelayResponse(_)))
+            {
                 return queue.remove(at).unwrap().2;
             }
             self.deliver_all();
@@ -46,7 +54,12 @@ impl World {
 
 fn write(sequence: u64, operation: Operation) -> RequestBody {
     let client = ClientId::Ephemeral { born: ClusterTime(0), nonce: 7 };
-    RequestBody::Write(Write { client, sequence: Sequence(sequence), acknowledged: Sequence(0), operation })
+    RequestBody::Write(Write {
+        client,
+        sequence: Sequence(sequence),
+        acknowledged: Sequence(0),
+        operation,
+    })
 }
 
 #[test]
@@ -58,7 +71,10 @@ fn requests_for_the_leader_are_relayed_without_waiting() {
     world.relayed(write(1, Operation::grant_lease(id, 500)));
     for _ in 0..3 {
         world.pass(499);
-        assert_eq!(world.relayed(RequestBody::RenewLease { id }), ResponseBody::LeaseRenewed { ttl_ms: 500 });
+        assert_eq!(
+            world.relayed(RequestBody::RenewLease { id }),
+            ResponseBody::LeaseRenewed { ttl_ms: 500 }
+        );
     }
     let lease = world.relayed(RequestBody::LeaseInfo { id, keys_from: None });
     assert!(matches!(lease, ResponseBody::Lease(Some(_))), "{lease:?}");
@@ -154,10 +170,19 @@ fn relayed_write_does_not_overtake_clients_that_wait_for_the_log() {
     let last = world.node(0).raft().log().last_index();
     assert!(!world.node(0).takes_requests(now));
     // The acknowledgement frees capacity in the same turn in which the relayed write arrives.
-    let ack = AppendEntriesResponse { term: Term(1), result: AppendResult::Match { match_index: last } };
-    world.node(0).on_message(now, member(2), PeerMessage::Raft(Message::AppendEntriesResponse(ack)));
-    let request =
-        Request { id: 1, time_left_ms: 5_000, unresponsive_leader: None, body: ephemeral_put(1, "k", "v") };
+    let ack =
+        AppendEntriesResponse { term: Term(1), result: AppendResult::Match { match_index: last } };
+    world.node(0).on_message(
+        now,
+        member(2),
+        PeerMessage::Raft(Message::AppendEntriesResponse(ack)),
+    );
+    let request = Request {
+        id: 1,
+        time_left_ms: 5_000,
+        unresponsive_leader: None,
+        body: ephemeral_put(1, "k", "v"),
+    };
     let relayed = RelayRequest { boot: BootNumber(1), account: Account::ANONYMOUS, request };
     world.node(0).on_message(now, member(2), PeerMessage::RelayRequest(Box::new(relayed)));
     assert_eq!(world.node(0).raft().log().last_index(), last);
@@ -206,5 +231,8 @@ fn request_that_an_old_leader_cannot_decode_is_not_relayed() {
     }
     world.pass(40);
     assert_eq!(world.response(0).unwrap().1.body, ResponseBody::Warnings(Vec::new()));
-    assert!(matches!(world.response(1).unwrap().1.body, ResponseBody::Error(RequestError::NotLeader { .. })));
+    assert!(matches!(
+        world.response(1).unwrap().1.body,
+        ResponseBody::Error(RequestError::NotLeader { .. })
+    ));
 }

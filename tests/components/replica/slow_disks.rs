@@ -10,11 +10,13 @@ const LEASE: LeaseId = LeaseId(7);
 const STEP_MS: u64 = 10;
 
 impl World {
-    /// Returns a cluster of the newest version that node 0 leads, and whose syncs take `sync_ms` from now on.
+    /// Returns a cluster of the newest version that node 0 leads, and whose syncs take `sync_ms`
+    /// from now on.
     fn with_syncs(sync_ms: &[u64]) -> Self {
         let mut world = Self::bootstrapped(sync_ms.len());
         world.time_until(1_000, |world| {
-            world.node(0).configuration().unwrap().cluster_version == VersionRange::SUPPORTED.highest
+            world.node(0).configuration().unwrap().cluster_version
+                == VersionRange::SUPPORTED.highest
         });
         world.set_syncs(sync_ms);
         world
@@ -24,7 +26,8 @@ impl World {
         self.free.iter().zip(sync_ms).for_each(|(disk, ms)| disk.sync_ms.set(*ms));
     }
 
-    /// Advances time until `is_done` holds, which must take at most `limit_ms`. Returns the time that passed.
+    /// Advances time until `is_done` holds, which must take at most `limit_ms`. Returns the time
+    /// that passed.
     #[track_caller]
     fn time_until(&mut self, limit_ms: u64, mut is_done: impl FnMut(&mut Self) -> bool) -> u64 {
         self.settle();
@@ -134,7 +137,10 @@ fn election_on_slow_disks_takes_one_term() {
 fn leadership_can_be_transferred_on_slow_disks() {
     let mut world = World::with_syncs(&[600; 3]);
     world.write_for(3_000);
-    assert_eq!(world.call_within(3_000, RequestBody::Transfer { to: NodeId(2) }), ResponseBody::Transferred);
+    assert_eq!(
+        world.call_within(3_000, RequestBody::Transfer { to: NodeId(2) }),
+        ResponseBody::Transferred
+    );
 }
 
 #[test]
@@ -164,7 +170,11 @@ fn much_slower_leader_steps_aside_once_and_says_why() {
     for sync_ms in [100, 2_900, u64::MAX] {
         let mut world = World::with_syncs(&[sync_ms, 0, 0]);
         world.write_for(10_000);
-        assert_eq!((world.leader(), world.node(1).raft().term()), (Some(1), Term(2)), "{sync_ms} ms");
+        assert_eq!(
+            (world.leader(), world.node(1).raft().term()),
+            (Some(1), Term(2)),
+            "{sync_ms} ms"
+        );
         world.assert_warns(0, "node 1 is slow: syncing its log takes ");
     }
 }
@@ -192,7 +202,8 @@ fn follower_with_a_hung_disk_is_called_slow_but_a_disconnected_one_is_not() {
 
 #[test]
 fn no_member_is_called_slow_when_a_follower_reconnects() {
-    // With this disk, the follower responds to a heartbeat before it acknowledges the entries that it missed.
+    // With this disk, the follower responds to a heartbeat before it acknowledges the entries that
+    // it missed.
     let mut world = World::with_syncs(&[0, 0, 40]);
     for _ in 0..2 {
         world.cut_off.insert(2);
@@ -213,7 +224,10 @@ fn neither_side_calls_the_other_slow_when_the_leader_is_disconnected() {
     let now = world.now;
     let warnings: Vec<_> = (0..3).flat_map(|node| world.node(node).warnings(now)).collect();
     assert_eq!(warnings.len(), 2, "the old and the new leader each warn once: {warnings:?}");
-    assert!(warnings.iter().all(|warning| warning.message.contains(" was unresponsive: ")), "{warnings:?}");
+    assert!(
+        warnings.iter().all(|warning| warning.message.contains(" was unresponsive: ")),
+        "{warnings:?}"
+    );
 }
 
 #[test]
@@ -231,8 +245,8 @@ fn new_leader_stays_on_equally_slow_disks_with_sparse_writes() {
 fn leader_with_a_hung_disk_limits_its_unsynced_entries() {
     let mut world = World::with_syncs(&[u64::MAX, 0, 0]);
     let value = "x".repeat(1 << 20);
-    let accepted =
-        (1..20).take_while(|number| world.call_within(0, put(*number, "key", &value)) == written(false));
+    let accepted = (1..20)
+        .take_while(|number| world.call_within(0, put(*number, "key", &value)) == written(false));
     assert_eq!(accepted.count(), 16);
 }
 
@@ -311,7 +325,11 @@ fn leader_that_shuts_down_first_completes_its_slow_writes() {
         let now = world.now;
         world.node(0).begin_leadership_transfer(now);
         world.time_until(4_000, |world| world.nodes[0].as_ref().unwrap().may_exit(world.now));
-        assert_eq!(world.response(1).map(|(_, response)| response.body), Some(written(false)), "{syncs:?}");
+        assert_eq!(
+            world.response(1).map(|(_, response)| response.body),
+            Some(written(false)),
+            "{syncs:?}"
+        );
     }
 }
 

@@ -64,7 +64,11 @@ fn close_session(name: &str) -> RequestBody {
     let RequestBody::Write(write) = put(1, "key", "") else { unreachable!() };
     let client = ClientId::Named(ClientName::new(name.as_bytes()).unwrap());
     let local = ClientId::Named(ClientName::new(b"operator").unwrap());
-    RequestBody::Write(Write { client: local, operation: Operation::CloseSession { client }, ..write })
+    RequestBody::Write(Write {
+        client: local,
+        operation: Operation::CloseSession { client },
+        ..write
+    })
 }
 
 #[test]
@@ -76,7 +80,10 @@ fn writes_are_rejected_while_a_majority_is_low_on_space() {
     assert!(is_no_space(&world.write_at_leader(2, put(2, "key", "new")), 2));
     world.ask(0, 3, get("key"));
     world.pass(2);
-    assert_eq!(world.response(3).unwrap().1.body, ResponseBody::Value(Some(Bytes::from_static(b"value"))));
+    assert_eq!(
+        world.response(3).unwrap().1.body,
+        ResponseBody::Value(Some(Bytes::from_static(b"value")))
+    );
     assert_eq!(
         world.write_at_leader(4, put(1, "key", "value")),
         written(true),
@@ -125,7 +132,8 @@ fn burst_that_could_overrun_the_reserve_is_slowed_down() {
     let mut world = World::bootstrapped(1);
     world.turn_off_history();
     let value = "x".repeat(1 << 20);
-    // After two puts, further ones no longer grow the snapshot, which includes the last replaced value.
+    // After two puts, further ones no longer grow the snapshot, which includes the last replaced
+    // value.
     for sequence in 1..=2 {
         assert_eq!(world.write_at_leader(sequence, put(sequence, "key", &value)), written(false));
     }
@@ -166,19 +174,28 @@ fn learner_that_is_low_on_space_gets_no_vote_until_it_has_space() {
     world.ask(0, 1, RequestBody::ChangeMembers { seen, change });
     world.pass(50);
     let now = world.now;
-    world
-        .node(0)
-        .on_join_request(now, JoinRequest { member: member(2), address: "127.0.0.1:9002".to_owned() });
+    world.node(0).on_join_request(
+        now,
+        JoinRequest { member: member(2), address: "127.0.0.1:9002".to_owned() },
+    );
     world.pass(50);
     // The server sends this message, and these tests run without it.
     let now = world.now;
     let index = world.node(0).seen_members().index;
     let configuration = world.node(0).configuration().unwrap().clone();
-    world.node(1).on_message(now, member(1), PeerMessage::JoinAccept(JoinAccept { index, configuration }));
+    world.node(1).on_message(
+        now,
+        member(1),
+        PeerMessage::JoinAccept(JoinAccept { index, configuration }),
+    );
     world.link_all();
     world.pass(3_000);
     let voters = |world: &mut World| world.node(0).configuration().unwrap().voters().count();
-    assert_eq!(world.node(1).durable_index(), world.node(0).durable_index(), "the learner has caught up");
+    assert_eq!(
+        world.node(1).durable_index(),
+        world.node(0).durable_index(),
+        "the learner has caught up"
+    );
     assert_eq!(voters(&mut world), 1);
     world.set_free(&[(1, PLENTY)]);
     world.pass(1_000);
@@ -245,7 +262,10 @@ fn write_during_a_low_space_transfer_is_redirected_to_the_next_leader() {
     world.ask(0, 1, put(1, "key", "value"));
     world.pass(10);
     let referred = world.response(1).expect("another leads by now").1.body;
-    assert!(matches!(referred, ResponseBody::Error(RequestError::NotLeader { .. })), "{referred:?}");
+    assert!(
+        matches!(referred, ResponseBody::Error(RequestError::NotLeader { .. })),
+        "{referred:?}"
+    );
 }
 
 #[test]
@@ -291,11 +311,15 @@ fn full_single_node_accepts_deletes_until_its_log_is_full() {
     );
     world.set_free(&[(0, NONE)]);
     let is_written = |body: &ResponseBody| matches!(body, ResponseBody::Written { .. });
-    assert!(is_written(&world.write_at_leader(4, delete(4, "key"))), "the log's files have space left");
+    assert!(
+        is_written(&world.write_at_leader(4, delete(4, "key"))),
+        "the log's files have space left"
+    );
     let key = "k".repeat(2_000);
     let rejected = (10..200).find_map(|sequence| {
         world.pass(100);
-        Some(world.write_at_leader(sequence, delete(sequence, &key))).filter(|body| !is_written(body))
+        Some(world.write_at_leader(sequence, delete(sequence, &key)))
+            .filter(|body| !is_written(body))
     });
     let rejected = rejected.expect("the log fills up");
     assert!(is_no_space(&rejected, 1) && !advises_deleting(&rejected), "{rejected:?}");
@@ -337,7 +361,10 @@ fn full_cluster_still_elects_a_leader_and_serves_reads() {
     ));
     world.ask(next, 3, get("key"));
     world.pass(2);
-    assert_eq!(world.response(3).unwrap().1.body, ResponseBody::Value(Some(Bytes::from_static(b"value"))));
+    assert_eq!(
+        world.response(3).unwrap().1.body,
+        ResponseBody::Value(Some(Bytes::from_static(b"value")))
+    );
 }
 
 #[test]
@@ -359,7 +386,10 @@ fn deletes_and_compaction_lower_the_reserve_immediately() {
         );
     }
     let revision = world.node(0).state().revision();
-    assert_eq!(world.write_at_leader(25, write(25, Operation::Compact { revision })), written(false));
+    assert_eq!(
+        world.write_at_leader(25, write(25, Operation::Compact { revision })),
+        written(false)
+    );
     world.pass(200);
     assert!(world.status(0).disk.reserve_bytes < full - 250_000);
     assert_eq!(world.write_at_leader(30, put(30, "more", &value)), written(false));
@@ -449,7 +479,11 @@ fn only_writes_that_cannot_add_data_are_accepted_while_space_is_low() {
     ];
     for (sequence, (is_accepted, operation)) in (2..).zip(operations) {
         let body = world.write_at_leader(sequence, write(sequence, operation.clone()));
-        assert_eq!(matches!(body, ResponseBody::Written { .. }), is_accepted, "{operation:?}: {body:?}");
+        assert_eq!(
+            matches!(body, ResponseBody::Written { .. }),
+            is_accepted,
+            "{operation:?}: {body:?}"
+        );
         assert_eq!(is_no_space(&body, 1), !is_accepted);
     }
 }

@@ -17,8 +17,8 @@ pub(crate) const TINY: SnapshotOptions =
 /// Like `TINY`, but no entries are kept for a follower that is away.
 pub(crate) const IMPATIENT: SnapshotOptions = SnapshotOptions { kept_log_percent: 0, ..TINY };
 
-/// The numbers of turns after which a test disturbs a snapshot transfer, from before the first chunk until
-/// the install.
+/// The numbers of turns after which a test disturbs a snapshot transfer, from before the first
+/// chunk until the install.
 const MOMENTS: [usize; 10] = [0, 1, 2, 3, 5, 8, 13, 21, 34, 55];
 
 impl World {
@@ -31,7 +31,11 @@ impl World {
 
     fn put_number(&mut self, number: u64) {
         let leader = self.leader().expect("there is a leader");
-        self.ask(leader, 1_000_000 + number, put(number, &format!("key{}", number % 50), &value(number)));
+        self.ask(
+            leader,
+            1_000_000 + number,
+            put(number, &format!("key{}", number % 50), &value(number)),
+        );
         self.pass(1);
         let response = self.response(1_000_000 + number).expect("the write is acknowledged").1;
         assert_eq!(response.body, written(false), "put {number}");
@@ -41,7 +45,8 @@ impl World {
         self.node(node).raft().snapshot().map_or(LogIndex(0), |snapshot| snapshot.index)
     }
 
-    /// Asserts that all running nodes reach the same state, and that it has the values of `numbers`.
+    /// Asserts that all running nodes reach the same state, and that it has the values of
+    /// `numbers`.
     fn assert_same(&mut self, numbers: std::ops::Range<u64>) {
         self.pass(400);
         let digests: Vec<u64> =
@@ -138,7 +143,10 @@ fn follower_that_was_away_for_long_is_sent_a_snapshot() {
     world.put_numbers(1..20);
     world.kill(2);
     world.put_numbers(20..300);
-    assert!(world.node(0).raft().log().first_index() > LogIndex(200), "compacted although one is away");
+    assert!(
+        world.node(0).raft().log().first_index() > LogIndex(200),
+        "compacted although one is away"
+    );
     world.restart(2);
     world.put_numbers(300..320);
     world.assert_same(270..320);
@@ -222,8 +230,8 @@ fn snapshot_transfer_survives_losing_and_regaining_leadership() {
 }
 
 impl World {
-    /// Advances time until a node fails. Returns the node, its error, and the offsets of the chunks that node
-    /// 1 sent.
+    /// Advances time until a node fails. Returns the node, its error, and the offsets of the chunks
+    /// that node 1 sent.
     fn until_one_ends(&mut self) -> (usize, storage::WriteError, Vec<u64>) {
         let mut offsets = Vec::new();
         for _ in 0..2_000 {
@@ -247,8 +255,9 @@ impl World {
     }
 }
 
-/// A sender that resumes a transfer cannot verify the checksum, because it has not read the start of the
-/// file. The receiver detects the damage and requests the whole file again, and then the sender detects it.
+/// A sender that resumes a transfer cannot verify the checksum, because it has not read the start
+/// of the file. The receiver detects the damage and requests the whole file again, and then the
+/// sender detects it.
 #[test]
 fn resuming_a_damaged_snapshot_stops_the_sender() {
     let mut world = World::bootstrapped_with(3, IMPATIENT);
@@ -268,7 +277,11 @@ fn resuming_a_damaged_snapshot_stops_the_sender() {
         world.pass(100);
         let _ = world.response(1);
     }
-    assert_eq!(world.leader(), Some(0), "node 1 leads again and has forgotten the transfer's progress");
+    assert_eq!(
+        world.leader(),
+        Some(0),
+        "node 1 leads again and has forgotten the transfer's progress"
+    );
     let index = world.snapshot_index(0);
     let path = world.directory.path().join(format!("0/{index:010}.snap"));
     let mut file = std::fs::read(&path).unwrap();
@@ -297,7 +310,11 @@ fn snapshot_taken_while_another_is_being_sent_disturbs_neither() {
     for _ in 0..60 {
         world.turns(3);
         let leader = world.leader().unwrap();
-        world.ask(leader, 1_000_000 + number, put(number, &format!("key{}", number % 50), &value(number)));
+        world.ask(
+            leader,
+            1_000_000 + number,
+            put(number, &format!("key{}", number % 50), &value(number)),
+        );
         number += 1;
     }
     world.assert_same(number - 50..number);
@@ -332,7 +349,11 @@ fn ex_leader_whose_entries_a_snapshot_replaced_answers_its_clients() {
     world.pass(400);
     let leader = world.leader_among(&[1, 2]);
     for number in 10..200 {
-        world.ask(leader, 1_000_000 + number, put(number, &format!("key{}", number % 50), &value(number)));
+        world.ask(
+            leader,
+            1_000_000 + number,
+            put(number, &format!("key{}", number % 50), &value(number)),
+        );
         world.pass(1);
     }
     world.cut_off.remove(&0);
@@ -359,8 +380,9 @@ impl World {
     }
 
     fn leader_among(&self, nodes: &[usize]) -> usize {
-        let leads =
-            |node: &&usize| self.nodes[**node].as_ref().unwrap().leader() == Some(member(**node as u64 + 1));
+        let leads = |node: &&usize| {
+            self.nodes[**node].as_ref().unwrap().leader() == Some(member(**node as u64 + 1))
+        };
         *nodes.iter().find(leads).expect("one of them leads")
     }
 }
@@ -372,8 +394,11 @@ fn snapshot_requested_in_the_bootstrap_turn_is_taken() {
     world.node(0).bootstrap(now, cluster_of(1));
     world.ask(0, 1, RequestBody::Snapshot);
     world.settle();
-    let response =
-        world.response(1).expect("nothing was applied when it was asked for, and now there is").1.body;
+    let response = world
+        .response(1)
+        .expect("nothing was applied when it was asked for, and now there is")
+        .1
+        .body;
     assert!(matches!(response, ResponseBody::SnapshotSaved(_)), "{response:?}");
 }
 
@@ -404,12 +429,18 @@ fn chunks_beyond_the_queue_limit_are_dropped() {
     let (mut world, now) = follower_bootstrapped_late(64 << 10);
     let snapshot = SnapshotId { index: LogIndex(5), term: Term(1), bytes: 100_000, checksum: 7 };
     for _ in 0..100 {
-        let chunk = InstallSnapshot { term: Term(1), snapshot, offset: 0, chunk: vec![0; 1_000].into() };
-        world.node(1).on_message(now, member(1), PeerMessage::Raft(Message::InstallSnapshot(chunk)));
+        let chunk =
+            InstallSnapshot { term: Term(1), snapshot, offset: 0, chunk: vec![0; 1_000].into() };
+        world.node(1).on_message(
+            now,
+            member(1),
+            PeerMessage::Raft(Message::InstallSnapshot(chunk)),
+        );
     }
     (0..110).for_each(|_| world.turn(1));
-    let is_response =
-        |message: &PeerMessage| matches!(message, PeerMessage::Raft(Message::InstallSnapshotResponse(_)));
+    let is_response = |message: &PeerMessage| {
+        matches!(message, PeerMessage::Raft(Message::InstallSnapshotResponse(_)))
+    };
     assert_eq!(world.sent_by(1).into_iter().filter(is_response).count(), 64);
 }
 
@@ -475,41 +506,51 @@ fn state_whose_index_differs_from_its_snapshot_is_rejected() {
 fn partly_received_snapshot_is_abandoned_when_the_log_catches_up() {
     let (mut world, now) = follower_bootstrapped_late(64 << 10);
     let snapshot = SnapshotId { index: LogIndex(5), term: Term(1), bytes: 100_000, checksum: 7 };
-    let chunk = InstallSnapshot { term: Term(1), snapshot, offset: 0, chunk: vec![0; 1_000].into() };
+    let chunk =
+        InstallSnapshot { term: Term(1), snapshot, offset: 0, chunk: vec![0; 1_000].into() };
     world.node(1).on_message(now, member(1), PeerMessage::Raft(Message::InstallSnapshot(chunk)));
     world.turn(1);
     world.turn(1);
     assert!(
-        world
-            .sent_by(1)
-            .iter()
-            .any(|message| matches!(message, PeerMessage::Raft(Message::InstallSnapshotResponse(_))))
+        world.sent_by(1).iter().any(|message| matches!(
+            message,
+            PeerMessage::Raft(Message::InstallSnapshotResponse(_))
+        ))
     );
     let no_op = Payload::NoOp { leader: NodeId(1) };
     let bootstrap = Payload::Configuration(cluster_of(3));
     let mut entries = vec![Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, bootstrap)];
-    entries
-        .extend((2..=6).map(|index| Entry::new(LogIndex(index), Term(1), ClusterTime::ZERO, no_op.clone())));
+    entries.extend(
+        (2..=6).map(|index| Entry::new(LogIndex(index), Term(1), ClusterTime::ZERO, no_op.clone())),
+    );
     let prev_log_index = LogIndex::ZERO;
     let prev_log_term = Term::ZERO;
-    let append =
-        AppendEntries { term: Term(1), prev_log_index, prev_log_term, entries, leader_commit: LogIndex(6) };
+    let append = AppendEntries {
+        term: Term(1),
+        prev_log_index,
+        prev_log_term,
+        entries,
+        leader_commit: LogIndex(6),
+    };
     world.node(1).on_message(now, member(1), PeerMessage::Raft(Message::AppendEntries(append)));
     world.turn(1);
     world.turn(1);
     let latest = vec![(LogIndex(6), world.node(1).state().digest())];
-    let confirmation = PeerMessage::DigestReport(DigestReport { latest, ..DigestReport::default() });
+    let confirmation =
+        PeerMessage::DigestReport(DigestReport { latest, ..DigestReport::default() });
     world.node(1).on_message(now, member(1), confirmation);
     world.ask(1, 1, RequestBody::Snapshot);
     (0..10).for_each(|_| world.turn(1));
-    let response = world.response(1).expect("the abandoned transfer does not block the snapshot").1.body;
+    let response =
+        world.response(1).expect("the abandoned transfer does not block the snapshot").1.body;
     assert!(
         matches!(response, ResponseBody::SnapshotSaved(saved) if saved.index == LogIndex(6)),
         "{response:?}"
     );
 }
 
-/// Installing the snapshot would discard the entries after it, which the follower has already acknowledged.
+/// Installing the snapshot would discard the entries after it, which the follower has already
+/// acknowledged.
 #[test]
 fn snapshot_that_the_log_overtakes_while_it_is_synced_is_not_installed() {
     for is_committed in [false, true] {
@@ -523,21 +564,27 @@ fn snapshot_that_the_log_overtakes_while_it_is_synced_is_not_installed() {
             panic!("the leader took no snapshot");
         };
         let file =
-            std::fs::read(world.directory.path().join(format!("0/{:010}.snap", snapshot.index))).unwrap();
+            std::fs::read(world.directory.path().join(format!("0/{:010}.snap", snapshot.index)))
+                .unwrap();
         world.put_numbers(4..7);
         let now = world.now;
         let term = world.node(0).raft().term();
 
         world.free[2].set_stalled(true);
         let chunk = InstallSnapshot { term, snapshot, offset: 0, chunk: file.into() };
-        world.node(2).on_message(now, member(1), PeerMessage::Raft(Message::InstallSnapshot(chunk)));
+        world.node(2).on_message(
+            now,
+            member(1),
+            PeerMessage::Raft(Message::InstallSnapshot(chunk)),
+        );
         (0..3).for_each(|_| world.turn(2));
         let result = InstallResult::Received { chunk: 0, offset: snapshot.bytes };
-        let received = PeerMessage::Raft(Message::InstallSnapshotResponse(InstallSnapshotResponse {
-            term,
-            snapshot,
-            result,
-        }));
+        let received =
+            PeerMessage::Raft(Message::InstallSnapshotResponse(InstallSnapshotResponse {
+                term,
+                snapshot,
+                result,
+            }));
         assert!(world.sent_by(2).contains(&received), "the whole snapshot waits for the disk");
 
         let prev = world.node(2).raft().log().last();
@@ -557,7 +604,10 @@ fn snapshot_that_the_log_overtakes_while_it_is_synced_is_not_installed() {
         world.free[2].set_stalled(false);
         world.turn(2);
         world.settle();
-        assert_eq!((world.snapshot_index(2), world.node(2).durable_index()), (LogIndex::ZERO, last_index));
+        assert_eq!(
+            (world.snapshot_index(2), world.node(2).durable_index()),
+            (LogIndex::ZERO, last_index)
+        );
         world.cut_off.clear();
         world.assert_same(1..7);
     }
@@ -568,11 +618,14 @@ fn snapshot_of_the_future() -> (SnapshotId, Bytes) {
     let directory = TempDir::new().unwrap();
     let disk = FileDisk::open(directory.path()).unwrap();
     let (mut storage, _) =
-        Storage::open(disk, NodeId(1), storage::StorageOptions::default(), Incarnation(11)).unwrap();
+        Storage::open(disk, NodeId(1), storage::StorageOptions::default(), Incarnation(11))
+            .unwrap();
     let term = Term(1);
     let timestamp = ClusterTime::ZERO;
-    let bootstrap = Entry::new(LogIndex(1), Term::ZERO, timestamp, Payload::Configuration(cluster_of(3)));
-    let no_op = |index| Entry::new(LogIndex(index), term, timestamp, Payload::NoOp { leader: NodeId(1) });
+    let bootstrap =
+        Entry::new(LogIndex(1), Term::ZERO, timestamp, Payload::Configuration(cluster_of(3)));
+    let no_op =
+        |index| Entry::new(LogIndex(index), term, timestamp, Payload::NoOp { leader: NodeId(1) });
     let entries: Vec<Entry> = [bootstrap].into_iter().chain((2..=5).map(no_op)).collect();
     let hard_state = Some(HardState { term, voted_for: None });
     storage.persist(&Batch { hard_state, entries: &entries, ..Batch::default() }).unwrap();
@@ -593,12 +646,15 @@ fn snapshot_that_is_not_understood_is_not_received_again_and_again() {
         let chunk = file.slice(bytes);
         let chunk = InstallSnapshot { term: Term(1), snapshot, offset, chunk };
         world.now = now;
-        world.node(1).on_message(now, member(1), PeerMessage::Raft(Message::InstallSnapshot(chunk)));
+        world.node(1).on_message(
+            now,
+            member(1),
+            PeerMessage::Raft(Message::InstallSnapshot(chunk)),
+        );
         (0..2).for_each(|_| world.turn(1));
-        world
-            .sent_by(1)
-            .iter()
-            .any(|message| matches!(message, PeerMessage::Raft(Message::InstallSnapshotResponse(_))))
+        world.sent_by(1).iter().any(|message| {
+            matches!(message, PeerMessage::Raft(Message::InstallSnapshotResponse(_)))
+        })
     };
     assert!(is_answered(now, 0..4096));
     assert!(!is_answered(now, 4096..file.len()), "it is refused");
@@ -645,7 +701,11 @@ fn chunks_resume_at_the_followers_offset_and_late_responses_are_ignored() {
     let end = TINY.slice_bytes as u64;
     assert_eq!(sent_after(snapshot, offset, 0), Some(0), "the follower lost its data");
     assert_eq!(sent_after(other, end, 0), None, "a late response for another snapshot");
-    assert_eq!(sent_after(snapshot, 9 * end, 0), None, "the response is for a chunk sent before the restart");
+    assert_eq!(
+        sent_after(snapshot, 9 * end, 0),
+        None,
+        "the response is for a chunk sent before the restart"
+    );
     assert_eq!(sent_after(snapshot, end, 0), Some(0), "the chunk before that was lost");
     assert_eq!(sent_after(snapshot, 0, end), Some(end), "the chunk was accepted");
     assert_eq!(sent_after(other, 0, 0), Some(2 * end), "several chunks are in flight");
@@ -681,8 +741,11 @@ impl Far {
             }
         }
         for message in std::mem::take(&mut world.network.queue) {
-            if let PeerMessage::Raft(Message::InstallSnapshot(InstallSnapshot { offset, chunk, .. })) =
-                &message.2
+            if let PeerMessage::Raft(Message::InstallSnapshot(InstallSnapshot {
+                offset,
+                chunk,
+                ..
+            })) = &message.2
                 && !chunk.is_empty()
             {
                 self.chunks.push(*offset);
@@ -691,12 +754,17 @@ impl Far {
         }
     }
 
-    /// Returns how many milliseconds node 3 needs to catch up with node 1 while a client keeps writing.
+    /// Returns how many milliseconds node 3 needs to catch up with node 1 while a client keeps
+    /// writing.
     fn catch_up(&mut self, world: &mut World, mut number: u64) -> u64 {
         for millis in 1..60_000 {
             if millis % 10 == 0 {
                 number += 1;
-                world.ask(0, 1_000_000 + number, put(number, &format!("key{}", number % 50), &value(number)));
+                world.ask(
+                    0,
+                    1_000_000 + number,
+                    put(number, &format!("key{}", number % 50), &value(number)),
+                );
             }
             if millis % 20 == 0 {
                 world.ask(0, 1, RequestBody::Snapshot);
@@ -734,8 +802,9 @@ fn follower_far_away_catches_up_while_the_leader_compacts_again_and_again() {
     assert!(took < chunks * 30 / 4, "{took} ms for {chunks} chunks");
     let begun = far.chunks.iter().filter(|offset| **offset == 0).count();
     assert_eq!(begun, 1, "the entries after it were still there");
-    let is_saved =
-        |(_, response): &&(usize, Response)| matches!(response.body, ResponseBody::SnapshotSaved(_));
+    let is_saved = |(_, response): &&(usize, Response)| {
+        matches!(response.body, ResponseBody::SnapshotSaved(_))
+    };
     assert!(
         world.network.responses.iter().any(|reply| is_saved(&reply)),
         "the leader took another one meanwhile"

@@ -1,4 +1,5 @@
-//! Tests when a node checks the user of a request, how it paces logins, and how it keeps tokens alive.
+//! Tests when a node checks the user of a request, how it paces logins, and how it keeps tokens
+//! alive.
 
 use kvstore::replica::{UserOptions, hash_password};
 use kvstore_core::types::account::{Account, Caller};
@@ -11,7 +12,8 @@ use kvstore_protocol::client::{Command, ExportStep};
 use super::taking_snapshots::IMPATIENT;
 use super::*;
 
-/// The name of a user that may read and write the prefix `app/`. It is also its role, its password and its first token.
+/// The name of a user that may read and write the prefix `app/`. It is also its role, its password
+/// and its first token.
 const APP: &str = "app";
 const TTL: Duration = Duration::from_secs(2);
 /// The request id of a call whose response is taken immediately.
@@ -23,7 +25,12 @@ fn hash(password: &str) -> Secret {
 }
 
 fn options(root_password: Option<&str>) -> UserOptions {
-    UserOptions { token_ttl: TTL, bcrypt_cost: 4, root_hash: root_password.map(hash), resets_root: false }
+    UserOptions {
+        token_ttl: TTL,
+        bcrypt_cost: 4,
+        root_hash: root_password.map(hash),
+        resets_root: false,
+    }
 }
 
 fn failed(error: AuthError) -> ResponseBody {
@@ -60,7 +67,13 @@ fn login_from(host: u64, connection: u64, password: &str) -> RequestBody {
 
 fn watch() -> RequestBody {
     let keys = KeyRange::prefix("app/");
-    RequestBody::Watch { keys, from: Revision(0), previous: false, credit: u32::MAX, resumed: false }
+    RequestBody::Watch {
+        keys,
+        from: Revision(0),
+        previous: false,
+        credit: u32::MAX,
+        resumed: false,
+    }
 }
 
 fn stale_get() -> RequestBody {
@@ -95,15 +108,19 @@ fn body_of(world: &mut World, id: u64) -> Option<ResponseBody> {
 fn new_write(world: &mut World, operation: Operation) -> RequestBody {
     let nonce = 100 + world.node(0).raft().log().last_index().0;
     let client = ClientId::Ephemeral { born: ClusterTime(0), nonce };
-    RequestBody::Write(Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation })
+    RequestBody::Write(Write {
+        client,
+        sequence: Sequence(1),
+        acknowledged: Sequence(0),
+        operation,
+    })
 }
 
 #[track_caller]
 fn commit(world: &mut World, operation: Operation) {
     let write = as_root(new_write(world, operation));
     let body = call(world, 0, write);
-    let is_done =
-        matches!(&body, ResponseBody::Written { outcome, .. } if !matches!(outcome, Outcome::Failed(_)));
+    let is_done = matches!(&body, ResponseBody::Written { outcome, .. } if !matches!(outcome, Outcome::Failed(_)));
     assert!(is_done, "{body:?}");
 }
 
@@ -113,13 +130,17 @@ fn cluster_with(options: &UserOptions, snapshots: SnapshotOptions) -> World {
     World::bootstrapped_on(disks, snapshots)
 }
 
-/// Returns three nodes with authentication on, in which [`ROOT`] and [`APP`] have logged in with their names as tokens.
+/// Returns three nodes with authentication on, in which [`ROOT`] and [`APP`] have logged in with
+/// their names as tokens.
 fn closed_with(snapshots: SnapshotOptions) -> World {
     let mut world = cluster_with(&options(None), snapshots);
     for name in [ROOT, APP] {
         commit(&mut world, changing(UserChange::AddUser(name.into(), Some(hash(name)))));
         commit(&mut world, changing(UserChange::AddRole(name.into())));
-        commit(&mut world, changing(UserChange::GrantRole { user: name.into(), role: name.into() }));
+        commit(
+            &mut world,
+            changing(UserChange::GrantRole { user: name.into(), role: name.into() }),
+        );
     }
     let grant = Grant { keys: KeyRange::prefix("app/"), access: Access::ReadWrite };
     commit(&mut world, changing(UserChange::Grant(APP.into(), grant)));
@@ -141,7 +162,8 @@ fn lagging_follower_accepts_a_new_token_and_denies_a_revoked_read() {
     world.cut_off.insert(2);
     assert_eq!(call(&mut world, 0, login(ROOT, ROOT, "new")), written(false));
     commit(&mut world, revoke_role(APP));
-    let requests = [("new", get("app/k")), ("new", stale_get()), (APP, get("app/k")), (APP, watch())];
+    let requests =
+        [("new", get("app/k")), ("new", stale_get()), (APP, get("app/k")), (APP, watch())];
     (1..).zip(requests).for_each(|(id, (token, body))| world.ask(2, id, with_token(token, body)));
     world.cut_off.clear();
     world.pass(500);
@@ -212,12 +234,16 @@ fn new_leader_judges_by_the_change_that_it_has_inherited() {
     ] {
         let mut world = closed();
         commit(&mut world, Operation::grant_lease(id, ttl_ms));
-        commit(&mut world, Operation::Txn(Txn::default().then(Put::new("app/k", "").with_lease(id))));
+        commit(
+            &mut world,
+            Operation::Txn(Txn::default().then(Put::new("app/k", "").with_lease(id))),
+        );
         commit(&mut world, first);
         world.pass(50);
         let last = as_root(new_write(&mut world, last));
         world.ask(0, 9, last);
-        // The leader acknowledges the change, and dies before the followers learn that it is committed.
+        // The leader acknowledges the change, and dies before the followers learn that it is
+        // committed.
         for node in [0, 1, 2, 0] {
             world.deliver_all();
             world.turn(node);
@@ -225,7 +251,9 @@ fn new_leader_judges_by_the_change_that_it_has_inherited() {
         assert_eq!(body_of(&mut world, 9), Some(written(false)));
         world.network.queue.clear();
         world.kill(0);
-        (1..3).for_each(|node| world.ask(node, node as u64, with_token(APP, RequestBody::RenewLease { id })));
+        (1..3).for_each(|node| {
+            world.ask(node, node as u64, with_token(APP, RequestBody::RenewLease { id }))
+        });
         world.pass(100);
         let leader = world.leader().unwrap();
         assert_eq!(body_of(&mut world, leader as u64), Some(expected));
@@ -235,8 +263,10 @@ fn new_leader_judges_by_the_change_that_it_has_inherited() {
 #[test]
 fn retried_change_of_the_callers_password_succeeds_although_it_has_ended_the_token() {
     let mut world = closed();
-    let change =
-        with_token(ROOT, new_write(&mut world, changing(UserChange::SetPassword(ROOT.into(), hash("new")))));
+    let change = with_token(
+        ROOT,
+        new_write(&mut world, changing(UserChange::SetPassword(ROOT.into(), hash("new")))),
+    );
     assert_eq!(call(&mut world, 0, change.clone()), written(false));
     let revision = world.node(0).state().users().revision();
     world.kill(0);
@@ -251,7 +281,11 @@ fn retried_change_of_the_callers_password_succeeds_although_it_has_ended_the_tok
 fn same_password_keeps_its_hash_and_a_replaced_one_no_longer_matches() {
     let mut world = closed();
     let mut hashed = |password: &str| {
-        let body = RequestBody::HashPassword { name: APP.into(), password: Secret::new(password), salt: 1 };
+        let body = RequestBody::HashPassword {
+            name: APP.into(),
+            password: Secret::new(password),
+            salt: 1,
+        };
         call(&mut world, 0, as_root(body))
     };
     assert_eq!(hashed(APP), ResponseBody::Users(UserReport::Hash(hash(APP))));
@@ -302,7 +336,8 @@ fn reads_and_idle_watches_on_followers_keep_their_tokens_while_an_unused_one_exp
         assert_eq!(call(&mut world, 1, with_token(APP, stale_get())), ABSENT);
         (0..TTL.as_millis() / 20).for_each(|_| world.step(20));
     }
-    let responses = [APP, "watcher", ROOT].map(|token| call(&mut world, 0, with_token(token, get("app/k"))));
+    let responses =
+        [APP, "watcher", ROOT].map(|token| call(&mut world, 0, with_token(token, get("app/k"))));
     assert_eq!(responses, [ABSENT, ABSENT, failed(InvalidToken)]);
 }
 
@@ -371,10 +406,16 @@ fn waiting_logins_are_limited_and_do_not_delay_callers_with_tokens() {
             world.node(0).on_request(now, ClientConnection(1 + number / 64), request);
         }
         world.settle();
-        assert!(is_busy(&call(&mut world, 0, login_from(host, connection, APP))), "the limit of a {limit}");
+        assert!(
+            is_busy(&call(&mut world, 0, login_from(host, connection, APP))),
+            "the limit of a {limit}"
+        );
     }
     assert_eq!(body_of(&mut world, 1), None);
-    assert_eq!(call(&mut world, 0, with_token(APP, ephemeral_put(1, "app/k", "v"))), written(false));
+    assert_eq!(
+        call(&mut world, 0, with_token(APP, ephemeral_put(1, "app/k", "v"))),
+        written(false)
+    );
 
     (1..=4_288 / 64).for_each(|proxy| world.node(0).on_client_gone(ClientConnection(proxy)));
     world.free[0].set_stalled(false);

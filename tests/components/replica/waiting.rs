@@ -1,4 +1,5 @@
-//! Tests requests that wait for a leader or a commit: how long they wait, and that they are cleaned up.
+//! Tests requests that wait for a leader or a commit: how long they wait, and that they are cleaned
+//! up.
 
 use kvstore_core::raft::{AppendEntries, AppendEntriesResponse, AppendResult};
 use kvstore_core::types::Revision;
@@ -10,7 +11,8 @@ use kvstore_storage::FileDisk;
 use super::*;
 
 impl World {
-    /// Returns a three-node cluster in which only the node at index 2 runs, so no leader can be elected.
+    /// Returns a three-node cluster in which only the node at index 2 runs, so no leader can be
+    /// elected.
     fn last_of_three() -> Self {
         let mut world = Self::bootstrapped(3);
         world.kill(0);
@@ -26,7 +28,8 @@ impl World {
         time_left_ms: u32,
         unresponsive_leader: Option<UnresponsiveLeader>,
     ) {
-        let request = Request { id, time_left_ms, unresponsive_leader, body: put(1, "key", "value") };
+        let request =
+            Request { id, time_left_ms, unresponsive_leader, body: put(1, "key", "value") };
         let now = self.now;
         self.node(node).on_request(now, CLIENT, request);
     }
@@ -57,13 +60,21 @@ fn parked_request_is_rejected_well_before_its_client_gives_up() {
     world.pass(74);
     assert!(world.response(1).is_none(), "it waits for a leader");
     world.pass(2);
-    assert!(world.is_rejected(1, &RequestError::NoLeader), "a definite error arrives before the deadline");
+    assert!(
+        world.is_rejected(1, &RequestError::NoLeader),
+        "a definite error arrives before the deadline"
+    );
 }
 
 #[test]
 fn request_parked_a_second_time_gains_no_time() {
     let mut world = World::bootstrapped(3);
-    world.ask_within(1, 1, 5_000, Some(UnresponsiveLeader { id: NodeId(3), term: Term(7), relay: false }));
+    world.ask_within(
+        1,
+        1,
+        5_000,
+        Some(UnresponsiveLeader { id: NodeId(3), term: Term(7), relay: false }),
+    );
     world.pass(100);
     let now = world.now;
     world.node(1).on_message(now, member(3), heartbeat(2));
@@ -85,7 +96,11 @@ fn parked_request_is_dropped_with_its_connection() {
     world.pass(400);
     assert!(world.leader().is_some() && world.now > now);
     assert!(world.response(1).is_none());
-    assert_eq!(world.node(2).state().get(b"key"), None, "the write of a disconnected client is dropped");
+    assert_eq!(
+        world.node(2).state().get(b"key"),
+        None,
+        "the write of a disconnected client is dropped"
+    );
 }
 
 #[test]
@@ -106,9 +121,13 @@ fn served_requests_no_longer_count_against_limits() {
         assert!(world.response(id).is_some(), "request {id}");
     }
     for node in 1..3 {
-        for name in
-            ["waiting_writes", "waiting_reads", "waiting_read_bytes", "parked_requests", "parked_bytes"]
-        {
+        for name in [
+            "waiting_writes",
+            "waiting_reads",
+            "waiting_read_bytes",
+            "parked_requests",
+            "parked_bytes",
+        ] {
             assert_eq!(world.used(node, name), 0, "{name} of node {}", node + 1);
         }
     }
@@ -184,9 +203,11 @@ fn deposed_leader_of_a_closed_name(world: &mut World) {
         world.node(survivor).on_peer_dead(now, member(1));
     }
     world.pass(30);
-    let led_by = |world: &mut World, node: usize| world.node(node).leader() == Some(member(node as u64 + 1));
+    let led_by =
+        |world: &mut World, node: usize| world.node(node).leader() == Some(member(node as u64 + 1));
     let successor = [1, 2].into_iter().find(|node| led_by(world, *node)).expect("a survivor leads");
-    let operation = Operation::CloseSession { client: ClientId::Named(ClientName::new(b"test").unwrap()) };
+    let operation =
+        Operation::CloseSession { client: ClientId::Named(ClientName::new(b"test").unwrap()) };
     let client = ClientId::Named(ClientName::new(b"closer").unwrap());
     let close = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
     world.ask(successor, 90, RequestBody::Write(close));
@@ -208,7 +229,10 @@ fn deposed_leader_returns_no_cached_result_of_a_closed_session() {
     world.cut_off.clear();
     world.pass(100);
     let rejected = world.response(2).expect("its successor is known").1.body;
-    assert!(matches!(rejected, ResponseBody::Error(RequestError::NotLeader { .. })), "{rejected:?}");
+    assert!(
+        matches!(rejected, ResponseBody::Error(RequestError::NotLeader { .. })),
+        "{rejected:?}"
+    );
 }
 
 #[test]
@@ -272,8 +296,13 @@ fn full_log_that_makes_progress_applies_back_pressure() {
         let now = now + Duration::from_millis(70);
         world.now = now;
         let match_index = world.node(0).raft().log().committed().next();
-        let ack = AppendEntriesResponse { term: Term(1), result: AppendResult::Match { match_index } };
-        world.node(0).on_message(now, member(2), PeerMessage::Raft(Message::AppendEntriesResponse(ack)));
+        let ack =
+            AppendEntriesResponse { term: Term(1), result: AppendResult::Match { match_index } };
+        world.node(0).on_message(
+            now,
+            member(2),
+            PeerMessage::Raft(Message::AppendEntriesResponse(ack)),
+        );
         ask_until_full(&mut world);
         world.turn(0);
     }
@@ -299,8 +328,9 @@ fn clock_of_a_leader_that_lost_its_majority_stands_still() {
     );
 }
 
-/// A client derives its session id from the time in `ServerHello`. If that time were before the log's last
-/// timestamp, the session could look expired, and the outcome of its first write would be unknown.
+/// A client derives its session id from the time in `ServerHello`. If that time were before the
+/// log's last timestamp, the session could look expired, and the outcome of its first write would
+/// be unknown.
 #[test]
 fn server_hello_after_a_full_restart_has_the_time_of_the_log() {
     let mut world = World::bootstrapped(3);
@@ -342,7 +372,10 @@ fn response_has_the_store_revision_the_applied_index_and_the_term() {
     let response = world.response(1).unwrap().1;
     let raft = world.node(0).raft();
     assert!(raft.log().applied().0 > 2, "the log also has a configuration and a no-op");
-    assert_eq!((response.revision.0, response.index, response.term), (2, raft.log().applied(), raft.term()));
+    assert_eq!(
+        (response.revision.0, response.index, response.term),
+        (2, raft.log().applied(), raft.term())
+    );
 }
 
 #[test]
@@ -352,7 +385,8 @@ fn damage_to_the_last_write_before_a_kill_is_detected() {
     world.settle();
     world.kill(0);
     let path = world.directory.path().join("0");
-    let options = storage::StorageOptions { segment_bytes: 64 << 10, ..storage::StorageOptions::default() };
+    let options =
+        storage::StorageOptions { segment_bytes: 64 << 10, ..storage::StorageOptions::default() };
     let inspection = storage::inspect(&mut FileDisk::open(&path).unwrap());
     let segment = inspection.segments.last().unwrap().as_ref().unwrap();
     let file = path.join(&segment.name);
@@ -360,7 +394,10 @@ fn damage_to_the_last_write_before_a_kill_is_detected() {
     bytes[segment.used_bytes as usize - 1] ^= 1;
     std::fs::write(&file, bytes).unwrap();
     let opened = Storage::open(FileDisk::open(&path).unwrap(), NodeId(1), options, Incarnation(1));
-    assert!(matches!(opened, Err(storage::OpenError::Damaged { .. })), "an acknowledged write was dropped");
+    assert!(
+        matches!(opened, Err(storage::OpenError::Damaged { .. })),
+        "an acknowledged write was dropped"
+    );
 }
 
 #[test]
@@ -425,10 +462,16 @@ fn pending_expiry_is_not_proposed_again() {
     world.now += Duration::from_secs(151);
     for _ in 0..10 {
         // One follower keeps responding, but stores no new entries.
-        let ack =
-            AppendEntriesResponse { term: Term(1), result: AppendResult::Match { match_index: before } };
+        let ack = AppendEntriesResponse {
+            term: Term(1),
+            result: AppendResult::Match { match_index: before },
+        };
         let now = world.now;
-        world.node(0).on_message(now, member(2), PeerMessage::Raft(Message::AppendEntriesResponse(ack)));
+        world.node(0).on_message(
+            now,
+            member(2),
+            PeerMessage::Raft(Message::AppendEntriesResponse(ack)),
+        );
         world.turn(0);
         world.now += Duration::from_millis(10);
     }
@@ -460,7 +503,8 @@ fn follower_with_a_full_log_still_accepts_requests() {
     let log = world.node(0).raft().log();
     let committed = log.committed();
     let last = log.last_index();
-    let entries = (committed.0 + 1..=last.0).map(|index| log.entry(LogIndex(index)).unwrap().clone());
+    let entries =
+        (committed.0 + 1..=last.0).map(|index| log.entry(LogIndex(index)).unwrap().clone());
     let append = AppendEntries {
         term: Term(1),
         prev_log_index: committed,
@@ -473,7 +517,10 @@ fn follower_with_a_full_log_still_accepts_requests() {
     world.node(1).on_message(now, member(1), PeerMessage::Raft(Message::AppendEntries(append)));
     world.turn(1);
     assert!(world.node(1).raft().log().uncommitted_bytes() >= 16 << 20);
-    assert!(world.node(1).takes_requests(now), "stale reads and redirects do not wait for the disk");
+    assert!(
+        world.node(1).takes_requests(now),
+        "stale reads and redirects do not wait for the disk"
+    );
 }
 
 #[test]
@@ -491,7 +538,8 @@ fn parked_requests_are_limited_in_number_too() {
         world.ask(2, id, put(id, "key", "value"));
     }
     world.turn(2);
-    let rejected = world.response(4_097).expect("the request over the limit gets a response").1.body;
+    let rejected =
+        world.response(4_097).expect("the request over the limit gets a response").1.body;
     assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy(_))), "{rejected:?}");
     assert_eq!(world.used(2, "parked_requests"), 4_096);
     world.pass(151);
@@ -508,8 +556,12 @@ fn request_in_a_reused_slot_gets_a_new_timer() {
     world.pass(100);
     let now = world.now;
     world.node(2).on_client_gone(CLIENT);
-    let request =
-        Request { id: 2, time_left_ms: 5_000, unresponsive_leader: None, body: put(2, "key", "value") };
+    let request = Request {
+        id: 2,
+        time_left_ms: 5_000,
+        unresponsive_leader: None,
+        body: put(2, "key", "value"),
+    };
     world.node(2).on_request(now, ClientConnection(2), request);
     world.pass(149);
     assert!(world.response(2).is_none(), "the previous request's timer does not apply");
@@ -527,7 +579,11 @@ fn read_that_waits_for_its_index_is_dropped_with_its_connection() {
     world.ask(1, 2, get("key"));
     world.node(1).on_client_gone(CLIENT);
     world.turn(1);
-    assert_eq!(world.used(1, "waiting_reads"), 0, "both the new read and the pending read are dropped");
+    assert_eq!(
+        world.used(1, "waiting_reads"),
+        0,
+        "both the new read and the pending read are dropped"
+    );
     world.kill(0);
     world.turn(1);
     assert_eq!(world.used(1, "parked_requests"), 0);
@@ -543,7 +599,8 @@ fn reads_confirmed_together_are_answered_over_several_turns() {
     let answered = world.network.responses.len();
     assert!((4_096..10_000).contains(&answered), "{answered} in one turn");
     world.settle();
-    let ids: BTreeSet<u64> = world.network.responses.iter().map(|(_, response)| response.id).collect();
+    let ids: BTreeSet<u64> =
+        world.network.responses.iter().map(|(_, response)| response.id).collect();
     assert_eq!((ids.len(), world.network.responses.len()), (10_000, 10_000));
 }
 
@@ -559,7 +616,8 @@ fn read_of_one_key_waits_for_no_scans_and_scans_die_with_their_connection() {
     world.turn(0);
     let waiting = world.used(0, "waiting_reads");
     assert!(waiting > 900, "{waiting}");
-    let request = Request { id: 5_000, time_left_ms: 5_000, unresponsive_leader: None, body: get("key1") };
+    let request =
+        Request { id: 5_000, time_left_ms: 5_000, unresponsive_leader: None, body: get("key1") };
     let now = world.now;
     world.node(0).on_request(now, ClientConnection(2), request);
     world.turn(0);
@@ -572,7 +630,8 @@ fn read_of_one_key_waits_for_no_scans_and_scans_die_with_their_connection() {
 #[test]
 fn read_of_one_key_waits_for_no_hashes() {
     let mut world = World::bootstrapped(1);
-    (0..100).for_each(|id| world.ask(0, id, RequestBody::Hash { revision: Revision(0), stale: false }));
+    (0..100)
+        .for_each(|id| world.ask(0, id, RequestBody::Hash { revision: Revision(0), stale: false }));
     world.ask(0, 100, get("key"));
     world.turn(0);
     assert!(world.response(100).is_some() && world.response(99).is_none());
@@ -630,27 +689,49 @@ fn request_that_reports_the_leader_in_an_earlier_term_is_parked_unless_it_is_res
     let mut world = World::bootstrapped(3);
     let now = world.now;
     world.node(1).on_message(now, member(3), heartbeat(2));
-    world.ask_within(1, 3, 5_000, Some(UnresponsiveLeader { id: NodeId(3), term: Term(1), relay: false }));
+    world.ask_within(
+        1,
+        3,
+        5_000,
+        Some(UnresponsiveLeader { id: NodeId(3), term: Term(1), relay: false }),
+    );
     world.turn(1);
     let referred = world.response(3).expect("it leads again").1.body;
-    assert!(matches!(referred, ResponseBody::Error(RequestError::NotLeader { .. })), "{referred:?}");
+    assert!(
+        matches!(referred, ResponseBody::Error(RequestError::NotLeader { .. })),
+        "{referred:?}"
+    );
     world.now += Duration::from_millis(60);
-    world.ask_within(1, 1, 5_000, Some(UnresponsiveLeader { id: NodeId(3), term: Term(1), relay: false }));
+    world.ask_within(
+        1,
+        1,
+        5_000,
+        Some(UnresponsiveLeader { id: NodeId(3), term: Term(1), relay: false }),
+    );
     world.turn(1);
     assert!(
         world.response(1).is_none(),
         "a later term of the same leader is no reason to redirect the client"
     );
-    world.ask_within(1, 2, 5_000, Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: false }));
+    world.ask_within(
+        1,
+        2,
+        5_000,
+        Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: false }),
+    );
     world.turn(1);
     let referred = world.response(2).expect("the client does not know that node 3 leads").1.body;
-    assert!(matches!(referred, ResponseBody::Error(RequestError::NotLeader { .. })), "{referred:?}");
+    assert!(
+        matches!(referred, ResponseBody::Error(RequestError::NotLeader { .. })),
+        "{referred:?}"
+    );
 }
 
 #[test]
 fn read_that_reports_an_unresponsive_leader_is_not_parked() {
     let mut world = World::bootstrapped(3);
-    let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: false });
+    let unresponsive_leader =
+        Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: false });
     let now = world.now;
     world.node(1).on_request(
         now,
@@ -658,7 +739,10 @@ fn read_that_reports_an_unresponsive_leader_is_not_parked() {
         Request { id: 1, time_left_ms: 5_000, unresponsive_leader, body: get("key") },
     );
     world.settle();
-    assert_eq!(world.response(1).expect("its node hears the leader").1.body, ResponseBody::Value(None));
+    assert_eq!(
+        world.response(1).expect("its node hears the leader").1.body,
+        ResponseBody::Value(None)
+    );
 }
 
 /// With a slow disk, more entries arrive per turn than a turn normally applies.
@@ -672,8 +756,9 @@ fn follower_that_stores_much_in_each_turn_applies_as_much() {
         let log = world.node(1).raft().log();
         let last = log.last();
         let timestamp = log.last_timestamp();
-        let entry =
-            |ahead| Entry::new(last.index.plus(ahead), term, timestamp, Payload::NoOp { leader: NodeId(1) });
+        let entry = |ahead| {
+            Entry::new(last.index.plus(ahead), term, timestamp, Payload::NoOp { leader: NodeId(1) })
+        };
         let append = AppendEntries {
             term,
             prev_log_index: last.index,
@@ -693,10 +778,14 @@ fn node_without_a_cluster_rejects_requests_and_reports_it_in_status() {
     let disks = (0..2).map(|_| Free::default()).collect();
     let mut world = World::linked(TempDir::new().unwrap(), disks, SnapshotOptions::default());
     let stale = RequestBody::Get { key: "key".into(), stale: true };
-    for (id, body) in (1..).zip([put(1, "key", "value"), get("key"), stale, RequestBody::Snapshot]) {
+    for (id, body) in (1..).zip([put(1, "key", "value"), get("key"), stale, RequestBody::Snapshot])
+    {
         world.ask(0, id, body);
         world.turn(0);
-        assert!(world.is_rejected(id, &RequestError::NoCluster("node 2".to_owned())), "request {id}");
+        assert!(
+            world.is_rejected(id, &RequestError::NoCluster("node 2".to_owned())),
+            "request {id}"
+        );
     }
     let status = |world: &mut World| {
         world.ask(0, 9, RequestBody::Status);

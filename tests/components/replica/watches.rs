@@ -1,5 +1,5 @@
-//! Tests the node's side of watches. The numbers in comments such as "etcd#15220" name bugs that other stores
-//! shipped.
+//! Tests the node's side of watches. The numbers in comments such as "etcd#15220" name bugs that
+//! other stores shipped.
 
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::{DeleteRange, Event, EventKind, KeyRange, Op, Put, StoreError, Txn};
@@ -71,8 +71,12 @@ impl World {
         let leader = self.leader().expect("there is a leader");
         let sequence = self.node(leader).raft().log().last_index().0;
         let client = ClientId::Ephemeral { born: ClusterTime(0), nonce: 7 };
-        let write =
-            Write { client, sequence: Sequence(sequence), acknowledged: Sequence(sequence - 1), operation };
+        let write = Write {
+            client,
+            sequence: Sequence(sequence),
+            acknowledged: Sequence(sequence - 1),
+            operation,
+        };
         self.ask(leader, WRITE, RequestBody::Write(write));
     }
 
@@ -103,7 +107,8 @@ impl World {
         );
     }
 
-    /// Takes the frames of a watch, and checks that no event follows a notice or frame that covers it.
+    /// Takes the frames of a watch, and checks that no event follows a notice or frame that covers
+    /// it.
     fn received(&mut self, id: u64) -> Received {
         let mut received = Received::default();
         let mut covered = Revision(0);
@@ -113,7 +118,10 @@ impl World {
                 _ if response.id != id => {}
                 body if received.error.is_some() => panic!("{body:?} follows the end of the watch"),
                 ResponseBody::Events { events, complete } => {
-                    assert!(events.iter().all(|event| event.pair.mod_revision > covered), "after {covered}");
+                    assert!(
+                        events.iter().all(|event| event.pair.mod_revision > covered),
+                        "after {covered}"
+                    );
                     covered = covered.max(*complete);
                     received.events.extend_from_slice(events);
                     received.frames.push((events.len(), complete.0));
@@ -138,28 +146,38 @@ impl World {
     }
 
     pub(super) fn usage(&mut self, node: usize, name: &str) -> u64 {
-        self.node(node).status().resources.iter().find(|resource| resource.name == name).unwrap().used
+        self.node(node)
+            .status()
+            .resources
+            .iter()
+            .find(|resource| resource.name == name)
+            .unwrap()
+            .used
     }
 }
 
 fn progress_in(response: Response) -> u64 {
-    let ResponseBody::WatchProgress { complete, .. } = response.body else { panic!("{response:?}") };
+    let ResponseBody::WatchProgress { complete, .. } = response.body else {
+        panic!("{response:?}")
+    };
     complete.0
 }
 
 #[test]
 fn new_watch_overtakes_those_that_replay_large_values() {
     let mut world = World::bootstrapped(1);
-    let first = world.change(Operation::Put { key: bytes("large"), value: vec![0; 200 << 10].into() });
+    let first =
+        world.change(Operation::Put { key: bytes("large"), value: vec![0; 200 << 10].into() });
     world.change(put_of("small", ""));
     (1..=100).for_each(|id| world.send_as(CLIENT, id, watch("large", first)));
     world.send_as(CLIENT, 101, watch("small", first));
     world.settle();
-    let has_events =
-        |body: &ResponseBody| matches!(body, ResponseBody::Events { events, .. } if !events.is_empty());
+    let has_events = |body: &ResponseBody| matches!(body, ResponseBody::Events { events, .. } if !events.is_empty());
     let responses = world.network.responses.iter().map(|(_, response)| response);
-    let order: Vec<u64> =
-        responses.filter(|response| has_events(&response.body)).map(|response| response.id).collect();
+    let order: Vec<u64> = responses
+        .filter(|response| has_events(&response.body))
+        .map(|response| response.id)
+        .collect();
     assert_eq!((order.len(), order.iter().position(|id| *id == 101)), (101, Some(1)));
 }
 
@@ -171,7 +189,11 @@ fn watch_on_any_node_gets_its_events_without_waiting_for_a_timer() {
         for idle_millis in [0, 1_500] {
             world.pass(idle_millis);
             let revisions = ["a1", "b", "a2"].map(|key| world.change(put_of(key, "")));
-            assert_eq!(world.received(WATCH).revisions(), [revisions[0], revisions[2]], "node {node}");
+            assert_eq!(
+                world.received(WATCH).revisions(),
+                [revisions[0], revisions[2]],
+                "node {node}"
+            );
         }
     }
 }
@@ -265,7 +287,8 @@ fn watch_from_a_future_revision_gets_nothing_below_its_start() {
     assert_eq!(world.received(OTHER_WATCH).frames, []);
 }
 
-/// Makes node 2 miss 100 puts, up to revision 102, and then `last`. It catches up through a snapshot.
+/// Makes node 2 miss 100 puts, up to revision 102, and then `last`. It catches up through a
+/// snapshot.
 fn watches_across_a_snapshot(starts: [u64; 2], last: Operation) -> [Received; 2] {
     let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.open_watch(2, WATCH, watch("a", starts[0]));
@@ -281,7 +304,10 @@ fn watches_across_a_snapshot(starts: [u64; 2], last: Operation) -> [Received; 2]
     world.ask(0, 9, RequestBody::Snapshot);
     world.pass(50);
     let missed = world.node(2).raft().log().last_index().next();
-    assert!(world.node(0).raft().log().first_index() > missed, "the log no longer has the missed entries");
+    assert!(
+        world.node(0).raft().log().first_index() > missed,
+        "the log no longer has the missed entries"
+    );
     world.cut_off.clear();
     world.link(0, 2);
     world.pass(300);
@@ -403,7 +429,10 @@ fn large_history_keeps_compacted_changes_only_for_open_watches() {
 fn large_revision_that_the_history_drops_can_be_read_again_while_it_is_being_read() {
     let mut world = World::bootstrapped(1);
     (0..34).for_each(|key| {
-        _ = world.change(Operation::Put { key: format!("a{key}").into(), value: vec![0; 1 << 20].into() })
+        _ = world.change(Operation::Put {
+            key: format!("a{key}").into(),
+            value: vec![0; 1 << 20].into(),
+        })
     });
     world.change(Operation::SetHistoryLimit { max_bytes: 1 << 20 });
     let revision = world.change(delete_prefix("a"));
@@ -421,7 +450,9 @@ fn large_revision_that_the_history_drops_can_be_read_again_while_it_is_being_rea
 /// etcd#18089 and etcd#10681.
 #[test]
 fn watch_from_the_compacted_revision_gets_its_event_with_the_previous_value() {
-    for (change, kind) in [(delete_prefix("a"), EventKind::Delete), (put_of("a", "new"), EventKind::Put)] {
+    for (change, kind) in
+        [(delete_prefix("a"), EventKind::Delete), (put_of("a", "new"), EventKind::Put)]
+    {
         let mut world = World::bootstrapped(1);
         world.change(put_of("a", "old"));
         let revision = world.change(change);
@@ -502,7 +533,8 @@ fn reused_watch_id_ends_the_earlier_watch() {
 fn large_revision_is_finished_without_credit_and_is_complete_only_in_its_last_frame() {
     let mut world = World::bootstrapped(1);
     for batch in 0..40 {
-        let put = |key| Op::Put(Put::new(bytes(&format!("k{batch:02}/{key}")), bytes(&"v".repeat(100))));
+        let put =
+            |key| Op::Put(Put::new(bytes(&format!("k{batch:02}/{key}")), bytes(&"v".repeat(100))));
         world.change(Operation::Txn(Txn::new(Vec::new(), (0..100).map(put).collect(), Vec::new())));
     }
     world.open_watch(0, WATCH, watch_with("k", 0, 1));
@@ -513,7 +545,9 @@ fn large_revision_is_finished_without_credit_and_is_complete_only_in_its_last_fr
         let received = world.received(id);
         assert_eq!(received.revisions(), vec![revision; count]);
         let (last, earlier) = received.frames.split_last().unwrap();
-        assert!(!earlier.is_empty() && earlier.iter().all(|(_, complete)| *complete == revision - 1));
+        assert!(
+            !earlier.is_empty() && earlier.iter().all(|(_, complete)| *complete == revision - 1)
+        );
         assert!(last.1 >= revision, "{:?}", received.frames);
     }
 }
@@ -532,11 +566,16 @@ fn expiry_of_a_lease_with_1000_keys_is_one_revision_in_key_order() {
     world.pass(600);
     let Received { events, frames, .. } = world.received(WATCH);
     assert!(
-        events.iter().all(|event| (event.kind, event.pair.mod_revision.0) == (EventKind::Delete, revision))
+        events
+            .iter()
+            .all(|event| (event.kind, event.pair.mod_revision.0) == (EventKind::Delete, revision))
     );
     let keys = Vec::from_iter(events.into_iter().map(|event| event.pair.key));
     assert_eq!(keys, Vec::from_iter((0..1_000).map(|key| format!("k{key:03}"))));
-    assert_eq!(frames.iter().position(|(_, complete)| *complete == revision), Some(frames.len() - 1));
+    assert_eq!(
+        frames.iter().position(|(_, complete)| *complete == revision),
+        Some(frames.len() - 1)
+    );
 }
 
 #[test]
@@ -558,12 +597,15 @@ fn notices_come_early_when_the_history_moves_fast_or_is_compacted() {
     world.open_watch(0, WATCH, watch("a", 0));
     world.pass(100);
     let mut last_notice = None;
-    // Each put takes a fifth of the history, so the regular notices would come only as the history is replaced.
+    // Each put takes a fifth of the history, so the regular notices would come only as the history
+    // is replaced.
     for step in 0..21 {
-        let revision = world.change(if step < 20 { put_of("b", &"x".repeat(21_000)) } else { compact(21) });
+        let revision =
+            world.change(if step < 20 { put_of("b", &"x".repeat(21_000)) } else { compact(21) });
         world.pass(20);
         last_notice = std::iter::from_fn(|| world.response(0)).last().or(last_notice);
-        let Some((_, Response { body: ResponseBody::WatchProgress { complete, horizon }, .. })) = last_notice
+        let Some((_, Response { body: ResponseBody::WatchProgress { complete, horizon }, .. })) =
+            last_notice
         else {
             continue;
         };
@@ -720,7 +762,10 @@ fn one_identity_cannot_use_up_the_limit_and_a_closed_connection_releases_its_sha
     assert_eq!(world.response(4_200).unwrap().1.body, ResponseBody::Error(too_many));
     world.send_as(CLIENT, 8_000, resume(&prefix, 0));
     world.settle();
-    assert!(matches!(world.response(8_000).unwrap().1.body, ResponseBody::Error(RequestError::Busy(_))));
+    assert!(matches!(
+        world.response(8_000).unwrap().1.body,
+        ResponseBody::Error(RequestError::Busy(_))
+    ));
     world.send_as(OTHER, 9_000, watch(&prefix, 0));
     world.settle();
     assert!(matches!(world.response(9_000).unwrap().1.body, ResponseBody::WatchCreated { .. }));

@@ -9,8 +9,8 @@ use super::script::{Ended, Node};
 const TURNS: usize = 30;
 const MAX_BYTES: usize = 800;
 
-/// Runs the script with `fault`, then checks that recovery finds everything acknowledged. Returns whether the
-/// fault occurred.
+/// Runs the script with `fault`, then checks that recovery finds everything acknowledged. Returns
+/// whether the fault occurred.
 fn survives(seed: u64, fault: Fault, end: End) -> bool {
     let mut node = Node::new(seed, TURNS, MAX_BYTES);
     node.disk.set_fault(fault);
@@ -21,7 +21,9 @@ fn survives(seed: u64, fault: Fault, end: End) -> bool {
 
     // Crash again during recovery, at an early operation.
     let operation = match fault {
-        Fault::Crash(n) | Fault::Once(n) | Fault::From(n) => n.wrapping_mul(7).wrapping_add(seed) % 40,
+        Fault::Crash(n) | Fault::Once(n) | Fault::From(n) => {
+            n.wrapping_mul(7).wrapping_add(seed) % 40
+        }
         Fault::None | Fault::NextSync | Fault::NextSyncFull => 0,
     };
     node.disk.set_fault(Fault::Crash(operation));
@@ -81,8 +83,8 @@ fn permanent_failure_at_each_operation_loses_nothing() {
     }
 }
 
-/// After a failed sync, reads may return data that is not durable. A restart must sync whatever it recovers
-/// from the cache before it returns.
+/// After a failed sync, reads may return data that is not durable. A restart must sync whatever it
+/// recovers from the cache before it returns.
 #[test]
 fn failed_sync_then_restart_then_power_cut_keeps_what_the_restart_found() {
     let mut kept = 0;

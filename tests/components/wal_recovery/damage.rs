@@ -1,5 +1,5 @@
-//! Tests torn writes, misplaced records and forged records in a small log of three segments. `every_byte.rs`
-//! damages each byte of such a log.
+//! Tests torn writes, misplaced records and forged records in a small log of three segments.
+//! `every_byte.rs` damages each byte of such a log.
 
 use std::ops::Range;
 
@@ -27,8 +27,8 @@ pub(crate) enum Outcome {
     Damaged,
 }
 
-/// Returns a node with a fully synced log of three segments that ends with a marker. The last segment holds
-/// three turns.
+/// Returns a node with a fully synced log of three segments that ends with a marker. The last
+/// segment holds three turns.
 fn marked() -> Node {
     let logs = (20..80).map(|turns| {
         let mut node = Node::new(1, turns, 450);
@@ -38,14 +38,15 @@ fn marked() -> Node {
         node
     });
     let long_enough = |node: &Node| {
-        let segments: Vec<_> = node.disk.names().into_iter().filter(|name| name.starts_with('0')).collect();
+        let segments: Vec<_> =
+            node.disk.names().into_iter().filter(|name| name.starts_with('0')).collect();
         segments == SEGMENTS && records(&node.disk.content(LAST)).len() == 4
     };
     logs.into_iter().find(long_enough).expect("the script fills three segments")
 }
 
-/// Like `marked`, but the process died before it synced one more record. Also returns that record's byte
-/// range and the previous content of the last segment.
+/// Like `marked`, but the process died before it synced one more record. Also returns that record's
+/// byte range and the previous content of the last segment.
 fn unsynced() -> (Node, Range<usize>, Vec<u8>) {
     let mut node = marked();
     let mut storage = node.start().unwrap();
@@ -63,7 +64,10 @@ fn unsynced() -> (Node, Range<usize>, Vec<u8>) {
     node.turns.push(turn);
     node.models.push(model);
     let record = records(&node.disk.content(LAST)).last().unwrap().clone();
-    assert!(record.end > record.start.next_multiple_of(PAGE) + 40, "the record lies over the marker");
+    assert!(
+        record.end > record.start.next_multiple_of(PAGE) + 40,
+        "the record lies over the marker"
+    );
     (node, record, before)
 }
 
@@ -94,7 +98,8 @@ pub(crate) fn outcome(node: &Node, disk: &SimDisk) -> Outcome {
             Outcome::Turns(turns.unwrap_or_else(|| panic!("never written: {found:?}")))
         }
         Err(OpenError::Damaged { .. }) => {
-            let after: Vec<_> = disk.names().into_iter().map(|name| (disk.content(&name), name)).collect();
+            let after: Vec<_> =
+                disk.names().into_iter().map(|name| (disk.content(&name), name)).collect();
             assert!(before == after, "a rejected directory is not modified");
             Outcome::Damaged
         }
@@ -134,8 +139,8 @@ fn bit_flipped_in_the_unsynced_record_drops_it_and_elsewhere_is_rejected() {
     }
 }
 
-/// Tears the last write at each byte, and fills the rest with the old content, zeroes or random bytes. A
-/// dropped record must not reappear after a second start.
+/// Tears the last write at each byte, and fills the rest with the old content, zeroes or random
+/// bytes. A dropped record must not reappear after a second start.
 #[test]
 #[ignore = "slow: `make test-all` runs it"]
 fn last_write_torn_at_each_byte_is_dropped_or_whole() {
@@ -147,7 +152,9 @@ fn last_write_torn_at_each_byte_is_dropped_or_whole() {
         let random: Vec<u8> = (cut..write_end).map(|_| rng.random()).collect();
         // Random bytes are tried at a quarter of the cuts: they take the longest.
         let modes = if cut % 4 == 0 { 3 } else { 2 };
-        for rest in [&before[cut..write_end], &vec![0; write_end - cut], &random].into_iter().take(modes) {
+        for rest in
+            [&before[cut..write_end], &vec![0; write_end - cut], &random].into_iter().take(modes)
+        {
             let mut torn = after.clone();
             torn[cut..write_end].copy_from_slice(rest);
             let whole = torn[last.clone()] == after[last.clone()];
@@ -163,8 +170,8 @@ fn last_write_torn_at_each_byte_is_dropped_or_whole() {
     }
 }
 
-/// The write also destroys synced bytes of its first page, which is outside the fault model. The only
-/// guarantee is that no unwritten data is recovered.
+/// The write also destroys synced bytes of its first page, which is outside the fault model. The
+/// only guarantee is that no unwritten data is recovered.
 #[test]
 fn last_write_that_destroys_its_whole_page_is_never_recovered() {
     let (node, last, _) = unsynced();
@@ -189,7 +196,8 @@ fn segment_of_an_older_copy_is_rejected() {
         node.disk.end_process(end);
         Storage::open(node.disk.clone(), NODE, SMALL, Incarnation(9)).unwrap();
     }
-    let (mut storage, recovered) = Storage::open(node.disk.clone(), NODE, SMALL, Incarnation(9)).unwrap();
+    let (mut storage, recovered) =
+        Storage::open(node.disk.clone(), NODE, SMALL, Incarnation(9)).unwrap();
     let mut next = recovered.entries.len() as u64;
     while node.disk.names().iter().all(|name| name != "0000000004.wal") {
         next += 1;
@@ -221,8 +229,8 @@ fn records_swapped_doubled_or_missing_are_rejected() {
     }
 }
 
-/// Two logs diverge at one record but have equal record lengths. A later record copied from one into the
-/// other must break the checksum chain.
+/// Two logs diverge at one record but have equal record lengths. A later record copied from one
+/// into the other must break the checksum chain.
 #[test]
 fn record_of_another_history_in_its_place_is_dropped() {
     let mut node = marked();
@@ -288,7 +296,8 @@ fn damage_error_has_file_offset_and_hint() {
     let second = records(&content)[1].clone();
     content[second.start + 50] ^= 1;
     node.disk.put(SEGMENTS[1], content);
-    let error = Storage::open(node.disk.clone(), NODE, SMALL, Incarnation(9)).unwrap_err().to_string();
+    let error =
+        Storage::open(node.disk.clone(), NODE, SMALL, Incarnation(9)).unwrap_err().to_string();
     let place = format!("sim/0000000002.wal is damaged at offset {}", second.start);
     assert!(error.starts_with(&place), "{error}");
     assert!(error.contains("check the disk"), "{error}");
@@ -305,8 +314,13 @@ fn unknown_segment_version_is_rejected_and_the_directory_is_left_untouched() {
         let checksum = crc32c::crc32c(&content[..PAGE - 4]);
         content[PAGE - 4..PAGE].copy_from_slice(&checksum.to_le_bytes());
         node.disk.put(SEGMENTS[0], content);
-        let files =
-            || node.disk.names().into_iter().map(|name| (node.disk.content(&name), name)).collect::<Vec<_>>();
+        let files = || {
+            node.disk
+                .names()
+                .into_iter()
+                .map(|name| (node.disk.content(&name), name))
+                .collect::<Vec<_>>()
+        };
         let before = files();
         let error = Storage::open(node.disk.clone(), NODE, SMALL, Incarnation(9)).unwrap_err();
         assert!(
@@ -321,16 +335,17 @@ fn unknown_segment_version_is_rejected_and_the_directory_is_left_untouched() {
 fn entry_of_an_unknown_type_is_rejected_and_not_skipped() {
     let (node, last, _) = unsynced();
     let mut content = node.disk.content(LAST);
-    // After the record header come: no hard state, no join record, no peers, the entry count, the entry
-    // length, and 24 bytes of the entry.
+    // After the record header come: no hard state, no join record, no peers, the entry count, the
+    // entry length, and 24 bytes of the entry.
     content[last.start + 40 + 1 + 1 + 4 + 4 + 4 + 24] = 9;
     let payload = crc32c::crc32c(&content[last.start + 40..last.end]);
     content[last.start + 28..last.start + 32].copy_from_slice(&payload.to_le_bytes());
-    // The first start chose incarnation 1. The header page holds the checksum of the record before the
-    // segment.
+    // The first start chose incarnation 1. The header page holds the checksum of the record before
+    // the segment.
     let salt = [1, 3, last.start as u64].map(u64::to_le_bytes).concat();
-    let header =
-        crc32c::crc32c(&[&salt, &content[72..76], &content[last.start + 4..last.start + 40]].concat());
+    let header = crc32c::crc32c(
+        &[&salt, &content[72..76], &content[last.start + 4..last.start + 40]].concat(),
+    );
     content[last.start..last.start + 4].copy_from_slice(&header.to_le_bytes());
     node.disk.put(LAST, content);
     let error = Storage::open(node.disk.clone(), NODE, SMALL, Incarnation(9)).unwrap_err();
@@ -345,17 +360,24 @@ fn entry_of_an_unknown_type_is_rejected_and_not_skipped() {
 fn unsupported_cluster_version_is_rejected_with_a_hint_and_no_writes() {
     let VersionRange { lowest, highest } = VersionRange::SUPPORTED;
     let newer = format!("install kvstore {} or later", Release(highest + 1));
-    for (cluster_version, hint) in [(lowest - 1, "on every node first"), (highest + 1, newer.as_str())] {
+    for (cluster_version, hint) in
+        [(lowest - 1, "on every node first"), (highest + 1, newer.as_str())]
+    {
         let disk = SimDisk::new(1);
         let (mut storage, _) = Storage::open(disk.clone(), NODE, SMALL, Incarnation(1)).unwrap();
         let voter = (peer(2), "db2:9001".to_owned());
-        let configuration = Configuration::bootstrap(ClusterId(77), cluster_version, [voter]).unwrap();
+        let configuration =
+            Configuration::bootstrap(ClusterId(77), cluster_version, [voter]).unwrap();
         let configured = Payload::Configuration(configuration);
         let entries = [Entry::new(LogIndex(1), Term(0), ClusterTime(0), configured)];
         storage.persist(&Batch { entries: &entries, ..Batch::default() }).unwrap();
         drop(storage);
-        let files =
-            || disk.names().into_iter().map(|name| (name.clone(), disk.content(&name))).collect::<Vec<_>>();
+        let files = || {
+            disk.names()
+                .into_iter()
+                .map(|name| (name.clone(), disk.content(&name)))
+                .collect::<Vec<_>>()
+        };
         let before = files();
         let error = Storage::open(disk.clone(), NODE, SMALL, Incarnation(2)).unwrap_err();
         assert!(

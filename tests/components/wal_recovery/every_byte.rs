@@ -1,8 +1,9 @@
-//! Damages every byte and bit of a log with fifty records in three segments, and of a snapshot file.
+//! Damages every byte and bit of a log with fifty records in three segments, and of a snapshot
+//! file.
 //!
 //! The expected result is a prefix of whole records or a rejection. It is computed from the rule in
-//! docs/internals/formats.md, "Recovery", using only the record positions and the changed bytes, independently of the
-//! recovery code.
+//! docs/internals/formats.md, "Recovery", using only the record positions and the changed bytes,
+//! independently of the recovery code.
 
 use std::ops::Range;
 
@@ -43,8 +44,8 @@ struct Segment {
 }
 
 impl Log {
-    /// Writes fifty records in three segments. If `last_is_synced`, the last record is synced and followed by
-    /// a marker.
+    /// Writes fifty records in three segments. If `last_is_synced`, the last record is synced and
+    /// followed by a marker.
     fn new(last_is_synced: bool) -> Self {
         // Each segment starts with a state record. The other records are turns.
         let turns = RECORDS - SEGMENTS.len();
@@ -66,12 +67,14 @@ impl Log {
             node
         });
         let fits = |node: &Node| {
-            let names: Vec<_> = node.disk.names().into_iter().filter(|name| name.starts_with('0')).collect();
+            let names: Vec<_> =
+                node.disk.names().into_iter().filter(|name| name.starts_with('0')).collect();
             let last = || node.disk.content(SEGMENTS[2]);
             // More than the state and the turn that the segment began with.
             names == SEGMENTS && records(&last()).len() > 5
         };
-        let node = nodes.into_iter().find(fits).expect("a size with which the turns fill three segments");
+        let node =
+            nodes.into_iter().find(fits).expect("a size with which the turns fill three segments");
         let mut number = 1;
         let mut turns = 0;
         let segments = SEGMENTS.map(|name| {
@@ -82,7 +85,8 @@ impl Log {
         });
         assert_eq!((number, turns), (RECORDS as u64 + 1, node.turns.len()));
         let files = SEGMENTS.iter().zip(&segments);
-        let disk = files.fold(Memory::default(), |disk, (name, file)| disk.with(name, &file.content));
+        let disk =
+            files.fold(Memory::default(), |disk, (name, file)| disk.with(name, &file.content));
         Self { node, disk, segments }
     }
 
@@ -138,7 +142,8 @@ impl Segment {
         }
         let end = records.last().unwrap().end;
         let pages = (end.next_multiple_of(PAGE)..content.len()).step_by(PAGE);
-        let markers = pages.filter(|page| content[page + 32] == MARKER).map(|at| at..at + RECORD_HEADER);
+        let markers =
+            pages.filter(|page| content[page + 32] == MARKER).map(|at| at..at + RECORD_HEADER);
         let markers = markers.collect();
         Self { content, records, first_record, turns, markers }
     }
@@ -147,13 +152,15 @@ impl Segment {
         self.content[range.clone()] != changed[range.clone()]
     }
 
-    /// Returns the highest record number that the changed segment still shows as synced, in its header page
-    /// or in any intact record or marker header.
+    /// Returns the highest record number that the changed segment still shows as synced, in its
+    /// header page or in any intact record or marker header.
     fn proven(&self, changed: &[u8]) -> u64 {
         let headers = self.records.iter().map(|record| record.start..record.start + RECORD_HEADER);
-        let intact =
-            headers.chain(self.markers.iter().cloned()).filter(|header| !self.is_changed(header, changed));
-        let synced_upto = |at: usize| u64::from_le_bytes(self.content[at..at + 8].try_into().unwrap());
+        let intact = headers
+            .chain(self.markers.iter().cloned())
+            .filter(|header| !self.is_changed(header, changed));
+        let synced_upto =
+            |at: usize| u64::from_le_bytes(self.content[at..at + 8].try_into().unwrap());
         intact.map(|header| synced_upto(header.start + 16)).fold(synced_upto(64), u64::max)
     }
 }
@@ -181,7 +188,8 @@ impl Tally {
     }
 }
 
-/// Applies `damage` to each segment of a synced log, and to the last segment of a log with an unsynced tail.
+/// Applies `damage` to each segment of a synced log, and to the last segment of a log with an
+/// unsynced tail.
 fn check_all(what: &str, damage: impl Fn(&Log, usize, &mut Tally)) -> Tally {
     let synced = Log::new(true);
     let unsynced = Log::new(false);
@@ -240,13 +248,15 @@ fn every_bit_of_a_segment_with_an_unsynced_end_flipped_drops_that_end_at_most() 
 fn log_file_cut_short_at_every_byte_is_rejected() {
     let tally = check_all("each segment's file cut short at each byte", |log, at, tally| {
         let content = &log.segments[at].content;
-        (0..content.len()).for_each(|cut| log.check(at, &content[..cut], tally, || format!("cut at {cut}")));
+        (0..content.len())
+            .for_each(|cut| log.check(at, &content[..cut], tally, || format!("cut at {cut}")));
     });
     assert!(tally.damaged > 0 && tally.whole == 0 && tally.shortened == 0);
 }
 
-/// The file keeps its size but is zeroed from some byte on, as after a power cut. Losing synced data must
-/// cause a rejection, unless all evidence of the sync is lost too (docs/internals/formats.md, "Damage").
+/// The file keeps its size but is zeroed from some byte on, as after a power cut. Losing synced
+/// data must cause a rejection, unless all evidence of the sync is lost too
+/// (docs/internals/formats.md, "Damage").
 #[test]
 #[ignore = "slow: `make test-all` runs it"]
 fn log_written_up_to_every_byte_is_a_prefix_or_rejected() {
@@ -279,21 +289,22 @@ fn every_block_of_a_log_zeroed_is_rejected_or_harmless() {
 #[test]
 #[ignore = "slow: `make test-all` runs it"]
 fn garbage_appended_to_a_log_is_rejected_or_harmless() {
-    let tally = check_all("garbage behind each segment, and behind its records", |log, at, tally| {
-        let Segment { content, records, .. } = &log.segments[at];
-        let mut rng = Rng::seed_from_u64(1);
-        let garbage: Vec<u8> = content.iter().map(|_| rng.random()).collect();
-        for bytes in [1, 7, 8, 40, BLOCK, PAGE, content.len()] {
-            let longer = [&content[..], &garbage[..bytes]].concat();
-            log.check(at, &longer, tally, || format!("{bytes} more bytes"));
-        }
-        let end = records.last().unwrap().end;
-        for bytes in 1..content.len() - end {
-            let mut changed = content.clone();
-            changed[end..end + bytes].copy_from_slice(&garbage[..bytes]);
-            log.check(at, &changed, tally, || format!("{bytes} bytes behind the records"));
-        }
-    });
+    let tally =
+        check_all("garbage behind each segment, and behind its records", |log, at, tally| {
+            let Segment { content, records, .. } = &log.segments[at];
+            let mut rng = Rng::seed_from_u64(1);
+            let garbage: Vec<u8> = content.iter().map(|_| rng.random()).collect();
+            for bytes in [1, 7, 8, 40, BLOCK, PAGE, content.len()] {
+                let longer = [&content[..], &garbage[..bytes]].concat();
+                log.check(at, &longer, tally, || format!("{bytes} more bytes"));
+            }
+            let end = records.last().unwrap().end;
+            for bytes in 1..content.len() - end {
+                let mut changed = content.clone();
+                changed[end..end + bytes].copy_from_slice(&garbage[..bytes]);
+                log.check(at, &changed, tally, || format!("{bytes} bytes behind the records"));
+            }
+        });
     assert!(tally.damaged > 0 && tally.whole > 0 && tally.shortened == 0);
 }
 
@@ -353,7 +364,8 @@ impl Snapshotted {
         Self { content: disk.content(name), disk, name, recovered }
     }
 
-    /// Returns whether the directory is rejected. If it is not, asserts that it recovers as if undamaged.
+    /// Returns whether the directory is rejected. If it is not, asserts that it recovers as if
+    /// undamaged.
     fn is_rejected(&self, disk: &Memory) -> bool {
         match Storage::open(disk.clone(), NODE, SMALL, Incarnation(9)) {
             Ok((_, recovered)) => {
@@ -397,7 +409,9 @@ fn snapshot_cut_zeroed_lengthened_or_missing_is_rejected() {
         log.check(&content[..cut], || format!("cut at {cut}"));
         let zeroed = [&content[..cut], &vec![0; content.len() - cut]].concat();
         log.check(&zeroed, || format!("zeroed from {cut} on"));
-        log.check(&[content, &content[cut..]].concat(), || format!("the bytes from {cut} on doubled"));
+        log.check(&[content, &content[cut..]].concat(), || {
+            format!("the bytes from {cut} on doubled")
+        });
     }
     for start in (0..content.len()).step_by(BLOCK) {
         let mut changed = content.clone();
@@ -407,7 +421,9 @@ fn snapshot_cut_zeroed_lengthened_or_missing_is_rejected() {
     let mut rng = Rng::seed_from_u64(1);
     for bytes in 1..2 * BLOCK {
         let garbage = (0..bytes).map(|_| rng.random());
-        log.check(&content.iter().copied().chain(garbage).collect::<Vec<u8>>(), || format!("{bytes} more"));
+        log.check(&content.iter().copied().chain(garbage).collect::<Vec<u8>>(), || {
+            format!("{bytes} more")
+        });
     }
     assert!(log.is_rejected(&log.disk.without(log.name)), "without its file");
 }

@@ -1,5 +1,5 @@
-//! Tests a disk that fills up while a snapshot or spare is written: the unfinished file is removed and the
-//! log stays writable.
+//! Tests a disk that fills up while a snapshot or spare is written: the unfinished file is removed
+//! and the log stays writable.
 
 use kvstore_core::types::{Incarnation, Term};
 use kvstore_core::wire::entry::SnapshotId;
@@ -49,9 +49,12 @@ fn try_receive(storage: &mut Storage<SimDisk>, id: SnapshotId, file: &[u8]) -> O
     }
 }
 
-/// Asserts that with less than `bytes` free, the snapshot is abandoned and removed, the log stays writable,
-/// and a retry succeeds once there is space.
-fn is_given_up_at_each_byte(mut save: impl FnMut(&mut Storage<SimDisk>) -> Option<SnapshotId>, bytes: u64) {
+/// Asserts that with less than `bytes` free, the snapshot is abandoned and removed, the log stays
+/// writable, and a retry succeeds once there is space.
+fn is_given_up_at_each_byte(
+    mut save: impl FnMut(&mut Storage<SimDisk>) -> Option<SnapshotId>,
+    bytes: u64,
+) {
     let (full, last) = filled();
     for left in (0..bytes).step_by(71).chain([bytes - 1]) {
         let disk = full.fork(left);
@@ -60,7 +63,9 @@ fn is_given_up_at_each_byte(mut save: impl FnMut(&mut Storage<SimDisk>) -> Optio
         disk.leave_free(left);
         assert_eq!(save(&mut storage), None, "with {left} bytes free");
         assert!(!disk.has_unfinished_snapshot(), "{:?}", disk.names());
-        storage.persist(&turn(last + 1..=last + 1).batch()).expect("the log has room in its segment");
+        storage
+            .persist(&turn(last + 1..=last + 1).batch())
+            .expect("the log has room in its segment");
         disk.leave_free(bytes);
         let id = save(&mut storage).expect("there is enough space now");
         disk.end_process(End::PowerCut);

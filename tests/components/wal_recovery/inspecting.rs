@@ -1,4 +1,5 @@
-//! Tests that `inspect` predicts what a start does with any damaged directory, and that it modifies nothing.
+//! Tests that `inspect` predicts what a start does with any damaged directory, and that it modifies
+//! nothing.
 
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, Term};
 use kvstore_core::wire::entry::JoinRecord;
@@ -12,7 +13,8 @@ use super::snapshots::{file_at, install};
 
 /// Inspects `disk` and asserts that this changed nothing.
 pub(crate) fn inspected(disk: &SimDisk) -> Inspection {
-    let content = || disk.names().into_iter().map(|name| (disk.content(&name), name)).collect::<Vec<_>>();
+    let content =
+        || disk.names().into_iter().map(|name| (disk.content(&name), name)).collect::<Vec<_>>();
     let before = content();
     let inspection = inspect(&mut disk.clone());
     assert!(content() == before, "inspecting changes nothing");
@@ -129,13 +131,18 @@ fn inspect_of_leftovers_says_what_a_start_removes() {
         .collect();
     let before = node.disk.names();
     node.start().unwrap();
-    let gone: Vec<String> = before.into_iter().filter(|name| !node.disk.names().contains(name)).collect();
+    let gone: Vec<String> =
+        before.into_iter().filter(|name| !node.disk.names().contains(name)).collect();
     assert_eq!(removed, gone);
-    assert_eq!(gone, ["0000000009.snap", "large.tmp", "snapshot.tmp", "spare.tmp"], "foreign files are kept");
+    assert_eq!(
+        gone,
+        ["0000000009.snap", "large.tmp", "snapshot.tmp", "spare.tmp"],
+        "foreign files are kept"
+    );
 }
 
-/// With a join record, segment header pages name the cluster, even if the log starts with a received
-/// snapshot.
+/// With a join record, segment header pages name the cluster, even if the log starts with a
+/// received snapshot.
 const JOIN_RECORD: Option<JoinRecord> =
     Some(JoinRecord { cluster: ClusterId(77), index: LogIndex(1), removed: None });
 
@@ -161,30 +168,40 @@ fn segments_created_after_joining_name_the_cluster() {
             let turn = Turn { entries: vec![command(index, 0, 1500)], ..Turn::default() };
             storage.persist(&turn.batch()).unwrap();
         }
-        let clusters = inspected(&disk).segments.into_iter().map(|segment| segment.unwrap().cluster);
+        let clusters =
+            inspected(&disk).segments.into_iter().map(|segment| segment.unwrap().cluster);
         assert_eq!(clusters.collect::<Vec<_>>(), [None, Some(ClusterId(77))]);
     }
 }
 
-/// All segments are missing, but a snapshot or recycled segment shows that the directory is not new.
+/// All segments are missing, but a snapshot or recycled segment shows that the directory is not
+/// new.
 #[test]
 fn log_that_is_missing_beside_its_snapshot_or_its_spares_is_rejected_and_nothing_is_removed() {
-    for (name, hint) in [("0000000009.snap", "restore the data"), ("spare-0000000001.wal", "Damage")] {
+    for (name, hint) in
+        [("0000000009.snap", "restore the data"), ("spare-0000000001.wal", "Damage")]
+    {
         let disk = SimDisk::new(1);
         disk.put(name, vec![1; 10]);
         disk.put("spare.wal", vec![0; 16 << 10]);
         let inspection = inspected(&disk);
-        assert!(inspection.files.iter().all(|file| file.used_as != FileUse::Removed), "{inspection:?}");
+        assert!(
+            inspection.files.iter().all(|file| file.used_as != FileUse::Removed),
+            "{inspection:?}"
+        );
         let opened = Storage::open(disk.clone(), NODE, SMALL, Incarnation(9));
         agree(&inspection, opened.as_ref().map(|(_, recovered)| recovered));
         let rejection = opened.unwrap_err().to_string();
         assert!(
-            rejection.contains(name) && rejection.contains("is missing") && rejection.contains(hint),
+            rejection.contains(name)
+                && rejection.contains("is missing")
+                && rejection.contains(hint),
             "{rejection}"
         );
         assert_eq!(disk.names().len(), 2);
     }
     let disk = SimDisk::new(1);
     disk.put("spare.wal", vec![0; 16 << 10]);
-    Storage::open(disk, NODE, SMALL, Incarnation(9)).expect("a first boot that was interrupted leaves that");
+    Storage::open(disk, NODE, SMALL, Incarnation(9))
+        .expect("a first boot that was interrupted leaves that");
 }

@@ -1,5 +1,5 @@
-//! Tests the write-ahead log on a faulty disk. Acknowledged data is never lost, unwritten data is never
-//! recovered, and a damaged log is rejected.
+//! Tests the write-ahead log on a faulty disk. Acknowledged data is never lost, unwritten data is
+//! never recovered, and a damaged log is rejected.
 
 mod crashes;
 mod damage;

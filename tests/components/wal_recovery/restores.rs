@@ -5,7 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 use bytes::Bytes;
 use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, LogIndex, Term};
 use kvstore_core::wire::entry::{Configuration, HardState, Member, Snapshot};
-use kvstore_storage::{BackupError, BackupWriter, FileDisk, OpenError, RestoreError, Storage, restore};
+use kvstore_storage::{
+    BackupError, BackupWriter, FileDisk, OpenError, RestoreError, Storage, restore,
+};
 use testkit::sim_disk::{End, Fault, SimDisk};
 
 use super::inspecting::inspected;
@@ -29,15 +31,18 @@ fn snapshot_file() -> Vec<u8> {
     disk.content(&name)
 }
 
-fn write<D: kvstore_storage::Disk>(mut writer: BackupWriter<D>, bytes: &[u8]) -> Result<(), BackupError> {
+fn write<D: kvstore_storage::Disk>(
+    mut writer: BackupWriter<D>,
+    bytes: &[u8],
+) -> Result<(), BackupError> {
     for piece in bytes.chunks(1500) {
         writer.write(piece)?;
     }
     writer.finish()
 }
 
-/// Calls `run` with a fault at each operation in turn, until it finishes before the fault. Returns the number
-/// of operations.
+/// Calls `run` with a fault at each operation in turn, until it finishes before the fault. Returns
+/// the number of operations.
 fn at_each_operation(mut run: impl FnMut(Fault, End, u64) -> bool) -> u64 {
     let mut operations = 0;
     for fault in FAULTS {
@@ -67,7 +72,10 @@ fn crash_at_each_operation_of_a_backup_leaves_the_old_file_or_the_new_one() {
         let is_through = disk.operations().0 - before.0 <= number;
         disk.end_process(end);
         let content = disk.content("b");
-        assert!(content == bytes || (made.is_err() && content == b"the one before"), "{fault:?} {end:?}");
+        assert!(
+            content == bytes || (made.is_err() && content == b"the one before"),
+            "{fault:?} {end:?}"
+        );
         make(disk.clone()).expect("the next attempt needs no manual cleanup");
         assert_eq!(disk.content("b"), bytes);
         is_through
@@ -113,17 +121,24 @@ fn concurrent_backups_to_one_file_never_mix_or_overwrite_by_default() {
     let first = begin(false).unwrap();
     let second = begin(true).unwrap_err();
     assert!(
-        matches!(second, BackupError::InUse { .. }) && second.to_string().contains("b.kvstore.part"),
+        matches!(second, BackupError::InUse { .. })
+            && second.to_string().contains("b.kvstore.part"),
         "{second}"
     );
     write(first, &bytes).unwrap();
     assert!(std::fs::read(&path).unwrap() == bytes && names() == 1);
 
     let late = begin(false).unwrap();
-    assert!(matches!(write(late, &bytes), Err(BackupError::Exists { .. })), "the name was taken meanwhile");
+    assert!(
+        matches!(write(late, &bytes), Err(BackupError::Exists { .. })),
+        "the name was taken meanwhile"
+    );
     std::fs::write(&path, "another's").unwrap();
     assert!(matches!(write(begin(false).unwrap(), &bytes), Err(BackupError::Exists { .. })));
-    assert!(std::fs::read(&path).unwrap() == b"another's" && names() == 1, "nothing is left, nothing lost");
+    assert!(
+        std::fs::read(&path).unwrap() == b"another's" && names() == 1,
+        "nothing is left, nothing lost"
+    );
     write(begin(true).unwrap(), &bytes).unwrap();
     assert!(std::fs::read(&path).unwrap() == bytes && names() == 1);
 }
@@ -155,7 +170,8 @@ fn backup_is_private_and_removes_what_killed_ones_left_and_nothing_else() {
 /// Restores a snapshot into `disk` as the only member of a cluster.
 fn make(disk: SimDisk) -> Result<(), RestoreError> {
     let member = Member { id: NODE, incarnation: Incarnation(7) };
-    let configuration = Configuration::bootstrap(ClusterId(9), 1, [(member, "db2:9001".to_owned())]).unwrap();
+    let configuration =
+        Configuration::bootstrap(ClusterId(9), 1, [(member, "db2:9001".to_owned())]).unwrap();
     let index = LogIndex(INDEX);
     let term = Term(3);
     let timestamp = ClusterTime(5);
@@ -164,7 +180,8 @@ fn make(disk: SimDisk) -> Result<(), RestoreError> {
     restore(disk, NODE, SMALL, member.incarnation, snapshot, slices.into_iter())
 }
 
-/// Returns whether `disk` holds a complete restore. Otherwise it must be empty or rejected as unfinished.
+/// Returns whether `disk` holds a complete restore. Otherwise it must be empty or rejected as
+/// unfinished.
 fn is_restored(disk: &SimDisk) -> bool {
     let is_untouched = disk.names().is_empty();
     let inspection = inspected(disk);
@@ -175,7 +192,10 @@ fn is_restored(disk: &SimDisk) -> bool {
         Ok((_, recovered)) => {
             let join_record = recovered.join_record.expect("a start may not overlook a restore");
             assert_eq!((join_record.cluster, join_record.index), (ClusterId(9), LogIndex(INDEX)));
-            assert_eq!((recovered.incarnation, recovered.hard_state.term), (Incarnation(7), Term(3)));
+            assert_eq!(
+                (recovered.incarnation, recovered.hard_state.term),
+                (Incarnation(7), Term(3))
+            );
             recovered.snapshot.is_some_and(|found| found.state.concat() == state_at(INDEX))
         }
         Err(OpenError::UnfinishedRestore { .. }) => false,
@@ -215,7 +235,10 @@ fn restore_over_anything_is_rejected_and_changes_nothing() {
         let disk = SimDisk::new(1);
         disk.put(name, vec![1]);
         let rejected = make(disk.clone());
-        assert!(matches!(rejected, Err(RestoreError::Place(BackupError::NotEmpty { .. }))), "{name}");
+        assert!(
+            matches!(rejected, Err(RestoreError::Place(BackupError::NotEmpty { .. }))),
+            "{name}"
+        );
         assert_eq!(disk.names(), [name]);
     }
     let disk = SimDisk::new(1);

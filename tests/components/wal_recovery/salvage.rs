@@ -11,7 +11,8 @@ use super::damage::{PAGE, SEGMENTS, records};
 use super::script::{Model, NODE, SMALL, Turn, bootstrap, command};
 use super::snapshots::save;
 
-/// Writes entries 1 to `last`, one per record, and a snapshot at `snapshot` two entries after that index.
+/// Writes entries 1 to `last`, one per record, and a snapshot at `snapshot` two entries after that
+/// index.
 fn directory(last: u64, snapshot: Option<u64>) -> (SimDisk, Vec<Entry>) {
     let disk = SimDisk::new(1);
     let (mut storage, _) = Storage::open(disk.clone(), NODE, SMALL, Incarnation(9)).unwrap();
@@ -57,7 +58,9 @@ fn damaged_entry_ends_the_log_and_the_loss_is_reported() {
                 let loss = salvaged.loss.expect("an entry is lost");
                 assert_eq!(loss.last_kept, LogIndex(index as u64 - 1));
                 assert_eq!(loss.last_known, LogIndex(if index == 30 { 29 } else { 30 }));
-                assert!(loss.damage.path.ends_with(name) && loss.damage.offset == record.start as u64);
+                assert!(
+                    loss.damage.path.ends_with(name) && loss.damage.offset == record.start as u64
+                );
             }
         }
     }
@@ -83,7 +86,11 @@ fn damage_that_the_snapshot_covers_loses_nothing() {
         let salvaged = salvage_with_damage(&disk, SEGMENTS[0], offset);
         assert_eq!(salvaged.snapshot.unwrap().snapshot.index, LogIndex(8));
         if offset < covered {
-            assert_eq!((salvaged.loss, &salvaged.entries[..]), (None, &entries[8..]), "at {offset}");
+            assert_eq!(
+                (salvaged.loss, &salvaged.entries[..]),
+                (None, &entries[8..]),
+                "at {offset}"
+            );
         } else {
             assert_eq!(salvaged.loss.map(|loss| loss.last_kept), Some(LogIndex(8)));
         }
@@ -112,8 +119,8 @@ fn truncated_last_segment_is_reported_as_a_loss() {
     assert!(salvaged.loss.is_some());
 }
 
-/// Writes a random log in which new leaders overwrite entries. Returns the entries as they were after each
-/// record.
+/// Writes a random log in which new leaders overwrite entries. Returns the entries as they were
+/// after each record.
 fn directory_with_elections(seed: u64) -> (SimDisk, Vec<Vec<Entry>>) {
     let disk = SimDisk::new(seed);
     let mut rng = Rng::seed_from_u64(seed);
@@ -148,8 +155,12 @@ fn result_is_the_final_log_or_an_earlier_one_with_a_reported_loss() {
             for record in records(&disk.content(name)) {
                 for offset in [record.start + 9, record.start + 41] {
                     let Salvaged { entries, loss, .. } = salvage_with_damage(&disk, name, offset);
-                    let possible = if loss.is_some() { &history[..] } else { &history[history.len() - 1..] };
-                    assert!(possible.contains(&entries), "seed {seed}, {name} at {offset}: {loss:?}");
+                    let possible =
+                        if loss.is_some() { &history[..] } else { &history[history.len() - 1..] };
+                    assert!(
+                        possible.contains(&entries),
+                        "seed {seed}, {name} at {offset}: {loss:?}"
+                    );
                 }
             }
         }

@@ -1,10 +1,12 @@
-//! A script of random writes, a model of what recovery must find, and a node that runs the script across
-//! restarts.
+//! A script of random writes, a model of what recovery must find, and a node that runs the script
+//! across restarts.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvstore_core::types::{BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
+use kvstore_core::types::{
+    BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term,
+};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Entry, HardState, HighWaterMark, Member, Payload};
 use kvstore_storage::{Batch, OpenError, Recovered, Storage, StorageOptions};
@@ -33,7 +35,12 @@ pub(crate) struct Turn {
 
 impl Turn {
     pub(crate) fn batch(&self) -> Batch<'_> {
-        Batch { hard_state: self.hard_state, join_record: None, entries: &self.entries, peers: &self.peers }
+        Batch {
+            hard_state: self.hard_state,
+            join_record: None,
+            entries: &self.entries,
+            peers: &self.peers,
+        }
     }
 }
 
@@ -70,14 +77,20 @@ impl Model {
 pub(crate) fn bootstrap() -> Turn {
     let voters = (1..=3).map(|id| (peer(id), format!("db{id}:9001")));
     let configuration = Configuration::bootstrap(ClusterId(77), 1, voters).unwrap();
-    let entry = Entry::new(LogIndex(1), Term(0), ClusterTime(0), Payload::Configuration(configuration));
+    let entry =
+        Entry::new(LogIndex(1), Term(0), ClusterTime(0), Payload::Configuration(configuration));
     Turn { entries: vec![entry], ..Turn::default() }
 }
 
 /// Returns a command entry with a payload of `bytes` bytes.
 pub(crate) fn command(index: u64, term: u64, bytes: usize) -> Entry {
     let content: Vec<u8> = (0..bytes).map(|at| (index as usize + at) as u8 | 1).collect();
-    Entry::new(LogIndex(index), Term(term), ClusterTime(index), Payload::Command(Bytes::from(content)))
+    Entry::new(
+        LogIndex(index),
+        Term(term),
+        ClusterTime(index),
+        Payload::Command(Bytes::from(content)),
+    )
 }
 
 /// Returns a random turn that is valid after `model`.
@@ -104,8 +117,9 @@ pub(crate) fn random_turn(model: &Model, rng: &mut Rng, max_bytes: usize) -> Tur
         let last = model.entries.len() as u64;
         let kept = if rng.random_bool(0.2) { rng.random_range(1..=last) } else { last };
         let count = rng.random_range(1..4);
-        let entries = (1..=count)
-            .map(|position| command(kept + position, hard_state.term.0, rng.random_range(0..max_bytes)));
+        let entries = (1..=count).map(|position| {
+            command(kept + position, hard_state.term.0, rng.random_range(0..max_bytes))
+        });
         turn.entries = entries.collect();
     }
     // A peer's boot number only increases.

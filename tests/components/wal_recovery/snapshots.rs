@@ -1,4 +1,5 @@
-//! Tests saving and installing snapshots, with damage and with a crash or I/O error at every operation.
+//! Tests saving and installing snapshots, with damage and with a crash or I/O error at every
+//! operation.
 
 use std::sync::Arc;
 
@@ -7,7 +8,8 @@ use kvstore_core::types::{ClusterTime, Incarnation, LogIndex, Term};
 use kvstore_core::wire::entry::{Entry, HardState, Payload, Snapshot, SnapshotId};
 use kvstore_core::worker::Wake;
 use kvstore_storage::{
-    FileDisk, JobKind, OpenError, OpenSnapshot, Recovered, Storage, StorageEvent, StorageOptions, WriteError,
+    FileDisk, JobKind, OpenError, OpenSnapshot, Recovered, Storage, StorageEvent, StorageOptions,
+    WriteError,
 };
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
@@ -81,7 +83,9 @@ pub(crate) fn state_at(index: u64) -> Vec<u8> {
 
 pub(crate) fn snapshot_of(index: u64, term: Term) -> Snapshot {
     let bootstrap = bootstrap();
-    let Payload::Configuration(configuration) = bootstrap.entries[0].payload.clone() else { unreachable!() };
+    let Payload::Configuration(configuration) = bootstrap.entries[0].payload.clone() else {
+        unreachable!()
+    };
     Snapshot { index: LogIndex(index), term, timestamp: ClusterTime(index), configuration }
 }
 
@@ -97,7 +101,11 @@ pub(crate) fn begin(storage: &mut Storage<SimDisk>, index: u64, term: Term) {
 }
 
 /// Writes and saves a snapshot, releases the log that it covers, and returns its id.
-pub(crate) fn save(storage: &mut Storage<SimDisk>, index: u64, term: Term) -> Result<SnapshotId, WriteError> {
+pub(crate) fn save(
+    storage: &mut Storage<SimDisk>,
+    index: u64,
+    term: Term,
+) -> Result<SnapshotId, WriteError> {
     begin(storage, index, term);
     assert_eq!(storage.next_event()?, Some(StorageEvent::SnapshotWritten));
     let (id, _) = storage.save_snapshot()?;
@@ -135,7 +143,11 @@ pub(crate) fn copy(storage: &mut Storage<SimDisk>, id: SnapshotId, file: &[u8]) 
 }
 
 /// Receives and installs another node's snapshot.
-pub(crate) fn install(storage: &mut Storage<SimDisk>, id: SnapshotId, file: &[u8]) -> Result<(), WriteError> {
+pub(crate) fn install(
+    storage: &mut Storage<SimDisk>,
+    id: SnapshotId,
+    file: &[u8],
+) -> Result<(), WriteError> {
     copy(storage, id, file);
     assert_eq!(storage.next_event()?, Some(StorageEvent::SnapshotWritten));
     storage.install_snapshot().map(drop)
@@ -153,8 +165,8 @@ pub(crate) fn file_at(index: u64, term: Term) -> (SnapshotId, Vec<u8>) {
     (id, disk.content(&format!("{index:010}.snap")))
 }
 
-/// Returns random steps, and the expected state after each prefix of them. The steps are batches, local
-/// snapshots, and occasional installs.
+/// Returns random steps, and the expected state after each prefix of them. The steps are batches,
+/// local snapshots, and occasional installs.
 fn script(seed: u64, steps: usize) -> (Vec<Step>, Vec<Model>) {
     let mut rng = Rng::seed_from_u64(seed);
     let mut script = Vec::new();
@@ -185,7 +197,8 @@ fn turn(model: &Model, rng: &mut Rng) -> Turn {
     let term = Term(model.hard_state.term.0 + u64::from(rng.random_bool(0.3)));
     let hard_state = (term > model.hard_state.term).then_some(HardState { term, voted_for: None });
     let floor = model.base().max(1);
-    let kept = if rng.random_bool(0.2) { rng.random_range(floor..=model.last()) } else { model.last() };
+    let kept =
+        if rng.random_bool(0.2) { rng.random_range(floor..=model.last()) } else { model.last() };
     let entry = |at| command(kept + at, term.0, rng.random_range(0..1500));
     Turn { hard_state, entries: (1..=3).map(entry).collect(), ..Turn::default() }
 }
@@ -204,8 +217,8 @@ impl Node {
         Self { disk: SimDisk::new(seed), script, models, done: 0, begun: 0 }
     }
 
-    /// Opens the directory and checks that it holds exactly the completed steps, plus at most the one in
-    /// progress.
+    /// Opens the directory and checks that it holds exactly the completed steps, plus at most the
+    /// one in progress.
     fn start(&mut self) -> Result<Storage<SimDisk>, OpenError> {
         let (storage, recovered) = open(&self.disk)?;
         let found = Model::of(&recovered);
@@ -236,7 +249,11 @@ impl Node {
         };
         let lived = self.work(&mut storage);
         if let Err(error) = &lived {
-            assert_eq!(storage.next_event(), Err(error.clone()), "nothing is written after a failure");
+            assert_eq!(
+                storage.next_event(),
+                Err(error.clone()),
+                "nothing is written after a failure"
+            );
         }
         lived.is_ok()
     }
@@ -274,8 +291,8 @@ impl Node {
 
 const STEPS: usize = 45;
 
-/// Runs the script with `fault`, then recovers once with a crash and twice without. Returns whether the fault
-/// occurred.
+/// Runs the script with `fault`, then recovers once with a crash and twice without. Returns whether
+/// the fault occurred.
 fn survives(seed: u64, fault: Fault, end: End) -> bool {
     let mut node = Node::new(seed, STEPS);
     node.disk.set_fault(fault);
@@ -283,7 +300,9 @@ fn survives(seed: u64, fault: Fault, end: End) -> bool {
     let operations = node.disk.operations().0;
     node.disk.end_process(end);
     let operation = match fault {
-        Fault::Crash(n) | Fault::Once(n) | Fault::From(n) => n.wrapping_mul(7).wrapping_add(seed) % 60,
+        Fault::Crash(n) | Fault::Once(n) | Fault::From(n) => {
+            n.wrapping_mul(7).wrapping_add(seed) % 60
+        }
         Fault::None | Fault::NextSync | Fault::NextSyncFull => 0,
     };
     node.disk.set_fault(Fault::Crash(operation));
@@ -322,8 +341,8 @@ fn snapshot_and_install_with_a_failure_of_each_operation_end_the_process_and_los
     }
 }
 
-/// The process dies while it records a snapshot. The next start reads that record, but loses power before
-/// syncing it. The previous snapshot must then still be usable.
+/// The process dies while it records a snapshot. The next start reads that record, but loses power
+/// before syncing it. The previous snapshot must then still be usable.
 #[test]
 #[ignore = "slow: `make test-all` runs it"]
 fn snapshot_whose_record_was_read_but_never_synced_leaves_the_one_before_in_place() {
@@ -343,7 +362,9 @@ fn snapshot_whose_record_was_read_but_never_synced_leaves_the_one_before_in_plac
         other.operations().0
     };
     let mut outcomes = std::collections::BTreeSet::new();
-    for (seed, operation) in (0..20).flat_map(|seed| (0..saving).map(move |operation| (seed, operation))) {
+    for (seed, operation) in
+        (0..20).flat_map(|seed| (0..saving).map(move |operation| (seed, operation)))
+    {
         let node = disk.fork(seed);
         node.end_process(End::PowerCut);
         let (mut storage, _) = open(&node).unwrap();
@@ -377,7 +398,10 @@ fn unfinished_snapshot_of_any_length_is_removed_at_the_next_start() {
         let (_, recovered) = open(&disk).unwrap();
         assert_eq!(recovered.snapshot.unwrap().snapshot.index, LogIndex(20));
         let names = disk.names();
-        assert!(!names.iter().any(|name| name == "snapshot.tmp" || name == "0000000099.snap"), "{names:?}");
+        assert!(
+            !names.iter().any(|name| name == "snapshot.tmp" || name == "0000000099.snap"),
+            "{names:?}"
+        );
     }
 }
 
@@ -476,22 +500,27 @@ fn missing_segment_after_the_snapshot_is_detected() {
     assert!(error.to_string().contains("entries 4 to"), "{error}");
 }
 
-/// A start permanently deletes the log before the snapshot, so it must make the snapshot durable first.
+/// A start permanently deletes the log before the snapshot, so it must make the snapshot durable
+/// first.
 #[test]
 fn snapshot_written_without_syncs_is_durable_once_a_start_with_syncs_has_built_on_it() {
     for seed in 0..20 {
         let disk = SimDisk::new(seed);
         let unsafe_options = StorageOptions { sync: false, ..SMALL };
-        let (mut storage, _) = Storage::open(disk.clone(), NODE, unsafe_options, Incarnation(9)).unwrap();
+        let (mut storage, _) =
+            Storage::open(disk.clone(), NODE, unsafe_options, Incarnation(9)).unwrap();
         storage.persist(&bootstrap().batch()).unwrap();
         let entries = (2..=30).map(|index| command(index, 0, 1500)).collect();
         storage.persist(&Turn { entries, ..Turn::default() }.batch()).unwrap();
         let id = save(&mut storage, 30, Term(0)).unwrap();
         disk.end_process(End::Kill);
         let (mut storage, _) = open(&disk).unwrap();
-        storage.persist(&Turn { entries: vec![command(31, 0, 10)], ..Turn::default() }.batch()).unwrap();
+        storage
+            .persist(&Turn { entries: vec![command(31, 0, 10)], ..Turn::default() }.batch())
+            .unwrap();
         disk.end_process(End::PowerCut);
-        let (storage, recovered) = open(&disk).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        let (storage, recovered) =
+            open(&disk).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         assert_eq!((storage.snapshot_id(), recovered.entries.len()), (Some(id), 1));
     }
 }
@@ -505,7 +534,8 @@ fn damaged_or_unexpected_received_snapshot_is_abandoned() {
     let is_taken = |storage: &mut Storage<SimDisk>, id, file: &[u8]| {
         storage.begin_receive(id);
         let (first, last) = file.split_at(4098);
-        let written = [first, last].map(|part| storage.write_received(Bytes::copy_from_slice(part)).is_ok());
+        let written =
+            [first, last].map(|part| storage.write_received(Bytes::copy_from_slice(part)).is_ok());
         assert_eq!(storage.next_event(), Ok(None));
         assert!(!disk.has_unfinished_snapshot());
         written == [true; 2]
@@ -606,7 +636,8 @@ fn replaced_snapshot_is_closed_in_the_background_after_its_last_reader() {
 fn large_replaced_snapshot_is_freed_in_parts_after_its_last_reader() {
     let directory = tempfile::tempdir().unwrap();
     let disk = FileDisk::open(directory.path()).unwrap();
-    let (mut storage, _) = Storage::open(disk, NODE, StorageOptions::default(), Incarnation(9)).unwrap();
+    let (mut storage, _) =
+        Storage::open(disk, NODE, StorageOptions::default(), Incarnation(9)).unwrap();
     storage.persist(&bootstrap().batch()).unwrap();
     let entries = (2..=3).map(|index| command(index, 0, 10)).collect();
     storage.persist(&Turn { entries, ..Turn::default() }.batch()).unwrap();
@@ -639,8 +670,16 @@ fn snapshot_reserve_accounts_for_segments_and_written_parts() {
     let wake: Wake = Arc::new(|| {});
     storage.start_workers(&wake).unwrap();
     begin(&mut storage, 1, Term(0));
-    assert_eq!(storage.reserve_bytes(50 << 10, 2), (49 << 10) + (32 << 10), "a part is being written");
+    assert_eq!(
+        storage.reserve_bytes(50 << 10, 2),
+        (49 << 10) + (32 << 10),
+        "a part is being written"
+    );
     disk.end_job(JobKind::Snapshots);
     assert_eq!(storage.next_event(), Ok(None));
-    assert_eq!(storage.reserve_bytes(50 << 10, 2), (45 << 10) + (32 << 10), "its header page, and the next");
+    assert_eq!(
+        storage.reserve_bytes(50 << 10, 2),
+        (45 << 10) + (32 << 10),
+        "its header page, and the next"
+    );
 }

@@ -94,7 +94,8 @@ fn log_uses_a_small_segment_if_the_spare_is_not_ready() {
     let (mut storage, mut model) = open(&disk, options);
     let wake: Wake = Arc::new(|| {});
     storage.start_workers(&wake).unwrap();
-    for turn in [bootstrap()].into_iter().chain((2..14).map(|index| commands_of(index, 512 << 10))) {
+    for turn in [bootstrap()].into_iter().chain((2..14).map(|index| commands_of(index, 512 << 10)))
+    {
         storage.persist(&turn.batch()).unwrap();
         storage.prepare_segment();
         model.apply(&turn);
@@ -121,7 +122,9 @@ fn progress_of_a_removed_member_is_dropped_at_the_next_segment() {
     storage.persist(&bootstrap().batch()).unwrap();
     let seen = HighWaterMark { boot: BootNumber(1), ..HighWaterMark::default() };
     storage
-        .persist(&Turn { peers: [2, 3].map(|id| (peer(id), seen)).into(), ..Turn::default() }.batch())
+        .persist(
+            &Turn { peers: [2, 3].map(|id| (peer(id), seen)).into(), ..Turn::default() }.batch(),
+        )
         .unwrap();
     storage.forget(peer(3));
     for index in 2..5 {
@@ -135,11 +138,15 @@ fn segment_roll_with_a_spare_syncs_data_once() {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk, SMALL);
     storage.persist(&bootstrap().batch()).unwrap();
-    storage.persist(&Turn { entries: vec![command(2, 0, 7000)], ..Turn::default() }.batch()).unwrap();
+    storage
+        .persist(&Turn { entries: vec![command(2, 0, 7000)], ..Turn::default() }.batch())
+        .unwrap();
     storage.prepare_segment();
     assert_eq!(storage.next_event(), Ok(None));
     disk.set_fault(Fault::None);
-    storage.persist(&Turn { entries: vec![command(3, 0, 7000)], ..Turn::default() }.batch()).unwrap();
+    storage
+        .persist(&Turn { entries: vec![command(3, 0, 7000)], ..Turn::default() }.batch())
+        .unwrap();
     assert_eq!(disk.operations(), (5, 1), "open, write, sync, rename, sync of the directory");
     assert!(disk.names().contains(&"0000000002.wal".to_owned()));
 }
@@ -181,10 +188,12 @@ fn segment_size_may_change_between_starts() {
     let mut model = Model::default();
     let mut rng = Rng::seed_from_u64(1);
     for (start, kib) in [16, 64, 1, 32, 17].into_iter().enumerate() {
-        let (mut storage, found) = open(&disk, StorageOptions { segment_bytes: kib << 10, ..SMALL });
+        let (mut storage, found) =
+            open(&disk, StorageOptions { segment_bytes: kib << 10, ..SMALL });
         assert_eq!(found, model);
         for turn in 0..20 {
-            let turn = if start + turn == 0 { bootstrap() } else { random_turn(&model, &mut rng, 2000) };
+            let turn =
+                if start + turn == 0 { bootstrap() } else { random_turn(&model, &mut rng, 2000) };
             storage.persist(&turn.batch()).unwrap();
             model.apply(&turn);
             storage.prepare_segment();

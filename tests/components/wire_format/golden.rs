@@ -1,5 +1,5 @@
-//! Handwritten encodings of sample values. Changing one changes the protocol or the disk format, and requires
-//! a new version.
+//! Handwritten encodings of sample values. Changing one changes the protocol or the disk format,
+//! and requires a new version.
 //!
 //! The checksums were computed by an independent implementation of CRC-32C.
 
@@ -10,8 +10,8 @@ use kvstore_core::raft::{
 };
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{
-    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LeaseId, LogIndex, NodeId,
-    Revision, Sequence, Term,
+    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LeaseId, LogIndex,
+    NodeId, Revision, Sequence, Term,
 };
 use kvstore_core::wire::Writer;
 use kvstore_core::wire::cluster_version::VersionRange;
@@ -28,8 +28,8 @@ use kvstore_protocol::survey::SurveyResponse;
 
 use super::Format;
 
-/// Parses a listing into bytes. Each line has hex bytes separated by one space, then at least two spaces and
-/// a description.
+/// Parses a listing into bytes. Each line has hex bytes separated by one space, then at least two
+/// spaces and a description.
 fn listed(listing: &str) -> Bytes {
     let bytes = listing.lines().flat_map(|line| {
         let hex = line.trim_start().split("  ").next().expect("split gives at least one part");
@@ -114,7 +114,11 @@ fn frame_of_a_value() {
 fn frame_of_a_heartbeat() {
     assert_frame(
         FrameKind::Message,
-        &PeerMessage::Raft(Message::Heartbeat(Heartbeat { term: Term(3), commit: LogIndex(258), round: 9 })),
+        &PeerMessage::Raft(Message::Heartbeat(Heartbeat {
+            term: Term(3),
+            commit: LogIndex(258),
+            round: 9,
+        })),
         "4B 56  magic
          01  version
          05  kind: message
@@ -188,7 +192,10 @@ fn relayed_request_and_its_response() {
          00  no unresponsive leader
          0A  type: members",
     );
-    assert!(PeerMessage::decode(relayed(RequestBody::Snapshot).encoded()).is_err(), "any node serves it");
+    assert!(
+        PeerMessage::decode(relayed(RequestBody::Snapshot).encoded()).is_err(),
+        "any node serves it"
+    );
 
     let revision = Revision(5);
     let index = LogIndex(6);
@@ -211,7 +218,12 @@ fn digest_report() {
     let latest = vec![(LogIndex(9), 0xAB)];
     let echoed = vec![(LogIndex(7), 0xCD)];
     assert_bytes(
-        &PeerMessage::DigestReport(DigestReport { latest, echoed, is_urgent: true, quarantined_at: None }),
+        &PeerMessage::DigestReport(DigestReport {
+            latest,
+            echoed,
+            is_urgent: true,
+            quarantined_at: None,
+        }),
         "13  type: digest report
          01 00 00 00  latest digests: 1
          09 00 00 00 00 00 00 00  index: 9
@@ -227,7 +239,8 @@ fn digest_report() {
 #[test]
 fn peer_status_with_a_high_water_mark() {
     let space = DiskSpace { free_bytes: 0x0302, reserve_bytes: 0x0303, level: SpaceLevel::Low };
-    let high_water_mark = HighWaterMark { boot: BootNumber(4), before: LogIndex(7), index: LogIndex(258) };
+    let high_water_mark =
+        HighWaterMark { boot: BootNumber(4), before: LogIndex(7), index: LogIndex(258) };
     assert_bytes(
         &PeerMessage::PeerStatus(PeerStatus {
             disk_space: space,
@@ -235,7 +248,11 @@ fn peer_status_with_a_high_water_mark() {
             links: vec![member(1, 10)],
             version: "0.1.0".to_owned(),
             is_lagging: true,
-            capacity: Capacity { max_data_bytes: 0x0304, max_history_bytes: 0x0305, is_low_on_memory: true },
+            capacity: Capacity {
+                max_data_bytes: 0x0304,
+                max_history_bytes: 0x0305,
+                is_low_on_memory: true,
+            },
         }),
         "0F  type: peer status
          02 03 00 00 00 00 00 00  bytes free
@@ -343,8 +360,11 @@ fn dial_back_with_two_dials_and_its_confirmation() {
 
 #[test]
 fn survey_response_of_a_node_without_a_cluster() {
-    let response =
-        SurveyResponse { last_entry: (Term(2), LogIndex(3)), note: "hi".into(), ..Default::default() };
+    let response = SurveyResponse {
+        last_entry: (Term(2), LogIndex(3)),
+        note: "hi".into(),
+        ..Default::default()
+    };
     assert_bytes(
         &response,
         "00  no configuration
@@ -387,7 +407,8 @@ fn server_hello_of_a_leader() {
 
 #[test]
 fn append_entries_with_a_no_op() {
-    let no_op = Entry::new(LogIndex(6), Term(3), ClusterTime(255), Payload::NoOp { leader: NodeId(2) });
+    let no_op =
+        Entry::new(LogIndex(6), Term(3), ClusterTime(255), Payload::NoOp { leader: NodeId(2) });
     let message = AppendEntries {
         term: Term(3),
         prev_log_index: LogIndex(5),
@@ -418,7 +439,10 @@ fn append_entries_response_of_a_conflict() {
     let hint_index = LogIndex(4);
     let result = AppendResult::Conflict { prev_log_index, hint_index, hint_term: Term(1) };
     assert_bytes(
-        &PeerMessage::Raft(Message::AppendEntriesResponse(AppendEntriesResponse { term: Term(3), result })),
+        &PeerMessage::Raft(Message::AppendEntriesResponse(AppendEntriesResponse {
+            term: Term(3),
+            result,
+        })),
         "06  type: append entries response
          03 00 00 00 00 00 00 00  term: 3
          01  result: conflict
@@ -448,7 +472,8 @@ fn request_vote_of_a_transfer() {
 
 #[test]
 fn configuration_with_a_secret() {
-    let bootstrap = Configuration::bootstrap(ClusterId(0xFF), 2, [(member(1, 10), "a:1".to_owned())]);
+    let bootstrap =
+        Configuration::bootstrap(ClusterId(0xFF), 2, [(member(1, 10), "a:1".to_owned())]);
     let mut configuration = bootstrap.expect("one member");
     configuration.secret = Some(kvstore_core::wire::entry::ClusterSecret([0xCD; 32]));
     assert_bytes(
@@ -473,7 +498,8 @@ fn configuration_with_a_secret() {
 
 #[test]
 fn configuration_with_a_key() {
-    let bootstrap = Configuration::bootstrap(ClusterId(0xFF), 2, [(member(1, 10), "a:1".to_owned())]);
+    let bootstrap =
+        Configuration::bootstrap(ClusterId(0xFF), 2, [(member(1, 10), "a:1".to_owned())]);
     let mut records = bootstrap.expect("one member").records().to_vec();
     records[0].key = Some(kvstore_core::wire::entry::PublicKey([0xAB; 32]));
     assert_bytes(
@@ -496,7 +522,8 @@ fn configuration_with_a_key() {
 
 #[test]
 fn roster_with_metadata_and_a_next_address() {
-    let bootstrap = Configuration::bootstrap(ClusterId(0xFF), 2, [(member(1, 10), "a:1".to_owned())]);
+    let bootstrap =
+        Configuration::bootstrap(ClusterId(0xFF), 2, [(member(1, 10), "a:1".to_owned())]);
     let mut records = bootstrap.expect("one member").records().to_vec();
     (records[0].next_address, records[0].metadata) = ("b:2".to_owned(), "m".into());
     let roster = Roster {
@@ -686,7 +713,10 @@ fn commands_of_a_move_from_etcd() {
              05  unless after: ended"
                 .to_owned(),
         ),
-        (FollowStep::Restart { revision: after }, "02 07 00 00 00 00 00 00 00  restart at 7".to_owned()),
+        (
+            FollowStep::Restart { revision: after },
+            "02 07 00 00 00 00 00 00 00  restart at 7".to_owned(),
+        ),
         (FollowStep::Copy(vec![pair.clone()]), format!("03  copy\n{pairs}")),
         (
             FollowStep::Apply { after, changes: vec![pair], is_partial: true, newest, oldest },
@@ -704,15 +734,20 @@ fn commands_of_a_move_from_etcd() {
                 .to_owned(),
         ),
     ];
-    let stages = [FollowStage::Copying, FollowStage::Following, FollowStage::Switching, FollowStage::Sealed];
+    let stages =
+        [FollowStage::Copying, FollowStage::Following, FollowStage::Switching, FollowStage::Sealed];
     steps.extend(
-        (1..).zip(stages).map(|(tag, stage)| (FollowStep::Enter(stage), format!("06 0{tag}  enter"))),
+        (1..)
+            .zip(stages)
+            .map(|(tag, stage)| (FollowStep::Enter(stage), format!("06 0{tag}  enter"))),
     );
     for (step, listing) in steps {
         let (write, head) = named_write(Operation::Follow { owner: 9, step });
         assert_bytes(
             &Command::Write(write),
-            &format!("01  type: write\n{head}\n0C 09 00 00 00 00 00 00 00  follow, owner 9\n{listing}"),
+            &format!(
+                "01  type: write\n{head}\n0C 09 00 00 00 00 00 00 00  follow, owner 9\n{listing}"
+            ),
         );
     }
 }

@@ -1,10 +1,11 @@
-//! Tests lengths and counts at and beyond their limits, and that the largest values fit in their frames.
+//! Tests lengths and counts at and beyond their limits, and that the largest values fit in their
+//! frames.
 
 use bytes::Bytes;
 use kvstore_core::raft::{AppendEntries, InstallSnapshot, Message};
 use kvstore_core::types::{
-    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision,
-    Sequence, Term,
+    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId,
+    Revision, Sequence, Term,
 };
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload, SnapshotId};
@@ -24,7 +25,8 @@ fn put(key_bytes: usize, value_bytes: usize) -> Operation {
 pub(super) fn write_of(operation: Operation) -> Request {
     let client = ClientId::Named(ClientName::new(&[b'n'; ClientName::MAX_BYTES]).unwrap());
     let write = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
-    let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: false });
+    let unresponsive_leader =
+        Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: false });
     Request { id: 7, time_left_ms: 5000, unresponsive_leader, body: RequestBody::Write(write) }
 }
 
@@ -54,7 +56,10 @@ fn oversized_key_or_value_is_rejected_with_the_request_id() {
         (write_of(put(wire::MAX_KEY_BYTES + 1, 0)), too_long("key", wire::MAX_KEY_BYTES)),
         (write_of(put(1, wire::MAX_VALUE_BYTES + 1)), too_long("value", wire::MAX_VALUE_BYTES)),
     ] {
-        assert_eq!(Request::decode(request.encoded()), Err(RequestDecodeError { id: Some(7), error }));
+        assert_eq!(
+            Request::decode(request.encoded()),
+            Err(RequestDecodeError { id: Some(7), error })
+        );
     }
 }
 
@@ -94,7 +99,8 @@ fn status_without_members() -> NodeStatus {
 
 /// Returns the longest `ServerHello` with this number of members.
 fn server_hello(members: usize) -> ServerHello {
-    let member = |id| MemberAddress { id: NodeId(id), address: "a".repeat(wire::MAX_ADDRESS_BYTES) };
+    let member =
+        |id| MemberAddress { id: NodeId(id), address: "a".repeat(wire::MAX_ADDRESS_BYTES) };
     ServerHello {
         cluster: Some(ClusterId(1)),
         node: NodeId(1),
@@ -129,8 +135,8 @@ fn hello(met: usize) -> PeerHello {
     }
 }
 
-/// Sets the count of an empty list, which ends `after` bytes before the end of `value`, to 2^32 - 1. Asserts
-/// that decoding reports truncation.
+/// Sets the count of an empty list, which ends `after` bytes before the end of `value`, to
+/// 2^32 - 1. Asserts that decoding reports truncation.
 fn assert_count_is_not_trusted<F: Format>(value: &F, after: usize) {
     let bytes = value.encoded();
     let mut claiming = bytes[..bytes.len() - after - 4].to_vec();
@@ -149,7 +155,8 @@ fn list_with_a_count_far_beyond_its_bytes_is_cut_short_and_allocates_nothing_for
         entries: vec![],
         leader_commit: LogIndex(0),
     }));
-    let response = |body| Response { id: 1, revision: Revision(1), index: LogIndex(50), term: Term(3), body };
+    let response =
+        |body| Response { id: 1, revision: Revision(1), index: LogIndex(50), term: Term(3), body };
     let status = response(ResponseBody::Status(Box::new(status_without_members())));
     assert_count_is_not_trusted(&append, 0);
     assert_count_is_not_trusted(&response(ResponseBody::Range(RangeResult::default())), 9);
@@ -169,8 +176,11 @@ fn list_with_a_count_far_beyond_its_bytes_is_cut_short_and_allocates_nothing_for
 fn largest_values_fit_into_their_frames() {
     let value = || Bytes::from(vec![b'v'; wire::MAX_VALUE_BYTES]);
     let key = Bytes::from(vec![b'k'; wire::MAX_KEY_BYTES]);
-    let compare =
-        write_of(Operation::CompareAndSet { key: key.clone(), expected: Some(value()), new: value() });
+    let compare = write_of(Operation::CompareAndSet {
+        key: key.clone(),
+        expected: Some(value()),
+        new: value(),
+    });
     assert!(compare.encoded().len() <= wire::MAX_CLIENT_FRAME_BYTES as usize);
 
     let RequestBody::Write(write) = compare.body else { unreachable!("it is a write") };
@@ -192,7 +202,8 @@ fn largest_values_fit_into_their_frames() {
     for pairs in [vec![small; MAX_SCAN_PAIRS as usize], vec![(key, value())]] {
         let pairs = pairs.into_iter().map(|(key, value)| KeyValue::new(key, value));
         let body = ResponseBody::Range(RangeResult::new(pairs.collect(), true, 0));
-        let page = Response { id: 1, revision: Revision(1), index: LogIndex(50), term: Term(3), body };
+        let page =
+            Response { id: 1, revision: Revision(1), index: LogIndex(50), term: Term(3), body };
         assert!(page.encoded().len() <= wire::MAX_CLIENT_FRAME_BYTES as usize);
     }
 }
@@ -240,7 +251,12 @@ fn rejection_with_line_breaks_is_logged_as_one_line() {
 #[test]
 fn inconsistent_values_are_rejected() {
     let no_op = |index, term| {
-        Entry::new(LogIndex(index), Term(term), ClusterTime::ZERO, Payload::NoOp { leader: NodeId(1) })
+        Entry::new(
+            LogIndex(index),
+            Term(term),
+            ClusterTime::ZERO,
+            Payload::NoOp { leader: NodeId(1) },
+        )
     };
     let append = |entries| {
         let prev_log_index = LogIndex(4);
@@ -254,7 +270,9 @@ fn inconsistent_values_are_rejected() {
         }))
     };
     assert_decodes_to_itself(&append(vec![no_op(5, 2), no_op(6, 3)]));
-    for entries in [vec![no_op(6, 3)], vec![no_op(5, 3), no_op(7, 3)], vec![no_op(5, 1)], vec![no_op(5, 4)]] {
+    for entries in
+        [vec![no_op(6, 3)], vec![no_op(5, 3), no_op(7, 3)], vec![no_op(5, 1)], vec![no_op(5, 4)]]
+    {
         let rejected = PeerMessage::decode(append(entries).encoded());
         assert_eq!(rejected, Err(DecodeError::Invalid("order of entries")));
     }
@@ -270,7 +288,10 @@ fn inconsistent_values_are_rejected() {
     };
     assert_decodes_to_itself(&chunk(2, 90));
     for rejected in [chunk(2, 91), chunk(2, u64::MAX), chunk(1, 0)] {
-        assert_eq!(PeerMessage::decode(rejected.encoded()), Err(DecodeError::Invalid("snapshot chunk")));
+        assert_eq!(
+            PeerMessage::decode(rejected.encoded()),
+            Err(DecodeError::Invalid("snapshot chunk"))
+        );
     }
     let mut out = Writer::new();
     HighWaterMark { boot: BootNumber(1), before: LogIndex(3), index: LogIndex(2) }.encode(&mut out);
@@ -280,7 +301,10 @@ fn inconsistent_values_are_rejected() {
 
 #[test]
 fn each_message_type_belongs_either_to_raft_or_to_the_node() {
-    assert_eq!(PeerMessage::decode(Bytes::new()), Err(DecodeError::Truncated { needed: 1, left: 0 }));
+    assert_eq!(
+        PeerMessage::decode(Bytes::new()),
+        Err(DecodeError::Truncated { needed: 1, left: 0 })
+    );
     for tag in 0..=u8::MAX {
         let bytes = Bytes::from(vec![tag]);
         let unknown = DecodeError::UnknownTag { what: "message type", tag };

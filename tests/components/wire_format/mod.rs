@@ -1,5 +1,6 @@
-//! Tests the guarantees of `kvstore_core::wire`: each value round-trips, any other input is rejected or is the
-//! only encoding of another value, decoding never panics, and the bytes match the golden listings.
+//! Tests the guarantees of `kvstore_core::wire`: each value round-trips, any other input is
+//! rejected or is the only encoding of another value, decoding never panics, and the bytes match
+//! the golden listings.
 
 mod golden;
 mod limits;
@@ -14,7 +15,9 @@ use kvstore_core::types::{ClusterTime, LogIndex, Term};
 use kvstore_core::wire::entry::{Configuration, ENTRY_HEADER_BYTES, Entry, HardState};
 use kvstore_core::wire::{DecodeError, Reader, Writer};
 use kvstore_protocol::client::{Command, Outcome, Request, Response};
-use kvstore_protocol::hello::{ClientHello, Confirmation, DialBack, PeerHello, Proof, Reject, ServerHello};
+use kvstore_protocol::hello::{
+    ClientHello, Confirmation, DialBack, PeerHello, Proof, Reject, ServerHello,
+};
 use kvstore_protocol::peer::PeerMessage;
 use kvstore_protocol::survey::SurveyResponse;
 use proptest::collection::vec;
@@ -29,8 +32,8 @@ trait Format: PartialEq + std::fmt::Debug + Sized {
     /// Decodes exactly one value and rejects trailing bytes.
     fn read(bytes: Bytes) -> Result<Self, DecodeError>;
 
-    /// Returns how many of an encoding's `length` bytes are required to decode it. Only an entry needs fewer,
-    /// because its command extends to the end of its container.
+    /// Returns how many of an encoding's `length` bytes are required to decode it. Only an entry
+    /// needs fewer, because its command extends to the end of its container.
     fn indivisible(length: usize) -> usize {
         length
     }
@@ -112,8 +115,10 @@ impl Format for Entry {
     }
 
     fn read(bytes: Bytes) -> Result<Self, DecodeError> {
-        // Rebuild the entry from its fields, because a decoded entry only returns its original bytes.
-        Self::decode(bytes).map(|entry| Entry::new(entry.index, entry.term, entry.timestamp, entry.payload))
+        // Rebuild the entry from its fields, because a decoded entry only returns its original
+        // bytes.
+        Self::decode(bytes)
+            .map(|entry| Entry::new(entry.index, entry.term, entry.timestamp, entry.payload))
     }
 
     fn indivisible(length: usize) -> usize {
@@ -136,7 +141,8 @@ fn assert_cut_anywhere_is_rejected<F: Format>(value: &F) {
 /// Asserts that `bytes` either fail to decode or encode back to the same bytes.
 fn assert_rejected_or_canonical<F: Format>(bytes: Bytes) {
     if let Ok(value) = F::read(bytes.clone()) {
-        let known = if F::IS_EXTENSIBLE { bytes.len().min(value.encoded().len()) } else { bytes.len() };
+        let known =
+            if F::IS_EXTENSIBLE { bytes.len().min(value.encoded().len()) } else { bytes.len() };
         assert_eq!(value.encoded(), bytes[..known], "{value:?} has two encodings");
     }
 }

@@ -49,7 +49,8 @@ fn range() -> BoxedStrategy<Range> {
 }
 
 fn compare() -> impl Strategy<Value = Compare> {
-    let relation = select(vec![Relation::Equal, Relation::NotEqual, Relation::Less, Relation::Greater]);
+    let relation =
+        select(vec![Relation::Equal, Relation::NotEqual, Relation::Less, Relation::Greater]);
     let target = prop_oneof![
         value().prop_map(CompareTarget::Value),
         any::<u64>().prop_map(CompareTarget::Version),
@@ -57,7 +58,8 @@ fn compare() -> impl Strategy<Value = Compare> {
         revision().prop_map(CompareTarget::Mod),
         lease().prop_map(CompareTarget::Lease),
     ];
-    (keys(), relation, target).prop_map(|(keys, relation, target)| Compare::new(keys, relation, target))
+    (keys(), relation, target)
+        .prop_map(|(keys, relation, target)| Compare::new(keys, relation, target))
 }
 
 /// Returns transactions with at most `levels` levels.
@@ -109,7 +111,8 @@ fn txn_result(levels: usize) -> BoxedStrategy<TxnResult> {
     ]
     .boxed();
     if levels > 1 {
-        result = prop_oneof![3 => result, 1 => txn_result(levels - 1).prop_map(OpResult::Txn)].boxed();
+        result =
+            prop_oneof![3 => result, 1 => txn_result(levels - 1).prop_map(OpResult::Txn)].boxed();
     }
     (any::<bool>(), vec(result, 0..3))
         .prop_map(|(succeeded, results)| TxnResult::new(succeeded, results))
@@ -167,10 +170,12 @@ fn follow_step() -> BoxedStrategy<FollowStep> {
         }),
         revision().prop_map(|revision| FollowStep::Restart { revision }),
         vec(pair(), 0..3).prop_map(FollowStep::Copy),
-        (any::<[u64; 3]>(), vec(pair(), 0..3), any::<bool>()).prop_map(|(revisions, changes, is_partial)| {
-            let [after, newest, oldest] = revisions.map(Revision);
-            FollowStep::Apply { after, changes, is_partial, newest, oldest }
-        }),
+        (any::<[u64; 3]>(), vec(pair(), 0..3), any::<bool>()).prop_map(
+            |(revisions, changes, is_partial)| {
+                let [after, newest, oldest] = revisions.map(Revision);
+                FollowStep::Apply { after, changes, is_partial, newest, oldest }
+            }
+        ),
         vec((lease(), any::<u64>()), 0..3).prop_map(FollowStep::SetLeases),
         stage().prop_map(FollowStep::Enter),
     ]
@@ -209,12 +214,17 @@ pub(super) fn store_request() -> BoxedStrategy<RequestBody> {
         (range(), any::<bool>()).prop_map(|(range, stale)| RequestBody::Range { range, stale }),
         (txn(3), any::<bool>()).prop_map(|(txn, stale)| RequestBody::Read { txn, stale }),
         (any::<u32>(), range()).prop_map(|(max_bytes, range)| {
-            RequestBody::Limited { max_bytes, body: Box::new(RequestBody::Range { range, stale: false }) }
+            RequestBody::Limited {
+                max_bytes,
+                body: Box::new(RequestBody::Range { range, stale: false }),
+            }
         }),
         select(vec![RequestBody::History, RequestBody::ListLeases, RequestBody::WatchProgress]),
         lease().prop_map(|id| RequestBody::RenewLease { id }),
-        (lease(), option::of(key())).prop_map(|(id, keys_from)| RequestBody::LeaseInfo { id, keys_from }),
-        (range(), any::<bool>()).prop_map(|(range, stale)| RequestBody::ResultPage { range, stale }),
+        (lease(), option::of(key()))
+            .prop_map(|(id, keys_from)| RequestBody::LeaseInfo { id, keys_from }),
+        (range(), any::<bool>())
+            .prop_map(|(range, stale)| RequestBody::ResultPage { range, stale }),
         (keys(), revision(), any::<(bool, u32, bool)>()).prop_map(
             |(keys, from, (previous, credit, resumed))| RequestBody::Watch {
                 keys,
@@ -238,13 +248,14 @@ pub(super) fn store_response() -> BoxedStrategy<ResponseBody> {
             LeaseInfo::new(id, ttl_ms, remaining_ms).with_keys(keys).with_more(more)
         },
     );
-    let history =
-        (revision(), any::<[u64; 4]>()).prop_map(|(oldest, [bytes, max_bytes, age_ms, max_age_ms])| {
+    let history = (revision(), any::<[u64; 4]>()).prop_map(
+        |(oldest, [bytes, max_bytes, age_ms, max_age_ms])| {
             let mut history = HistoryInfo::default();
             (history.oldest, history.bytes, history.max_bytes) = (oldest, bytes, max_bytes);
             (history.age_ms, history.max_age_ms) = (age_ms, max_age_ms);
             history
-        });
+        },
+    );
     prop_oneof![
         range_result().prop_map(ResponseBody::Range),
         txn_result(3).prop_map(ResponseBody::Txn),

@@ -1,4 +1,5 @@
-//! Tests that a stream yields the same frames however it is split, and no frames after the first corruption.
+//! Tests that a stream yields the same frames however it is split, and no frames after the first
+//! corruption.
 
 use bytes::BytesMut;
 use kvstore_core::wire::Writer;
@@ -11,12 +12,22 @@ use super::values::bytes;
 
 fn frames() -> impl Strategy<Value = Vec<Frame>> {
     use FrameKind::{
-        ClientHello, Confirmation, DialBack, Message, PeerHello, Reject, Request, Response, ServerHello,
+        ClientHello, Confirmation, DialBack, Message, PeerHello, Reject, Request, Response,
+        ServerHello,
     };
-    let kinds =
-        vec![PeerHello, ClientHello, ServerHello, Reject, Message, Request, Response, DialBack, Confirmation];
-    let frame =
-        (proptest::sample::select(kinds), bytes(0..60)).prop_map(|(kind, payload)| Frame { kind, payload });
+    let kinds = vec![
+        PeerHello,
+        ClientHello,
+        ServerHello,
+        Reject,
+        Message,
+        Request,
+        Response,
+        DialBack,
+        Confirmation,
+    ];
+    let frame = (proptest::sample::select(kinds), bytes(0..60))
+        .prop_map(|(kind, payload)| Frame { kind, payload });
     vec(frame, 0..20)
 }
 

@@ -25,7 +25,8 @@ fn nested(levels: usize) -> Txn {
     (1..levels).fold(Txn::default(), |inner, _| Txn::default().otherwise(inner))
 }
 
-/// Returns a transaction with `count` of the operation that has the longest encoding for its payload.
+/// Returns a transaction with `count` of the operation that has the longest encoding for its
+/// payload.
 fn reads(count: usize) -> Txn {
     Txn::new(Vec::new(), vec![Range::new(KeyRange::between("", "")).into(); count], Vec::new())
 }
@@ -34,7 +35,10 @@ fn reads(count: usize) -> Txn {
 fn transaction_beyond_the_depth_limit_is_rejected() {
     assert_decodes_to_itself(&request(nested(MAX_TXN_DEPTH)));
     assert_eq!(nested(MAX_TXN_DEPTH).check_limits(), Ok(()));
-    assert_eq!(Request::read(request(nested(MAX_TXN_DEPTH + 1)).encoded()), Err(DecodeError::TooDeep));
+    assert_eq!(
+        Request::read(request(nested(MAX_TXN_DEPTH + 1)).encoded()),
+        Err(DecodeError::TooDeep)
+    );
     assert_eq!(nested(MAX_TXN_DEPTH + 1).check_limits(), Err(StoreError::TooDeep));
 }
 
@@ -49,7 +53,10 @@ fn frame_full_of_nesting_does_not_overflow_the_stack() {
     assert_eq!(Request::read(bytes), Err(DecodeError::TooDeep));
     // Succeeded, with one result that is a transaction's.
     let empty = response(ResponseBody::Txn(TxnResult::new(true, Vec::new())));
-    assert_eq!(Response::read(nest(empty.encoded(), 5, &[1, 1, 0, 0, 0, 4])), Err(DecodeError::TooDeep));
+    assert_eq!(
+        Response::read(nest(empty.encoded(), 5, &[1, 1, 0, 0, 0, 4])),
+        Err(DecodeError::TooDeep)
+    );
 }
 
 #[test]

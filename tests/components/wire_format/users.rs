@@ -1,4 +1,5 @@
-//! Handwritten encodings of every format for users, and the rules for nesting the requests that wrap others.
+//! Handwritten encodings of every format for users, and the rules for nesting the requests that
+//! wrap others.
 //!
 //! The property tests draw from the same samples, so they too cover every variant.
 
@@ -53,7 +54,9 @@ pub(super) const ERRORS: [AuthError; 19] = {
 };
 
 /// Returns a strategy that picks one of `samples`.
-pub(super) fn one_of<T: Clone + std::fmt::Debug + 'static>(samples: Samples<T>) -> impl Strategy<Value = T> {
+pub(super) fn one_of<T: Clone + std::fmt::Debug + 'static>(
+    samples: Samples<T>,
+) -> impl Strategy<Value = T> {
     proptest::sample::select(samples).prop_map(|(value, _)| value)
 }
 
@@ -97,10 +100,14 @@ pub(super) fn proofs() -> Samples<Proof> {
 }
 
 pub(super) fn commands() -> Samples<UserCommand> {
-    let login = UserCommand::LogIn { name: "u".into(), hash: Secret::new("h"), token: 258, ttl_ms: 9 };
+    let login =
+        UserCommand::LogIn { name: "u".into(), hash: Secret::new("h"), token: 258, ttl_ms: 9 };
     vec![
         (login, &["01", USER, HASH, WIDE, NINE]),
-        (UserCommand::RenewTokens { tokens: vec![258], ttl_ms: 9 }, &["02", "01 00 00 00", WIDE, NINE]),
+        (
+            UserCommand::RenewTokens { tokens: vec![258], ttl_ms: 9 },
+            &["02", "01 00 00 00", WIDE, NINE],
+        ),
         (UserCommand::SetRoot { hash: Secret::new("h"), revision: 9 }, &["03", HASH, NINE]),
     ]
 }
@@ -112,7 +119,10 @@ pub(super) fn requests() -> Samples<RequestBody> {
     let login = RequestBody::LogIn { name: "u".into(), password: password.clone(), token, caller };
     vec![
         (login, &["23", USER, PASSWORD, TOKEN, NINE, "01 00 00 00 00 00 00 00  connection"]),
-        (RequestBody::HashPassword { name: "u".into(), password, salt: 258 }, &["24", USER, PASSWORD, WIDE]),
+        (
+            RequestBody::HashPassword { name: "u".into(), password, salt: 258 },
+            &["24", USER, PASSWORD, WIDE],
+        ),
         (RequestBody::Users(UserQuery::Switch), &["25 01"]),
         (RequestBody::Users(UserQuery::Caller), &["25 02"]),
         (RequestBody::Users(UserQuery::Users), &["25 03"]),
@@ -146,7 +156,8 @@ fn requests_and_responses_match_their_listings() {
         assert_lines(&request(body), &[head, lines]);
     }
     for (proof, lines) in proofs() {
-        let body = RequestBody::AsUser { proof, needs_root: true, body: Box::new(RequestBody::Status) };
+        let body =
+            RequestBody::AsUser { proof, needs_root: true, body: Box::new(RequestBody::Status) };
         assert_lines(
             &request(body),
             &[head, &["22  type: as user"], lines, &["01  needs root", "04  status"]],
@@ -154,7 +165,8 @@ fn requests_and_responses_match_their_listings() {
     }
     for (report, lines) in reports() {
         let body = ResponseBody::Users(report);
-        let response = Response { id: 9, revision: Revision(9), index: LogIndex(9), term: Term(9), body };
+        let response =
+            Response { id: 9, revision: Revision(9), index: LogIndex(9), term: Term(9), body };
         assert_lines(&response, &[&[NINE; 4], &["1E  type: users"], lines]);
     }
     for (code, error) in (1..).zip(ERRORS) {
@@ -166,13 +178,21 @@ fn requests_and_responses_match_their_listings() {
 fn commands_match_their_listings() {
     for (change, lines) in changes() {
         let (write, head) = named_write(Operation::ChangeUsers(Box::new(change)));
-        assert_lines(&Command::Write(write), &[&["01  type: write", head, "0D  change users"], lines]);
+        assert_lines(
+            &Command::Write(write),
+            &[&["01  type: write", head, "0D  change users"], lines],
+        );
     }
     let (write, head) = named_write(Operation::SetLeaseLimit { max_leases: 9 });
     for (author, lines) in authors() {
-        for (prefixes, listed) in [(None, "00"), (Some(vec!["p".into()]), "01 01 00 00 00 01 00 00 00 70")] {
+        for (prefixes, listed) in
+            [(None, "00"), (Some(vec!["p".into()]), "01 01 00 00 00 01 00 00 00 70")]
+        {
             let command = Command::UserWrite(Account(9), author.clone(), prefixes, write.clone());
-            assert_lines(&command, &[&["0B  type: user's write", NINE], lines, &[listed, head, "0A", NINE]]);
+            assert_lines(
+                &command,
+                &[&["0B  type: user's write", NINE], lines, &[listed, head, "0A", NINE]],
+            );
         }
     }
     for (command, lines) in commands() {
@@ -189,8 +209,10 @@ const WRAPPERS: [fn(Box<RequestBody>) -> RequestBody; 2] = [
 
 /// Encodes a request of one byte inside the [`WRAPPERS`] with these indexes.
 fn wrapped(order: &[usize]) -> Bytes {
-    request(order.iter().rfold(RequestBody::ListLeases, |body, index| WRAPPERS[*index](Box::new(body))))
-        .encoded()
+    request(
+        order.iter().rfold(RequestBody::ListLeases, |body, index| WRAPPERS[*index](Box::new(body))),
+    )
+    .encoded()
 }
 
 #[test]
@@ -217,7 +239,8 @@ fn frame_full_of_wrappers_does_not_overflow_the_stack() {
 
 #[test]
 fn renewal_of_too_many_tokens_is_rejected() {
-    let renewal = |count| Command::Users(UserCommand::RenewTokens { tokens: vec![1; count], ttl_ms: 1 });
+    let renewal =
+        |count| Command::Users(UserCommand::RenewTokens { tokens: vec![1; count], ttl_ms: 1 });
     assert!(Command::read(renewal(MAX_TOKENS_PER_ENTRY).encoded()).is_ok());
     assert!(Command::read(renewal(MAX_TOKENS_PER_ENTRY + 1).encoded()).is_err());
 }

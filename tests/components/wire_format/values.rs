@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use kvstore_core::raft::{
-    AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse, InstallResult,
-    InstallSnapshot, InstallSnapshotResponse, Message, PreVote, PreVoteResponse, ReadIndex,
-    ReadIndexResponse, RequestVote, RequestVoteResponse, TimeoutNow,
+    AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse,
+    InstallResult, InstallSnapshot, InstallSnapshotResponse, Message, PreVote, PreVoteResponse,
+    ReadIndex, ReadIndexResponse, RequestVote, RequestVoteResponse, TimeoutNow,
 };
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{
-    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision,
-    Sequence, Term,
+    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId,
+    Revision, Sequence, Term,
 };
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{
@@ -17,7 +17,8 @@ use kvstore_core::wire::entry::{
 };
 use kvstore_protocol::client::*;
 use kvstore_protocol::hello::{
-    Confirmation, DialBack, DialNumber, MemberAddress, PeerHello, Proof, Reject, RejectReason, ServerHello,
+    Confirmation, DialBack, DialNumber, MemberAddress, PeerHello, Proof, Reject, RejectReason,
+    ServerHello,
 };
 use kvstore_protocol::peer::*;
 use proptest::collection::vec;
@@ -50,8 +51,10 @@ fn member_address() -> impl Strategy<Value = MemberAddress> {
 }
 
 pub(super) fn member() -> impl Strategy<Value = Member> {
-    any::<(u64, u64)>()
-        .prop_map(|(id, incarnation)| Member { id: NodeId(id), incarnation: Incarnation(incarnation) })
+    any::<(u64, u64)>().prop_map(|(id, incarnation)| Member {
+        id: NodeId(id),
+        incarnation: Incarnation(incarnation),
+    })
 }
 
 pub(super) fn configuration() -> impl Strategy<Value = Configuration> {
@@ -67,8 +70,8 @@ pub(super) fn configuration() -> impl Strategy<Value = Configuration> {
 fn client_id() -> impl Strategy<Value = ClientId> {
     let named = vec(any::<u8>(), 1..=ClientName::MAX_BYTES)
         .prop_map(|name| ClientId::Named(ClientName::new(&name).expect("1 to 64 bytes")));
-    let ephemeral =
-        any::<(u64, u64)>().prop_map(|(born, nonce)| ClientId::Ephemeral { born: ClusterTime(born), nonce });
+    let ephemeral = any::<(u64, u64)>()
+        .prop_map(|(born, nonce)| ClientId::Ephemeral { born: ClusterTime(born), nonce });
     prop_oneof![named, ephemeral]
 }
 
@@ -76,11 +79,8 @@ fn operation() -> impl Strategy<Value = Operation> {
     prop_oneof![
         (key(), value()).prop_map(|(key, value)| Operation::Put { key, value }),
         key().prop_map(|key| Operation::Delete { key }),
-        (key(), option::of(value()), value()).prop_map(|(key, expected, new)| Operation::CompareAndSet {
-            key,
-            expected,
-            new
-        }),
+        (key(), option::of(value()), value())
+            .prop_map(|(key, expected, new)| Operation::CompareAndSet { key, expected, new }),
         client_id().prop_map(|client| Operation::CloseSession { client }),
         store_operation(),
         one_of(users::changes()).prop_map(|change| Operation::ChangeUsers(Box::new(change))),
@@ -198,17 +198,26 @@ fn snapshot_id() -> impl Strategy<Value = SnapshotId> {
 }
 
 fn install_snapshot() -> impl Strategy<Value = Message> {
-    (9..99_u64, snapshot_id(), 0..u64::MAX / 2, bytes(0..30)).prop_map(|(term, snapshot, offset, chunk)| {
-        Message::InstallSnapshot(InstallSnapshot { term: Term(term), snapshot, offset, chunk })
-    })
+    (9..99_u64, snapshot_id(), 0..u64::MAX / 2, bytes(0..30)).prop_map(
+        |(term, snapshot, offset, chunk)| {
+            Message::InstallSnapshot(InstallSnapshot { term: Term(term), snapshot, offset, chunk })
+        },
+    )
 }
 
 fn install_snapshot_response() -> impl Strategy<Value = Message> {
-    (any::<u64>(), snapshot_id(), option::of(any::<(u64, u64)>())).prop_map(|(term, snapshot, received)| {
-        let received = received.map(|(chunk, offset)| InstallResult::Received { chunk, offset });
-        let result = received.unwrap_or(InstallResult::Installed);
-        Message::InstallSnapshotResponse(InstallSnapshotResponse { term: Term(term), snapshot, result })
-    })
+    (any::<u64>(), snapshot_id(), option::of(any::<(u64, u64)>())).prop_map(
+        |(term, snapshot, received)| {
+            let received =
+                received.map(|(chunk, offset)| InstallResult::Received { chunk, offset });
+            let result = received.unwrap_or(InstallResult::Installed);
+            Message::InstallSnapshotResponse(InstallSnapshotResponse {
+                term: Term(term),
+                snapshot,
+                result,
+            })
+        },
+    )
 }
 
 fn disk_space() -> impl Strategy<Value = DiskSpace> {
@@ -226,10 +235,8 @@ fn disk_space() -> impl Strategy<Value = DiskSpace> {
 }
 
 fn capacity() -> impl Strategy<Value = Capacity> {
-    any::<(u64, u64, bool)>().prop_map(|(max_data_bytes, max_history_bytes, is_low_on_memory)| Capacity {
-        max_data_bytes,
-        max_history_bytes,
-        is_low_on_memory,
+    any::<(u64, u64, bool)>().prop_map(|(max_data_bytes, max_history_bytes, is_low_on_memory)| {
+        Capacity { max_data_bytes, max_history_bytes, is_low_on_memory }
     })
 }
 
@@ -279,7 +286,8 @@ pub(super) fn message() -> impl Strategy<Value = PeerMessage> {
 }
 
 fn relay_request() -> impl Strategy<Value = RelayRequest> {
-    let request = request().prop_filter("any node serves it", |request| request.body.is_for_leader());
+    let request =
+        request().prop_filter("any node serves it", |request| request.body.is_for_leader());
     (any::<u64>(), any::<u64>(), request).prop_map(|(boot, account, request)| RelayRequest {
         boot: BootNumber(boot),
         account: Account(account),
@@ -361,8 +369,11 @@ fn role_name() -> impl Strategy<Value = RoleName> {
 
 fn node_status() -> impl Strategy<Value = NodeStatus> {
     let numbers = any::<(u64, u64, Option<u64>, [u64; 4], bool, [u64; 2])>();
-    let resource =
-        (text(), any::<(u64, u64)>()).prop_map(|(name, (used, limit))| ResourceUsage { name, used, limit });
+    let resource = (text(), any::<(u64, u64)>()).prop_map(|(name, (used, limit))| ResourceUsage {
+        name,
+        used,
+        limit,
+    });
     let lists = (vec(member_address(), 0..4), vec(resource, 0..3), option::of(following()));
     (numbers, role_name(), text(), lists).prop_map(|(numbers, role, version, lists)| {
         let (members, resources, following) = lists;
@@ -401,24 +412,26 @@ fn node_status() -> impl Strategy<Value = NodeStatus> {
 }
 
 fn session_info() -> impl Strategy<Value = SessionInfo> {
-    (vec(any::<u8>(), 1..9), any::<(u64, u32, u64)>()).prop_map(|(name, (last, kept_results, write))| {
-        SessionInfo {
+    (vec(any::<u8>(), 1..9), any::<(u64, u32, u64)>()).prop_map(
+        |(name, (last, kept_results, write))| SessionInfo {
             name: ClientName::new(&name).expect("1 to 64 bytes"),
             last_sequence: Sequence(last),
             kept_results,
             last_write: Revision(write),
-        }
-    })
+        },
+    )
 }
 
 pub(super) fn response() -> impl Strategy<Value = Response> {
     let body = prop_oneof![
-        (outcome(), any::<bool>()).prop_map(|(outcome, cached)| ResponseBody::Written { outcome, cached }),
+        (outcome(), any::<bool>())
+            .prop_map(|(outcome, cached)| ResponseBody::Written { outcome, cached }),
         option::of(value()).prop_map(ResponseBody::Value),
         node_status().prop_map(|status| ResponseBody::Status(Box::new(status))),
         Just(ResponseBody::Transferred),
         Just(ResponseBody::BackupRecorded),
-        any::<(u64, u64)>().prop_map(|(hash, at)| ResponseBody::Hash { hash, compacted: Revision(at) }),
+        any::<(u64, u64)>()
+            .prop_map(|(hash, at)| ResponseBody::Hash { hash, compacted: Revision(at) }),
         vec(warning(), 0..3).prop_map(ResponseBody::Warnings),
         vec(session_info(), 0..4).prop_map(ResponseBody::Sessions),
         rejected().prop_map(ResponseBody::Error),
@@ -442,9 +455,16 @@ pub(super) fn response() -> impl Strategy<Value = Response> {
 
 pub(super) fn peer_hello() -> impl Strategy<Value = PeerHello> {
     let numbers = (any::<Option<u128>>(), 1..=u64::MAX, any::<(u64, u64, u64, u64)>());
-    let voters = (any::<u64>(), vec(member(), 0..5))
-        .prop_map(|(index, voters)| kvstore_protocol::hello::VotersAt { index: LogIndex(index), voters });
-    (numbers, text(), vec(member(), 0..5), proptest::option::of(voters), any::<(u64, bool, u32, u32)>())
+    let voters = (any::<u64>(), vec(member(), 0..5)).prop_map(|(index, voters)| {
+        kvstore_protocol::hello::VotersAt { index: LogIndex(index), voters }
+    });
+    (
+        numbers,
+        text(),
+        vec(member(), 0..5),
+        proptest::option::of(voters),
+        any::<(u64, bool, u32, u32)>(),
+    )
         .prop_map(
             |(
                 (cluster, node, (incarnation, boot, last_index, dial)),
@@ -491,27 +511,31 @@ pub(super) fn dial_back() -> impl Strategy<Value = DialBack> {
 }
 
 pub(super) fn confirmation() -> impl Strategy<Value = Confirmation> {
-    (any::<(u64, u64, u64)>(), dial_back()).prop_map(|((node, incarnation, boot), dial_back)| Confirmation {
-        node: NodeId(node),
-        incarnation: Incarnation(incarnation),
-        boot: BootNumber(boot),
-        dials: dial_back.dials,
+    (any::<(u64, u64, u64)>(), dial_back()).prop_map(|((node, incarnation, boot), dial_back)| {
+        Confirmation {
+            node: NodeId(node),
+            incarnation: Incarnation(incarnation),
+            boot: BootNumber(boot),
+            dials: dial_back.dials,
+        }
     })
 }
 
 pub(super) fn server_hello() -> impl Strategy<Value = ServerHello> {
     let numbers = any::<(Option<u128>, [u64; 5], Option<u64>, u32)>();
     (numbers, vec(member_address(), 0..5)).prop_map(
-        |((cluster, [node, time, revision, index, term], leader, cluster_version), members)| ServerHello {
-            cluster: cluster.map(ClusterId),
-            node: NodeId(node),
-            cluster_time: ClusterTime(time),
-            revision: Revision(revision),
-            index: LogIndex(index),
-            term: Term(term),
-            leader: leader.map(NodeId),
-            members,
-            cluster_version,
+        |((cluster, [node, time, revision, index, term], leader, cluster_version), members)| {
+            ServerHello {
+                cluster: cluster.map(ClusterId),
+                node: NodeId(node),
+                cluster_time: ClusterTime(time),
+                revision: Revision(revision),
+                index: LogIndex(index),
+                term: Term(term),
+                leader: leader.map(NodeId),
+                members,
+                cluster_version,
+            }
         },
     )
 }

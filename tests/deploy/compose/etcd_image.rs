@@ -17,8 +17,10 @@ use crate::sandbox::{ContainerSpec, Image, Mount, Network, output_of};
 fn etcd_image_runs_the_guides_service_and_its_default_command() -> Result<()> {
     require_tools();
     let directory = TempDir::new()?;
-    let file =
-        GUIDE.split("```").find_map(|block| block.strip_prefix("yaml\n")).context("no Compose file")?;
+    let file = GUIDE
+        .split("```")
+        .find_map(|block| block.strip_prefix("yaml\n"))
+        .context("no Compose file")?;
     fs::write(directory.path().join("compose.yaml"), file)?;
     let mut compose = Command::new("docker-compose");
     compose.args(["config", "--format", "json"]).current_dir(&directory);

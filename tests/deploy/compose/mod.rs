@@ -1,4 +1,5 @@
-//! Tests the image and `compose.yaml` by running the commands of `docs/operating/deploy/container.md` in the sandbox.
+//! Tests the image and `compose.yaml` by running the commands of
+//! `docs/operating/deploy/container.md` in the sandbox.
 
 mod etcd_image;
 mod project;
@@ -51,7 +52,8 @@ fn client(project: &mut Project, command: &str) -> Result<String> {
     project.shell(&format!("docker compose run --rm client {command}"))
 }
 
-/// Checks that the cluster has three voters, and that each member has the value from the first start.
+/// Checks that the cluster has three voters, and that each member has the value from the first
+/// start.
 fn check_whole(project: &mut Project) -> Result<()> {
     let list: Value = serde_json::from_str(&client(project, "kv_client --json member list")?)?;
     let members = list["members"].as_array().context("no members")?;
@@ -68,9 +70,13 @@ fn check_whole(project: &mut Project) -> Result<()> {
     Ok(())
 }
 
-/// Makes `command`, which is `env`, call `host` as `root`, with the certificates in the directory `certs`.
+/// Makes `command`, which is `env`, call `host` as `root`, with the certificates in the directory
+/// `certs`.
 fn etcdctl(mut command: Command, certs: &Path, host: &str, arguments: &str) -> Command {
-    command.arg("--chdir").arg(certs).args(["etcdctl", &format!("--endpoints=https://{host}:2379")]);
+    command
+        .arg("--chdir")
+        .arg(certs)
+        .args(["etcdctl", &format!("--endpoints=https://{host}:2379")]);
     command.args(["--cacert=ca.crt", "--cert=root.crt", "--key=root.key"]);
     command.args(ETCDCTL_TIMEOUTS).args(arguments.split(' '));
     command
@@ -87,14 +93,19 @@ fn clients_need_a_certificate_and_a_renewal_reaches_the_running_containers() -> 
         let mut handshake = instance.host.command("openssl");
         handshake.args(["s_client", "-connect", "127.0.0.1:2379"]);
         eventually(&format!("the new certificate of {service}"), || {
-            String::from_utf8_lossy(&handshake.output().ok()?.stdout).contains(&renewed).then_some(())
+            String::from_utf8_lossy(&handshake.output().ok()?.stdout)
+                .contains(&renewed)
+                .then_some(())
         })?;
 
         let mut read = instance.host.command("curl");
         read.args(["-fsSk", "https://127.0.0.1:2379/v3/kv/range", "-d", r#"{"key": "Y29sb3Vy"}"#]);
         ensure!(output_of(&mut read).is_err(), "{service} needs no certificate");
         output_of(
-            read.arg("--cert").arg(project.path("alice.crt")).arg("--key").arg(project.path("alice.key")),
+            read.arg("--cert")
+                .arg(project.path("alice.crt"))
+                .arg("--key")
+                .arg(project.path("alice.key")),
         )?;
     }
     check_whole(&mut project)
@@ -112,8 +123,12 @@ fn upgrade_under_load_fails_no_request() -> Result<()> {
     })?;
 
     let certs = project.path(CERTS);
-    let mut put =
-        etcdctl(project.instances["gateway"].host.command("env"), &certs, "127.0.0.1", "put load 1");
+    let mut put = etcdctl(
+        project.instances["gateway"].host.command("env"),
+        &certs,
+        "127.0.0.1",
+        "put load 1",
+    );
     let (running, stopped) = mpsc::channel::<()>();
     let etcd_load = thread::spawn(move || -> Result<()> {
         loop {
@@ -123,12 +138,16 @@ fn upgrade_under_load_fails_no_request() -> Result<()> {
             }
         }
     });
-    let addresses = |project: &Project| MEMBERS.map(|member| project.instances[member].host.address());
+    let addresses =
+        |project: &Project| MEMBERS.map(|member| project.instances[member].host.address());
     let old_addresses = addresses(&project);
     // There is only one gateway, so its callers are served only until it is replaced.
     let [upgrade] = blocks(GUIDE, "Upgrading");
     project.shell(&upgrade.replace(" gateway;", ";"))?;
-    ensure!(addresses(&project).iter().all(|new| !old_addresses.contains(new)), "a member was not replaced");
+    ensure!(
+        addresses(&project).iter().all(|new| !old_addresses.contains(new)),
+        "a member was not replaced"
+    );
     drop(running);
     etcd_load.join().expect("the load does not panic")?;
     project.shell("docker compose up --wait gateway")?;
@@ -137,7 +156,9 @@ fn upgrade_under_load_fails_no_request() -> Result<()> {
     ensure!(bench.container.wait()? == 0, "a request failed");
     let log = bench.container.log();
     let summary: Value = serde_json::from_str(log.lines().last().context("no summary")?)?;
-    ensure!(summary["answers"].as_u64() > Some(0) && summary["errors"] == 0 && summary["unknown"] == 0);
+    ensure!(
+        summary["answers"].as_u64() > Some(0) && summary["errors"] == 0 && summary["unknown"] == 0
+    );
     check_whole(&mut project)
 }
 
@@ -148,9 +169,10 @@ fn cluster_returns_after_a_full_stop_with_new_or_exchanged_addresses() -> Result
     follow(&mut project, "Stopping and starting")?;
     check_whole(&mut project)?;
 
-    // Docker hands out addresses in the order in which the containers happen to start. Stop them as a power
-    // failure would, and give each the address of another.
-    let mut addresses: Vec<_> = project.instances.values().map(|instance| instance.host.address()).collect();
+    // Docker hands out addresses in the order in which the containers happen to start. Stop them as
+    // a power failure would, and give each the address of another.
+    let mut addresses: Vec<_> =
+        project.instances.values().map(|instance| instance.host.address()).collect();
     addresses.rotate_left(1);
     project.next_addresses = project.servers().into_iter().zip(addresses).collect();
     project.instances.clear();
@@ -224,9 +246,13 @@ fn with_command(spec: ContainerSpec, line: &str) -> ContainerSpec {
     ContainerSpec { command: line.split(' ').map(str::to_owned).collect(), ..spec }
 }
 
-/// Checks that SIGTERM and SIGINT each terminate a container after it has logged `log`. Its stdout is full, so a
-/// program that writes to it cannot finish first.
-fn check_terminated_by_signals(project: &mut Project, spec: &ContainerSpec, log: &str) -> Result<()> {
+/// Checks that SIGTERM and SIGINT each terminate a container after it has logged `log`. Its stdout
+/// is full, so a program that writes to it cannot finish first.
+fn check_terminated_by_signals(
+    project: &mut Project,
+    spec: &ContainerSpec,
+    log: &str,
+) -> Result<()> {
     let (mut stdout, _reader) = UnixStream::pair()?;
     stdout.set_nonblocking(true)?;
     while stdout.write(&[0; 4096]).is_ok() {}
@@ -270,10 +296,12 @@ fn signal_terminates_a_client_as_pid_1_and_releases_its_lock() -> Result<()> {
     require_tools();
     let mut project = started()?;
     let spec = project.spec("client", &[])?;
-    let command = |words: &str| with_command(spec.clone(), &format!("kv_client {CLIENT_TIMEOUT} {words}"));
+    let command =
+        |words: &str| with_command(spec.clone(), &format!("kv_client {CLIENT_TIMEOUT} {words}"));
     check_terminated_by_signals(&mut project, &command("watch colour"), "")?;
 
-    let mut holder = project.start("client", &command(&format!("lock job --ttl 1h -- {WAITING_NODE}")))?;
+    let mut holder =
+        project.start("client", &command(&format!("lock job --ttl 1h -- {WAITING_NODE}")))?;
     holder.container.wait_for_log("waiting:")?;
     ensure!(holder.container.stop()? == 128 + Signal::TERM.as_raw());
     let mut next = project.start("client", &command("lock job --no-wait -- kvstore --version"))?;
@@ -291,9 +319,13 @@ fn build_stage_has_the_supported_compiler_and_the_whole_workspace() -> Result<()
     let rules = fs::read_to_string(repository_path(".dockerignore"))?;
     let context: Vec<_> =
         rules.lines().filter_map(|rule| rule.strip_prefix('!')).map(repository_path).collect();
-    ensure!(context.iter().all(|path| path.exists()), ".dockerignore lists a path that does not exist");
+    ensure!(
+        context.iter().all(|path| path.exists()),
+        ".dockerignore lists a path that does not exist"
+    );
 
-    // Cargo builds nothing if a target that a manifest lists is missing. It discovers the tests by itself.
+    // Cargo builds nothing if a target that a manifest lists is missing. It discovers the tests by
+    // itself.
     let mut command = Command::new(env!("CARGO"));
     command.args(["metadata", "--no-deps", "--offline", "--format-version", "1"]);
     let metadata: Value = serde_json::from_str(&output_of(&mut command)?)?;
@@ -301,7 +333,10 @@ fn build_stage_has_the_supported_compiler_and_the_whole_workspace() -> Result<()
         let targets = package["targets"].as_array().context("no targets")?;
         for target in targets.iter().filter(|target| target["kind"][0] != "test") {
             let source = Path::new(target["src_path"].as_str().context("no source")?);
-            ensure!(context.iter().any(|path| source.starts_with(path)), ".dockerignore excludes {source:?}");
+            ensure!(
+                context.iter().any(|path| source.starts_with(path)),
+                ".dockerignore excludes {source:?}"
+            );
         }
     }
     Ok(())

@@ -15,7 +15,9 @@ use testkit::setup::{ChildGuard, eventually};
 
 use crate::guide::{CLIENT_TIMEOUT, ETCDCTL_TIMEOUTS};
 use crate::json::{entries, list, text};
-use crate::sandbox::{Container, ContainerSpec, Host, Image, Mount, Network, output_of, repository_path};
+use crate::sandbox::{
+    Container, ContainerSpec, Host, Image, Mount, Network, output_of, repository_path,
+};
 
 /// The settings of a service that `Project` applies.
 const APPLIED: [&str; 7] =
@@ -25,8 +27,9 @@ const IGNORED: [&str; 5] = ["build", "logging", "network_mode", "networks", "res
 
 /// The user and group of every service.
 const USER: u32 = 65532;
-/// Makes bash pass each command of a guide to [`Project::execute`], as a line with the path of its stdin and its
-/// words. After the response, which is an empty line, bash takes the command's stdout from the file `output`.
+/// Makes bash pass each command of a guide to [`Project::execute`], as a line with the path of its
+/// stdin and its words. After the response, which is an empty line, bash takes the command's stdout
+/// from the file `output`.
 const SHELL_PRELUDE: &str = r#"
     exec 3<&0 4>&1 </dev/null >printed
     request() { local input=$(readlink /proc/self/fd/0); echo "$input $*" >&4; read -r <&3; cat output; }
@@ -46,7 +49,8 @@ pub(super) struct Instance {
 /// The containers and volumes of `compose.yaml`.
 pub(super) struct Project {
     pub instances: BTreeMap<String, Instance>,
-    /// The address of a service's next container. Without an entry, it gets an address that was never used.
+    /// The address of a service's next container. Without an entry, it gets an address that was
+    /// never used.
     pub next_addresses: BTreeMap<String, Ipv4Addr>,
     pub network: Network,
     config: Value,
@@ -56,12 +60,14 @@ pub(super) struct Project {
 }
 
 impl Project {
-    /// Parses `compose.yaml`, and fails if a service has a setting that the sandbox would not reproduce.
+    /// Parses `compose.yaml`, and fails if a service has a setting that the sandbox would not
+    /// reproduce.
     pub(super) fn new() -> Result<Project> {
         let mut command = Command::new("docker-compose");
         command.args(["--profile", "*", "config", "--format", "json"]);
-        let config: Value =
-            serde_json::from_str(&output_of(command.current_dir(repository_path("deploy/container")))?)?;
+        let config: Value = serde_json::from_str(&output_of(
+            command.current_dir(repository_path("deploy/container")),
+        )?)?;
         let required = json!({
             "image": "kvstore",
             "pull_policy": "never",
@@ -76,7 +82,10 @@ impl Project {
             }
             for (key, _) in entries(service) {
                 let is_listed = APPLIED.iter().chain(&IGNORED).any(|listed| listed == key);
-                ensure!(is_listed || required.get(key).is_some(), "the sandbox does not implement `{key}`");
+                ensure!(
+                    is_listed || required.get(key).is_some(),
+                    "the sandbox does not implement `{key}`"
+                );
             }
         }
         Ok(Project {
@@ -89,7 +98,8 @@ impl Project {
         })
     }
 
-    /// Runs a shell script from the guide, and returns its stdout. Fails if one of its commands fails.
+    /// Runs a shell script from the guide, and returns its stdout. Fails if one of its commands
+    /// fails.
     pub(super) fn shell(&mut self, script: &str) -> Result<String> {
         let mut command = Command::new("bash");
         command
@@ -118,7 +128,11 @@ impl Project {
             }
             ["etcdctl", "--endpoints", url, ..] => {
                 let mut command = self.publisher(url)?.command("env");
-                command.arg("--chdir").arg(self.directory.path()).args(&words).args(ETCDCTL_TIMEOUTS);
+                command
+                    .arg("--chdir")
+                    .arg(self.directory.path())
+                    .args(&words)
+                    .args(ETCDCTL_TIMEOUTS);
                 stdout.write_all(output_of(&mut command)?.as_bytes())?;
             }
             ["docker", "compose", "build", "certs"] => {
@@ -134,7 +148,9 @@ impl Project {
             ["docker", "compose", "rm", "--stop", "--force", service] => self.remove(service)?,
             ["docker", "compose", "cp", source, "."] => self.copy_out(source)?,
             ["docker", "volume", "rm", ref names @ ..] => {
-                names.iter().try_for_each(|name| fs::remove_dir_all(self.directory.path().join(name)))?;
+                names
+                    .iter()
+                    .try_for_each(|name| fs::remove_dir_all(self.directory.path().join(name)))?;
             }
             _ => bail!("the sandbox does not implement `{line}`"),
         }
@@ -143,22 +159,25 @@ impl Project {
 
     /// Returns the services that keep running after `docker compose up`.
     pub(super) fn servers(&self) -> Vec<String> {
-        let servers = entries(&self.config["services"]).filter(|(_, service)| service["restart"].is_string());
+        let servers =
+            entries(&self.config["services"]).filter(|(_, service)| service["restart"].is_string());
         servers.map(|(name, _)| name.clone()).collect()
     }
 
     /// Returns the settings of a service's container, and creates its volumes if they do not exist.
     /// Unless `arguments` is empty, it replaces the service's command.
     pub(super) fn spec(&self, service: &str, arguments: &[&str]) -> Result<ContainerSpec> {
-        let settings =
-            self.config["services"].get(service).with_context(|| format!("no service {service}"))?;
+        let settings = self.config["services"]
+            .get(service)
+            .with_context(|| format!("no service {service}"))?;
         let volumes = list(&settings["volumes"]).iter();
         let words = |key: &str| list(&settings[key]).iter().map(text).collect::<Vec<_>>();
         let arguments = if arguments.is_empty() { words("command") } else { arguments.to_vec() };
         Ok(ContainerSpec {
             user: USER,
             command: words("entrypoint").into_iter().chain(arguments).map(str::to_owned).collect(),
-            environment: from_value::<Option<_>>(settings["environment"].clone())?.unwrap_or_default(),
+            environment: from_value::<Option<_>>(settings["environment"].clone())?
+                .unwrap_or_default(),
             mounts: volumes.map(|volume| self.mount(volume)).collect::<Result<_>>()?,
         })
     }
@@ -179,12 +198,18 @@ impl Project {
             Some(address) => self.network.add_host_at(address, service)?,
             None => self.network.add_host(service)?,
         };
-        Ok(Instance { container: host.start(&self.image, spec, None, stdout)?, host, is_outdated: false })
+        Ok(Instance {
+            container: host.start(&self.image, spec, None, stdout)?,
+            host,
+            is_outdated: false,
+        })
     }
 
-    /// Waits until a service's health check gives the result `is_healthy`. Fails if the container exits.
+    /// Waits until a service's health check gives the result `is_healthy`. Fails if the container
+    /// exits.
     pub(super) fn wait_for_health(&mut self, service: &str, is_healthy: bool) -> Result<()> {
-        let test: Vec<String> = from_value(self.config["services"][service]["healthcheck"]["test"].clone())?;
+        let test: Vec<String> =
+            from_value(self.config["services"][service]["healthcheck"]["test"].clone())?;
         ensure!(test[0] == "CMD", "the image has no shell for {test:?}");
         let container = &mut self.instances.get_mut(service).context("no container")?.container;
         eventually(&format!("{service} reports healthy={is_healthy}"), || {
@@ -202,8 +227,10 @@ impl Project {
         let target = text(&volume["target"]);
         if !source.exists() {
             fs::create_dir(&source)?;
-            // As in Docker, the volume belongs to root unless the image has a directory at its target.
-            if let Ok(template) = self.image.root().join(target.trim_start_matches('/')).metadata() {
+            // As in Docker, the volume belongs to root unless the image has a directory at its
+            // target.
+            if let Ok(template) = self.image.root().join(target.trim_start_matches('/')).metadata()
+            {
                 chown(&source, Some(template.uid()), Some(template.gid()))?;
                 fs::set_permissions(&source, template.permissions())?;
             }
@@ -256,13 +283,14 @@ impl Project {
     fn copy_out(&self, source: &str) -> Result<()> {
         let (service, path) = source.split_once(':').context("no service")?;
         let (directory, name) = path.rsplit_once('/').context("no directory")?;
-        let mount = self.spec(service, &[])?.mounts.into_iter().find(|mount| mount.target == directory);
+        let mount =
+            self.spec(service, &[])?.mounts.into_iter().find(|mount| mount.target == directory);
         fs::copy(mount.context("no such volume")?.source.join(name), self.path(name))?;
         Ok(())
     }
 
-    /// Returns the host of the service that publishes the loopback address in `url` from the same port. The
-    /// sandbox forwards no ports, so a client that uses `url` must run on that host.
+    /// Returns the host of the service that publishes the loopback address in `url` from the same
+    /// port. The sandbox forwards no ports, so a client that uses `url` must run on that host.
     fn publisher(&self, url: &str) -> Result<&Host> {
         let port = url.strip_prefix("https://127.0.0.1:").context("not a loopback URL")?;
         let instance = self.instances.iter().find(|(service, _)| {

@@ -70,15 +70,22 @@ impl Coordinator {
                 }
                 _ => {}
             },
-            (Asked::Other(RequestBody::RenewLease { id }), Ok(ResponseBody::LeaseRenewed { ttl_ms })) => {
+            (
+                Asked::Other(RequestBody::RenewLease { id }),
+                Ok(ResponseBody::LeaseRenewed { ttl_ms }),
+            ) => {
                 guarantees.on_promise(*id, began, Duration::from_millis(*ttl_ms));
                 counts.count(Counter::Renewals);
             }
-            (Asked::Other(RequestBody::Read { .. }), Ok(_)) => counts.count(Counter::ReadOnlyTransactions),
+            (Asked::Other(RequestBody::Read { .. }), Ok(_)) => {
+                counts.count(Counter::ReadOnlyTransactions)
+            }
             (Asked::Other(RequestBody::Range { range, .. }), Ok(_)) if range.revision.0 > 0 => {
                 counts.count(Counter::PastRanges);
             }
-            (_, Err(Error::Store(StoreError::Compacted { .. }))) => counts.count(Counter::CompactedRanges),
+            (_, Err(Error::Store(StoreError::Compacted { .. }))) => {
+                counts.count(Counter::CompactedRanges)
+            }
             (_, Err(Error::Store(StoreError::LeaseNotFound(id)))) if self.lease == Some(*id) => {
                 self.lease = None;
             }

@@ -1,7 +1,8 @@
 //! The rules that involve time: no lease ends early, and no two clients hold the lock at once.
 //!
-//! All times here are readings of the *fastest clock*: one that runs at the highest rate that any node's clock
-//! may have, and makes every jump that any of them makes. Leases are guaranteed only relative to clock rates.
+//! All times here are readings of the *fastest clock*: one that runs at the highest rate that any
+//! node's clock may have, and makes every jump that any of them makes. Leases are guaranteed only
+//! relative to clock rates.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,8 @@ pub(crate) struct Guarantees {
     clock_error_ppm: u64,
     /// The world time and the size of each jump.
     jumps: Vec<(Instant, Duration)>,
-    /// The time until which each lease must live: its TTL after the last successful renewal was first sent.
+    /// The time until which each lease must live: its TTL after the last successful renewal was
+    /// first sent.
     promised: BTreeMap<LeaseId, Instant>,
     expired: BTreeMap<LeaseId, Instant>,
     /// The lease of the lock's last holder, until that client releases the lock.
@@ -32,7 +34,8 @@ impl Guarantees {
 
     /// Reads the fastest clock at world time `now`.
     fn clock(&self, now: Instant) -> Instant {
-        let jumps: Duration = self.jumps.iter().filter(|(at, _)| *at <= now).map(|(_, by)| *by).sum();
+        let jumps: Duration =
+            self.jumps.iter().filter(|(at, _)| *at <= now).map(|(_, by)| *by).sum();
         now + Duration::from_nanos(now.as_nanos() / 1_000 * self.clock_error_ppm / 1_000) + jumps
     }
 
@@ -40,8 +43,8 @@ impl Guarantees {
         self.jumps.push((now, by));
     }
 
-    /// Records a successful grant or renewal that was first sent at world time `sent`. Its response may arrive after
-    /// the lease has expired.
+    /// Records a successful grant or renewal that was first sent at world time `sent`. Its response
+    /// may arrive after the lease has expired.
     pub(crate) fn on_promise(&mut self, lease: LeaseId, sent: Instant, ttl: Duration) {
         let until = self.clock(sent) + ttl;
         let promised = self.promised.entry(lease).or_insert(until);
@@ -60,10 +63,15 @@ impl Guarantees {
     }
 
     fn check_expiry(&self, lease: LeaseId) {
-        if let (Some(expired), Some(promised)) = (self.expired.get(&lease), self.promised.get(&lease))
+        if let (Some(expired), Some(promised)) =
+            (self.expired.get(&lease), self.promised.get(&lease))
             && expired < promised
         {
-            violated!("no lease ends early", "lease {lease} expired {:?} early", promised.since(*expired));
+            violated!(
+                "no lease ends early",
+                "lease {lease} expired {:?} early",
+                promised.since(*expired)
+            );
         }
     }
 
@@ -75,10 +83,17 @@ impl Guarantees {
     /// Checks that the owner of `lease`, which is valid, may start to use the lock.
     pub(crate) fn on_acquired(&mut self, now: Instant, lease: LeaseId, token: Revision) {
         if let Some(holder) = self.holder.filter(|holder| self.is_valid(now, *holder)) {
-            violated!("lock holders never overlap", "lease {lease} acquired the lock that {holder} holds");
+            violated!(
+                "lock holders never overlap",
+                "lease {lease} acquired the lock that {holder} holds"
+            );
         }
         if token <= self.token {
-            violated!("fencing tokens increase", "lease {lease} has token {token} after {}", self.token);
+            violated!(
+                "fencing tokens increase",
+                "lease {lease} has token {token} after {}",
+                self.token
+            );
         }
         (self.holder, self.token) = (Some(lease), token);
     }

@@ -38,7 +38,8 @@ impl Locker {
         self.write.as_ref() == Some(operation)
     }
 
-    /// Sometimes starts an attempt, or ends one by revoking or abandoning its lease. Returns the write to send.
+    /// Sometimes starts an attempt, or ends one by revoking or abandoning its lease. Returns the
+    /// write to send.
     pub(crate) fn draw(
         &mut self,
         dispatcher: &mut Dispatcher,
@@ -63,7 +64,8 @@ impl Locker {
         })
     }
 
-    /// Handles the result of the awaited write, which began at `began`. Returns the next write to send.
+    /// Handles the result of the awaited write, which began at `began`. Returns the next write to
+    /// send.
     pub(crate) fn on_written(
         &mut self,
         dispatcher: &mut Dispatcher,
@@ -74,15 +76,30 @@ impl Locker {
         self.write = None;
         let request = |lease| LockRequest::new(Bytes::from("lock/"), lease);
         match (result.as_ref().map(|reply| (reply, &reply.value)), self.lease) {
-            (Ok((_, &ResponseBody::Written { outcome: Outcome::LeaseGranted { id, ttl_ms }, .. })), None) => {
+            (
+                Ok((
+                    _,
+                    &ResponseBody::Written {
+                        outcome: Outcome::LeaseGranted { id, ttl_ms }, ..
+                    },
+                )),
+                None,
+            ) => {
                 let ttl = Duration::from_millis(ttl_ms);
-                self.lease = Some(KeptLease { id, renewal: dispatcher.keep_lease(id, ttl, began), ttl });
+                self.lease =
+                    Some(KeptLease { id, renewal: dispatcher.keep_lease(id, ttl, began), ttl });
                 self.write = Some(Operation::Txn(request(id).txn(Bytes::new())));
             }
-            (Ok((reply, ResponseBody::Written { outcome: Outcome::Txn(result), .. })), Some(lease)) => {
+            (
+                Ok((reply, ResponseBody::Written { outcome: Outcome::Txn(result), .. })),
+                Some(lease),
+            ) => {
                 let reply = reply.clone().map(|_| result.clone());
-                let contender =
-                    request(lease.id).into_contender(dispatcher, (lease.renewal, lease.ttl), &reply);
+                let contender = request(lease.id).into_contender(
+                    dispatcher,
+                    (lease.renewal, lease.ttl),
+                    &reply,
+                );
                 let contender = self.contender.insert(contender.expect("the lease is new"));
                 if *contender.standing() == Standing::Queued {
                     counts.count(Counter::LockWaits);
@@ -102,8 +119,8 @@ impl Locker {
         is_read
     }
 
-    /// Advances the contender, and checks what the library claims. Returns whether the dispatcher may have
-    /// new actions.
+    /// Advances the contender, and checks what the library claims. Returns whether the dispatcher
+    /// may have new actions.
     pub(crate) fn advance(
         &mut self,
         dispatcher: &mut Dispatcher,
@@ -111,7 +128,9 @@ impl Locker {
         guarantees: &mut Guarantees,
         counts: &mut Counts,
     ) -> bool {
-        let (Some(contender), Some(lease)) = (&mut self.contender, self.lease) else { return false };
+        let (Some(contender), Some(lease)) = (&mut self.contender, self.lease) else {
+            return false;
+        };
         let has_acted = contender.advance(dispatcher, now, self.read.take());
         // The library promises 95% of the TTL from when it sent the last successful renewal.
         let deadline = dispatcher.lease_status(lease.renewal).deadline;

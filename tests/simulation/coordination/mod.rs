@@ -1,7 +1,7 @@
 //! The workload of transactions, leases, locks and watches, and the rules for it.
 //!
-//! It shares each client's dispatcher with the single-key workload, so a dispatcher has several calls in
-//! flight.
+//! It shares each client's dispatcher with the single-key workload, so a dispatcher has several
+//! calls in flight.
 
 mod coordinator;
 mod counts;

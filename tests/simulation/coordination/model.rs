@@ -8,9 +8,9 @@ use kvstore_core::time::Duration;
 use kvstore_core::types::{ClusterTime, LeaseId, Revision};
 use kvstore_core::wire::entry::{Entry, Payload};
 use kvstore_protocol::client::{
-    Command, Compare, CompareTarget, DeleteRange, Event, EventKind, KeyRange, KeyValue, Op, OpResult,
-    Operation, Outcome, Put, Range, RangeResult, Relation, RequestBody, ResponseBody, SortTarget, StoreError,
-    Txn, TxnResult,
+    Command, Compare, CompareTarget, DeleteRange, Event, EventKind, KeyRange, KeyValue, Op,
+    OpResult, Operation, Outcome, Put, Range, RangeResult, Relation, RequestBody, ResponseBody,
+    SortTarget, StoreError, Txn, TxnResult,
 };
 use kvstore_store::StateMachine;
 
@@ -18,8 +18,8 @@ type Pairs = BTreeMap<Bytes, KeyValue>;
 
 /// The store after the committed history. It covers the requests that the workload sends.
 ///
-/// The state machine decides when leases expire and how much history is dropped, and the model follows it.
-/// [`Guarantees`](super::Guarantees) checks the time of each expiry.
+/// The state machine decides when leases expire and how much history is dropped, and the model
+/// follows it. [`Guarantees`](super::Guarantees) checks the time of each expiry.
 ///
 /// Invariant: `events` is ordered by revision, and is never compacted.
 #[derive(Default)]
@@ -60,7 +60,8 @@ impl Model {
         self.ended_at.get(&lease).is_some_and(|ended_at| *ended_at <= index)
     }
 
-    /// Returns the most that an entry which expired a lease has advanced cluster time, less its grace period.
+    /// Returns the most that an entry which expired a lease has advanced cluster time, less its
+    /// grace period.
     pub(crate) fn longest_step(&self) -> Duration {
         self.longest_step
     }
@@ -83,8 +84,8 @@ impl Model {
         self.txn(&Txn::default().then(op)).expect("a write without a lease cannot fail");
     }
 
-    /// Applies the write at `index` and returns its expected outcome. `actual` supplies only what the cluster
-    /// may choose.
+    /// Applies the write at `index` and returns its expected outcome. `actual` supplies only what
+    /// the cluster may choose.
     pub(crate) fn write(&mut self, index: u64, operation: &Operation, actual: &Outcome) -> Outcome {
         match *operation {
             Operation::Txn(ref txn) => self.txn(txn).map_or_else(Outcome::Failed, Outcome::Txn),
@@ -122,7 +123,9 @@ impl Model {
     pub(crate) fn follow(&mut self, state: &StateMachine, entry: &Entry) {
         self.oldest = state.oldest_revision();
         let before = std::mem::replace(&mut self.time, state.cluster_time());
-        for id in Vec::from_iter(self.leases.iter().copied().filter(|id| !state.leases().contains(*id))) {
+        for id in
+            Vec::from_iter(self.leases.iter().copied().filter(|id| !state.leases().contains(*id)))
+        {
             self.end_lease(state.index().0, id);
             self.expired.push(id);
             self.longest_step = self.longest_step.max(expiry_cutoff(entry).since(before));
@@ -142,15 +145,21 @@ impl Model {
                 read_at <= revision && read(range, &self.pairs_at(read_at)) == *result
             }
             (RequestBody::Read { txn, .. }, ResponseBody::Txn(result)) => {
-                Self { pairs: self.pairs_at(revision), ..Self::default() }.txn(txn).as_ref() == Ok(result)
+                Self { pairs: self.pairs_at(revision), ..Self::default() }.txn(txn).as_ref()
+                    == Ok(result)
             }
             _ => false,
         }
     }
 
-    /// Returns whether `request` may fail with `error`, if `known` was the newest revision that any client had
-    /// seen when it began.
-    pub(crate) fn is_error(&self, request: &RequestBody, error: &StoreError, known: Revision) -> bool {
+    /// Returns whether `request` may fail with `error`, if `known` was the newest revision that any
+    /// client had seen when it began.
+    pub(crate) fn is_error(
+        &self,
+        request: &RequestBody,
+        error: &StoreError,
+        known: Revision,
+    ) -> bool {
         match (request, error) {
             (RequestBody::Range { range, .. }, StoreError::Compacted { oldest }) => {
                 range.revision < *oldest && *oldest <= self.oldest
@@ -158,7 +167,9 @@ impl Model {
             (RequestBody::Range { range, stale }, StoreError::FutureRevision { current }) => {
                 *current < range.revision && (*stale || known <= *current)
             }
-            (RequestBody::RenewLease { id }, StoreError::LeaseNotFound(_)) => !self.leases.contains(id),
+            (RequestBody::RenewLease { id }, StoreError::LeaseNotFound(_)) => {
+                !self.leases.contains(id)
+            }
             _ => false,
         }
     }
@@ -187,22 +198,29 @@ impl Model {
         })
     }
 
-    /// Runs one level of a transaction. Compares at every level see the pairs `before` the transaction.
-    fn run(&mut self, txn: &Txn, before: &Pairs, revision: Revision) -> Result<TxnResult, StoreError> {
+    /// Runs one level of a transaction. Compares at every level see the pairs `before` the
+    /// transaction.
+    fn run(
+        &mut self,
+        txn: &Txn,
+        before: &Pairs,
+        revision: Revision,
+    ) -> Result<TxnResult, StoreError> {
         let succeeded = txn.compares.iter().all(|compare| holds(compare, before));
-        let results = if succeeded { &txn.then } else { &txn.otherwise }.iter().map(|op| match op {
-            Op::Range(range) => Ok(OpResult::Range(read(range, &self.pairs))),
-            Op::Put(put) => self.put(revision, put),
-            Op::Delete(DeleteRange { keys, previous, .. }) => {
-                let deleted = self.delete(revision, |pair| keys.contains(&pair.key));
-                let count = deleted.len() as u64;
-                Ok(OpResult::Delete {
-                    deleted: count,
-                    previous: if *previous { deleted } else { Vec::new() },
-                })
-            }
-            Op::Txn(nested) => self.run(nested, before, revision).map(OpResult::Txn),
-        });
+        let results =
+            if succeeded { &txn.then } else { &txn.otherwise }.iter().map(|op| match op {
+                Op::Range(range) => Ok(OpResult::Range(read(range, &self.pairs))),
+                Op::Put(put) => self.put(revision, put),
+                Op::Delete(DeleteRange { keys, previous, .. }) => {
+                    let deleted = self.delete(revision, |pair| keys.contains(&pair.key));
+                    let count = deleted.len() as u64;
+                    Ok(OpResult::Delete {
+                        deleted: count,
+                        previous: if *previous { deleted } else { Vec::new() },
+                    })
+                }
+                Op::Txn(nested) => self.run(nested, before, revision).map(OpResult::Txn),
+            });
         Ok(TxnResult::new(succeeded, results.collect::<Result<_, _>>()?))
     }
 
@@ -225,8 +243,13 @@ impl Model {
         Ok(OpResult::Put { previous: previous.filter(|_| put.previous) })
     }
 
-    fn delete(&mut self, revision: Revision, is_deleted: impl Fn(&KeyValue) -> bool) -> Vec<KeyValue> {
-        let deleted: Vec<KeyValue> = self.pairs.values().filter(|pair| is_deleted(pair)).cloned().collect();
+    fn delete(
+        &mut self,
+        revision: Revision,
+        is_deleted: impl Fn(&KeyValue) -> bool,
+    ) -> Vec<KeyValue> {
+        let deleted: Vec<KeyValue> =
+            self.pairs.values().filter(|pair| is_deleted(pair)).cloned().collect();
         for KeyValue { key, .. } in &deleted {
             let pair = KeyValue::new(key.clone(), Bytes::new()).with_mod_revision(revision);
             self.events.push(Event::new(EventKind::Delete, pair, self.pairs.remove(key)));
@@ -265,7 +288,8 @@ fn read(range: &Range, pairs: &Pairs) -> RangeResult {
     RangeResult::new(pairs, more, count)
 }
 
-/// Returns whether `compare` holds for every pair in its range, or for an empty pair if there is none.
+/// Returns whether `compare` holds for every pair in its range, or for an empty pair if there is
+/// none.
 fn holds(compare: &Compare, pairs: &Pairs) -> bool {
     match &within(&compare.keys, pairs)[..] {
         [] => holds_for(compare, &KeyValue::default()),

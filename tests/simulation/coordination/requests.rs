@@ -14,7 +14,8 @@ use crate::rng::Rng;
 /// The keys that transactions write. The single-key workload and the lock use other prefixes.
 const KEYS: [&str; 6] = ["t/a1", "t/a2", "t/a3", "t/b1", "t/b2", "t/b3"];
 
-/// The generator of requests. It reads the model to choose revisions and leases that are likely to matter.
+/// The generator of requests. It reads the model to choose revisions and leases that are likely to
+/// matter.
 pub(crate) struct Requests {
     pub(crate) rng: Rng,
     history_bytes: u64,
@@ -35,12 +36,17 @@ impl Requests {
         match self.rng.weighted(&[20, 6, 10, 1]) {
             0 => Asked::Write(Operation::Txn(self.txn(model))),
             1 => {
-                let txn = Txn::default().when(self.compare(model)).then(self.range()).then(self.range());
+                let txn =
+                    Txn::default().when(self.compare(model)).then(self.range()).then(self.range());
                 Asked::Other(RequestBody::Read { txn: txn.otherwise(self.range()), stale })
             }
             2 => {
-                let revision = if self.rng.chance(500_000) { self.recent(model) } else { Revision(0) };
-                Asked::Other(RequestBody::Range { range: self.range().with_revision(revision), stale })
+                let revision =
+                    if self.rng.chance(500_000) { self.recent(model) } else { Revision(0) };
+                Asked::Other(RequestBody::Range {
+                    range: self.range().with_revision(revision),
+                    stale,
+                })
             }
             _ => Asked::Write(Operation::Compact { revision: self.recent(model).max(Revision(2)) }),
         }
@@ -62,8 +68,9 @@ impl Requests {
     /// Draws a watch that starts now, in the past or in the future.
     pub(crate) fn watch(&mut self, model: &Model) -> (KeyRange, WatchOptions) {
         let from = [Revision(0), self.recent(model), Revision(model.revision().0 + 3)];
-        let options =
-            WatchOptions::default().with_from(self.rng.pick(&from)).with_previous(self.rng.chance(700_000));
+        let options = WatchOptions::default()
+            .with_from(self.rng.pick(&from))
+            .with_previous(self.rng.chance(700_000));
         (self.keys(), options)
     }
 
@@ -98,8 +105,12 @@ impl Requests {
 
     fn compare(&mut self, model: &Model) -> Compare {
         let key = self.rng.pick(&KEYS);
-        let relation =
-            self.rng.pick(&[Relation::Equal, Relation::NotEqual, Relation::Less, Relation::Greater]);
+        let relation = self.rng.pick(&[
+            Relation::Equal,
+            Relation::NotEqual,
+            Relation::Less,
+            Relation::Greater,
+        ]);
         match self.rng.below(5) {
             0 => Compare::value(key, relation, "value 3"),
             1 => Compare::version(key, relation, self.rng.below(4)),

@@ -10,9 +10,9 @@ use crate::checker::violated;
 
 /// The consumer of one watch.
 ///
-/// Each delivery must equal all of the model's events for the watched keys in the next revision that has any.
-/// That one comparison shows that the watch is ordered, unique, complete and atomic, and that its previous
-/// values are right, however often it resumed.
+/// Each delivery must equal all of the model's events for the watched keys in the next revision
+/// that has any. That one comparison shows that the watch is ordered, unique, complete and atomic,
+/// and that its previous values are right, however often it resumed.
 #[derive(Debug)]
 pub(crate) struct Watcher {
     id: WatchId,
@@ -38,7 +38,16 @@ impl Watcher {
         let next = Some(options.from);
         let previous = options.previous;
         let next = next.filter(|from| from.0 > 0);
-        Self { id, keys, previous, next, known, delivered: Revision(0), is_created: false, is_denied: false }
+        Self {
+            id,
+            keys,
+            previous,
+            next,
+            known,
+            delivered: Revision(0),
+            is_created: false,
+            is_denied: false,
+        }
     }
 
     /// Returns the revision of the last delivery, or 0 if there was none.
@@ -46,7 +55,8 @@ impl Watcher {
         self.delivered
     }
 
-    /// Returns the newest revision that was known when the watch was opened, if it has ended for lack of permission.
+    /// Returns the newest revision that was known when the watch was opened, if it has ended for
+    /// lack of permission.
     pub(crate) fn denied_since(&self) -> Option<Revision> {
         self.is_denied.then_some(self.known)
     }
@@ -105,8 +115,13 @@ impl Watcher {
         if complete > model.revision() {
             violated!("responses reflect committed state", "{self:?} is complete up to {complete}");
         }
-        if let Some(event) = self.pending(model).next().filter(|event| event.pair.mod_revision <= complete) {
-            violated!("watches have no gaps", "{self:?} is complete up to {complete} without {event:?}");
+        if let Some(event) =
+            self.pending(model).next().filter(|event| event.pair.mod_revision <= complete)
+        {
+            violated!(
+                "watches have no gaps",
+                "{self:?} is complete up to {complete} without {event:?}"
+            );
         }
         self.next = Some(complete.next());
     }
@@ -116,11 +131,18 @@ impl Watcher {
             .pending(model)
             .take_while(|event| event.pair.mod_revision <= changes.revision)
             .map(|event| {
-                Event::new(event.kind, event.pair.clone(), event.previous.clone().filter(|_| self.previous))
+                Event::new(
+                    event.kind,
+                    event.pair.clone(),
+                    event.previous.clone().filter(|_| self.previous),
+                )
             })
             .collect();
         if expected.is_empty() || changes.events != expected {
-            violated!("watch events match the model", "{self:?} received {changes:?}, not {expected:?}");
+            violated!(
+                "watch events match the model",
+                "{self:?} received {changes:?}, not {expected:?}"
+            );
         }
         (self.delivered, self.next) = (changes.revision, Some(changes.revision.next()));
         counts.count(Counter::WatchedRevisions);

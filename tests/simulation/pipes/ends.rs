@@ -16,12 +16,20 @@ impl State {
     }
 
     /// Creates a connection and queues its SYN.
-    pub(crate) fn dial(&mut self, from: usize, address: SocketAddr, id: Option<ConnectionId>) -> Connection {
+    pub(crate) fn dial(
+        &mut self,
+        from: usize,
+        address: SocketAddr,
+        id: Option<ConnectionId>,
+    ) -> Connection {
         self.made += 1;
         let name = Connection(self.made);
         let mut ends = [End::new(from, id), End::new(self.book.holder(address), None)];
         ends[1].is_gone = true; // until the dial arrives
-        self.pipes.insert(name, Pipe { ends, flows: Default::default(), dial: Dial::InProgress, address });
+        self.pipes.insert(
+            name,
+            Pipe { ends, flows: Default::default(), dial: Dial::InProgress, address },
+        );
         self.act(name, 0, ActionKind::Dialled);
         name
     }
@@ -34,7 +42,8 @@ impl State {
         let Some(name) = self.sites[site].backlog.pop_front() else {
             return Err(EAGAIN);
         };
-        let end = &mut self.pipes.get_mut(&name).expect("a connection in the backlog exists").ends[1];
+        let end =
+            &mut self.pipes.get_mut(&name).expect("a connection in the backlog exists").ends[1];
         if end.is_reset && self.rng.chance(500_000) {
             self.leave(name, 1);
             self.count(SocketFault::AbortedAccept);
@@ -149,7 +158,12 @@ impl State {
     }
 
     /// Writes as many bytes as fit into the end's buffer.
-    pub(crate) fn write(&mut self, name: Connection, side: usize, bytes: &[u8]) -> Result<usize, ErrorKind> {
+    pub(crate) fn write(
+        &mut self,
+        name: Connection,
+        side: usize,
+        bytes: &[u8],
+    ) -> Result<usize, ErrorKind> {
         if self.rng.chance(self.plan.interrupts_per_million) {
             self.count(SocketFault::Interrupted);
             return Err(ErrorKind::Interrupted);
@@ -169,7 +183,8 @@ impl State {
             return Err(ErrorKind::WouldBlock);
         }
         let is_short = self.rng.chance(self.plan.oddity_per_million);
-        let limit = if is_short { self.rng.between(1, available as u64) as usize } else { available };
+        let limit =
+            if is_short { self.rng.between(1, available as u64) as usize } else { available };
         let part = &bytes[..bytes.len().min(limit)];
         flow.bytes.extend(part);
         if self.sites[end.site].is_node {

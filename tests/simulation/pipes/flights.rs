@@ -60,8 +60,8 @@ impl Pipes {
         self.state().pipes.get(&pipe).map_or(0, |pipe| pipe.flows[side].written)
     }
 
-    /// Returns the arrival time of a packet from end `from`: no earlier than `at`, and at least `takes` after
-    /// the previous packet. Returns `None` if the connection no longer exists.
+    /// Returns the arrival time of a packet from end `from`: no earlier than `at`, and at least
+    /// `takes` after the previous packet. Returns `None` if the connection no longer exists.
     pub(crate) fn in_order(
         &self,
         pipe: Connection,
@@ -118,7 +118,8 @@ impl Pipes {
         state.edge(name, 0);
     }
 
-    /// Delivers bytes to end `to`, or holds them if the route is blocked. `fin` marks the end of the stream.
+    /// Delivers bytes to end `to`, or holds them if the route is blocked. `fin` marks the end of
+    /// the stream.
     pub(crate) fn on_segment(
         &self,
         name: Connection,
@@ -177,7 +178,8 @@ impl Pipes {
         self.state().edge(name, to);
     }
 
-    /// Takes the held segments that can now be delivered, as (connection, receiving end, end offset, FIN).
+    /// Takes the held segments that can now be delivered, as (connection, receiving end, end
+    /// offset, FIN).
     pub(crate) fn take_held(
         &self,
         is_open: impl Fn(usize, usize) -> bool,

@@ -20,8 +20,8 @@ use crate::open_tls;
 pub(super) struct FrameTap {
     /// Written bytes that do not form a complete frame yet or, with TLS, a complete record.
     written: BytesMut,
-    /// With TLS, the plaintext that does not form a complete frame yet, and the end offset of the last
-    /// record.
+    /// With TLS, the plaintext that does not form a complete frame yet, and the end offset of the
+    /// last record.
     opened: (BytesMut, u64),
     /// The turn in which a write blocked, until a later turn writes again.
     pub(super) blocked_in: Option<u64>,
@@ -50,8 +50,8 @@ pub(crate) struct SentFrame {
 }
 
 impl Pipes {
-    /// Returns the terms of the complete leader messages that `site` could read from `link` now. Messages in
-    /// a connection that the process has replaced do not count.
+    /// Returns the terms of the complete leader messages that `site` could read from `link` now.
+    /// Messages in a connection that the process has replaced do not count.
     pub(crate) fn unread_of_leader(&self, site: usize, link: ConnectionId) -> Vec<Term> {
         let mut state = self.state();
         let is_link = |pipe: &Pipe, side: usize| {
@@ -110,9 +110,9 @@ impl State {
         }
     }
 
-    /// Returns whether a process is sending to an older boot of a peer although it has accepted a newer one.
-    /// A boot is accepted once the process has read its hello and replied to it or, as the dialler, sent a
-    /// message.
+    /// Returns whether a process is sending to an older boot of a peer although it has accepted a
+    /// newer one. A boot is accepted once the process has read its hello and replied to it or, as
+    /// the dialler, sent a message.
     fn is_outlived(&self, site: usize, to: usize, name: Connection, side: usize) -> bool {
         let boot_behind = |pipe: &Pipe, side: usize| {
             let (end, boot) = pipe.ends[1 - side].watch.hello?;
@@ -120,12 +120,13 @@ impl State {
         };
         let Some((member, here)) = boot_behind(&self.pipes[&name], side) else { return false };
         self.pipes.values().any(|pipe| {
-            let mine = (0..2).find(|end| pipe.ends[*end].site == site && pipe.ends[1 - *end].site == to);
+            let mine =
+                (0..2).find(|end| pipe.ends[*end].site == site && pipe.ends[1 - *end].site == to);
             mine.is_some_and(|end| {
                 let watch = &pipe.ends[end].watch;
                 let is_trusted = if end == 0 { watch.is_link } else { watch.hello.is_some() };
-                let is_later =
-                    boot_behind(pipe, end).is_some_and(|(other, boot)| other == member && here < boot);
+                let is_later = boot_behind(pipe, end)
+                    .is_some_and(|(other, boot)| other == member && here < boot);
                 !pipe.ends[end].is_gone && is_trusted && is_later
             })
         })
@@ -158,8 +159,8 @@ impl FrameTap {
         }
     }
 
-    /// Returns the next complete frame, and the stream offset up to which bytes must arrive before it can be
-    /// read. `written` is the total number of bytes written.
+    /// Returns the next complete frame, and the stream offset up to which bytes must arrive before
+    /// it can be read. `written` is the total number of bytes written.
     fn next_frame(&mut self, written: u64, is_secured: bool) -> Option<(Frame, u64)> {
         let cut = |bytes: &mut BytesMut| frame::cut(bytes, u32::MAX).expect("a node writes frames");
         if !is_secured {

@@ -1,4 +1,5 @@
-//! Client backups: fetched in chunks from any node, then verified by reading them as a restore would.
+//! Client backups: fetched in chunks from any node, then verified by reading them as a restore
+//! would.
 
 use std::io::Cursor;
 
@@ -12,7 +13,8 @@ use crate::clients::Backup;
 use crate::reference::backup_digest;
 
 impl World {
-    /// Adds the chunk that `step` has requested to a client's backup. The first step restarts the backup.
+    /// Adds the chunk that `step` has requested to a client's backup. The first step restarts the
+    /// backup.
     pub(super) fn on_backup_chunk(
         &mut self,
         client: usize,
@@ -45,8 +47,10 @@ impl World {
         };
         let reference = &self.checker.reference;
         // The file ends with an empty revision.
-        let expected =
-            (reference.revision_at(export.index.0).next(), reference.backup_digest_at(export.index.0));
+        let expected = (
+            reference.revision_at(export.index.0).next(),
+            reference.backup_digest_at(export.index.0),
+        );
         if (state.revision(), backup_digest(&state)) != expected {
             violated!(
                 "a backup holds the state of its index",

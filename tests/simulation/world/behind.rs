@@ -1,7 +1,8 @@
-//! Scenario: a follower returns under write load and needs entries that the other nodes have compacted.
+//! Scenario: a follower returns under write load and needs entries that the other nodes have
+//! compacted.
 //!
-//! There are no faults, and round trips take 30 ms. A snapshot has many chunks, and the writes during one
-//! transfer soon exceed what the log normally retains.
+//! There are no faults, and round trips take 30 ms. A snapshot has many chunks, and the writes
+//! during one transfer soon exceed what the log normally retains.
 
 use kvstore::replica::SnapshotOptions;
 use kvstore_core::time::{Duration, Instant};
@@ -13,7 +14,8 @@ use crate::plan::{NodeLimits, Plan, Timing};
 
 /// The time allowed for connecting, bootstrapping and growing the state.
 const SETTLING: Duration = Duration::from_secs(5);
-/// How long the follower is down. The history more than doubles meanwhile, so the leader takes a snapshot.
+/// How long the follower is down. The history more than doubles meanwhile, so the leader takes a
+/// snapshot.
 const AWAY: Duration = Duration::from_secs(6);
 /// The run fails if the follower has not caught up within this time.
 const LONGEST: Duration = Duration::from_secs(60);
@@ -31,8 +33,8 @@ pub(crate) struct Outcome {
     pub(crate) installed: u64,
 }
 
-/// Kills a follower, restarts it, and measures how it catches up. After the restart, each of its syncs takes
-/// up to `slow_disk` longer.
+/// Kills a follower, restarts it, and measures how it catches up. After the restart, each of its
+/// syncs takes up to `slow_disk` longer.
 pub(crate) fn run(seed: u64, mode: Mode, slow_disk: Duration) -> Outcome {
     let mut world = World::new(seed, plan(seed, mode), false);
     world.run_until(Instant::ZERO + SETTLING);
@@ -48,7 +50,8 @@ pub(crate) fn run(seed: u64, mode: Mode, slow_disk: Duration) -> Outcome {
         assert!(world.now.since(began) < LONGEST, "node {} does not catch up", follower + 1);
         world.run_until(world.now + Duration::from_millis(10));
     }
-    let state = world.nodes[leader].process.as_ref().expect("the process is running").replica().state();
+    let state =
+        world.nodes[leader].process.as_ref().expect("the process is running").replica().state();
     Outcome {
         took: world.now.since(began),
         chunks: state.snapshot_bytes() / CHUNK_BYTES as u64,
@@ -70,11 +73,13 @@ pub(super) fn plan(seed: u64, mode: Mode) -> Plan {
     (plan.disk.short_counts, plan.disk.segment_bytes) = (false, 128 << 10);
     (plan.clients.count, plan.clients.asking, plan.clients.keys) = (8, 8, 200);
     plan.clients.think = ms(1);
-    (plan.clients.min_timeout, plan.clients.timeout) = (Duration::from_secs(60), Duration::from_secs(60));
+    (plan.clients.min_timeout, plan.clients.timeout) =
+        (Duration::from_secs(60), Duration::from_secs(60));
     (plan.clients.mix, plan.clients.named_per_million) = ([1, 0, 0, 0, 0, 0, 0, 0], 0);
     plan.clients.large_per_million = 1_000_000;
     plan.limits = NodeLimits::default();
-    plan.snapshots = SnapshotOptions { floor_bytes: 20_000, slice_bytes: CHUNK_BYTES, kept_log_percent: 0 };
+    plan.snapshots =
+        SnapshotOptions { floor_bytes: 20_000, slice_bytes: CHUNK_BYTES, kept_log_percent: 0 };
     plan.faults.means.clear();
     plan.clock_error_ppm = 0;
     // Only `run` restarts the killed node.

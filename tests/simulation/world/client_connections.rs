@@ -25,7 +25,8 @@ pub(super) struct ClientStream {
     talk: Talk<SimSocket>,
     /// The ids of the requests on this connection that await a response.
     asked: BTreeSet<u64>,
-    /// The ids of the watches that were created on this connection, and that the node has not ended.
+    /// The ids of the watches that were created on this connection, and that the node has not
+    /// ended.
     watches: BTreeSet<u64>,
 }
 
@@ -53,13 +54,16 @@ impl ClientStream {
         self.talk.queue(request);
     }
 
-    /// Returns the next frame from the node. Checks that it is valid, and that a response matches a request
-    /// on this connection.
+    /// Returns the next frame from the node. Checks that it is valid, and that a response matches a
+    /// request on this connection.
     fn next_said(&mut self) -> io::Result<Option<ServerFrame>> {
         let said = self.talk.next_said();
         match &said {
             Ok(Some(ServerFrame::Response(response))) if !self.accept(response) => {
-                violated!("responses match requests", "no request on this connection matches {response:?}");
+                violated!(
+                    "responses match requests",
+                    "no request on this connection matches {response:?}"
+                );
             }
             Err(error) if is_nonsense(error) => violated!("nodes speak the protocol", "{error}"),
             _ => said,
@@ -104,9 +108,10 @@ impl World {
         let socket = SimSocket::dial_from(&self.network.pipes, self.site_of(client), address);
         let pipe = socket.pipe();
         self.clients.all[client].links.insert(link, ClientLink { node, connection: Some(pipe) });
-        self.clients
-            .lines
-            .insert(pipe, ClientStream::new(Owner::Client(client, link), socket, self.plan.pipes.is_secured));
+        self.clients.lines.insert(
+            pipe,
+            ClientStream::new(Owner::Client(client, link), socket, self.plan.pipes.is_secured),
+        );
         self.launch(&[self.now]);
     }
 
@@ -124,7 +129,9 @@ impl World {
 
     /// Writes as much queued output as the socket accepts. The next read reports any error.
     fn flush_line(&mut self, pipe: Connection) {
-        let Some(ClientStream { owner, talk, .. }) = self.clients.lines.get_mut(&pipe) else { return };
+        let Some(ClientStream { owner, talk, .. }) = self.clients.lines.get_mut(&pipe) else {
+            return;
+        };
         let result = talk.flush();
         if let Owner::Client(client, link) = *owner {
             let dispatcher = &mut self.clients.all[client].dispatcher;
@@ -132,7 +139,9 @@ impl World {
                 Ok(true) => dispatcher.on_progress(self.now, link, None),
                 Ok(false) => {}
                 Err(not_sent) => {
-                    not_sent.into_iter().for_each(|request| dispatcher.on_not_sent(self.now, link, request));
+                    not_sent
+                        .into_iter()
+                        .for_each(|request| dispatcher.on_not_sent(self.now, link, request));
                 }
             }
         }
@@ -143,7 +152,11 @@ impl World {
     pub(super) fn on_line_ready(&mut self, pipe: Connection) {
         let Some(line) = self.clients.lines.get_mut(&pipe) else { return };
         let owner = line.owner.clone();
-        line.talk.stream.on_event(Readiness { readable: true, writable: true, ..Readiness::default() });
+        line.talk.stream.on_event(Readiness {
+            readable: true,
+            writable: true,
+            ..Readiness::default()
+        });
         let result = match line.talk.stream.finish_connect() {
             Ok(true) => {
                 let result = self.read_line(pipe, &owner);
@@ -186,7 +199,9 @@ impl World {
             match owner {
                 Owner::Client(client, link) => self.on_said(*client, *link, said),
                 Owner::Operator(request) => self.on_operator_response(pipe, request, said),
-                Owner::OperatorOfImpostor(_, requests) => self.on_impostor_said(pipe, requests, &said),
+                Owner::OperatorOfImpostor(_, requests) => {
+                    self.on_impostor_said(pipe, requests, &said)
+                }
             }
         }
     }
@@ -194,7 +209,9 @@ impl World {
     fn on_said(&mut self, client: usize, link: LinkId, said: ServerFrame) {
         let dispatcher = &mut self.clients.all[client].dispatcher;
         match said {
-            ServerFrame::ServerHello(server_hello) => dispatcher.on_connected(self.now, link, &server_hello),
+            ServerFrame::ServerHello(server_hello) => {
+                dispatcher.on_connected(self.now, link, &server_hello)
+            }
             ServerFrame::Response(response) => dispatcher.on_response(self.now, link, response),
         }
     }
@@ -226,15 +243,18 @@ impl World {
 
     /// Returns whether a connection belongs to a client or an operator of the real cluster.
     pub(super) fn is_for_cluster(&self, pipe: Connection) -> bool {
-        self.clients.lines.get(&pipe).is_some_and(|line| !matches!(line.owner, Owner::OperatorOfImpostor(..)))
-    }
-
-    /// Closes the operators' connections to an impostor, so that no late dial reaches the next process at
-    /// `site`.
-    pub(super) fn disconnect_operators_of_impostor(&mut self, site: usize) {
         self.clients
             .lines
-            .retain(|_, line| !matches!(line.owner, Owner::OperatorOfImpostor(at, _) if at == site));
+            .get(&pipe)
+            .is_some_and(|line| !matches!(line.owner, Owner::OperatorOfImpostor(..)))
+    }
+
+    /// Closes the operators' connections to an impostor, so that no late dial reaches the next
+    /// process at `site`.
+    pub(super) fn disconnect_operators_of_impostor(&mut self, site: usize) {
+        self.clients.lines.retain(
+            |_, line| !matches!(line.owner, Owner::OperatorOfImpostor(at, _) if at == site),
+        );
         self.launch(&[self.now]);
     }
 

@@ -55,9 +55,12 @@ impl World {
         this.operation = Some(number);
         let deadline = self.now + self.clients.workload.timeout();
         let asked = self.operations.record(number).asked.clone();
-        self.trace.line(self.now, || format!("client {client} asks {number}: {asked:?} as {identity:?}"));
+        self.trace
+            .line(self.now, || format!("client {client} asks {number}: {asked:?} as {identity:?}"));
         match asked {
-            Asked::Write(operation) => this.dispatcher.begin_write(self.now, deadline, operation, identity),
+            Asked::Write(operation) => {
+                this.dispatcher.begin_write(self.now, deadline, operation, identity)
+            }
             other => this.dispatcher.begin(self.now, deadline, other.body()),
         };
     }
@@ -107,9 +110,10 @@ impl World {
     pub(super) fn on_client_dial(&mut self, client: usize, life: u64, link: LinkId, node: usize) {
         if let Some(process) = self.process_number(node) {
             let connection = Connection(self.take_number());
-            self.clients
-                .ends
-                .insert(connection, ClientEnd { client, life, link, node, process, ordered_after: None });
+            self.clients.ends.insert(
+                connection,
+                ClientEnd { client, life, link, node, process, ordered_after: None },
+            );
             let input = Input::ClientHello { connection };
             self.queue.add(self.now, SimEvent::Arrive { node, process, input, other: 0 });
         } else if self.nodes[node].is_on {
@@ -160,7 +164,8 @@ impl World {
         }
     }
 
-    /// Records the token that a client sends, and checks that it logs in again only after that token has ended.
+    /// Records the token that a client sends, and checks that it logs in again only after that
+    /// token has ended.
     fn follow_token(&mut self, client: usize, proof: Option<&Proof>, body: &RequestBody) {
         let last = &mut self.clients.all[client].token;
         if let Some(Proof::Token(token)) = proof {
@@ -200,8 +205,9 @@ impl World {
 
     /// Returns the arrival times of a response in message mode.
     ///
-    /// A watch relies on the order of its connection. So once a connection has carried one, its responses are
-    /// not reordered or duplicated, and losing one breaks the connection without telling the client.
+    /// A watch relies on the order of its connection. So once a connection has carried one, its
+    /// responses are not reordered or duplicated, and losing one breaks the connection without
+    /// telling the client.
     pub(super) fn send_response(
         &mut self,
         connection: Connection,
@@ -231,7 +237,13 @@ impl World {
         }
     }
 
-    pub(super) fn on_client_input(&mut self, client: usize, life: u64, link: LinkId, what: ToClient) {
+    pub(super) fn on_client_input(
+        &mut self,
+        client: usize,
+        life: u64,
+        link: LinkId,
+        what: ToClient,
+    ) {
         let this = &mut self.clients.all[client];
         if this.life != life {
             return;
@@ -281,7 +293,8 @@ impl World {
         match (result, asked) {
             (
                 Ok(Completion {
-                    value: ResponseBody::ExportChunk { export, remaining_bytes, chunk }, ..
+                    value: ResponseBody::ExportChunk { export, remaining_bytes, chunk },
+                    ..
                 }),
                 Asked::Backup(step),
             ) => {
@@ -309,14 +322,18 @@ impl World {
         }
     }
 
-    /// Restarts a client and abandons its operation. In half of the cases it closes its session first.
+    /// Restarts a client and abandons its operation. In half of the cases it closes its session
+    /// first.
     pub(super) fn end_client(&mut self, client: usize) {
         let says_farewell = self.clients.workload.rng.chance(500_000);
         if let Some((link, request)) =
             self.clients.all[client].dispatcher.close_request().filter(|_| says_farewell)
         {
-            let RequestBody::Write(write) = &request.body else { unreachable!("it closes a session") };
-            let number = self.operations.begin(self.now, client, Asked::Write(write.operation.clone()));
+            let RequestBody::Write(write) = &request.body else {
+                unreachable!("it closes a session")
+            };
+            let number =
+                self.operations.begin(self.now, client, Asked::Write(write.operation.clone()));
             self.operations.on_named(number, write);
             self.operations.abandon(number);
             self.send_request(client, link, &request);

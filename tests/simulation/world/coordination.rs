@@ -16,7 +16,8 @@ use crate::users;
 
 /// The mean time between two bursts of a client's requests.
 const MEAN_PAUSE: Duration = Duration::from_millis(150);
-/// The maximum number of calls that a client has in flight, besides those of the lock and the single-key workload.
+/// The maximum number of calls that a client has in flight, besides those of the lock and the
+/// single-key workload.
 const MAX_CALLS: usize = 4;
 /// The maximum number of watches per client.
 const MAX_WATCHES: usize = 2;
@@ -32,7 +33,8 @@ impl World {
     /// Starts a few calls at once, and sometimes opens or cancels a watch.
     pub(super) fn on_burst(&mut self, client: usize) {
         self.grant_credit(client);
-        // A limited user only watches, because the other requests need keys that it never has access to.
+        // A limited user only watches, because the other requests need keys that it never has
+        // access to.
         let is_limited = self.plan.clients.has_users && users::is_limited(client);
         if !is_limited {
             self.use_lock(client);
@@ -59,38 +61,56 @@ impl World {
                 let (keys, options) = requests.watch(self.checker.reference.model());
                 let keys = if is_limited { users::granted_keys() } else { keys };
                 let known = self.checker.reference.revision_at(self.operations.highest_heard());
-                this.coordinator.watchers.push(Watcher::open(&mut this.dispatcher, keys, options, known));
+                this.coordinator.watchers.push(Watcher::open(
+                    &mut this.dispatcher,
+                    keys,
+                    options,
+                    known,
+                ));
             }
         }
         self.pull(client);
         self.schedule_burst(client);
     }
 
-    /// Lets the client take its next step with the lock. Once the cluster is calm, a holder releases it.
+    /// Lets the client take its next step with the lock. Once the cluster is calm, a holder
+    /// releases it.
     fn use_lock(&mut self, client: usize) {
         let this = &mut self.clients.all[client];
         let requests = &mut self.clients.requests;
         let is_calm = self.phase == Phase::Calm;
-        if let Some(operation) =
-            this.coordinator.locker.draw(&mut this.dispatcher, requests, is_calm, &mut self.guarantees)
-        {
+        if let Some(operation) = this.coordinator.locker.draw(
+            &mut this.dispatcher,
+            requests,
+            is_calm,
+            &mut self.guarantees,
+        ) {
             self.begin_call(client, Asked::Write(operation));
         }
     }
 
-    /// Passes the news of the client's dispatcher to its locker. Returns whether the dispatcher may have new
-    /// actions.
+    /// Passes the news of the client's dispatcher to its locker. Returns whether the dispatcher may
+    /// have new actions.
     pub(super) fn advance_locker(&mut self, client: usize) -> bool {
         let this = &mut self.clients.all[client];
         let counts = &mut self.stats.coordination;
-        this.coordinator.locker.advance(&mut this.dispatcher, self.now, &mut self.guarantees, counts)
+        this.coordinator.locker.advance(
+            &mut this.dispatcher,
+            self.now,
+            &mut self.guarantees,
+            counts,
+        )
     }
 
     fn change_users(&mut self, client: usize) {
         if self.plan.clients.has_users
-            && let Some(change) = self.checker.reference.users().draw(&mut self.clients.requests.rng)
+            && let Some(change) =
+                self.checker.reference.users().draw(&mut self.clients.requests.rng)
         {
-            self.begin_distinct_call(client, Asked::Write(Operation::ChangeUsers(Box::new(change))));
+            self.begin_distinct_call(
+                client,
+                Asked::Write(Operation::ChangeUsers(Box::new(change))),
+            );
         }
     }
 
@@ -99,15 +119,19 @@ impl World {
         if coordinator.calls.len() >= MAX_CALLS {
             return;
         }
-        let Some(asked) = coordinator.draw(&mut self.clients.requests, self.checker.reference.model()) else {
+        let Some(asked) =
+            coordinator.draw(&mut self.clients.requests, self.checker.reference.model())
+        else {
             return;
         };
         self.begin_distinct_call(client, asked);
     }
 
-    /// Starts a call, unless the same write is in flight. An attempt is attributed to its call by its content.
+    /// Starts a call, unless the same write is in flight. An attempt is attributed to its call by
+    /// its content.
     fn begin_distinct_call(&mut self, client: usize, asked: Asked) {
-        if !matches!(&asked, Asked::Write(operation) if self.call_that_writes(client, operation).is_some()) {
+        if !matches!(&asked, Asked::Write(operation) if self.call_that_writes(client, operation).is_some())
+        {
             self.begin_call(client, asked);
         }
     }
@@ -118,7 +142,9 @@ impl World {
         let this = &mut self.clients.all[client];
         let deadline = self.now + self.clients.workload.timeout();
         let call = match asked {
-            Asked::Write(operation) => this.dispatcher.begin_write(self.now, deadline, operation, None),
+            Asked::Write(operation) => {
+                this.dispatcher.begin_write(self.now, deadline, operation, None)
+            }
             other => this.dispatcher.begin(self.now, deadline, other.body()),
         };
         if !this.coordinator.calls.is_empty() {
@@ -129,13 +155,15 @@ impl World {
 
     /// Returns the operation number of the client's coordination call that writes `operation`.
     pub(super) fn call_that_writes(&self, client: usize, operation: &Operation) -> Option<usize> {
-        let mut numbers = self.clients.all[client].coordinator.calls.values().map(|(number, _)| *number);
+        let mut numbers =
+            self.clients.all[client].coordinator.calls.values().map(|(number, _)| *number);
         numbers.find(
             |number| matches!(&self.operations.record(*number).asked, Asked::Write(it) if it == operation),
         )
     }
 
-    /// Checks and handles the result of a call. Returns `false` if the call is not of this workload.
+    /// Checks and handles the result of a call. Returns `false` if the call is not of this
+    /// workload.
     pub(super) fn finish_call(
         &mut self,
         client: usize,
@@ -154,7 +182,8 @@ impl World {
         let counts = &mut self.stats.coordination;
         coordinator.on_result(began, asked, result, &mut self.guarantees, counts);
         if matches!(asked, Asked::Write(operation) if coordinator.locker.awaits(operation))
-            && let Some(next) = coordinator.locker.on_written(&mut this.dispatcher, began, result, counts)
+            && let Some(next) =
+                coordinator.locker.on_written(&mut this.dispatcher, began, result, counts)
         {
             self.begin_call(client, Asked::Write(next));
         }
@@ -166,8 +195,11 @@ impl World {
         let this = &mut self.clients.all[client];
         let reference = &self.checker.reference;
         for mut watcher in std::mem::take(&mut this.coordinator.watchers) {
-            let is_open =
-                watcher.consume(&mut this.dispatcher, reference.model(), &mut self.stats.coordination);
+            let is_open = watcher.consume(
+                &mut this.dispatcher,
+                reference.model(),
+                &mut self.stats.coordination,
+            );
             if self.plan.clients.has_users {
                 reference.users().check_event(client, reference.index_of(watcher.delivered()));
             }
@@ -185,9 +217,11 @@ impl World {
         }
     }
 
-    /// Starts some watch streams with almost no credit, which [`Self::grant_credit`] then supplies slowly.
+    /// Starts some watch streams with almost no credit, which [`Self::grant_credit`] then supplies
+    /// slowly.
     ///
-    /// A run writes too little to use up the credit that the library grants, so no watch would fall behind.
+    /// A run writes too little to use up the credit that the library grants, so no watch would fall
+    /// behind.
     pub(super) fn withhold_credit(&mut self, client: usize, link: LinkId, request: &mut Request) {
         let streams = &mut self.clients.all[client].coordinator.slow_streams;
         let rng = &mut self.clients.requests.rng;
@@ -196,17 +230,22 @@ impl World {
             body => body,
         };
         match body {
-            RequestBody::Watch { credit, .. } if self.phase == Phase::Faults && rng.chance(300_000) => {
+            RequestBody::Watch { credit, .. }
+                if self.phase == Phase::Faults && rng.chance(300_000) =>
+            {
                 *credit = rng.below(200) as u32;
                 streams.push((link, request.id));
                 self.stats.coordination.count(Counter::SlowWatches);
             }
-            RequestBody::CancelWatch { watch } => streams.retain(|stream| *stream != (link, *watch)),
+            RequestBody::CancelWatch { watch } => {
+                streams.retain(|stream| *stream != (link, *watch))
+            }
             _ => {}
         }
     }
 
-    /// Grants a little credit to one of the client's slow streams, or plenty once the cluster is calm.
+    /// Grants a little credit to one of the client's slow streams, or plenty once the cluster is
+    /// calm.
     fn grant_credit(&mut self, client: usize) {
         let this = &mut self.clients.all[client];
         let rng = &mut self.clients.requests.rng;
@@ -220,9 +259,11 @@ impl World {
         self.send_request(client, link, &request);
     }
 
-    /// Sometimes encodes only the first few of a frame's events. The caller then breaks the connection.
+    /// Sometimes encodes only the first few of a frame's events. The caller then breaks the
+    /// connection.
     ///
-    /// A node may end a frame after any event, but a run's revisions are too small to need several frames.
+    /// A node may end a frame after any event, but a run's revisions are too small to need several
+    /// frames.
     pub(super) fn split_events(&mut self, response: &Response) -> Option<Bytes> {
         let ResponseBody::Events { events, .. } = &response.body else { return None };
         let rng = &mut self.clients.requests.rng;
@@ -237,7 +278,11 @@ impl World {
     }
 
     pub(super) fn count_resumed_watch(&mut self, client: usize, request: &RequestBody) {
-        if self.clients.all[client].coordinator.watchers.iter().any(|watcher| watcher.is_resumed_by(request))
+        if self.clients.all[client]
+            .coordinator
+            .watchers
+            .iter()
+            .any(|watcher| watcher.is_resumed_by(request))
         {
             self.stats.coordination.count(Counter::ResumedWatches);
         }
@@ -246,16 +291,21 @@ impl World {
     pub(super) fn check_expiries(&mut self) {
         for _ in 0..self.guarantees.on_commits(self.now, self.checker.reference.model()) {
             self.stats.coordination.count(Counter::ExpiredLeases);
-            // A working leader logs a timestamp every second, except during a leadership transfer. A stalled
-            // leader's clock runs on for at most an election timeout, and a grace period makes up for a slow commit.
+            // A working leader logs a timestamp every second, except during a leadership transfer.
+            // A stalled leader's clock runs on for at most an election timeout, and a grace period
+            // makes up for a slow commit.
             let step = self.checker.reference.model().longest_step();
             if step > Duration::from_secs(1) + self.plan.timing.election_max * 2 {
-                violated!("an outage expires nothing", "a lease expired when cluster time leapt by {step:?}");
+                violated!(
+                    "an outage expires nothing",
+                    "a lease expired when cluster time leapt by {step:?}"
+                );
             }
         }
     }
 
-    /// Checks that a healthy cluster without new requests has ended all leases, calls and watch backlogs.
+    /// Checks that a healthy cluster without new requests has ended all leases, calls and watch
+    /// backlogs.
     pub(super) fn check_coordination_at_rest(&self) {
         let model = self.checker.reference.model();
         let members = self.members();
@@ -264,11 +314,19 @@ impl World {
         }
         for (client, this) in self.clients.all.iter().enumerate() {
             if !this.coordinator.calls.is_empty() {
-                violated!("every request is answered", "client {client} awaits {:?}", this.coordinator.calls);
+                violated!(
+                    "every request is answered",
+                    "client {client} awaits {:?}",
+                    this.coordinator.calls
+                );
             }
             if self.knows_any(client, &members) {
                 if !this.coordinator.locker.is_idle() {
-                    violated!("every waiter gets the lock", "client {client}: {:?}", this.coordinator.locker);
+                    violated!(
+                        "every waiter gets the lock",
+                        "client {client}: {:?}",
+                        this.coordinator.locker
+                    );
                 }
                 this.coordinator.watchers.iter().for_each(|watcher| watcher.check_caught_up(model));
             }

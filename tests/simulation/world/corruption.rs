@@ -1,13 +1,16 @@
 //! Flips bits in the memory of one node, and makes it apply entries wrongly.
 //!
-//! The damage is confined to two keys that no client reads, because a node can serve wrong data until the damage is
-//! noticed. All other checks therefore still hold, including those of backups, disks and the other nodes' states.
+//! The damage is confined to two keys that no client reads, because a node can serve wrong data
+//! until the damage is noticed. All other checks therefore still hold, including those of backups,
+//! disks and the other nodes' states.
 
 use bytes::Bytes;
 use kvstore::replica::Replica;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClientId, ClientName, Sequence};
-use kvstore_protocol::client::{Compare, Operation, Put, Relation, Request, RequestBody, Txn, Write};
+use kvstore_protocol::client::{
+    Compare, Operation, Put, Relation, Request, RequestBody, Txn, Write,
+};
 use kvstore_store::SessionLimits;
 use testkit::bit_flips::flip;
 use testkit::sim_disk::SimDisk;
@@ -35,7 +38,8 @@ enum Damage {
     FlippedBit,
     /// A transaction compares that value, and takes the wrong branch.
     ComparedBit,
-    /// The bit also flips back afterwards. The state then matches its digest, as after a bug in applying the entry.
+    /// The bit also flips back afterwards. The state then matches its digest, as after a bug in
+    /// applying the entry.
     WrongEntry,
 }
 
@@ -57,7 +61,8 @@ impl Plan {
         if is_unsuitable || has_episodes || self.has(Fault::Install) || self.has(Fault::Clone) {
             return;
         }
-        (self.flips_bits, self.quota_bytes, self.limits.sessions) = (true, None, SessionLimits::STANDARD);
+        (self.flips_bits, self.quota_bytes, self.limits.sessions) =
+            (true, None, SessionLimits::STANDARD);
         // The ranges and watches of this workload could read the damaged keys.
         self.clients.coordinates = false;
         // A node that is short of disk space saves snapshots without a confirmation.
@@ -66,7 +71,8 @@ impl Plan {
 }
 
 impl World {
-    /// Damages one node repeatedly among the other faults, and then once in a healthy cluster, where deadlines apply.
+    /// Damages one node repeatedly among the other faults, and then once in a healthy cluster,
+    /// where deadlines apply.
     pub(crate) fn play_corruption(&mut self, seed: u64) {
         const KINDS: [Damage; 3] = [Damage::FlippedBit, Damage::ComparedBit, Damage::WrongEntry];
         let rng = &mut Rng::new(seed, 46);
@@ -86,7 +92,11 @@ impl World {
         if self.damage(node, kind, rng) {
             let limit = if kind == Damage::FlippedBit { SCAN_LIMIT } else { COMPARISON_LIMIT };
             if !self.holds_within(limit, |world| world.quarantines_of(node) != before) {
-                violated!("corruption is noticed in time", "node {}: {kind:?} after {limit:?}", node + 1);
+                violated!(
+                    "corruption is noticed in time",
+                    "node {}: {kind:?} after {limit:?}",
+                    node + 1
+                );
             }
             self.stats.repairs += 1;
         }
@@ -130,7 +140,11 @@ impl World {
             world.intact_replica(node).is_some() && !replicas.any(Replica::has_corruption_alarm)
         };
         if !self.holds_within(REPAIR_LIMIT, is_repaired) {
-            violated!("a damaged node is repaired", "node {} differs after {REPAIR_LIMIT:?}", node + 1);
+            violated!(
+                "a damaged node is repaired",
+                "node {} differs after {REPAIR_LIMIT:?}",
+                node + 1
+            );
         }
     }
 
@@ -176,9 +190,11 @@ impl World {
 
     /// Returns the replica on `node` if its state is readable and undamaged.
     fn intact_replica(&self, node: usize) -> Option<&Replica<SimDisk>> {
-        let replica =
-            self.replica_on(node).filter(|replica| replica.has_state() && !replica.state().is_busy())?;
-        let has_right_value = replica.state().get(KEY.as_bytes()).is_none_or(|value| value == VALUE);
+        let replica = self
+            .replica_on(node)
+            .filter(|replica| replica.has_state() && !replica.state().is_busy())?;
+        let has_right_value =
+            replica.state().get(KEY.as_bytes()).is_none_or(|value| value == VALUE);
         (has_right_value && self.has_right_digest(replica)).then_some(replica)
     }
 }

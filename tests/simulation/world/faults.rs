@@ -25,13 +25,16 @@ impl World {
         }
     }
 
-    /// Replays a fault with its original random stream, so that skipping earlier faults does not change it.
+    /// Replays a fault with its original random stream, so that skipping earlier faults does not
+    /// change it.
     pub(super) fn on_fixed_fault(&mut self, due: Box<DueFault>) {
         if self.phase != Phase::Faults {
             return;
         }
         if self.must_wait(due.fault) {
-            return self.queue.add(self.now + self.plan.timing.heartbeat, SimEvent::FixedFault(due));
+            return self
+                .queue
+                .add(self.now + self.plan.timing.heartbeat, SimEvent::FixedFault(due));
         }
         self.streams.faults = due.draws.clone();
         self.bring_about(due.fault, due.number);
@@ -83,7 +86,9 @@ impl World {
                 let slow = self.plan.timing.election_max * 2;
                 self.nodes[node].slow_until = (until, slow);
             }
-            Fault::SlowDisks | Fault::HungDisk | Fault::HostPauses => self.on_slow_fault(fault, node),
+            Fault::SlowDisks | Fault::HungDisk | Fault::HostPauses => {
+                self.on_slow_fault(fault, node)
+            }
             Fault::FullDisk => self.fill_disk(node),
             Fault::Pause => {
                 let until = self.now + self.how_long();
@@ -120,7 +125,8 @@ impl World {
         }
     }
 
-    /// Injects a fault that changes the members, their addresses or their releases, or a socket fault.
+    /// Injects a fault that changes the members, their addresses or their releases, or a socket
+    /// fault.
     fn on_fault_of_members(&mut self, fault: Fault, node: usize) {
         match fault {
             Fault::MemberCommand => self.command_members(),
@@ -141,8 +147,8 @@ impl World {
         }
     }
 
-    /// Makes one of a disk's next operations, or its next sync, fail. In half of the cases a power cut
-    /// follows.
+    /// Makes one of a disk's next operations, or its next sync, fail. In half of the cases a power
+    /// cut follows.
     fn fail_disk(&mut self, node: usize) {
         let rng = &mut self.streams.faults;
         let fault = match rng.chance(500_000) {
@@ -212,13 +218,19 @@ impl World {
         let is_cut = |from: usize, to: usize| {
             let is_client = from.max(to) >= nodes;
             match fault {
-                Fault::Isolate if is_client => clients_too && sides[from.max(to)] && from.min(to) == node,
+                Fault::Isolate if is_client => {
+                    clients_too && sides[from.max(to)] && from.min(to) == node
+                }
                 Fault::Isolate => from == node || to == node,
                 Fault::Split => (!is_client || clients_too) && sides[from] != sides[to],
-                Fault::Bridge => !is_client && from != node && to != node && sides[from] != sides[to],
+                Fault::Bridge => {
+                    !is_client && from != node && to != node && sides[from] != sides[to]
+                }
                 Fault::Ring => !is_client && distance(from, to) > 1,
                 _ => {
-                    !is_client && if outwards { from == node } else { to == node } && sides[from + to - node]
+                    !is_client
+                        && if outwards { from == node } else { to == node }
+                        && sides[from + to - node]
                 }
             }
         };
@@ -234,8 +246,8 @@ impl World {
         self.network.delay(way, until, by);
     }
 
-    /// Partitions the leader with most clients and a minority of delayed followers. Afterwards an operator
-    /// transfers leadership back to it.
+    /// Partitions the leader with most clients and a minority of delayed followers. Afterwards an
+    /// operator transfers leadership back to it.
     fn cut_leader(&mut self) {
         let leader = self.leader().unwrap_or_else(|| self.streams.faults.index(self.plan.nodes));
         let others: Vec<usize> = (0..self.plan.nodes).filter(|node| *node != leader).collect();
@@ -249,7 +261,8 @@ impl World {
             })
             .collect();
         let pairs = (0..sites).flat_map(|from| (0..sites).map(move |to| (from, to)));
-        let ways: Vec<(usize, usize)> = pairs.filter(|(from, to)| is_near[*from] != is_near[*to]).collect();
+        let ways: Vec<(usize, usize)> =
+            pairs.filter(|(from, to)| is_near[*from] != is_near[*to]).collect();
         let timeout = self.plan.timing.election_max;
         let until = self.now + self.streams.faults.duration(timeout / 2, timeout * 3);
         for friend in friends {
@@ -271,15 +284,19 @@ impl World {
     /// Returns the leader with the highest term.
     pub(super) fn leader(&self) -> Option<usize> {
         let raft = |node: &usize| Some(self.nodes[*node].process.as_ref()?.replica().raft());
-        let leads = |node: &usize| raft(node).is_some_and(|raft| raft.role_name() == RoleName::Leader);
-        (0..self.plan.nodes).filter(leads).max_by_key(|node| raft(node).map(kvstore_core::raft::Raft::term))
+        let leads =
+            |node: &usize| raft(node).is_some_and(|raft| raft.role_name() == RoleName::Leader);
+        (0..self.plan.nodes)
+            .filter(leads)
+            .max_by_key(|node| raft(node).map(kvstore_core::raft::Raft::term))
     }
 
     /// Cuts the links of some nodes one by one, and opens them in another order.
     fn swizzle(&mut self) {
         let all: Vec<usize> = (0..self.plan.nodes).collect();
         let count = self.streams.faults.between(1, self.plan.nodes as u64) as usize;
-        let chosen: Vec<usize> = self.streams.faults.shuffled(&all).into_iter().take(count).collect();
+        let chosen: Vec<usize> =
+            self.streams.faults.shuffled(&all).into_iter().take(count).collect();
         let step = self.how_long() / 4;
         let ways_of = |node: usize| -> Vec<(usize, usize)> {
             let others = all.iter().copied().filter(|other| *other != node);

@@ -16,7 +16,8 @@ use crate::reference;
 const IMAGES_ONE_IN: u64 = 8;
 
 impl World {
-    /// Sometimes checks a node's disk after a new snapshot, when older segments may have been released.
+    /// Sometimes checks a node's disk after a new snapshot, when older segments may have been
+    /// released.
     pub(super) fn on_snapshot(&mut self, node: usize) {
         let is_damaged = self.checker.damaged == Some(self.nodes[node].member());
         if is_damaged || self.streams.disks.below(IMAGES_ONE_IN) == 0 {
@@ -24,8 +25,8 @@ impl World {
         }
     }
 
-    /// Checks that after a power cut the disk would hold the node's current snapshot and the log after it,
-    /// and that replaying both gives the committed state.
+    /// Checks that after a power cut the disk would hold the node's current snapshot and the log
+    /// after it, and that replaying both gives the committed state.
     pub(super) fn check_disk(&mut self, node: usize) {
         let Some(process) = &self.nodes[node].process else { return };
         self.stats.disks.read_back += 1;
@@ -44,7 +45,8 @@ impl World {
             Ok((_, recovered)) => with_omitted_entries(recovered, &image),
             Err(error) => violated!("an intact disk is accepted", "node {}: {error}", node + 1),
         };
-        let found = recovered.snapshot.as_ref().map_or(LogIndex::ZERO, |found| found.snapshot.index);
+        let found =
+            recovered.snapshot.as_ref().map_or(LogIndex::ZERO, |found| found.snapshot.index);
         if found != snapshot {
             violated!(
                 "a snapshot is durable before it counts",
@@ -65,7 +67,8 @@ impl World {
 }
 
 impl World {
-    /// Flips one bit in a copy of a node's disk. Recovery must either reject the disk or find all its data.
+    /// Flips one bit in a copy of a node's disk. Recovery must either reject the disk or find all
+    /// its data.
     pub(super) fn check_damage(&mut self, node: usize) {
         if self.nodes[node].process.is_none() {
             return;
@@ -95,7 +98,9 @@ impl World {
                 &format!("bit {bit} of {name}"),
             ),
             Err(
-                OpenError::Damaged { .. } | OpenError::UnknownVersion { .. } | OpenError::OtherNode { .. },
+                OpenError::Damaged { .. }
+                | OpenError::UnknownVersion { .. }
+                | OpenError::OtherNode { .. },
             ) => {
                 self.stats.disks.rejected += 1;
             }
@@ -110,9 +115,9 @@ fn replay(recovered: &Recovered, upto: LogIndex, limits: SessionLimits) -> State
     if let Some(snapshot) = &recovered.snapshot {
         let mut reader = SnapshotReader::new(limits);
         let fed = snapshot.state.iter().try_for_each(|slice| reader.feed(slice));
-        state = fed
-            .and_then(|()| reader.finish())
-            .unwrap_or_else(|error| violated!("a snapshot can be read", "{:?}: {error}", snapshot.snapshot));
+        state = fed.and_then(|()| reader.finish()).unwrap_or_else(|error| {
+            violated!("a snapshot can be read", "{:?}: {error}", snapshot.snapshot)
+        });
     }
     for entry in recovered.entries.iter().filter(|entry| entry.index <= upto) {
         reference::apply(&mut state, entry);

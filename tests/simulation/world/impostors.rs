@@ -1,17 +1,21 @@
-//! Byte mode: impostors, which are processes that run under a node's id without its current data directory.
+//! Byte mode: impostors, which are processes that run under a node's id without its current data
+//! directory.
 //!
-//! An impostor is a clone beside its original, a forger that has all of a node's files except its key, a node that was rolled back to an older image of its
-//! directory, or a node that starts with an empty directory and the command line that bootstrapped the
-//! cluster. It runs the real server code, but the checker keeps no record of it. The members stay under all
-//! rules, so any effect that an impostor has on their logs, votes or lives is a violation.
+//! An impostor is a clone beside its original, a forger that has all of a node's files except its
+//! key, a node that was rolled back to an older image of its directory, or a node that starts with
+//! an empty directory and the command line that bootstrapped the cluster. It runs the real server
+//! code, but the checker keeps no record of it. The members stay under all rules, so any effect
+//! that an impostor has on their logs, votes or lives is a violation.
 //!
 //! Three things are not promised, and the simulator keeps them out of the run:
 //!
 //! * An impostor may serve old data to a client. So the workload's clients cannot connect to it.
-//! * A node that has no record of what an image has forgotten accepts it ("Rollback detection" in `docs/internals/formats.md`). So an impostor
-//!   loses power just before it sends a Raft message to such a node. Its handshakes and rejections are delivered.
-//! * A member obeys a removal that a verified member has applied. So an impostor also loses power when it removes a current
-//!   member, which it can do if it is the only voter in its image and that member is a learner there.
+//! * A node that has no record of what an image has forgotten accepts it ("Rollback detection" in
+//!   `docs/internals/formats.md`). So an impostor loses power just before it sends a Raft message
+//!   to such a node. Its handshakes and rejections are delivered.
+//! * A member obeys a removal that a verified member has applied. So an impostor also loses power
+//!   when it removes a current member, which it can do if it is the only voter in its image and
+//!   that member is a learner there.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -33,13 +37,14 @@ use crate::plan::Fault;
 const MAX_IMAGES: usize = 8;
 /// The most writes that an operator sends to an impostor before each member change.
 const MAX_WRITES: u64 = 60;
-/// How long empty nodes are watched in a healed cluster: several times their wait before a bootstrap.
+/// How long empty nodes are watched in a healed cluster: several times their wait before a
+/// bootstrap.
 const BOOTSTRAP_WATCH: Duration = Duration::from_secs(2);
 
 /// The impostors of a run, and the images that they start from.
 ///
-/// Invariants: every machine in `running` has a process. A node has no process while an impostor runs at its
-/// site.
+/// Invariants: every machine in `running` has a process. A node has no process while an impostor
+/// runs at its site.
 #[derive(Default)]
 pub(super) struct Impostors {
     /// The running impostors, by site.
@@ -48,7 +53,8 @@ pub(super) struct Impostors {
     reserved: Range<usize>,
     /// Stopped machines with earlier states of data directories.
     images: Vec<SimNode>,
-    /// The highest boot number with which each directory ran rolled back, until its node has started again.
+    /// The highest boot number with which each directory ran rolled back, until its node has
+    /// started again.
     boots: BTreeMap<Member, BootNumber>,
 }
 
@@ -82,7 +88,9 @@ impl Impostors {
 
     /// Returns whether an impostor runs in the place of a node.
     fn displace_any(&self) -> bool {
-        self.running.values().any(|impostor| matches!(impostor.kind, Kind::RolledBack | Kind::Empty))
+        self.running
+            .values()
+            .any(|impostor| matches!(impostor.kind, Kind::RolledBack | Kind::Empty))
     }
 }
 
@@ -95,7 +103,8 @@ impl World {
     /// Keeps an image of a running member's directory, if this run has rollbacks.
     pub(super) fn take_image(&mut self, node: usize) {
         let machine = &self.nodes[node];
-        let is_member = machine.process.is_some() && self.checker.membership.was_joined(machine.member());
+        let is_member =
+            machine.process.is_some() && self.checker.membership.was_joined(machine.member());
         if !self.plan.has(Fault::Rollback) || !self.is_bootstrapped() || !is_member {
             return;
         }
@@ -107,8 +116,9 @@ impl World {
         images.push(machine.fork(self.streams.disks.u64()));
     }
 
-    /// Starts a clone of a node's directory, or of an image of it, in place of the previous clone. The clone
-    /// advertises either its own address or the original's. One in three is a forger, which outlives the original.
+    /// Starts a clone of a node's directory, or of an image of it, in place of the previous clone.
+    /// The clone advertises either its own address or the original's. One in three is a forger,
+    /// which outlives the original.
     pub(super) fn start_clone(&mut self, node: usize) {
         let site = self.site_of_clone();
         self.end_impostor(site, End::Kill);
@@ -118,7 +128,8 @@ impl World {
         if !self.is_bootstrapped() || known.is_none_or(|known| known.voters().count() < 2) {
             return;
         }
-        let images = self.impostors.images.iter().filter(|image| image.member() == original.member());
+        let images =
+            self.impostors.images.iter().filter(|image| image.member() == original.member());
         let sources: Vec<&SimNode> = images.chain([original]).collect();
         let clone = self.streams.faults.pick(&sources).fork(self.streams.disks.u64());
         let advertised = self.streams.faults.pick(&[site, node]);
@@ -132,7 +143,8 @@ impl World {
         self.start_impostor(Kind::Clone, clone, start);
     }
 
-    /// Stops the clone of `node`. Without its original, a clone is the node itself at a new address.
+    /// Stops the clone of `node`. Without its original, a clone is the node itself at a new
+    /// address.
     pub(super) fn end_clone_of(&mut self, node: usize) {
         let site = self.site_of_clone();
         if self
@@ -145,8 +157,8 @@ impl World {
         }
     }
 
-    /// Restarts a node from an image of its directory. In half of the cases all other nodes are stopped
-    /// first, so that an image in which the node was the only voter starts to lead.
+    /// Restarts a node from an image of its directory. In half of the cases all other nodes are
+    /// stopped first, so that an image in which the node was the only voter starts to lead.
     pub(super) fn roll_back(&mut self) {
         if self.impostors.displace_any() || self.impostors.images.is_empty() {
             return;
@@ -155,10 +167,11 @@ impl World {
         let image = if rng.chance(400_000) { 0 } else { rng.index(self.impostors.images.len()) };
         let mut machine = self.impostors.images[image].fork(self.streams.disks.u64());
         let node = machine.index;
-        // A real boot number rises by a random step, so the image may get a lower or a higher one than its
-        // node had.
+        // A real boot number rises by a random step, so the image may get a lower or a higher one
+        // than its node had.
         if rng.chance(500_000) {
-            machine.raise_boot(self.checker.last_boot(machine.member()), self.plan.disk.segment_bytes);
+            machine
+                .raise_boot(self.checker.last_boot(machine.member()), self.plan.disk.segment_bytes);
         }
         let has_current_peers = rng.chance(700_000);
         let stops_all = rng.chance(500_000);
@@ -174,7 +187,8 @@ impl World {
         self.displace(Kind::RolledBack, machine, lasts);
     }
 
-    /// Restarts all nodes that bootstrapped the cluster with empty directories and their first command lines.
+    /// Restarts all nodes that bootstrapped the cluster with empty directories and their first
+    /// command lines.
     pub(super) fn start_empty(&mut self, lasts: Duration) {
         if self.impostors.displace_any() || !self.is_bootstrapped() {
             return;
@@ -183,14 +197,15 @@ impl World {
         first.iter().for_each(|node| self.end_process(*node, End::Kill));
         self.checker.membership.counts.empty_starts += 1;
         for node in first.clone() {
-            let mut machine = self.nodes[node].with_new_directory(SimDisk::new(self.streams.disks.u64()));
+            let mut machine =
+                self.nodes[node].with_new_directory(SimDisk::new(self.streams.disks.u64()));
             machine.peers = self.with_addresses(first.clone());
             self.displace(Kind::Empty, machine, lasts);
         }
     }
 
-    /// Checks that empty nodes do not bootstrap a second cluster while a member can dial them. This holds
-    /// only if the dial arrives in time, so it is checked once all faults are healed.
+    /// Checks that empty nodes do not bootstrap a second cluster while a member can dial them. This
+    /// holds only if the dial arrives in time, so it is checked once all faults are healed.
     pub(crate) fn check_no_second_bootstrap(&mut self) {
         if !self.plan.has(Fault::EmptyDirectories) {
             return;
@@ -205,7 +220,8 @@ impl World {
         let mut later = members.iter().filter(|node| **node >= self.plan.nodes - self.plan.spares);
         let witness = later.find(|node| self.nodes[**node].process.as_ref().is_some_and(is_linked));
         let Some(witness) = witness.filter(|_| members.contains(&0)) else { return };
-        // The nodes stay down for a while, so that the pauses between the member's dials grow to their limit.
+        // The nodes stay down for a while, so that the pauses between the member's dials grow to
+        // their limit.
         let stopped = 0..self.plan.nodes - self.plan.spares;
         stopped.clone().for_each(|node| self.end_process(node, End::Kill));
         self.impostors.reserved = stopped;
@@ -214,7 +230,11 @@ impl World {
         self.impostors.reserved = 0..0;
         self.start_empty(BOOTSTRAP_WATCH * 2);
         self.run_until(self.now + BOOTSTRAP_WATCH);
-        if self.impostors.process(0).is_some_and(|process| process.replica().configuration().is_some()) {
+        if self
+            .impostors
+            .process(0)
+            .is_some_and(|process| process.replica().configuration().is_some())
+        {
             violated!(
                 "no second cluster is bootstrapped",
                 "node 1 bootstrapped although node {} could dial it",
@@ -225,7 +245,8 @@ impl World {
         self.end_impostors();
     }
 
-    /// Runs `machine` at the site of its stopped node, until the operator notices the mistake after `lasts`.
+    /// Runs `machine` at the site of its stopped node, until the operator notices the mistake after
+    /// `lasts`.
     fn displace(&mut self, kind: Kind, machine: SimNode, lasts: Duration) {
         let site = machine.index;
         let start = self.draw_start(site);
@@ -237,13 +258,15 @@ impl World {
         let site = start.site;
         let process = start.number;
         let member = machine.member();
-        self.trace
-            .line(self.now, || format!("impostor of node {member} ({kind:?}) starts as {}", start.advertise));
+        self.trace.line(self.now, || {
+            format!("impostor of node {member} ({kind:?}) starts as {}", start.advertise)
+        });
         self.trace.speaker(Some((self.now, site)));
         self.network.pipes.set_power(site, true);
         self.network.pipes.set_exhausted(site, false);
-        let recovered =
-            machine.start(self.now, start).expect("a process ran with the same directory and program");
+        let recovered = machine
+            .start(self.now, start)
+            .expect("a process ran with the same directory and program");
         if kind == Kind::RolledBack {
             let boot = self.impostors.boots.entry(member).or_default();
             *boot = recovered.boot.max(*boot);
@@ -255,8 +278,8 @@ impl World {
         self.release_held(false);
     }
 
-    /// Stops an impostor. The operator then starts the node with its current directory, or treats that as
-    /// lost.
+    /// Stops an impostor. The operator then starts the node with its current directory, or treats
+    /// that as lost.
     pub(super) fn on_impostor_noticed(&mut self, site: usize, number: u64) {
         if self.impostors.process(site).is_some_and(|process| process.number == number) {
             self.end_impostor(site, End::Kill);
@@ -275,8 +298,9 @@ impl World {
 
     fn end_impostor(&mut self, site: usize, how: End) {
         let Some(impostor) = self.impostors.running.remove(&site) else { return };
-        self.trace
-            .line(self.now, || format!("impostor of node {} stops ({how:?})", impostor.machine.index + 1));
+        self.trace.line(self.now, || {
+            format!("impostor of node {} stops ({how:?})", impostor.machine.index + 1)
+        });
         self.network.pipes.set_power(site, how == End::Kill);
         drop(impostor); // closes its sockets
         self.network.pipes.set_listener(site, ListenerState::Closed);
@@ -288,18 +312,20 @@ impl World {
         }
     }
 
-    /// Prepares a node's start after a rollback. Members that accepted the image reject lower boot numbers,
-    /// and `docs/internals/formats.md` advises restarting the current directory until its number is higher.
+    /// Prepares a node's start after a rollback. Members that accepted the image reject lower boot
+    /// numbers, and `docs/internals/formats.md` advises restarting the current directory until its
+    /// number is higher.
     pub(super) fn overtake_rolled_back_boot(&mut self, node: usize) {
         if let Some(boot) = self.impostors.boots.remove(&self.nodes[node].member()) {
             self.nodes[node].raise_boot(boot, self.plan.disk.segment_bytes);
         }
     }
 
-    /// Sends writes and a member change to an impostor that leads, so that its history diverges from the
-    /// cluster's.
+    /// Sends writes and a member change to an impostor that leads, so that its history diverges
+    /// from the cluster's.
     pub(super) fn use_impostor(&mut self, site: usize, number: u64) {
-        let Some(process) = self.impostors.process(site).filter(|process| process.number == number) else {
+        let Some(process) = self.impostors.process(site).filter(|process| process.number == number)
+        else {
             return;
         };
         let replica = process.replica();
@@ -315,8 +341,10 @@ impl World {
         };
         let next = replica.raft().log().last_index().0 + 1;
         let writes = (next..next + rng.below(MAX_WRITES)).map(put);
-        let bodies = writes.chain([RequestBody::ChangeMembers { seen: replica.seen_members(), change }]);
-        let request = |(id, body)| Request { id, time_left_ms: 500, unresponsive_leader: None, body };
+        let bodies =
+            writes.chain([RequestBody::ChangeMembers { seen: replica.seen_members(), change }]);
+        let request =
+            |(id, body)| Request { id, time_left_ms: 500, unresponsive_leader: None, body };
         self.operate_impostor(site, (1..).zip(bodies).map(request).collect());
     }
 
@@ -328,7 +356,8 @@ impl World {
         self.trace.speaker(Some((self.now, site)));
         let changes = |machine: &SimNode| {
             let replica = machine.process.as_ref().expect("the process is running").replica();
-            (replica.leader() == Some(machine.member())).then(|| replica.raft().log().configured_at())
+            (replica.leader() == Some(machine.member()))
+                .then(|| replica.raft().log().configured_at())
         };
         let before = changes(machine);
         let effects = machine.turn(self.now, self.now, Duration::ZERO);
@@ -353,7 +382,8 @@ impl World {
         if is_removed || process.take_unfit().is_some() {
             return self.end_impostor(site, End::Kill);
         }
-        let mut wake = process.end_turn(process.clock.at(self.now)).map(|wake| process.clock.when(wake));
+        let mut wake =
+            process.end_turn(process.clock.at(self.now)).map(|wake| process.clock.when(wake));
         for (job, _) in machine.disk.take_begun() {
             machine.disk.end_job(job);
             wake = Some(self.now);
@@ -366,10 +396,11 @@ impl World {
         }
     }
 
-    /// Returns whether the empty directory at `site` may join the cluster. Then it is no impostor, but a new
-    /// member.
+    /// Returns whether the empty directory at `site` may join the cluster. Then it is no impostor,
+    /// but a new member.
     fn is_invited(&self, site: usize) -> bool {
-        let awaits = |all: &Configuration| all.record(id_of(site)).is_some_and(MemberRecord::is_awaited);
+        let awaits =
+            |all: &Configuration| all.record(id_of(site)).is_some_and(MemberRecord::is_awaited);
         let mut processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
         self.impostors.running.get(&site).is_some_and(|impostor| impostor.kind == Kind::Empty)
             && processes.any(|process| process.replica().configuration().is_some_and(awaits))
@@ -377,15 +408,20 @@ impl World {
 
     /// Returns whether a rolled-back impostor has applied the removal of a current member.
     fn has_removed_member(&self, site: usize) -> bool {
-        let removed =
-            self.impostors.process(site).expect("the process is running").replica().removed_members();
+        let removed = self
+            .impostors
+            .process(site)
+            .expect("the process is running")
+            .replica()
+            .removed_members();
         let mut members =
             self.checker.membership.configuration().into_iter().flat_map(Configuration::members);
         self.impostors.running[&site].kind == Kind::RolledBack
             && members.any(|member| removed.contains_key(&member))
     }
 
-    /// Returns whether the cluster must withstand all Raft messages that an impostor sent in a turn.
+    /// Returns whether the cluster must withstand all Raft messages that an impostor sent in a
+    /// turn.
     fn may_deliver(&self, site: usize, effects: &TurnEffects) -> bool {
         let Impostor { kind, machine } = &self.impostors.running[&site];
         let member = machine.member();
@@ -396,17 +432,25 @@ impl World {
         let mut sends = effects.sends.iter().map(|sent| &sent.what).chain(&effects.late_sends);
         match kind {
             Kind::Clone => sends.next().is_none_or(|(to, message)| {
-                violated!("a clone is rejected", "the clone of node {member} sends {message:?} to node {to}")
+                violated!(
+                    "a clone is rejected",
+                    "the clone of node {member} sends {message:?} to node {to}"
+                )
             }),
             Kind::Forger => sends.next().is_none_or(|(to, message)| {
-                violated!("a forger is rejected", "a forger of node {member} sends {message:?} to node {to}")
+                violated!(
+                    "a forger is rejected",
+                    "a forger of node {member} sends {message:?} to node {to}"
+                )
             }),
             Kind::Empty => sends.all(|(to, _)| self.impostors.occupy(index_of(to.id))),
             Kind::RolledBack => sends.all(|(to, _)| {
                 let recipient = &self.nodes[index_of(to.id)];
                 let stored = recipient.stored_progress_of(member, self.plan.disk.segment_bytes);
                 let stored = stored.filter(|_| recipient.member() == *to);
-                stored.is_some_and(|high_water_mark| high_water_mark.forgotten_by(boot, last_index).is_some())
+                stored.is_some_and(|high_water_mark| {
+                    high_water_mark.forgotten_by(boot, last_index).is_some()
+                })
             }),
         }
     }

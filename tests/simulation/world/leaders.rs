@@ -1,5 +1,5 @@
-//! Checks that a follower never treats a live leader as dead, or campaigns while the leader's messages wait
-//! unread.
+//! Checks that a follower never treats a live leader as dead, or campaigns while the leader's
+//! messages wait unread.
 
 use kvstore_core::raft::{Cause, Message, Raft};
 use kvstore_core::types::Term;
@@ -31,12 +31,18 @@ impl World {
             (Engine::Bytes(bytes), Some(leader)) => bytes.node.bus().link(leader),
             _ => None,
         };
-        let unread = link.map(|link| self.network.pipes.unread_of_leader(node, link)).unwrap_or_default();
+        let unread =
+            link.map(|link| self.network.pipes.unread_of_leader(node, link)).unwrap_or_default();
         LeaderView { term: raft.term(), leader, unread }
     }
 
     /// Checks how a turn changed a node's view of its leader.
-    pub(super) fn check_leader_of(&mut self, node: usize, before: &LeaderView, effects: &TurnEffects) {
+    pub(super) fn check_leader_of(
+        &mut self,
+        node: usize,
+        before: &LeaderView,
+        effects: &TurnEffects,
+    ) {
         let raft = self.raft(node);
         let term = raft.term();
         let leader = raft.leader();
@@ -49,7 +55,11 @@ impl World {
         let process = self.process_number(index_of(old.id));
         let lives = process.is_some() && process == self.checker.led_by.get(&term).copied();
         if lives && leader.is_none() && cause == Some(Cause::LostConnection) {
-            violated!("a live leader is not declared dead", "node {} forgets node {old} of {term}", node + 1);
+            violated!(
+                "a live leader is not declared dead",
+                "node {} forgets node {old} of {term}",
+                node + 1
+            );
         }
         // A pre-vote sent only to the leader confirms a leadership transfer, and is not a campaign.
         let is_question = |(to, message): &(Member, PeerMessage)| {
@@ -57,7 +67,11 @@ impl World {
         };
         let asks = effects.sends.iter().any(|sent| is_question(&sent.what));
         if lives && asks && before.unread.contains(&term) {
-            violated!("a reachable leader is not deposed", "node {} did not read node {old}", node + 1);
+            violated!(
+                "a reachable leader is not deposed",
+                "node {} did not read node {old}",
+                node + 1
+            );
         }
     }
 }

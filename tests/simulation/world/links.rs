@@ -69,7 +69,10 @@ impl World {
     }
 
     fn is_paused(&self, node: usize) -> bool {
-        self.nodes[node].process.as_ref().is_some_and(|process| process.schedule.paused_until > self.now)
+        self.nodes[node]
+            .process
+            .as_ref()
+            .is_some_and(|process| process.schedule.paused_until > self.now)
     }
 
     /// Notifies `node`, after the delay `after`, that its connection to `peer` is lost.
@@ -106,7 +109,9 @@ impl World {
         let links = process.messages().into_iter().flat_map(|messages| &messages.links);
         let links: Vec<_> = links.map(|(peer, link)| (*peer, link.connection)).collect();
         for (peer, connection) in links {
-            if let Some(process) = self.process_number(peer).filter(|_| self.network.is_open(node, peer)) {
+            if let Some(process) =
+                self.process_number(peer).filter(|_| self.network.is_open(node, peer))
+            {
                 let at = self.now + self.network.latency();
                 let input = Input::HelloAgain { hello, connection };
                 self.queue.add(at, SimEvent::Arrive { node: peer, process, input, other: 0 });
@@ -132,7 +137,8 @@ impl World {
         }
     }
 
-    /// Sends a message over the sender's link. The receiver accepts it only if it still has the same link.
+    /// Sends a message over the sender's link. The receiver accepts it only if it still has the
+    /// same link.
     pub(super) fn send_to_peer(
         &mut self,
         node: usize,
@@ -161,7 +167,8 @@ impl World {
                 && self.streams.faults.chance(500_000)
                 && let Some(connection) = self.link_between(to, from)
             {
-                let after = self.streams.faults.duration(Duration::from_millis(50), Duration::from_secs(3));
+                let after =
+                    self.streams.faults.duration(Duration::from_millis(50), Duration::from_secs(3));
                 self.lose_link_end(to, from, connection, after);
             }
         }
@@ -182,6 +189,7 @@ impl World {
 }
 
 fn shown(ways: &[(usize, usize)]) -> String {
-    let ways: Vec<String> = ways.iter().map(|(from, to)| format!("{}>{}", from + 1, to + 1)).collect();
+    let ways: Vec<String> =
+        ways.iter().map(|(from, to)| format!("{}>{}", from + 1, to + 1)).collect();
     ways.join(" ")
 }

@@ -1,4 +1,5 @@
-//! Liveness checks after the fault phase: first with only a majority healthy, then with all nodes healthy.
+//! Liveness checks after the fault phase: first with only a majority healthy, then with all nodes
+//! healthy.
 
 use std::collections::BTreeSet;
 
@@ -54,13 +55,14 @@ const DEFECTS: [Defect; 9] = [
 
 /// The time allowed for electing a leader, in maximum election timeouts.
 const SETTLING_TIMEOUTS: u32 = 20;
-/// How long the term must then stay the same, with every request served. It is longer than any client's
-/// timeout.
+/// How long the term must then stay the same, with every request served. It is longer than any
+/// client's timeout.
 const STABLE: Duration = Duration::from_secs(6);
 
 impl World {
-    /// Heals a random majority and makes the other nodes permanently faulty. Checks that a leader is elected
-    /// within 20 election timeouts, and that afterwards the term is stable and every request is served.
+    /// Heals a random majority and makes the other nodes permanently faulty. Checks that a leader
+    /// is elected within 20 election timeouts, and that afterwards the term is stable and every
+    /// request is served.
     pub(crate) fn check_liveness(&mut self) {
         if !self.is_bootstrapped() {
             return; // bootstrapping needs all nodes
@@ -74,7 +76,8 @@ impl World {
         let mut sleepy = Vec::new();
         for node in (0..self.plan.nodes).filter(|node| !core.contains(node)) {
             let how = self.streams.faults.pick(&DEFECTS);
-            self.trace.line(self.now, || format!("node {} is permanently faulty: {how:?}", node + 1));
+            self.trace
+                .line(self.now, || format!("node {} is permanently faulty: {how:?}", node + 1));
             self.break_permanently(node, how, &core);
             if how == Defect::Sleepy {
                 sleepy.push(node);
@@ -96,16 +99,19 @@ impl World {
         self.check_term_is_stable(&core, self.may_replace_leader_late(&core, &sleepy));
     }
 
-    /// Returns whether the leader has a defect that a correct cluster may react to only after it has settled.
+    /// Returns whether the leader has a defect that a correct cluster may react to only after it
+    /// has settled.
     fn may_replace_leader_late(&self, core: &[usize], sleepy: &[usize]) -> bool {
         // A slow disk shows only after some writes, which may come late.
         let is_slow = |node: usize| self.nodes[node].slow_until.0 == Instant::MAX;
-        // Extended timeouts, whatever caused them, can outlast many pauses before a longer one exceeds them.
+        // Extended timeouts, whatever caused them, can outlast many pauses before a longer one
+        // exceeds them.
         let has_core_adapted = core.iter().all(|node| {
             let process = self.nodes[*node].process.as_ref();
             process.is_some_and(|process| process.replica().raft().recurring_stall().is_some())
         });
-        let may_be_replaced = |node: usize| is_slow(node) || (sleepy.contains(&node) && has_core_adapted);
+        let may_be_replaced =
+            |node: usize| is_slow(node) || (sleepy.contains(&node) && has_core_adapted);
         match self.leader() {
             Some(leader) => may_be_replaced(leader),
             // The replacement may be happening right now.
@@ -113,8 +119,8 @@ impl World {
         }
     }
 
-    /// Checks that there is a leader, and that it stays for [`STABLE`]. If `may_change`, a cluster that fails gets
-    /// time to settle again, and must then pass.
+    /// Checks that there is a leader, and that it stays for [`STABLE`]. If `may_change`, a cluster
+    /// that fails gets time to settle again, and must then pass.
     fn check_term_is_stable(&mut self, core: &[usize], may_change: bool) {
         let terms = (self.led_term(), self.highest_term(core));
         if terms.0.is_none() && !may_change {
@@ -126,14 +132,22 @@ impl World {
             self.run_until(self.now + self.plan.timing.election_max * SETTLING_TIMEOUTS);
             self.check_term_is_stable(core, false);
         } else if after != terms {
-            violated!("terms stabilize", "led and highest term {terms:?}, after {STABLE:?} {after:?}");
+            violated!(
+                "terms stabilize",
+                "led and highest term {terms:?}, after {STABLE:?} {after:?}"
+            );
         }
     }
 
-    /// Repeatedly asks the core to transfer leadership to a faulty node, as a mistaken operator might.
+    /// Repeatedly asks the core to transfer leadership to a faulty node, as a mistaken operator
+    /// might.
     fn request_leadership_transfer(&mut self, core: &[usize], to: NodeId) {
-        let request =
-            Request { id: 1, time_left_ms: 1, unresponsive_leader: None, body: RequestBody::Transfer { to } };
+        let request = Request {
+            id: 1,
+            time_left_ms: 1,
+            unresponsive_leader: None,
+            body: RequestBody::Transfer { to },
+        };
         for step in 1..SETTLING_TIMEOUTS / 2 {
             let at = self.now + self.plan.timing.election_max * step;
             for node in core {
@@ -152,7 +166,8 @@ impl World {
     fn choose_core(&mut self) -> Vec<usize> {
         let all = self.voters();
         let size = all.len() / 2 + 1;
-        let mut core: Vec<usize> = self.streams.faults.shuffled(&all).into_iter().take(size).collect();
+        let mut core: Vec<usize> =
+            self.streams.faults.shuffled(&all).into_iter().take(size).collect();
         core.sort_unstable();
         core
     }
@@ -174,7 +189,8 @@ impl World {
             self.queue.add(self.now, SimEvent::Start { node });
             let to_dial = if self.is_bytes() { 0 } else { node };
             for other in 0..to_dial {
-                self.queue.add(self.now + Duration::from_millis(1), SimEvent::Dial { one: node, other });
+                self.queue
+                    .add(self.now + Duration::from_millis(1), SimEvent::Dial { one: node, other });
             }
         }
         self.heal_pipes();
@@ -192,8 +208,10 @@ impl World {
             Defect::HalfConnected => {
                 let friend = core[0];
                 let ways = outwards.into_iter().chain(inwards);
-                let ways = ways.filter(|(from, to)| *from < self.plan.nodes && *to < self.plan.nodes);
-                let ways: Vec<_> = ways.filter(|(from, to)| *from != friend && *to != friend).collect();
+                let ways =
+                    ways.filter(|(from, to)| *from < self.plan.nodes && *to < self.plan.nodes);
+                let ways: Vec<_> =
+                    ways.filter(|(from, to)| *from != friend && *to != friend).collect();
                 self.block(&ways);
             }
             Defect::SlowDisk => {
@@ -219,8 +237,9 @@ impl World {
             }
             Defect::Restarting => self.end_process(node, End::Kill),
             Defect::Sleepy => self.pause(node, self.now + next * 9 / 10),
-            // Leave less space than any snapshot needs, so that a leader transfers leadership immediately.
-            // Also take any space that the node frees, or it could recover and run low again later.
+            // Leave less space than any snapshot needs, so that a leader transfers leadership
+            // immediately. Also take any space that the node frees, or it could recover and run low
+            // again later.
             Defect::FullDisk => {
                 let left = self.streams.faults.below(8 << 10);
                 self.nodes[node].disk.leave_free(left);
@@ -231,20 +250,24 @@ impl World {
         self.queue.add(self.now + next, SimEvent::Limp { node, how });
     }
 
-    /// Returns the term of a leader that a majority follows. That majority may differ from the core: a
-    /// half-connected node can lead part of the core while the rest of the core is in a higher term and is
-    /// ignored.
+    /// Returns the term of a leader that a majority follows. That majority may differ from the
+    /// core: a half-connected node can lead part of the core while the rest of the core is in a
+    /// higher term and is ignored.
     fn led_term(&self) -> Option<Term> {
-        let rafts: Vec<&Raft> =
-            self.nodes.iter().filter_map(|node| Some(node.process.as_ref()?.replica().raft())).collect();
+        let rafts: Vec<&Raft> = self
+            .nodes
+            .iter()
+            .filter_map(|node| Some(node.process.as_ref()?.replica().raft()))
+            .collect();
         let leaders = rafts.iter().filter(|raft| raft.role_name() == RoleName::Leader);
         let voters = self.voters();
         let voters: Vec<&Raft> = voters
             .iter()
             .filter_map(|node| Some(self.nodes[*node].process.as_ref()?.replica().raft()))
             .collect();
-        let is_of_majority =
-            |term: &Term| voters.iter().filter(|raft| raft.term() == *term).count() > self.voters().len() / 2;
+        let is_of_majority = |term: &Term| {
+            voters.iter().filter(|raft| raft.term() == *term).count() > self.voters().len() / 2
+        };
         leaders.map(|raft| raft.term()).find(is_of_majority)
     }
 
@@ -256,16 +279,20 @@ impl World {
     /// Returns whether a client knows a healthy node. If it does not, its requests may fail.
     pub(super) fn knows_core(&self, client: usize) -> bool {
         let Phase::Liveness { core } = &self.phase else { return true };
-        // A half-connected node may lead without a part of the core, which an embedding client cannot avoid.
+        // A half-connected node may lead without a part of the core, which an embedding client
+        // cannot avoid.
         let leader = self.leader().filter(|_| self.plan.clients.embeds_node);
-        let is_usable = |node: &usize| leader.is_none_or(|leader| self.network.is_open(*node, leader));
+        let is_usable =
+            |node: &usize| leader.is_none_or(|leader| self.network.is_open(*node, leader));
         self.knows_any(client, &Vec::from_iter(core.iter().copied().filter(is_usable)))
     }
 
     /// Whether a client has the present address of one of these nodes.
     pub(super) fn knows_any(&self, client: usize, nodes: &[usize]) -> bool {
         let members = self.clients.all[client].dispatcher.members();
-        members.iter().any(|member| nodes.iter().any(|node| self.advertise(*node) == member.address))
+        members
+            .iter()
+            .any(|member| nodes.iter().any(|node| self.advertise(*node) == member.address))
     }
 
     /// Checks that a request that began after the cluster had settled was served.
@@ -284,8 +311,8 @@ impl World {
         );
         // Only one node can continue a backup, and it may be faulty or have cancelled the download.
         let is_lost_backup = matches!(record.asked, Asked::Backup(step) if step.node().is_some());
-        // Stale reads and status requests go to one specific node, which may be faulty. Requests may also
-        // fail when a session limit is reached.
+        // Stale reads and status requests go to one specific node, which may be faulty. Requests
+        // may also fail when a session limit is reached.
         let may_fail = self.checker.reference.is_near_limits()
             || !self.clients.all[record.client].knew_core
             || matches!(
@@ -293,7 +320,10 @@ impl World {
                 Asked::Get { stale: true, .. } | Asked::Scan { stale: true, .. } | Asked::Status
             );
         if record.began > self.settled_at && !is_served && !may_fail && !is_lost_backup {
-            violated!("every request is answered", "operation {number}: {record:?} ended as {result:?}");
+            violated!(
+                "every request is answered",
+                "operation {number}: {record:?} ended as {result:?}"
+            );
         }
     }
 
@@ -310,7 +340,8 @@ impl World {
                 self.run_until(self.now + Duration::from_millis(10));
             }
         }
-        let unanswered = self.clients.all.iter().filter(|client| client.operation.is_some()).count();
+        let unanswered =
+            self.clients.all.iter().filter(|client| client.operation.is_some()).count();
         if unanswered > 0 {
             violated!("every request is answered", "{unanswered} clients never got a response");
         }
@@ -326,14 +357,15 @@ impl World {
         }
     }
 
-    /// Returns the extra time for a snapshot that is still being sent. Each chunk costs a disk read, and some plans cut
-    /// megabytes into chunks of 200 bytes.
+    /// Returns the extra time for a snapshot that is still being sent. Each chunk costs a disk
+    /// read, and some plans cut megabytes into chunks of 200 bytes.
     fn time_for_tiny_chunks(&self) -> Duration {
         const LARGEST_SNAPSHOT_BYTES: u32 = 8 << 20;
         const CHUNK_TIME: Duration = Duration::from_millis(1);
         let mut processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
-        let is_sending = processes
-            .any(|process| process.replica().raft().snapshot_receivers().any(|receiver| receiver.is_linked));
+        let is_sending = processes.any(|process| {
+            process.replica().raft().snapshot_receivers().any(|receiver| receiver.is_linked)
+        });
         let chunks = LARGEST_SNAPSHOT_BYTES / self.plan.snapshots.slice_bytes as u32;
         if is_sending { CHUNK_TIME * chunks } else { Duration::ZERO }
     }
@@ -353,7 +385,9 @@ impl World {
                 violated!("every member restarts", "node {} does not run", node + 1);
             };
             let log = process.replica().raft().log();
-            if (log.committed(), log.applied(), log.last_index()) != (committed, committed, committed) {
+            if (log.committed(), log.applied(), log.last_index())
+                != (committed, committed, committed)
+            {
                 violated!(
                     "every member catches up",
                     "node {}: committed {}, applied {}, last {} of {committed}",
@@ -374,8 +408,8 @@ impl World {
         }
     }
 
-    /// Checks that an idle node has no waiting requests or uncommitted entries. It retries, because a session
-    /// expiry may have just been proposed.
+    /// Checks that an idle node has no waiting requests or uncommitted entries. It retries, because
+    /// a session expiry may have just been proposed.
     fn check_tables_empty(&mut self, node: usize) {
         let mut left = self.left_over(node);
         for _ in 0..20 {
@@ -389,8 +423,12 @@ impl World {
     }
 
     fn left_over(&mut self, node: usize) -> Vec<String> {
-        let request =
-            Request { id: 1, time_left_ms: 1, unresponsive_leader: None, body: RequestBody::Status };
+        let request = Request {
+            id: 1,
+            time_left_ms: 1,
+            unresponsive_leader: None,
+            body: RequestBody::Status,
+        };
         let process = self.nodes[node].process.as_mut().expect("the process is running");
         let local = process.clock.at(self.now);
         let reply = match &mut process.engine {
@@ -398,7 +436,11 @@ impl World {
             Engine::Bytes(_) => self.ask_node(node, &request).map(|response| response.body),
         };
         let Some(ResponseBody::Status(status)) = reply else {
-            violated!("status is answered", "node {} did not respond to a status request", node + 1);
+            violated!(
+                "status is answered",
+                "node {} did not respond to a status request",
+                node + 1
+            );
         };
         let tables = [
             "uncommitted_bytes",
@@ -419,7 +461,11 @@ impl World {
 #[derive(Default)]
 struct ResponseSink(Option<ResponseBody>);
 
-fn ask_replica(replica: &mut Replica<SimDisk>, now: Instant, request: Request) -> Option<ResponseBody> {
+fn ask_replica(
+    replica: &mut Replica<SimDisk>,
+    now: Instant,
+    request: Request,
+) -> Option<ResponseBody> {
     let mut responses = ResponseSink::default();
     replica.on_request(now, ClientConnection(0), request);
     replica.process_ready(now, || now, &mut responses).expect("a sound disk takes what is written");
@@ -427,7 +473,12 @@ fn ask_replica(replica: &mut Replica<SimDisk>, now: Instant, request: Request) -
 }
 
 impl kvstore::replica::Transport for ResponseSink {
-    fn send(&mut self, _: kvstore_core::wire::entry::Member, _: &kvstore_protocol::peer::PeerMessage) {}
+    fn send(
+        &mut self,
+        _: kvstore_core::wire::entry::Member,
+        _: &kvstore_protocol::peer::PeerMessage,
+    ) {
+    }
 
     fn reply(&mut self, client: ClientConnection, response: &kvstore_protocol::client::Response) {
         if client == ClientConnection(0) {

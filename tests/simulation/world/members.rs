@@ -1,4 +1,5 @@
-//! Simulated membership changes: operator commands, replacement machines and permanently lost disks.
+//! Simulated membership changes: operator commands, replacement machines and permanently lost
+//! disks.
 
 use kvstore::server::node::membership;
 use kvstore_core::time::{Duration, Instant};
@@ -40,22 +41,29 @@ impl World {
     /// Returns the machines of all voters or, before the bootstrap, of the initial members.
     pub(super) fn voters(&self) -> Vec<usize> {
         let now = self.checker.membership.configuration().filter(|_| self.plan.spares > 0);
-        now.map_or_else(|| self.members(), |now| now.voters().map(|voter| index_of(voter.id)).collect())
+        now.map_or_else(
+            || self.members(),
+            |now| now.voters().map(|voter| index_of(voter.id)).collect(),
+        )
     }
 
-    /// Returns a node's `--peers` list. A member keeps its old list, however outdated. A joining node gets
-    /// some of the current voters.
+    /// Returns a node's `--peers` list. A member keeps its old list, however outdated. A joining
+    /// node gets some of the current voters.
     pub(super) fn peers_of(&mut self, node: usize) -> Vec<(usize, String)> {
         let machine = &self.nodes[node];
         // A list that names only the node itself would make a cluster of one.
-        let names_others = machine.peers.iter().any(|(_, address)| *address != self.advertise(node));
+        let names_others =
+            machine.peers.iter().any(|(_, address)| *address != self.advertise(node));
         if names_others && self.checker.membership.was_joined(machine.member()) {
             return machine.peers.clone();
         }
         let mut all = self.members();
-        if let Some(now) = self.checker.membership.configuration().filter(|_| self.plan.spares > 0) {
-            // Exclude lost disks: two empty nodes that know only each other would bootstrap a cluster.
-            let is_there = |other: &usize| now.voters().any(|voter| voter == self.nodes[*other].member());
+        if let Some(now) = self.checker.membership.configuration().filter(|_| self.plan.spares > 0)
+        {
+            // Exclude lost disks: two empty nodes that know only each other would bootstrap a
+            // cluster.
+            let is_there =
+                |other: &usize| now.voters().any(|voter| voter == self.nodes[*other].member());
             all.retain(|other| *other != node && is_there(other));
             let count = self.streams.starts.between(1, all.len().max(1) as u64) as usize;
             all = self.streams.starts.shuffled(&all).into_iter().take(count).collect();
@@ -68,16 +76,20 @@ impl World {
         nodes.into_iter().map(|node| (node, self.advertise(node))).collect()
     }
 
-    /// Sends a random member change to the leader. Sometimes two changes race, and sometimes one is retried
-    /// later.
+    /// Sends a random member change to the leader. Sometimes two changes race, and sometimes one is
+    /// retried later.
     pub(super) fn command_members(&mut self) {
         let Some(leader) = self.leader() else { return };
         let replica = self.nodes[leader].process.as_ref().expect("the leader is running").replica();
-        let (Some(now), seen) = (replica.configuration().cloned(), replica.seen_members()) else { return };
+        let (Some(now), seen) = (replica.configuration().cloned(), replica.seen_members()) else {
+            return;
+        };
         self.take_image(leader);
         for _ in 0..=u64::from(self.streams.faults.chance(200_000)) {
             let change = self.draw_change(&now);
-            self.trace.line(self.now, || format!("an operator, who saw {}, wants {change:?}", seen.index));
+            self.trace.line(self.now, || {
+                format!("an operator, who saw {}, wants {change:?}", seen.index)
+            });
             let body = RequestBody::ChangeMembers { seen, change };
             let request = Request { id: 1, time_left_ms: 500, unresponsive_leader: None, body };
             self.queue.add(self.now, SimEvent::Operator { node: leader, request: request.clone() });
@@ -121,14 +133,16 @@ impl World {
         }
     }
 
-    /// Turns a machine off and schedules the loss of its disk. The delay is needed because a leader that has
-    /// not noticed the failure could make a change that relies on this disk, and losing data would then be
-    /// legitimate.
+    /// Turns a machine off and schedules the loss of its disk. The delay is needed because a leader
+    /// that has not noticed the failure could make a change that relies on this disk, and losing
+    /// data would then be legitimate.
     pub(super) fn lose_disk(&mut self, node: usize) {
         let machine = &self.nodes[node];
         let member = machine.member();
         let membership = &self.checker.membership;
-        if machine.purpose != Purpose::Node || !membership.was_joined(member) || !membership.may_lose(member)
+        if machine.purpose != Purpose::Node
+            || !membership.was_joined(member)
+            || !membership.may_lose(member)
         {
             return;
         }
@@ -188,7 +202,8 @@ impl World {
         self.trace.line(self.now, || format!("node {} does not start: it was removed", node + 1));
     }
 
-    /// Acts as the operator: starts invited nodes, and replaces or removes members whose disks are lost.
+    /// Acts as the operator: starts invited nodes, and replaces or removes members whose disks are
+    /// lost.
     pub(super) fn look_after_members(&mut self, led_at: Instant) {
         let is_turmoil = self.phase == Phase::Faults;
         if !is_turmoil && self.phase != Phase::Settling {
@@ -202,7 +217,8 @@ impl World {
             self.restart_the_lost(&now);
             self.look_after_moves(&now, led_at);
         }
-        let pause = self.streams.faults.duration(Duration::from_millis(20), Duration::from_millis(400));
+        let pause =
+            self.streams.faults.duration(Duration::from_millis(20), Duration::from_millis(400));
         self.queue.add(self.now + pause, SimEvent::LookAfterMembers { led_at });
     }
 
@@ -223,12 +239,14 @@ impl World {
             self.queue.add(self.now, SimEvent::Start { node });
             // A node can join only at the address of its invitation, and the members' logs say so.
             let address = self.advertise(node);
-            if self.phase == Phase::Settling && record.invited_at().is_some_and(|invited| invited != address)
+            if self.phase == Phase::Settling
+                && record.invited_at().is_some_and(|invited| invited != address)
             {
                 self.ask_leader(MemberChange::Move { id: record.id, address });
             }
         } else if record.goal.is_none() && (is_retired || record.member() != Some(present)) {
-            let change = match self.streams.faults.chance(700_000) || self.phase == Phase::Settling {
+            let change = match self.streams.faults.chance(700_000) || self.phase == Phase::Settling
+            {
                 true => MemberChange::Replace { old: record.id, new: None },
                 false => MemberChange::Remove { ids: vec![record.id], force: true },
             };
@@ -238,8 +256,12 @@ impl World {
 
     pub(super) fn ask_leader(&mut self, change: MemberChange) {
         let Some(leader) = self.leader() else { return };
-        let seen =
-            self.nodes[leader].process.as_ref().expect("the leader is running").replica().seen_members();
+        let seen = self.nodes[leader]
+            .process
+            .as_ref()
+            .expect("the leader is running")
+            .replica()
+            .seen_members();
         let body = RequestBody::ChangeMembers { seen, change };
         let request = Request { id: 1, time_left_ms: 500, unresponsive_leader: None, body };
         self.queue.add(self.now, SimEvent::Operator { node: leader, request });
@@ -247,7 +269,8 @@ impl World {
 
     /// Restarts, with a new `--peers` list, each node whose known peers have all moved or left.
     fn restart_the_lost(&mut self, now: &Configuration) {
-        for node in (0..self.plan.nodes).filter(|node| self.is_lost(*node, now)).collect::<Vec<_>>() {
+        for node in (0..self.plan.nodes).filter(|node| self.is_lost(*node, now)).collect::<Vec<_>>()
+        {
             self.nodes[node].peers.clear();
             self.end_process(node, End::Kill);
         }
@@ -270,7 +293,8 @@ impl World {
         !is_last && !known.any(is_there)
     }
 
-    /// Heals the cluster after the fault phase, and checks that all requested member changes complete.
+    /// Heals the cluster after the fault phase, and checks that all requested member changes
+    /// complete.
     pub(crate) fn reach_goals(&mut self) {
         if self.plan.spares == 0 {
             return;
@@ -302,9 +326,10 @@ impl World {
     fn is_settled(&self) -> bool {
         let is_reached = |record: &MemberRecord| {
             let machine = &self.nodes[index_of(record.id)];
-            let known = machine.process.as_ref().and_then(|process| process.replica().configuration());
-            let is_here =
-                record.member() == Some(machine.member()) && known == self.checker.membership.configuration();
+            let known =
+                machine.process.as_ref().and_then(|process| process.replica().configuration());
+            let is_here = record.member() == Some(machine.member())
+                && known == self.checker.membership.configuration();
             is_here
                 && record.address == self.advertise(machine.index)
                 && record.key.is_some()
@@ -317,7 +342,8 @@ impl World {
         let now = self.checker.membership.configuration();
         // A former member must also be running and know a current voter.
         let is_well = |node: &SimNode, now: &Configuration| {
-            (node.purpose != Purpose::Node || node.process.is_some()) && !self.is_lost(node.index, now)
+            (node.purpose != Purpose::Node || node.process.is_some())
+                && !self.is_lost(node.index, now)
         };
         let is_whole = |now: &Configuration| {
             now.cluster_version == VersionRange::SUPPORTED.highest
@@ -327,9 +353,9 @@ impl World {
         last == now && now.is_some_and(is_whole)
     }
 
-    /// Checks that a removed node has exited if a member can establish its removal: one that has applied the
-    /// removal, and runs where the removed node's latest configuration has it. A node without entries waits
-    /// for another invitation.
+    /// Checks that a removed node has exited if a member can establish its removal: one that has
+    /// applied the removal, and runs where the removed node's latest configuration has it. A node
+    /// without entries waits for another invitation.
     pub(super) fn check_others_know(&self) {
         let members = self.members();
         for node in (0..self.plan.nodes).filter(|node| !members.contains(node)) {
@@ -338,12 +364,16 @@ impl World {
             let can_report_removal = |other: &usize| {
                 let machine = &self.nodes[*other];
                 let member = self.nodes[*other].member();
-                let record = known.configurations.last().and_then(|latest| latest.record(member.id));
-                let removed = machine.process.as_ref().map(|process| process.replica().removed_members());
+                let record =
+                    known.configurations.last().and_then(|latest| latest.record(member.id));
+                let removed =
+                    machine.process.as_ref().map(|process| process.replica().removed_members());
                 let index = removed.and_then(|removed| removed.get(&self.nodes[node].member()));
                 record.is_some_and(|record| {
                     record.member() == Some(member) && record.address == self.advertise(*other)
-                }) && index.zip(known.join_record).is_some_and(|(index, joined)| *index > joined.index)
+                }) && index
+                    .zip(known.join_record)
+                    .is_some_and(|(index, joined)| *index > joined.index)
             };
             if members.iter().any(can_report_removal) {
                 violated!(

@@ -1,5 +1,5 @@
-//! Scenarios: a member is down while another moves or is replaced, and the two are then the only majority. No operator
-//! corrects the `--peers` of any node.
+//! Scenarios: a member is down while another moves or is replaced, and the two are then the only
+//! majority. No operator corrects the `--peers` of any node.
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_protocol::client::MemberChange;
@@ -13,8 +13,8 @@ use crate::pipe_plan::Mode;
 /// The time allowed for each step.
 const STEP: Duration = Duration::from_secs(3);
 
-/// Moves the node with the index `moved`, and panics unless the last majority commits an entry. Returns whether the old
-/// address refuses connections. Otherwise it is silent.
+/// Moves the node with the index `moved`, and panics unless the last majority commits an entry.
+/// Returns whether the old address refuses connections. Otherwise it is silent.
 pub(crate) fn run(seed: u64, moved: usize) -> bool {
     let mut plan = behind::plan(seed, Mode::Bytes);
     plan.clients.asking = 0;
@@ -48,7 +48,8 @@ pub(crate) fn run(seed: u64, moved: usize) -> bool {
     is_refusing
 }
 
-/// Replaces node 2 by node 4 while node 3 is down, and kills node 1. Panics unless nodes 3 and 4 then commit an entry.
+/// Replaces node 2 by node 4 while node 3 is down, and kills node 1. Panics unless nodes 3 and 4
+/// then commit an entry.
 pub(crate) fn run_replacement(seed: u64) {
     let mut plan = behind::plan(seed, Mode::Bytes);
     plan.clients.asking = 0;
@@ -68,6 +69,12 @@ pub(crate) fn run_replacement(seed: u64) {
     let committed = world.checker.committed_index();
     world.queue.add(world.now, SimEvent::Start { node: 2 });
     world.run_until(world.now + STEP);
-    assert!(world.nodes[2].peers.iter().all(|(node, _)| *node != 3), "seed {seed}: an operator has helped");
-    assert!(world.checker.committed_index() > committed, "seed {seed}: no commit with the new member");
+    assert!(
+        world.nodes[2].peers.iter().all(|(node, _)| *node != 3),
+        "seed {seed}: an operator has helped"
+    );
+    assert!(
+        world.checker.committed_index() > committed,
+        "seed {seed}: no commit with the new member"
+    );
 }

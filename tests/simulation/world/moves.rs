@@ -1,4 +1,5 @@
-//! Byte mode: nodes change names and addresses, and operators react as `docs/operating/operations.md` advises.
+//! Byte mode: nodes change names and addresses, and operators react as
+//! `docs/operating/operations.md` advises.
 
 use std::net::SocketAddr;
 
@@ -26,8 +27,11 @@ impl World {
 
     /// Sometimes moves a starting node to a new address under the same name.
     pub(super) fn draw_relocation(&mut self, node: usize) {
-        // A member that still has an old address of an empty node cannot stop it from bootstrapping.
-        if self.streams.faults.chance(RELOCATIONS_PER_MILLION) && !self.plan.has(Fault::EmptyDirectories) {
+        // A member that still has an old address of an empty node cannot stop it from
+        // bootstrapping.
+        if self.streams.faults.chance(RELOCATIONS_PER_MILLION)
+            && !self.plan.has(Fault::EmptyDirectories)
+        {
             let address = self.free_address();
             self.network.pipes.book().relocate(node, address);
         }
@@ -38,7 +42,9 @@ impl World {
         let book = self.network.pipes.book();
         let mut free = vec![book.unused()];
         if self.plan.has(Fault::Move) && self.is_bootstrapped() {
-            free.extend(book.used_by(&self.members()).into_iter().filter(|used| book.is_vacant(*used)));
+            free.extend(
+                book.used_by(&self.members()).into_iter().filter(|used| book.is_vacant(*used)),
+            );
         }
         self.streams.faults.pick(&free)
     }
@@ -56,7 +62,9 @@ impl World {
                 self.stop_to_move(node);
                 self.stop_to_move(other);
                 self.network.pipes.book().exchange(node, other);
-                self.trace.line(self.now, || format!("nodes {} and {} exchange places", node + 1, other + 1));
+                self.trace.line(self.now, || {
+                    format!("nodes {} and {} exchange places", node + 1, other + 1)
+                });
             }
         }
     }
@@ -75,7 +83,8 @@ impl World {
             true => format!("host{}:{}", self.take_number(), node + 1),
             false => address.to_string(),
         };
-        self.trace.line(self.now, || format!("node {} moves from {old} to {new} ({address})", node + 1));
+        self.trace
+            .line(self.now, || format!("node {} moves from {old} to {new} ({address})", node + 1));
         let mut book = self.network.pipes.book();
         if self.streams.faults.chance(500_000) {
             book.forget(&old);
@@ -83,7 +92,8 @@ impl World {
         book.rename(node, new, address);
     }
 
-    /// Temporarily makes a node's name fail to resolve, or resolve to a member's current or former address.
+    /// Temporarily makes a node's name fail to resolve, or resolve to a member's current or former
+    /// address.
     pub(super) fn mislead(&mut self, node: usize) {
         if !self.is_bootstrapped() {
             return;
@@ -96,8 +106,9 @@ impl World {
         self.queue.add(until, SimEvent::Relief(FaultEnd::Names));
     }
 
-    /// Acts as the operator where nodes cannot detect a move: when the old address does not respond, when the
-    /// member's key is not recorded yet, or when there is no leader to record the new address.
+    /// Acts as the operator where nodes cannot detect a move: when the old address does not
+    /// respond, when the member's key is not recorded yet, or when there is no leader to record the
+    /// new address.
     pub(super) fn look_after_moves(&mut self, now: &Configuration, led_at: Instant) {
         if !self.plan.has(Fault::Move) {
             return;
@@ -105,7 +116,10 @@ impl World {
         for record in now.records().iter().filter(|record| record.directory.is_some()) {
             let node = index_of(record.id);
             if self.needs_move(record) {
-                self.ask_leader(MemberChange::Move { id: record.id, address: self.advertise(node) });
+                self.ask_leader(MemberChange::Move {
+                    id: record.id,
+                    address: self.advertise(node),
+                });
             }
         }
         if self.now.since(led_at) > TIMEOUT && now.records().len() > 1 {
@@ -119,8 +133,11 @@ impl World {
         if record.key.is_none() {
             return record.address != book.advertise(index_of(record.id));
         }
-        let is_wrong = !record.address.is_empty() && record.address != book.advertise(index_of(record.id));
-        is_wrong && (book.resolve(&record.address).is_none_or(is_unresponsive) || self.phase == Phase::Faults)
+        let is_wrong =
+            !record.address.is_empty() && record.address != book.advertise(index_of(record.id));
+        is_wrong
+            && (book.resolve(&record.address).is_none_or(is_unresponsive)
+                || self.phase == Phase::Faults)
     }
 
     fn correct_start_lines(&mut self) {

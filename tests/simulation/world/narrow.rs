@@ -1,8 +1,9 @@
-//! Scenario: links so slow that one `AppendEntries` takes longer to arrive than the shortest election
-//! timeout.
+//! Scenario: links so slow that one `AppendEntries` takes longer to arrive than the shortest
+//! election timeout.
 //!
-//! The cluster runs in byte mode with fast disks and no faults. A large message takes most of a second, and
-//! heartbeats queue behind it. The leader's timeout is long enough that it does not step down.
+//! The cluster runs in byte mode with fast disks and no faults. A large message takes most of a
+//! second, and heartbeats queue behind it. The leader's timeout is long enough that it does not
+//! step down.
 
 use kvstore::replica::SnapshotOptions;
 use kvstore_core::time::{Duration, Instant};
@@ -53,7 +54,8 @@ fn plan(seed: u64) -> Plan {
     (plan.disk.sync, plan.disk.slow_per_million) = ((sync, sync), 0);
     (plan.disk.short_counts, plan.disk.segment_bytes) = (false, 1 << 20);
     (plan.clients.count, plan.clients.keys, plan.clients.think) = (1, 1, ms(100));
-    (plan.clients.min_timeout, plan.clients.timeout) = (Duration::from_secs(60), Duration::from_secs(60));
+    (plan.clients.min_timeout, plan.clients.timeout) =
+        (Duration::from_secs(60), Duration::from_secs(60));
     (plan.clients.mix, plan.clients.named_per_million) = ([1, 0, 0, 0, 0, 0, 0, 0], 0);
     plan.clients.large_per_million = 1_000_000;
     (plan.limits, plan.snapshots) = (NodeLimits::default(), SnapshotOptions::default());
@@ -66,7 +68,8 @@ fn plan(seed: u64) -> Plan {
 
 impl World {
     fn latest_term(&self) -> Term {
-        let rafts = self.nodes.iter().filter_map(|node| Some(node.process.as_ref()?.replica().raft()));
+        let rafts =
+            self.nodes.iter().filter_map(|node| Some(node.process.as_ref()?.replica().raft()));
         rafts.map(|raft| raft.term()).max().expect("all nodes are running")
     }
 }

@@ -32,8 +32,8 @@ impl World {
         self.network.pipes.faults()
     }
 
-    /// Schedules the packets for all pending socket actions. `departures[n]` is the departure time of an
-    /// action that followed n syncs of the turn.
+    /// Schedules the packets for all pending socket actions. `departures[n]` is the departure time
+    /// of an action that followed n syncs of the turn.
     pub(super) fn launch(&mut self, departures: &[Instant]) {
         for action in self.network.pipes.take_actions() {
             self.launch_one(action, departures[action.syncs as usize]);
@@ -48,11 +48,19 @@ impl World {
             ActionKind::Wrote(upto) => {
                 let depart = self.network.transmit(pipe, side, upto, depart);
                 for Piece { upto, takes } in self.network.pipes.pieces(pipe, side, upto) {
-                    self.fly_for(pipe, side, depart, takes, Packet::Segment { to, upto, fin: false });
+                    self.fly_for(
+                        pipe,
+                        side,
+                        depart,
+                        takes,
+                        Packet::Segment { to, upto, fin: false },
+                    );
                 }
             }
             ActionKind::FreedBuffer => self.fly(pipe, side, depart, Packet::WindowUpdate { to }),
-            ActionKind::Closed { reset: true } => self.fly(pipe, side, depart, Packet::Reset { to }),
+            ActionKind::Closed { reset: true } => {
+                self.fly(pipe, side, depart, Packet::Reset { to })
+            }
             ActionKind::Closed { reset: false } => {
                 let upto = self.network.pipes.written(pipe, side);
                 self.fly(pipe, side, depart, Packet::Segment { to, upto, fin: true });
@@ -66,7 +74,14 @@ impl World {
     }
 
     /// Sends a packet that occupies the link for `takes`.
-    fn fly_for(&mut self, pipe: Connection, from: usize, depart: Instant, takes: Duration, flight: Packet) {
+    fn fly_for(
+        &mut self,
+        pipe: Connection,
+        from: usize,
+        depart: Instant,
+        takes: Duration,
+        flight: Packet,
+    ) {
         let mut at = depart + self.network.latency();
         if self.network.is_lost() {
             at += RETRANSMISSION;
@@ -80,7 +95,11 @@ impl World {
         let Some(sites) = self.network.pipes.sites_of(pipe) else { return };
         let is_open = |from: usize, to: usize| self.network.is_open(sites[from], sites[to]);
         match flight {
-            Packet::Syn if is_open(0, 1) && self.impostors.occupy(sites[1]) && self.is_for_cluster(pipe) => {
+            Packet::Syn
+                if is_open(0, 1)
+                    && self.impostors.occupy(sites[1])
+                    && self.is_for_cluster(pipe) =>
+            {
                 self.fly(pipe, 1, self.now, Packet::ConnectionRefused);
             }
             Packet::Syn if is_open(0, 1) => self.on_syn(pipe),
@@ -95,7 +114,8 @@ impl World {
             }
             Packet::Segment { to, upto, fin } => {
                 let arrives = is_open(1 - to, to);
-                if self.network.pipes.on_segment(pipe, to, upto, fin, arrives) == Delivery::Unknown {
+                if self.network.pipes.on_segment(pipe, to, upto, fin, arrives) == Delivery::Unknown
+                {
                     self.fly(pipe, to, self.now, Packet::Reset { to: 1 - to });
                 }
             }
@@ -134,15 +154,17 @@ impl World {
                     self.queue.add(self.now, SimEvent::TurnOfImpostor { site })
                 }
                 node if node < self.plan.nodes => self.schedule_turn_when_free(node),
-                site if self.plan.gateways > 0 => {
-                    self.queue.add(self.now, SimEvent::Gateway(gateway::Event::Ready(site - self.plan.nodes)))
-                }
+                site if self.plan.gateways > 0 => self.queue.add(
+                    self.now,
+                    SimEvent::Gateway(gateway::Event::Ready(site - self.plan.nodes)),
+                ),
                 _ => self.on_line_ready(pipe),
             }
         }
     }
 
-    /// Resets all connections between `node` and the sites that satisfy `is_other`, as a middlebox would.
+    /// Resets all connections between `node` and the sites that satisfy `is_other`, as a middlebox
+    /// would.
     pub(super) fn cut_pipes(&mut self, node: usize, is_other: impl Fn(usize) -> bool) {
         for pipe in self.network.pipes.pipes_between(node, is_other) {
             for to in 0..2 {
@@ -152,13 +174,16 @@ impl World {
         }
     }
 
-    /// Delivers the held segments that are no longer blocked: immediately if `at_once`, and otherwise after a
-    /// retransmission delay.
+    /// Delivers the held segments that are no longer blocked: immediately if `at_once`, and
+    /// otherwise after a retransmission delay.
     pub(super) fn release_held(&mut self, at_once: bool) {
         let network = &self.network;
-        for (pipe, to, upto, fin) in self.network.pipes.take_held(|from, to| network.is_open(from, to)) {
+        for (pipe, to, upto, fin) in
+            self.network.pipes.take_held(|from, to| network.is_open(from, to))
+        {
             let timeout = if at_once { Duration::ZERO } else { RETRANSMISSION };
-            let pause = self.streams.faults.duration(Duration::ZERO, timeout) + self.network.latency();
+            let pause =
+                self.streams.faults.duration(Duration::ZERO, timeout) + self.network.latency();
             let flight = Packet::Segment { to, upto, fin };
             self.queue.add(self.now + pause, SimEvent::Flight { pipe, flight });
         }
@@ -194,8 +219,8 @@ impl World {
         self.queue.add(until, SimEvent::Relief(FaultEnd::Descriptors(node)));
     }
 
-    /// Makes a healthy node's listener accept and immediately close connections for a while, as a broken
-    /// proxy would. Existing connections may be reset too.
+    /// Makes a healthy node's listener accept and immediately close connections for a while, as a
+    /// broken proxy would. Existing connections may be reset too.
     fn make_listener_faulty(&mut self, node: usize) {
         if self.nodes[node].process.is_some() {
             if self.streams.faults.chance(700_000) {

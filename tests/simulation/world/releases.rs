@@ -1,7 +1,8 @@
 //! Byte mode: nodes are upgraded and downgraded in any order.
 //!
-//! The old release is this program restricted to cluster version 0.1. So this tests when the cluster version is
-//! raised and which nodes are rejected. `tests/faults/upgrades.rs` tests real format differences.
+//! The old release is this program restricted to cluster version 0.1. So this tests when the
+//! cluster version is raised and which nodes are rejected. `tests/faults/upgrades.rs` tests real
+//! format differences.
 
 use kvstore_core::wire::cluster_version::VersionRange;
 
@@ -13,12 +14,13 @@ const OLD: VersionRange = VersionRange { lowest: 1, highest: 1 };
 pub(super) const NEW: VersionRange = VersionRange::SUPPORTED;
 
 impl World {
-    /// In a run with upgrades, installs the old release on the first machine and a random release on the
-    /// others.
+    /// In a run with upgrades, installs the old release on the first machine and a random release
+    /// on the others.
     pub(super) fn install_first_releases(&mut self) {
         if self.plan.has(Fault::Install) {
             for node in &mut self.nodes {
-                node.installed = if node.index == 0 { OLD } else { self.streams.starts.pick(&[OLD, NEW]) };
+                node.installed =
+                    if node.index == 0 { OLD } else { self.streams.starts.pick(&[OLD, NEW]) };
             }
         }
     }
@@ -38,15 +40,16 @@ impl World {
 
     fn install(&mut self, node: usize, versions: VersionRange) {
         if std::mem::replace(&mut self.nodes[node].installed, versions) != versions {
-            self.trace.line(self.now, || format!("node {} gets release {}", node + 1, versions.highest));
+            self.trace
+                .line(self.now, || format!("node {} gets release {}", node + 1, versions.highest));
             if let Some(process) = self.process_number(node) {
                 self.queue.add(self.now, SimEvent::Leave { node, process });
             }
         }
     }
 
-    /// Handles a process that rejected the cluster version. Checks that it runs the old release, then
-    /// installs the new one.
+    /// Handles a process that rejected the cluster version. Checks that it runs the old release,
+    /// then installs the new one.
     pub(super) fn on_unfit(&mut self, node: usize, versions: VersionRange, why: &str) {
         if versions != OLD || !self.checker.membership.has_seen_cluster_version(NEW.highest) {
             violated!("only an outdated release is rejected", "node {}: {why}", node + 1);
@@ -63,7 +66,11 @@ impl World {
         if let Some(Err(error)) =
             cluster_version.map(|cluster_version| process.versions.check(cluster_version))
         {
-            violated!("nothing is sent to a program that is too old for it", "node {}: {error}", node + 1);
+            violated!(
+                "nothing is sent to a program that is too old for it",
+                "node {}: {error}",
+                node + 1
+            );
         }
     }
 }

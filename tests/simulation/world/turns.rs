@@ -102,12 +102,15 @@ impl World {
 
     /// Queues an input for a process. For a new link, `other` is the id of the peer's process.
     pub(super) fn on_arrival(&mut self, node: usize, number: u64, input: Input, other: u64) {
-        let Some(process) = self.nodes[node].process.as_mut().filter(|process| process.number == number)
+        let Some(process) =
+            self.nodes[node].process.as_mut().filter(|process| process.number == number)
         else {
             return;
         };
         let link = match input {
-            Input::LinkUp { ref hello, connection } => Some((index_of(hello.member.id), connection)),
+            Input::LinkUp { ref hello, connection } => {
+                Some((index_of(hello.member.id), connection))
+            }
             _ => None,
         };
         let Engine::Messages(messages) = &mut process.engine else { return };
@@ -122,7 +125,9 @@ impl World {
 
     /// Starts the graceful shutdown of a process, if it still runs.
     pub(super) fn on_leave(&mut self, node: usize, number: u64) {
-        if let Some(process) = self.nodes[node].process.as_mut().filter(|process| process.number == number) {
+        if let Some(process) =
+            self.nodes[node].process.as_mut().filter(|process| process.number == number)
+        {
             process.leave(process.clock.at(self.now));
             self.schedule_turn_when_free(node);
         }
@@ -168,7 +173,8 @@ impl World {
         self.trace.speaker(None);
         let replica = self.nodes[node].process.as_ref().expect("the process is running").replica();
         let raft = replica.raft();
-        let words = [2, node as u64, raft.term().0, raft.log().last_index().0, raft.log().committed().0];
+        let words =
+            [2, node as u64, raft.term().0, raft.log().last_index().0, raft.log().committed().0];
         self.trace.note(self.now, &words);
         self.trace.note(self.now, &[replica.state().digest()]);
         let member = self.nodes[node].member();
@@ -183,7 +189,8 @@ impl World {
         self.stats.faults.late_messages += effects.late;
         let waited = if effects.is_writing_log && !was_writing { LOG_WAIT } else { Duration::ZERO };
         let end = *departures.last().expect("the turn ends after its last sync") + waited;
-        let removal = if effects.failed.is_none() { self.nodes[node].take_removal() } else { Ok(false) };
+        let removal =
+            if effects.failed.is_none() { self.nodes[node].take_removal() } else { Ok(false) };
         let process = self.nodes[node].process.as_mut().expect("the process is running");
         process.schedule.busy_until = end;
         if let Some(error) = effects.failed.as_ref().or(removal.as_ref().err()) {
@@ -212,8 +219,9 @@ impl World {
         }
     }
 
-    /// Returns when the process read its clock for the turn that reads its inputs now. Sometimes it was
-    /// descheduled in between, so that the turn's time is older than the requests that it reads.
+    /// Returns when the process read its clock for the turn that reads its inputs now. Sometimes it
+    /// was descheduled in between, so that the turn's time is older than the requests that it
+    /// reads.
     fn draw_turn_start(&mut self, node: usize) -> Instant {
         let rng = &mut self.clients.requests.rng;
         if !self.plan.clients.coordinates || self.phase != Phase::Faults || !rng.chance(100_000) {
@@ -236,7 +244,8 @@ impl World {
         }
     }
 
-    /// Schedules the completion of the background disk jobs that this turn started. A log write takes `sync_time`.
+    /// Schedules the completion of the background disk jobs that this turn started. A log write
+    /// takes `sync_time`.
     fn begin_jobs(&mut self, node: usize, sync_time: Duration) {
         let process = self.process_number(node).expect("the process is running");
         for (kind, syncs) in self.nodes[node].disk.take_begun() {
@@ -249,8 +258,8 @@ impl World {
     fn job_time(&mut self, node: usize, syncs: u64) -> Duration {
         let mut took = (0..=syncs).map(|_| self.sync_time(node)).sum::<Duration>();
         if syncs == 0 && self.nodes[node].slow_until.0 == Instant::MAX {
-            // The permanent defect affects only syncs. With equally slow reads, a snapshot transfer would
-            // never finish.
+            // The permanent defect affects only syncs. With equally slow reads, a snapshot transfer
+            // would never finish.
             took = took.min(self.plan.disk.sync.1);
         }
         took + self.nodes[node].sync_delay.of(syncs, self.now)
@@ -279,7 +288,8 @@ impl World {
         took
     }
 
-    /// Returns the departure times of a turn's output. Element n applies to output that followed n syncs.
+    /// Returns the departure times of a turn's output. Element n applies to output that followed n
+    /// syncs.
     fn departures(&self, effects: &TurnEffects, sync_time: Duration) -> Vec<Instant> {
         let work = 20 + 2 * (effects.sends.len() + effects.replies.len()) as u64;
         let mut at = self.now + Duration::from_micros(work);
@@ -297,8 +307,10 @@ impl World {
             let site = self.site_of(end.client);
             for at in self.network.send(node, site, departures[0]).into_iter().flatten() {
                 let what = ToClient::ServerHello(*connection, Box::new(server_hello.clone()));
-                self.queue
-                    .add(at, SimEvent::ToClient { client: end.client, life: end.life, link: end.link, what });
+                self.queue.add(
+                    at,
+                    SimEvent::ToClient { client: end.client, life: end.life, link: end.link, what },
+                );
             }
         }
         for Sent { what: (to, message), syncs, bytes, .. } in &effects.sends {
@@ -306,7 +318,11 @@ impl World {
             self.trace.note_bytes(bytes);
             let depart = departures[*syncs as usize];
             self.trace.line(self.now, || {
-                format!("node {} -> {to}: {}", node + 1, crate::message_summary::of_message(message))
+                format!(
+                    "node {} -> {to}: {}",
+                    node + 1,
+                    crate::message_summary::of_message(message)
+                )
             });
             if self.is_bytes() {
                 continue;
@@ -319,13 +335,18 @@ impl World {
         for Sent { what: (connection, response), syncs, bytes, .. } in &effects.replies {
             self.trace.note_bytes(bytes);
             let Some(end) = self.clients.ends.get(connection).copied() else { continue };
-            self.trace.line(self.now, || format!("node {} -> client {}: {response:?}", node + 1, end.client));
+            self.trace.line(self.now, || {
+                format!("node {} -> client {}: {response:?}", node + 1, end.client)
+            });
             let depart = departures[*syncs as usize];
             let first_part = self.split_events(response);
-            for at in self.send_response(*connection, &response.body, depart).into_iter().flatten() {
+            for at in self.send_response(*connection, &response.body, depart).into_iter().flatten()
+            {
                 let what = ToClient::Response(first_part.as_ref().unwrap_or(bytes).clone());
-                self.queue
-                    .add(at, SimEvent::ToClient { client: end.client, life: end.life, link: end.link, what });
+                self.queue.add(
+                    at,
+                    SimEvent::ToClient { client: end.client, life: end.life, link: end.link, what },
+                );
             }
             if first_part.is_some() {
                 self.drop_connection(*connection);
@@ -341,32 +362,41 @@ impl World {
         }
     }
 
-    /// Makes the node with the lowest id bootstrap once all initial nodes are linked and none belongs to a
-    /// cluster.
+    /// Makes the node with the lowest id bootstrap once all initial nodes are linked and none
+    /// belongs to a cluster.
     fn bootstrap_if_all_met(&mut self) {
         let initial_members = self.plan.nodes - self.plan.spares;
         let is_ready = |node: &crate::node::SimNode| {
             let process = node.process.as_ref();
             let links = process.filter(|process| process.replica().configuration().is_none());
-            let links = links.and_then(crate::node::Process::messages).map(|messages| &messages.links);
-            let is_met =
-                |other: usize| other == node.index || links.is_some_and(|links| links.contains_key(&other));
+            let links =
+                links.and_then(crate::node::Process::messages).map(|messages| &messages.links);
+            let is_met = |other: usize| {
+                other == node.index || links.is_some_and(|links| links.contains_key(&other))
+            };
             links.is_some() && (0..initial_members).all(is_met)
         };
         // A node whose disk was emptied later must join instead.
-        let is_bootstrapped = self.plan.spares > 0 && self.checker.membership.configuration().is_some();
+        let is_bootstrapped =
+            self.plan.spares > 0 && self.checker.membership.configuration().is_some();
         if is_bootstrapped || !self.nodes[..initial_members].iter().all(is_ready) {
             return;
         }
-        let voters = self.nodes[..initial_members].iter().map(|node| (node.member(), address(node.index)));
+        let voters =
+            self.nodes[..initial_members].iter().map(|node| (node.member(), address(node.index)));
         // The id stays the same if the first bootstrap reached no disk and is retried.
         let cluster = ClusterId(7);
-        let configuration =
-            Configuration::bootstrap(cluster, super::releases::NEW.highest, voters).expect("distinct ids");
+        let configuration = Configuration::bootstrap(cluster, super::releases::NEW.highest, voters)
+            .expect("distinct ids");
         let number = self.process_number(0).expect("the process is running");
         self.queue.add(
             self.now,
-            SimEvent::Arrive { node: 0, process: number, input: Input::Bootstrap(configuration), other: 0 },
+            SimEvent::Arrive {
+                node: 0,
+                process: number,
+                input: Input::Bootstrap(configuration),
+                other: 0,
+            },
         );
     }
 
@@ -387,10 +417,16 @@ impl World {
         } else {
             self.lose_connections_of(node, number, how);
         }
-        // A crash can undo a bootstrap. A client in the node's process does not survive to remember that cluster.
+        // A crash can undo a bootstrap. A client in the node's process does not survive to remember
+        // that cluster.
         if self.plan.clients.embeds_node && !self.is_bootstrapped() {
             for client in 0..self.plan.clients.count {
-                if self.clients.all[client].dispatcher.members().iter().any(|used| used.id == id_of(node)) {
+                if self.clients.all[client]
+                    .dispatcher
+                    .members()
+                    .iter()
+                    .any(|used| used.id == id_of(node))
+                {
                     self.end_client(client);
                 }
             }
@@ -417,13 +453,14 @@ impl World {
             let end = self.clients.ends.remove(&connection).expect("it was just seen");
             let pause = self.notice_of_end(node, self.site_of(end.client), how);
             let what = ToClient::Lost("reset");
-            let event = SimEvent::ToClient { client: end.client, life: end.life, link: end.link, what };
+            let event =
+                SimEvent::ToClient { client: end.client, life: end.life, link: end.link, what };
             self.queue.add(self.now + pause, event);
         }
     }
 
-    /// Returns how long `site` takes to notice that a process has exited: one latency if the machine can send
-    /// a reset, and otherwise a timeout.
+    /// Returns how long `site` takes to notice that a process has exited: one latency if the
+    /// machine can send a reset, and otherwise a timeout.
     fn notice_of_end(&mut self, node: usize, site: usize, how: End) -> Duration {
         if how == End::Kill && self.network.is_open(node, site) {
             self.network.latency()

@@ -1,7 +1,8 @@
 //! Scenario: the latency of a put and of a failover on wide-area links.
 //!
-//! The cluster runs in byte mode without faults, with equal latency between all sites and one writing client.
-//! Each measurement is compared with the minimum that the protocol's round trips allow.
+//! The cluster runs in byte mode without faults, with equal latency between all sites and one
+//! writing client. Each measurement is compared with the minimum that the protocol's round trips
+//! allow.
 
 use kvstore::replica::SnapshotOptions;
 use kvstore_core::raft::Raft;
@@ -40,12 +41,16 @@ pub(crate) struct Measurements {
 }
 
 impl Wide {
-    /// Returns suitable timeouts: the defaults if three round trips fit into a heartbeat interval, and
-    /// otherwise a heartbeat per round trip and an election timeout of 6 to 12 round trips.
+    /// Returns suitable timeouts: the defaults if three round trips fit into a heartbeat interval,
+    /// and otherwise a heartbeat per round trip and an election timeout of 6 to 12 round trips.
     pub(crate) fn timing(&self) -> Timing {
         let usual = Duration::from_millis(30);
         if self.round_trip * 3 <= usual {
-            return Timing { heartbeat: usual, election_min: usual * 5, election_max: usual * 25 / 3 };
+            return Timing {
+                heartbeat: usual,
+                election_min: usual * 5,
+                election_max: usual * 25 / 3,
+            };
         }
         let heartbeat = self.round_trip;
         Timing { heartbeat, election_min: heartbeat * 6, election_max: heartbeat * 12 }
@@ -53,10 +58,10 @@ impl Wide {
 
     /// Returns the minimum latencies that the protocol allows.
     ///
-    /// A put needs a round trip from client to leader and one from leader to follower. After a kill, the
-    /// reset takes half a round trip, followed by a redial, a pre-vote, a vote and the first entry. After a
-    /// power cut, followers instead wait the shortest election timeout from the last heartbeat, sent up to
-    /// one interval earlier.
+    /// A put needs a round trip from client to leader and one from leader to follower. After a
+    /// kill, the reset takes half a round trip, followed by a redial, a pre-vote, a vote and the
+    /// first entry. After a power cut, followers instead wait the shortest election timeout from
+    /// the last heartbeat, sent up to one interval earlier.
     pub(crate) fn least(&self) -> Measurements {
         let Timing { heartbeat, election_min, .. } = self.timing();
         Measurements {
@@ -83,7 +88,11 @@ impl Wide {
                 times.push(world.fail_over(how));
             }
         }
-        Measurements { put: median(puts), killed: median(killed), unresponsive: median(unresponsive) }
+        Measurements {
+            put: median(puts),
+            killed: median(killed),
+            unresponsive: median(unresponsive),
+        }
     }
 
     fn plan(&self, seed: u64) -> Plan {
@@ -95,7 +104,8 @@ impl Wide {
         let sync = Duration::from_micros(200);
         (plan.disk.sync, plan.disk.slow_per_million) = ((sync, sync), 0);
         (plan.disk.short_counts, plan.disk.segment_bytes) = (false, 1 << 20);
-        (plan.clients.count, plan.clients.keys, plan.clients.think) = (1, 1, Duration::from_millis(1));
+        (plan.clients.count, plan.clients.keys, plan.clients.think) =
+            (1, 1, Duration::from_millis(1));
         (plan.clients.min_timeout, plan.clients.timeout) = (LONGEST, LONGEST);
         (plan.clients.mix, plan.clients.named_per_million) = ([1, 0, 0, 0, 0, 0, 0, 0], 0);
         (plan.limits, plan.snapshots) = (NodeLimits::default(), SnapshotOptions::default());
@@ -118,7 +128,8 @@ impl World {
         answered.filter_map(|record| Some(record.ended?.since(record.began))).collect()
     }
 
-    /// Stops the leader, and returns the time until a new leader has committed an entry of its term.
+    /// Stops the leader, and returns the time until a new leader has committed an entry of its
+    /// term.
     pub(super) fn fail_over(&mut self, how: End) -> Duration {
         let leads = |raft: &Raft| raft.role_name() == RoleName::Leader;
         let rafts = |world: &Self| -> Vec<Option<(bool, bool)>> {

@@ -24,14 +24,14 @@ pub struct ExportChunk {
     pub chunk: Bytes,
 }
 
-/// The calls of a [`Client`] that administer a cluster. They take and return the wire format, so they are
-/// **not stable**.
+/// The calls of a [`Client`] that administer a cluster. They take and return the wire format, so
+/// they are **not stable**.
 pub trait Admin {
     /// Returns the client that makes the calls.
     fn client(&self) -> &Client;
 
-    /// Applies `operation`, which is in the format of the log, and returns its outcome. Like any write, it can be
-    /// retried with [`Client::with_write_id`].
+    /// Applies `operation`, which is in the format of the log, and returns its outcome. Like any
+    /// write, it can be retried with [`Client::with_write_id`].
     fn write(&self, operation: Operation) -> Result<Reply<Outcome>, Error> {
         let client = self.client();
         client.block_on(client.0.write(operation))
@@ -42,10 +42,11 @@ pub trait Admin {
         call(self.client(), RequestBody::Status, part!(ResponseBody::Status(status) => *status))
     }
 
-    /// Returns the status of every endpoint and of every member that they know of, sorted by node id.
+    /// Returns the status of every endpoint and of every member that they know of, sorted by node
+    /// id.
     ///
-    /// Each node gets half the timeout to respond, but at most one second. Unreachable nodes are included,
-    /// with the reason.
+    /// Each node gets half the timeout to respond, but at most one second. Unreachable nodes are
+    /// included, with the reason.
     ///
     /// # Errors
     /// Fails if no node responds.
@@ -54,8 +55,8 @@ pub trait Admin {
         client.block_on(client.0.cluster_status())
     }
 
-    /// Returns the id and address of each node that the client knows of, without sending a request. The list
-    /// can include former members.
+    /// Returns the id and address of each node that the client knows of, without sending a request.
+    /// The list can include former members.
     fn known_nodes(&self) -> Vec<MemberAddress> {
         self.client().0.shared().lock().driver.dispatcher.members()
     }
@@ -66,7 +67,8 @@ pub trait Admin {
         client.block_on(client.0.members())
     }
 
-    /// Returns the latest configuration in the log of the first endpoint that has one. It may be out of date.
+    /// Returns the latest configuration in the log of the first endpoint that has one. It may be
+    /// out of date.
     fn roster(&self) -> Result<Reply<Roster>, Error> {
         call(
             self.client(),
@@ -75,16 +77,17 @@ pub trait Admin {
         )
     }
 
-    /// Requests a membership change, and returns a message for the operator about its effect or the next
-    /// step.
+    /// Requests a membership change, and returns a message for the operator about its effect or the
+    /// next step.
     ///
-    /// The call returns once the request is committed to the log. The leader then carries out the change in
-    /// the background. Requesting a state that the cluster is already in is not an error. If you repeat the
-    /// replacement of a lost data directory while the new node is down, the new directory is replaced too.
+    /// The call returns once the request is committed to the log. The leader then carries out the
+    /// change in the background. Requesting a state that the cluster is already in is not an error.
+    /// If you repeat the replacement of a lost data directory while the new node is down, the new
+    /// directory is replaced too.
     ///
     /// # Errors
-    /// [`Members`](crate::Rejection::Members) if the change was rejected and had no effect. For other errors, see
-    /// [`Error::is_definite`].
+    /// [`Members`](crate::Rejection::Members) if the change was rejected and had no effect. For
+    /// other errors, see [`Error::is_definite`].
     fn change_members(&self, change: &MemberChange) -> Result<Reply<String>, Error> {
         let client = self.client();
         client.block_on(client.0.change_members(change))
@@ -93,41 +96,46 @@ pub trait Admin {
     /// Transfers leadership to node `to`, and returns once that node is the leader.
     ///
     /// # Errors
-    /// [`TransferFailed`](crate::Rejection::TransferFailed) if the leader rejected or aborted the transfer.
+    /// [`TransferFailed`](crate::Rejection::TransferFailed) if the leader rejected or aborted the
+    /// transfer.
     fn transfer(&self, to: NodeId) -> Result<Reply<()>, Error> {
         call(self.client(), RequestBody::Transfer { to }, part!(ResponseBody::Transferred => ()))
     }
 
-    /// Lists the named sessions, which are those opened by writes under a caller-chosen client name.
+    /// Lists the named sessions, which are those opened by writes under a caller-chosen client
+    /// name.
     fn sessions(&self) -> Result<Reply<Vec<SessionInfo>>, Error> {
         call(self.client(), RequestBody::ListSessions, part!(ResponseBody::Sessions(all) => all))
     }
 
-    /// Makes the first reachable endpoint take a snapshot, and returns the snapshot's id once it is durable.
+    /// Makes the first reachable endpoint take a snapshot, and returns the snapshot's id once it is
+    /// durable.
     ///
-    /// Use a long timeout, because a snapshot of a large store takes a while. If the call times out, the node
-    /// continues, and the next call waits for the same snapshot.
+    /// Use a long timeout, because a snapshot of a large store takes a while. If the call times
+    /// out, the node continues, and the next call waits for the same snapshot.
     fn take_snapshot(&self) -> Result<Reply<SnapshotId>, Error> {
         call(self.client(), RequestBody::Snapshot, part!(ResponseBody::SnapshotSaved(id) => id))
     }
 
     /// Fetches a chunk of a backup, which is a snapshot in etcd's format.
     ///
-    /// Pass `None` in the first call. After that, pass the export of the previous chunk and the number of bytes
-    /// received so far.
+    /// Pass `None` in the first call. After that, pass the export of the previous chunk and the
+    /// number of bytes received so far.
     ///
     /// Only the node that sent the previous chunk can continue. The call fails with
-    /// [`Malformed`](crate::Rejection::Malformed) if that node has cancelled the export, and after about five seconds
-    /// if the node refuses connections. Start again with `None` then.
+    /// [`Malformed`](crate::Rejection::Malformed) if that node has cancelled the export, and after
+    /// about five seconds if the node refuses connections. Start again with `None` then.
     fn export(&self, position: Option<(ExportId, u64)>) -> Result<Reply<ExportChunk>, Error> {
-        let step = position.map_or(ExportStep::Begin, |(export, offset)| ExportStep::Read { export, offset });
+        let step = position
+            .map_or(ExportStep::Begin, |(export, offset)| ExportStep::Read { export, offset });
         let take = part!(
             ResponseBody::ExportChunk { export, remaining_bytes, chunk } => ExportChunk { export, remaining_bytes, chunk }
         );
         call(self.client(), RequestBody::Export(step), take)
     }
 
-    /// Releases an export, whether or not it is complete. The node otherwise keeps it for 30 seconds.
+    /// Releases an export, whether or not it is complete. The node otherwise keeps it for 30
+    /// seconds.
     fn end_export(&self, export: ExportId) -> Result<Reply<()>, Error> {
         call(
             self.client(),
@@ -136,8 +144,9 @@ pub trait Admin {
         )
     }
 
-    /// Reports that a whole backup has been stored safely. The node that responds exports the time as
-    /// `kvstore_last_backup_timestamp_seconds`. Without this call, monitoring regards the backup as failed.
+    /// Reports that a whole backup has been stored safely. The node that responds exports the time
+    /// as `kvstore_last_backup_timestamp_seconds`. Without this call, monitoring regards the backup
+    /// as failed.
     fn record_backup(&self) -> Result<Reply<()>, Error> {
         call(self.client(), RequestBody::RecordBackup, part!(ResponseBody::BackupRecorded => ()))
     }

@@ -11,7 +11,8 @@ use super::Client;
 use crate::core::{Changes, Error, Reply};
 use crate::operations::{AsyncLease, AsyncLock, AsyncObserver, AsyncScan, AsyncWatcher};
 
-/// A blocking iterator over the changes to a range of keys, from [`Client::watch`]. See [`AsyncWatcher`].
+/// A blocking iterator over the changes to a range of keys, from [`Client::watch`]. See
+/// [`AsyncWatcher`].
 #[derive(Debug)]
 #[must_use = "dropping a watcher cancels the watch"]
 pub struct Watcher(pub(super) AsyncWatcher);
@@ -22,7 +23,8 @@ impl Watcher {
         Arc::clone(self.0.client.shared()).block_on(self.0.next_timeout(timeout))
     }
 
-    /// Returns the revision up to which all changes have been returned. See [`AsyncWatcher::revision`].
+    /// Returns the revision up to which all changes have been returned. See
+    /// [`AsyncWatcher::revision`].
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.0.revision()
@@ -48,8 +50,8 @@ impl Iterator for Watcher {
     }
 }
 
-/// A lease that renews itself, from [`Client::lease`]. Dropping it revokes the lease, without waiting. See
-/// [`AsyncLease`].
+/// A lease that renews itself, from [`Client::lease`]. Dropping it revokes the lease, without
+/// waiting. See [`AsyncLease`].
 #[derive(Debug)]
 #[must_use = "dropping a lease revokes it"]
 pub struct Lease(pub(super) AsyncLease);
@@ -80,8 +82,8 @@ impl Lease {
     }
 }
 
-/// A lock that this client holds, or an election that it has won. Dropping it releases the lock, without waiting.
-/// See [`AsyncLock`] for how to use it safely.
+/// A lock that this client holds, or an election that it has won. Dropping it releases the lock,
+/// without waiting. See [`AsyncLock`] for how to use it safely.
 #[derive(Debug)]
 #[must_use = "dropping a lock releases it"]
 pub struct Lock(pub(super) AsyncLock);
@@ -105,7 +107,8 @@ impl Lock {
         self.0.lease()
     }
 
-    /// Returns a condition that is true only while this lock is held. See [`AsyncLock::held_condition`].
+    /// Returns a condition that is true only while this lock is held. See
+    /// [`AsyncLock::held_condition`].
     #[must_use]
     pub fn held_condition(&self) -> Compare {
         self.0.held_condition()
@@ -136,7 +139,8 @@ impl Lock {
     }
 }
 
-/// A blocking iterator over the leaders of an election, from [`Client::observe`]. See [`AsyncObserver`].
+/// A blocking iterator over the leaders of an election, from [`Client::observe`]. See
+/// [`AsyncObserver`].
 #[derive(Debug)]
 pub struct Observer {
     pub(super) client: Client,
@@ -151,7 +155,8 @@ impl Iterator for Observer {
     }
 }
 
-/// A blocking iterator over the pages of a range, from [`Client::scan`]. It ends after the first error.
+/// A blocking iterator over the pages of a range, from [`Client::scan`]. It ends after the first
+/// error.
 #[derive(Debug)]
 #[must_use = "a scan reads nothing until it is iterated"]
 pub struct Scan<'a> {

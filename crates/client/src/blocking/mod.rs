@@ -32,9 +32,10 @@ macro_rules! blocking_calls {
 
 /// A blocking client for one cluster. [`AsyncClient`] documents the limits and errors of each call.
 ///
-/// Any number of threads can use a client at the same time, by reference or through clones. A calling thread polls
-/// the sockets itself, so a call costs no switch to another thread. A background thread starts only when there
-/// are leases to renew, watches to serve or a member list to keep current.
+/// Any number of threads can use a client at the same time, by reference or through clones. A
+/// calling thread polls the sockets itself, so a call costs no switch to another thread. A
+/// background thread starts only when there are leases to renew, watches to serve or a member list
+/// to keep current.
 #[derive(Clone, Debug)]
 pub struct Client(AsyncClient);
 
@@ -50,13 +51,15 @@ impl Client {
         Self(self.0.with_timeout(timeout))
     }
 
-    /// Returns a clone that reads keys with this consistency. See [`AsyncClient::with_consistency`].
+    /// Returns a clone that reads keys with this consistency. See
+    /// [`AsyncClient::with_consistency`].
     #[must_use]
     pub fn with_consistency(&self, consistency: Consistency) -> Self {
         Self(self.0.with_consistency(consistency))
     }
 
-    /// Returns a clone for one write, which it sends under `id`. See [`AsyncClient::with_write_id`].
+    /// Returns a clone for one write, which it sends under `id`. See
+    /// [`AsyncClient::with_write_id`].
     #[must_use]
     pub fn with_write_id(&self, id: WriteId) -> Self {
         Self(self.0.with_write_id(id))
@@ -72,7 +75,8 @@ impl Client {
         self.0.set_tls(credential);
     }
 
-    /// Sets how often the client asks for the current members. See [`AsyncClient::set_member_refresh`].
+    /// Sets how often the client asks for the current members. See
+    /// [`AsyncClient::set_member_refresh`].
     pub fn set_member_refresh(&self, interval: Duration) {
         self.0.set_member_refresh(interval);
     }
@@ -140,7 +144,12 @@ impl Client {
 
     /// Waits for the lock `name` until `deadline`, which another thread can cancel.
     /// See [`AsyncClient::lock`].
-    pub fn lock(&self, name: impl AsRef<[u8]>, ttl: Duration, deadline: &Deadline) -> Result<Lock, Error> {
+    pub fn lock(
+        &self,
+        name: impl AsRef<[u8]>,
+        ttl: Duration,
+        deadline: &Deadline,
+    ) -> Result<Lock, Error> {
         self.block_on(self.0.lock(name, ttl, deadline)).map(Lock)
     }
 

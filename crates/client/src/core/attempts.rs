@@ -1,7 +1,7 @@
 //! Tracks the attempts of one request, and decides whether a failed request may have been applied.
 //!
-//! A request can have several attempts in flight. The first table shows which attempts may have reached a
-//! node's log.
+//! A request can have several attempts in flight. The first table shows which attempts may have
+//! reached a node's log.
 //!
 //! | state of the attempt | may be in a log |
 //! |---|---|
@@ -11,12 +11,12 @@
 //! | its connection was lost or abandoned | yes |
 //! | still waiting for a response | yes |
 //!
-//! A follower that relays an attempt responds with the leader's response, or with `LeadershipLost` if that does
-//! not arrive. So the same rules hold for relayed attempts.
+//! A follower that relays an attempt responds with the leader's response, or with `LeadershipLost`
+//! if that does not arrive. So the same rules hold for relayed attempts.
 //!
-//! The second table shows what the response to one attempt means for a write, depending on the *other*
-//! attempts. A write's id is "generated" if the dispatcher assigned it. It is "given" if the caller supplied
-//! it, in which case another process may have sent the write before.
+//! The second table shows what the response to one attempt means for a write, depending on the
+//! *other* attempts. A write's id is "generated" if the dispatcher assigned it. It is "given" if
+//! the caller supplied it, in which case another process may have sent the write before.
 //!
 //! | response | no other attempt may be in a log | another attempt may be |
 //! |---|---|---|
@@ -33,13 +33,15 @@
 //! | `OutcomeForgotten`, given | unknown | unknown |
 //! | none before the deadline | definite: the last error, or "no node reachable" | unknown |
 //!
-//! `SequenceReused` holds for all attempts. A sequence number has only one result, and this one belongs to a
-//! different write, so no attempt of this write was or will be applied. `Forbidden` does not hold for all
-//! attempts: after `Client::set_tls`, connections may use certificates with different permissions.
+//! `SequenceReused` holds for all attempts. A sequence number has only one result, and this one
+//! belongs to a different write, so no attempt of this write was or will be applied. `Forbidden`
+//! does not hold for all attempts: after `Client::set_tls`, connections may use certificates with
+//! different permissions.
 //!
-//! Retrying in a new session after `SessionExpired` changes the write's id. That is safe because no attempt
-//! under the old id was applied, and an expired id can never open a session again. If the id was unused, this
-//! is known for all attempts. Otherwise it is known only for those that got a response.
+//! Retrying in a new session after `SessionExpired` changes the write's id. That is safe because no
+//! attempt under the old id was applied, and an expired id can never open a session again. If the
+//! id was unused, this is known for all attempts. Otherwise it is known only for those that got a
+//! response.
 //!
 //! Reads and status requests have no side effects, so the middle column always applies to them.
 
@@ -70,7 +72,8 @@ pub(super) enum RetryDecision {
     RetryLater,
     /// Retry in a new session.
     Renew,
-    /// Wait for the other attempts, and retry in a new session if none of them can have been applied.
+    /// Wait for the other attempts, and retry in a new session if none of them can have been
+    /// applied.
     RenewIfAllRejected,
     /// Fail the request with this error.
     Fail(Error),
@@ -88,23 +91,26 @@ pub(super) struct Attempt {
     pub(super) reported: Option<UnresponsiveLeader>,
     /// The term of the newest known leader when the attempt was sent.
     pub(super) leader_term: Term,
-    /// How long the node may take to respond, once it has responded to the requests before this one.
+    /// How long the node may take to respond, once it has responded to the requests before this
+    /// one.
     pub(super) hedge_delay: Duration,
-    /// When the attempt becomes overdue (its hedge delay expires), so that the request is also sent to other
-    /// nodes.
+    /// When the attempt becomes overdue (its hedge delay expires), so that the request is also sent
+    /// to other nodes.
     pub(super) hedge_at: Instant,
-    /// When the client closes the connection for lack of a response. Any bytes sent or received on it
-    /// postpone this time.
+    /// When the client closes the connection for lack of a response. Any bytes sent or received on
+    /// it postpone this time.
     pub(super) give_up_at: Instant,
-    /// When the client asks the node for its status, to find out whether it is only waiting for slow disks.
+    /// When the client asks the node for its status, to find out whether it is only waiting for
+    /// slow disks.
     pub(super) check_at: Instant,
     /// Whether `hedge_at` has passed without a response, so that other nodes are tried too.
     pub(super) overdue: bool,
 }
 
 impl Attempt {
-    /// Returns the leader that produced a response with this `term`, if the node relayed the attempt. A node that
-    /// serves such an attempt itself has been elected since, so it responds with a later term.
+    /// Returns the leader that produced a response with this `term`, if the node relayed the
+    /// attempt. A node that serves such an attempt itself has been elected since, so it responds
+    /// with a later term.
     pub(super) fn relayed_to(&self, term: Term) -> Option<NodeId> {
         self.reported.filter(|leader| leader.relay && term <= leader.term).map(|leader| leader.id)
     }
@@ -126,16 +132,16 @@ impl Attempts {
         self.in_flight.push(attempt);
     }
 
-    /// Removes an attempt that was not completely written, so no node can have received it. Returns `false`
-    /// if the attempt is not in flight.
+    /// Removes an attempt that was not completely written, so no node can have received it. Returns
+    /// `false` if the attempt is not in flight.
     pub(super) fn on_not_sent(&mut self, request: u64, link: LinkId) -> bool {
         let was_ours = self.take(request, link).is_some();
         self.sent -= u32::from(was_ours);
         was_ours
     }
 
-    /// Removes and returns the attempt that got a response on `link`, or returns `None` if it is not in
-    /// flight.
+    /// Removes and returns the attempt that got a response on `link`, or returns `None` if it is
+    /// not in flight.
     pub(super) fn on_answered(
         &mut self,
         request: u64,
@@ -147,8 +153,8 @@ impl Attempts {
         Some(attempt)
     }
 
-    /// Removes the attempts that were in flight on a lost connection, and returns whether there were any. The
-    /// node may have received them, so they may still be applied.
+    /// Removes the attempts that were in flight on a lost connection, and returns whether there
+    /// were any. The node may have received them, so they may still be applied.
     pub(super) fn on_link_lost(&mut self, link: LinkId) -> bool {
         let before = self.in_flight.len();
         self.in_flight.retain(|attempt| attempt.link != link);
@@ -175,16 +181,21 @@ impl Attempts {
         self.perhaps_logged = false;
     }
 
-    /// Returns whether an attempt is in flight and not yet overdue, so that it is too early to try other
-    /// nodes.
+    /// Returns whether an attempt is in flight and not yet overdue, so that it is too early to try
+    /// other nodes.
     pub(super) fn is_within_hedge_delay(&self) -> bool {
         self.in_flight.iter().any(|attempt| !attempt.overdue)
     }
 
-    /// Returns the earliest time at which an attempt becomes overdue, or its connection is checked or abandoned.
+    /// Returns the earliest time at which an attempt becomes overdue, or its connection is checked
+    /// or abandoned.
     pub(super) fn next_due(&self) -> Instant {
         let due = |attempt: &Attempt| {
-            if attempt.overdue { attempt.give_up_at.min(attempt.check_at) } else { attempt.hedge_at }
+            if attempt.overdue {
+                attempt.give_up_at.min(attempt.check_at)
+            } else {
+                attempt.hedge_at
+            }
         };
         self.in_flight.iter().map(due).min().unwrap_or(Instant::MAX)
     }
@@ -205,8 +216,9 @@ impl Attempts {
     }
 }
 
-/// Decides whether to retry or fail a request after a node rejected one attempt, following the table in the
-/// module docs. `doubt` is whether another attempt of the request may be in a node's log.
+/// Decides whether to retry or fail a request after a node rejected one attempt, following the
+/// table in the module docs. `doubt` is whether another attempt of the request may be in a node's
+/// log.
 pub(super) fn meaning_of(
     rejection: &RequestError,
     named_by: NamedBy,
@@ -214,7 +226,8 @@ pub(super) fn meaning_of(
     renewed: bool,
     identity: Option<&WriteId>,
 ) -> RetryDecision {
-    let unknown = |reason| RetryDecision::Fail(Error::Unknown { identity: identity.cloned(), reason });
+    let unknown =
+        |reason| RetryDecision::Fail(Error::Unknown { identity: identity.cloned(), reason });
     let definite = |error: Error| match doubt {
         true => unknown(UnknownReason::LaterRejection(Box::new(error))),
         false => RetryDecision::Fail(error),
@@ -244,7 +257,9 @@ pub(super) fn meaning_of(
         }
         RequestError::SessionExpired { .. } if may_renew => RetryDecision::Renew,
         RequestError::SessionExpired { .. } => RetryDecision::Fail(Error::SessionExpired),
-        RequestError::OutcomeForgotten if doubt_of_session => unknown(UnknownReason::OutcomeForgotten),
+        RequestError::OutcomeForgotten if doubt_of_session => {
+            unknown(UnknownReason::OutcomeForgotten)
+        }
         RequestError::OutcomeForgotten => RetryDecision::Fail(Error::OutcomeForgotten),
     }
 }
@@ -256,7 +271,12 @@ mod tests {
     use super::*;
 
     /// Returns a short label for the retry decision that `meaning_of` makes.
-    fn row(rejection: &RequestError, named_by: NamedBy, doubt: bool, renewed: bool) -> &'static str {
+    fn row(
+        rejection: &RequestError,
+        named_by: NamedBy,
+        doubt: bool,
+        renewed: bool,
+    ) -> &'static str {
         match meaning_of(rejection, named_by, doubt, renewed, None) {
             RetryDecision::RetryNow => "ask on",
             RetryDecision::RetryLater => "ask later",
@@ -271,9 +291,11 @@ mod tests {
     fn retry_decisions_match_the_documented_table() {
         use NamedBy::{Caller, Dispatcher};
         let message = String::new;
-        // The four expected decisions are for: a dispatcher-generated write id, the same while another
-        // attempt may be in a log, a caller-supplied id, and the same while another attempt may be in a log.
-        let expired = |unused| RequestError::SessionExpired { cluster_time: ClusterTime(1), unused };
+        // The four expected decisions are for: a dispatcher-generated write id, the same while
+        // another attempt may be in a log, a caller-supplied id, and the same while another attempt
+        // may be in a log.
+        let expired =
+            |unused| RequestError::SessionExpired { cluster_time: ClusterTime(1), unused };
         let rows: [(RequestError, [&str; 4]); 14] = [
             (RequestError::NotLeader { term: Term(1), leader: None }, ["ask on"; 4]),
             (RequestError::NoLeader, ["ask on"; 4]),
@@ -282,7 +304,10 @@ mod tests {
             (RequestError::Busy(message()), ["ask later"; 4]),
             (RequestError::TooLarge(message()), ["definite", "unknown", "definite", "unknown"]),
             (RequestError::Malformed(message()), ["definite", "unknown", "definite", "unknown"]),
-            (RequestError::TransferFailed(message()), ["definite", "unknown", "definite", "unknown"]),
+            (
+                RequestError::TransferFailed(message()),
+                ["definite", "unknown", "definite", "unknown"],
+            ),
             (RequestError::NoSpace(message()), ["definite", "unknown", "definite", "unknown"]),
             (RequestError::Forbidden(message()), ["definite", "unknown", "definite", "unknown"]),
             (RequestError::SequenceReused, ["definite"; 4]),

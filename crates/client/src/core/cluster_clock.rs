@@ -1,23 +1,26 @@
-//! A client's estimate of the cluster time, from which it creates client ids and tells the age of its sessions.
+//! A client's estimate of the cluster time, from which it creates client ids and tells the age of
+//! its sessions.
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::ClusterTime;
 use kvstore_protocol::client::SESSION_LIFETIME;
 use kvstore_protocol::hello::ServerHello;
 
-/// How far the time of the last log entry can be behind the cluster time. An idle leader appends an entry this
-/// often.
+/// How far the time of the last log entry can be behind the cluster time. An idle leader appends an
+/// entry this often.
 const MAX_LOG_LAG: Duration = Duration::from_secs(SESSION_LIFETIME.as_secs() / 4);
 
 /// Adds the locally elapsed time to the times that nodes report.
 ///
-/// Cluster time stands still during an outage, so the estimate runs ahead until the next report. Safety does
-/// not depend on it: the cluster rejects an id that is too old or too new, and reports the correct time.
+/// Cluster time stands still during an outage, so the estimate runs ahead until the next report.
+/// Safety does not depend on it: the cluster rejects an id that is too old or too new, and reports
+/// the correct time.
 #[derive(Debug, Default)]
 pub(super) struct ClusterClock {
     /// An estimate, and the local time at which it held.
     estimate: Option<(ClusterTime, Instant)>,
-    /// The highest reported time. It keeps a node that is still catching up from setting the estimate far back.
+    /// The highest reported time. It keeps a node that is still catching up from setting the
+    /// estimate far back.
     highest_report: ClusterTime,
 }
 
@@ -48,7 +51,8 @@ impl ClusterClock {
 
     fn correct(&mut self, now: Instant, reported: ClusterTime, max_lag: Duration) {
         self.highest_report = self.highest_report.max(reported);
-        let estimate = self.read(now).unwrap_or(reported).clamp(reported, self.highest_report.plus(max_lag));
+        let estimate =
+            self.read(now).unwrap_or(reported).clamp(reported, self.highest_report.plus(max_lag));
         self.estimate = Some((estimate, now));
     }
 }

@@ -1,5 +1,5 @@
-//! The ephemeral sessions that a client creates for its writes: their ids, their windows of sequence numbers,
-//! and when they are safe to close.
+//! The ephemeral sessions that a client creates for its writes: their ids, their windows of
+//! sequence numbers, and when they are safe to close.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +11,8 @@ use rand::rngs::StdRng;
 
 use super::error::{Error, WriteId};
 
-/// How far the creation time of an unused client id may be from the current cluster time before a retry
-/// replaces the id.
+/// How far the creation time of an unused client id may be from the current cluster time before a
+/// retry replaces the id.
 const MAX_ID_SKEW: Duration = Duration::from_secs(1);
 /// How long a session may be idle and still get a new write. The cluster may remove it after
 /// [`SESSION_GRACE`], and the write needs the rest of that time for its retries.
@@ -35,12 +35,12 @@ pub(super) struct Slot {
 struct EphemeralSession {
     born: ClusterTime,
     nonce: u64,
-    /// When the latest successful write was assigned, or else `born`. The cluster counts the session's
-    /// lifetime from no earlier than this.
+    /// When the latest successful write was assigned, or else `born`. The cluster counts the
+    /// session's lifetime from no earlier than this.
     alive: ClusterTime,
     next: Sequence,
-    /// The sequence numbers whose results the cluster must keep: those of unfinished writes, and those of
-    /// writes with an unknown outcome.
+    /// The sequence numbers whose results the cluster must keep: those of unfinished writes, and
+    /// those of writes with an unknown outcome.
     unacknowledged: BTreeSet<Sequence>,
     /// The number of unfinished writes.
     writes: usize,
@@ -50,28 +50,29 @@ struct EphemeralSession {
     is_open: bool,
     /// Whether the session takes no more writes. It is then left to expire.
     is_retired: bool,
-    /// Whether the session must be left to expire instead of being closed. An attempt whose connection was
-    /// lost may still arrive, and without the session's cached results the cluster would apply it again.
+    /// Whether the session must be left to expire instead of being closed. An attempt whose
+    /// connection was lost may still arrive, and without the session's cached results the cluster
+    /// would apply it again.
     never_close: bool,
 }
 
 /// A client's ephemeral sessions.
 ///
-/// The cluster keeps [`SESSION_WINDOW`] results per session. So a write gets a number less than that far above
-/// its session's lowest unacknowledged one, and a new session is opened if every window is full. A slow write
-/// therefore delays no other.
+/// The cluster keeps [`SESSION_WINDOW`] results per session. So a write gets a number less than
+/// that far above its session's lowest unacknowledged one, and a new session is opened if every
+/// window is full. A slow write therefore delays no other.
 ///
-/// A write with an unknown outcome is never acknowledged, so that the caller can still retry it. That would
-/// block its session's window permanently, so the session is *retired*: its other writes finish normally, and
-/// new writes use another session.
+/// A write with an unknown outcome is never acknowledged, so that the caller can still retry it.
+/// That would block its session's window permanently, so the session is *retired*: its other writes
+/// finish normally, and new writes use another session.
 ///
-/// A session that has been idle for [`MAX_IDLE`] is retired too. Waiting for the cluster to reject it is not
-/// enough: if an attempt of the rejected write was lost in a failover, nothing shows that it was not applied
-/// before the session ended.
+/// A session that has been idle for [`MAX_IDLE`] is retired too. Waiting for the cluster to reject
+/// it is not enough: if an attempt of the rejected write was lost in a failover, nothing shows that
+/// it was not applied before the session ended.
 ///
-/// Invariants: a session assigns each sequence number once, in ascending order from 1. `available` holds
-/// exactly the sessions that are not retired and whose window is not full. A retired session is removed when
-/// its last write finishes.
+/// Invariants: a session assigns each sequence number once, in ascending order from 1. `available`
+/// holds exactly the sessions that are not retired and whose window is not full. A retired session
+/// is removed when its last write finishes.
 #[derive(Debug, Default)]
 pub(super) struct EphemeralSessions {
     sessions: BTreeMap<SessionKey, EphemeralSession>,
@@ -82,10 +83,11 @@ pub(super) struct EphemeralSessions {
 }
 
 impl EphemeralSessions {
-    /// Assigns a sequence number to a new write. If no session has capacity, creates one whose id has the
-    /// creation time `now`.
+    /// Assigns a sequence number to a new write. If no session has capacity, creates one whose id
+    /// has the creation time `now`.
     pub(super) fn assign(&mut self, now: ClusterTime, rng: &mut StdRng) -> (Slot, WriteId) {
-        while let Some(&key) = self.available.first().filter(|key| self.sessions[key].is_stale(now)) {
+        while let Some(&key) = self.available.first().filter(|key| self.sessions[key].is_stale(now))
+        {
             self.update(key, |session| session.is_retired = true);
         }
         let key = self.available.first().copied().unwrap_or_else(|| self.create(now, rng));
@@ -112,19 +114,22 @@ impl EphemeralSessions {
         key
     }
 
-    /// Returns the sequence number below which the cluster may discard the results of the session of `slot`.
+    /// Returns the sequence number below which the cluster may discard the results of the session
+    /// of `slot`.
     pub(super) fn acknowledged(&self, slot: Slot) -> Sequence {
         self.sessions[&slot.session].lowest_unacknowledged()
     }
 
-    /// Frees `slot` and retires its session if the cluster might reject it at the cluster time `now`. Returns
-    /// whether it did. That is the case if the session has been idle for too long, or if no write has opened it
-    /// and its id does not match `now`. The id's time may have come from a node that had only just joined.
+    /// Frees `slot` and retires its session if the cluster might reject it at the cluster time
+    /// `now`. Returns whether it did. That is the case if the session has been idle for too long,
+    /// or if no write has opened it and its id does not match `now`. The id's time may have come
+    /// from a node that had only just joined.
     ///
     /// Call this only if no attempt of the write can be applied.
     pub(super) fn release_if_stale(&mut self, slot: Slot, now: ClusterTime) -> bool {
         let session = &self.sessions[&slot.session];
-        let is_stale = session.is_stale(now) || !session.is_open && MAX_ID_SKEW < distance(now, session.born);
+        let is_stale =
+            session.is_stale(now) || !session.is_open && MAX_ID_SKEW < distance(now, session.born);
         if is_stale {
             self.update(slot.session, |session| session.is_retired = true);
             self.release(slot);
@@ -132,8 +137,9 @@ impl EphemeralSessions {
         is_stale
     }
 
-    /// Records that the cluster has rejected a session as expired. Retires all sessions, because the others
-    /// may have been idle for as long, and a write is moved to another session only once.
+    /// Records that the cluster has rejected a session as expired. Retires all sessions, because
+    /// the others may have been idle for as long, and a write is moved to another session only
+    /// once.
     pub(super) fn on_expired(&mut self, key: SessionKey) {
         if self.expired_below <= key {
             self.expired_below = self.next_key;
@@ -173,8 +179,8 @@ impl EphemeralSessions {
         self.sessions.get_mut(&key).expect("a session outlives its writes").attempts += 1;
     }
 
-    /// Records that an attempt is no longer in flight. Unless it `is_settled`, the cluster may still process
-    /// it at any time, so the session must stay open to detect it as a duplicate.
+    /// Records that an attempt is no longer in flight. Unless it `is_settled`, the cluster may
+    /// still process it at any time, so the session must stay open to detect it as a duplicate.
     pub(super) fn on_attempt_ended(&mut self, key: SessionKey, is_settled: bool) {
         if let Some(session) = self.sessions.get_mut(&key) {
             session.attempts -= 1;
@@ -184,8 +190,9 @@ impl EphemeralSessions {
 
     /// Removes a session that is safe to close, and returns the id for the write that closes it.
     pub(super) fn take_to_close(&mut self) -> Option<WriteId> {
-        let is_safe =
-            |session: &EphemeralSession| !session.never_close && session.writes == 0 && session.attempts == 0;
+        let is_safe = |session: &EphemeralSession| {
+            !session.never_close && session.writes == 0 && session.attempts == 0
+        };
         let key = *self.available.iter().find(|key| is_safe(&self.sessions[key]))?;
         self.available.remove(&key);
         self.sessions.remove(&key).map(|session| session.next_id())
@@ -206,7 +213,8 @@ impl EphemeralSessions {
     }
 }
 
-/// Returns the time between two cluster times in either order. The client's estimate can be corrected backwards.
+/// Returns the time between two cluster times in either order. The client's estimate can be
+/// corrected backwards.
 fn distance(one: ClusterTime, other: ClusterTime) -> Duration {
     one.max(other).since(one.min(other))
 }
@@ -217,7 +225,10 @@ impl EphemeralSession {
     }
 
     fn next_id(&self) -> WriteId {
-        WriteId { client: ClientId::Ephemeral { born: self.born, nonce: self.nonce }, sequence: self.next }
+        WriteId {
+            client: ClientId::Ephemeral { born: self.born, nonce: self.nonce },
+            sequence: self.next,
+        }
     }
 
     fn lowest_unacknowledged(&self) -> Sequence {

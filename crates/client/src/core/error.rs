@@ -17,9 +17,9 @@ pub struct WriteId {
 
 /// The reason a client call failed.
 ///
-/// Every variant except [`Error::Unknown`] and [`Error::ResultsLost`] is *definite*: the request had no
-/// effect and never will. If the caller supplied the write's id, this covers only the attempts made by this
-/// call, not those of earlier calls with the same id.
+/// Every variant except [`Error::Unknown`] and [`Error::ResultsLost`] is *definite*: the request
+/// had no effect and never will. If the caller supplied the write's id, this covers only the
+/// attempts made by this call, not those of earlier calls with the same id.
 ///
 /// Later versions may add variants, so handle the rest with [`is_definite`](Self::is_definite) and
 /// [`is_transient`](Self::is_transient). The texts are for people, and may change.
@@ -46,8 +46,8 @@ pub enum Error {
         /// The latest failure at each address that the client knows.
         failures: Vec<ConnectFailure>,
     },
-    /// Authentication failed: a certificate is missing or was rejected by either side, or only one side uses
-    /// TLS. Retrying does not help. The cause says how to fix it.
+    /// Authentication failed: a certificate is missing or was rejected by either side, or only one
+    /// side uses TLS. Retrying does not help. The cause says how to fix it.
     #[error("refused: {0}")]
     Unauthenticated(ConnectFailure),
     /// This process has run out of file descriptors, threads or memory. The cluster may be healthy.
@@ -60,7 +60,10 @@ pub enum Error {
         message: String,
     },
     /// Nodes responded, but none of them knew a leader before the deadline.
-    #[error("no leader found: a majority of the nodes must be running with their data, and respond in time")]
+    #[error(
+        "no leader found: a majority of the nodes must be running with their data, and respond in \
+         time"
+    )]
     NoLeader,
     /// The cluster has a leader, but this client cannot reach it at its advertised address.
     #[error(
@@ -79,27 +82,27 @@ pub enum Error {
     /// The endpoints belong to different clusters. All later calls of this client fail
     /// in the same way, since it cannot know which cluster is meant.
     #[error(
-        "the endpoints belong to different clusters: {}. Correct the endpoints, or stop the node that started \
-         without its data or from an old copy",
+        "the endpoints belong to different clusters: {}. Correct the endpoints, or stop the node \
+         that started without its data or from an old copy",
         describe_clusters(.addresses, .clusters)
     )]
     #[non_exhaustive]
     DifferentClusters {
         /// The address that responded first, and one that contradicts it.
         addresses: [String; 2],
-        /// The cluster at each of `addresses`. The ids are equal if the first node leads a cluster by itself, as
-        /// happens when it starts from an outdated data directory.
+        /// The cluster at each of `addresses`. The ids are equal if the first node leads a cluster
+        /// by itself, as happens when it starts from an outdated data directory.
         clusters: [ClusterId; 2],
     },
-    /// The cluster that this client reached first no longer responds, and another one has taken over its
-    /// addresses, as happens after `kvstore restore`.
+    /// The cluster that this client reached first no longer responds, and another one has taken
+    /// over its addresses, as happens after `kvstore restore`.
     ///
-    /// All watches and later calls of this client fail in the same way, because its revisions, leases and
-    /// sessions do not carry over. Create a new client, and read the data again. A write that the old cluster
-    /// may have applied fails with [`Error::Unknown`] instead.
+    /// All watches and later calls of this client fail in the same way, because its revisions,
+    /// leases and sessions do not carry over. Create a new client, and read the data again. A write
+    /// that the old cluster may have applied fails with [`Error::Unknown`] instead.
     #[error(
-        "the cluster was replaced, for example by a restore: no node of cluster {old} responds, and \
-         {address} is now in cluster {new}. Restart this client, and read the data again"
+        "the cluster was replaced, for example by a restore: no node of cluster {old} responds, \
+         and {address} is now in cluster {new}. Restart this client, and read the data again"
     )]
     #[non_exhaustive]
     ClusterReplaced {
@@ -113,36 +116,38 @@ pub enum Error {
     /// No response arrived before the deadline. The request had no effect, so it is safe to retry.
     #[error("no response before the deadline: retry, or increase the timeout")]
     TimedOut,
-    /// The client id and sequence number were already used for a different write. Choose a new sequence
-    /// number.
+    /// The client id and sequence number were already used for a different write. Choose a new
+    /// sequence number.
     #[error(
-        "seq reused: this client id already used this sequence number for a different write; choose a \
-         new number"
+        "seq reused: this client id already used this sequence number for a different write; \
+         choose a new number"
     )]
     SequenceReused,
-    /// The write was not applied, because its session has expired or its client id is too old to open a
-    /// session.
+    /// The write was not applied, because its session has expired or its client id is too old to
+    /// open a session.
     #[error("session expired, and this write was not applied: retry it with a new client id")]
     SessionExpired,
-    /// The write was not applied, because its sequence number is lower than any for which the session keeps a
-    /// result.
+    /// The write was not applied, because its sequence number is lower than any for which the
+    /// session keeps a result.
     #[error(
         "outcome forgotten: the sequence number is lower than any that the session keeps; choose a \
          higher one"
     )]
     OutcomeForgotten,
-    /// Other membership changes kept conflicting with this one until the deadline. Check the members and
-    /// retry.
+    /// Other membership changes kept conflicting with this one until the deadline. Check the
+    /// members and retry.
     #[error("the members are changing")]
     MembersMoved,
-    /// The store rejected the request, for example because of a compacted revision or an unknown lease.
+    /// The store rejected the request, for example because of a compacted revision or an unknown
+    /// lease.
     #[error("{0}")]
     Store(StoreError),
-    /// The transaction **was applied**, but its results cannot be returned. Either this is a retry and the history
-    /// from which they are recomputed has been compacted, or they took several requests and one of those failed.
+    /// The transaction **was applied**, but its results cannot be returned. Either this is a retry
+    /// and the history from which they are recomputed has been compacted, or they took several
+    /// requests and one of those failed.
     #[error(
-        "applied at revision {revision} (the {} branch ran), but the results are lost: read the keys instead \
-         of repeating the transaction",
+        "applied at revision {revision} (the {} branch ran), but the results are lost: read the \
+         keys instead of repeating the transaction",
         if *.succeeded { "then" } else { "else" }
     )]
     #[non_exhaustive]
@@ -165,10 +170,10 @@ pub enum Error {
     #[error("outcome unknown: {reason}{}", ask_again(.identity.as_ref()))]
     #[non_exhaustive]
     Unknown {
-        /// The id of the write, or `None` for other requests. Retrying the write under this id returns its
-        /// original result, or applies it if it was never applied. If the result is no longer cached, the
-        /// retry fails with an error that says so. An ephemeral session keeps its results for ten minutes,
-        /// unless a flood of other sessions evicts it.
+        /// The id of the write, or `None` for other requests. Retrying the write under this id
+        /// returns its original result, or applies it if it was never applied. If the result is no
+        /// longer cached, the retry fails with an error that says so. An ephemeral session keeps
+        /// its results for ten minutes, unless a flood of other sessions evicts it.
         identity: Option<WriteId>,
         /// Why the outcome is unknown.
         reason: UnknownReason,
@@ -192,19 +197,20 @@ pub struct ConnectFailure {
 pub enum Rejection {
     /// The arguments are invalid.
     Invalid,
-    /// The request or its result exceeds a size limit, such as 4 KiB for a key or 10 MiB for a value.
+    /// The request or its result exceeds a size limit, such as 4 KiB for a key or 10 MiB for a
+    /// value.
     TooLarge,
     /// The nodes that responded have not bootstrapped or joined a cluster yet.
     NoCluster,
     /// The cluster had reached a resource limit, and no retry succeeded before the deadline.
     Busy,
-    /// A node's disk is nearly full. Free disk space or delete keys. The client does not retry, because that
-    /// would not help.
+    /// A node's disk is nearly full. Free disk space or delete keys. The client does not retry,
+    /// because that would not help.
     NoSpace,
     /// A node could not decode the request, or found it invalid.
     Malformed,
-    /// A node of release 0.1 found that the client's certificate lacks the permission for this request. Later
-    /// releases check the client's user instead, and report a [`StoreError::Auth`].
+    /// A node of release 0.1 found that the client's certificate lacks the permission for this
+    /// request. Later releases check the client's user instead, and report a [`StoreError::Auth`].
     Forbidden,
     /// A leadership transfer was rejected or aborted.
     TransferFailed,
@@ -244,7 +250,10 @@ pub enum UnknownReason {
     #[error("the session has ended, so read the data to see whether the write was applied")]
     SessionExpired,
     /// The write's session no longer keeps the result for such an old sequence number.
-    #[error("the session keeps no results that old, so read the data to see whether the write was applied")]
+    #[error(
+        "the session keeps no results that old, so read the data to see whether the write was \
+         applied"
+    )]
     OutcomeForgotten,
     /// A retry was rejected with the given error, but an earlier attempt may have been applied.
     #[error("an earlier attempt may have been applied, and a later one was rejected ({0})")]
@@ -255,7 +264,8 @@ pub enum UnknownReason {
 }
 
 impl Error {
-    /// Returns the stable name of this error, such as `no_leader`, which `kv_client --json` also prints.
+    /// Returns the stable name of this error, such as `no_leader`, which `kv_client --json` also
+    /// prints.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
@@ -310,16 +320,16 @@ impl Error {
         }
     }
 
-    /// Returns `true` if the request certainly had no effect and never will. Only [`Error::Unknown`] and
-    /// [`Error::ResultsLost`] return `false`.
+    /// Returns `true` if the request certainly had no effect and never will. Only
+    /// [`Error::Unknown`] and [`Error::ResultsLost`] return `false`.
     #[must_use]
     pub fn is_definite(&self) -> bool {
         !matches!(self, Error::Unknown { .. } | Error::ResultsLost { .. })
     }
 
-    /// Returns `true` if the cluster was unavailable, or it or this process was overloaded, so that the same call
-    /// may succeed later. Repeat a write only if the error is also [definite](Self::is_definite), or under the
-    /// same id.
+    /// Returns `true` if the cluster was unavailable, or it or this process was overloaded, so that
+    /// the same call may succeed later. Repeat a write only if the error is also
+    /// [definite](Self::is_definite), or under the same id.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         matches!(
@@ -334,13 +344,18 @@ impl Error {
         )
     }
 
-    /// Returns the [`Error::OutOfResources`] for an `action`, such as "open a socket", that failed with `cause`.
+    /// Returns the [`Error::OutOfResources`] for an `action`, such as "open a socket", that failed
+    /// with `cause`.
     #[must_use]
     pub fn out_of_resources(action: &str, cause: &io::Error) -> Self {
-        Error::OutOfResources { os_error: cause.raw_os_error(), message: format!("cannot {action}: {cause}") }
+        Error::OutOfResources {
+            os_error: cause.raw_os_error(),
+            message: format!("cannot {action}: {cause}"),
+        }
     }
 
-    /// Returns the error for a successful response whose result does not have the shape of its request.
+    /// Returns the error for a successful response whose result does not have the shape of its
+    /// request.
     #[must_use]
     pub fn unexpected_result() -> Self {
         Error::Unknown { identity: None, reason: UnknownReason::UnexpectedResult }
@@ -357,7 +372,8 @@ fn unreachable_hint(failures: &[ConnectFailure]) -> &'static str {
 fn describe_clusters([first, second]: &[String; 2], [ours, theirs]: &[ClusterId; 2]) -> String {
     if ours == theirs {
         format!(
-            "{first} leads a single-node cluster, but {second} has a different leader under the same cluster id"
+            "{first} leads a single-node cluster, but {second} has a different leader under the \
+             same cluster id"
         )
     } else {
         format!("{first} is in cluster {ours}, and {second} is in cluster {theirs}")
@@ -384,11 +400,19 @@ mod tests {
             (Rejection::NoSpace, "no_space", "no space: why", false),
             (Rejection::Malformed, "malformed", "rejected as malformed: why", false),
             (Rejection::Forbidden, "forbidden", "forbidden: why", false),
-            (Rejection::TransferFailed, "transfer_failed", "leadership transfer failed: why", false),
+            (
+                Rejection::TransferFailed,
+                "transfer_failed",
+                "leadership transfer failed: why",
+                false,
+            ),
             (Rejection::Members, "members", "why", false),
         ] {
             let error = reason.error("why");
-            assert_eq!((error.code(), &*error.to_string(), error.is_transient()), (code, text, is_transient));
+            assert_eq!(
+                (error.code(), &*error.to_string(), error.is_transient()),
+                (code, text, is_transient)
+            );
         }
     }
 

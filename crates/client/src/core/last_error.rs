@@ -34,10 +34,12 @@ impl Absence {
 pub struct LastError {
     /// A short description for error messages.
     pub(crate) why: String,
-    /// Whether authentication failed on either side. Redialling cannot fix that; an operator has to.
+    /// Whether authentication failed on either side. Redialling cannot fix that; an operator has
+    /// to.
     pub(super) is_unauthenticated: bool,
-    /// Whether the connection was refused, the node is still loading its data, or the host name does not
-    /// resolve. A status request fails immediately after such an error instead of retrying.
+    /// Whether the connection was refused, the node is still loading its data, or the host name
+    /// does not resolve. A status request fails immediately after such an error instead of
+    /// retrying.
     pub(super) is_refused: bool,
     /// What the failure shows about the address, if anything.
     pub(super) absence: Option<Absence>,
@@ -48,7 +50,10 @@ pub struct LastError {
 impl LastError {
     /// Returns the error for a node that belongs to `cluster` instead of the client's cluster.
     pub(super) fn in_other_cluster(cluster: ClusterId, revision: Revision) -> Self {
-        Self { absence: Some(Absence::OtherCluster(cluster, revision)), ..Self::from(OTHER_CLUSTER) }
+        Self {
+            absence: Some(Absence::OtherCluster(cluster, revision)),
+            ..Self::from(OTHER_CLUSTER)
+        }
     }
 
     /// Returns the error for a node that has no data.
@@ -56,13 +61,16 @@ impl LastError {
         Self { absence: Some(Absence::Vacant), ..Self::from(NO_CLUSTER) }
     }
 
-    /// Returns the error to report if the node at `address` may be healthy, and the client's certificate or
-    /// resources keep it from connecting.
+    /// Returns the error to report if the node at `address` may be healthy, and the client's
+    /// certificate or resources keep it from connecting.
     pub(super) fn local_error(&self, address: &str) -> Option<Error> {
         if self.is_unauthenticated {
             return Some(Error::Unauthenticated(self.at(address)));
         }
-        Some(Error::out_of_resources("open a connection", &io::Error::from_raw_os_error(self.exhaustion?)))
+        Some(Error::out_of_resources(
+            "open a connection",
+            &io::Error::from_raw_os_error(self.exhaustion?),
+        ))
     }
 
     fn at(&self, address: &str) -> ConnectFailure {
@@ -70,9 +78,11 @@ impl LastError {
     }
 }
 
-/// Builds the error for a set of addresses that all failed. A [local error](LastError::local_error) takes
-/// priority, because the user has to act on it.
-pub(crate) fn none_reachable<'a>(errors: impl Iterator<Item = (&'a String, &'a LastError)> + Clone) -> Error {
+/// Builds the error for a set of addresses that all failed. A [local error](LastError::local_error)
+/// takes priority, because the user has to act on it.
+pub(crate) fn none_reachable<'a>(
+    errors: impl Iterator<Item = (&'a String, &'a LastError)> + Clone,
+) -> Error {
     let local = errors.clone().filter_map(|(address, error)| error.local_error(address));
     let failures = errors.map(|(address, error)| error.at(address));
     // Prefer a permanent error, so that the caller does not retry in vain.
@@ -104,7 +114,8 @@ impl From<&io::Error> for LastError {
             || matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound);
         Self {
             why,
-            is_unauthenticated: reason == Some(RejectReason::Certificate) || tls_error(error).is_some(),
+            is_unauthenticated: reason == Some(RejectReason::Certificate)
+                || tls_error(error).is_some(),
             is_refused,
             absence: (error.kind() == ErrorKind::ConnectionRefused).then_some(Absence::Vacant),
             exhaustion,

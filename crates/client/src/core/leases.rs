@@ -1,7 +1,7 @@
 //! Decides when to renew the leases that a dispatcher keeps alive, without any I/O.
 //!
-//! Each renewal is an ordinary call. A lease makes one call at a time, and all of them have the same id, which
-//! therefore also identifies the lease here.
+//! Each renewal is an ordinary call. A lease makes one call at a time, and all of them have the
+//! same id, which therefore also identifies the lease here.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,15 +12,18 @@ use kvstore_protocol::client::{ResponseBody, StoreError};
 use super::dispatcher::CallId;
 use super::error::Error;
 
-/// A lease is renewed this many times per TTL, so that one renewal can fail or be late without harm.
+/// A lease is renewed this many times per TTL, so that one renewal can fail or be late without
+/// harm.
 const RENEWALS_PER_TTL: u32 = 3;
-/// A lease's deadline is early by the TTL divided by this number, in case the local clock runs slower than
-/// the leader's.
+/// A lease's deadline is early by the TTL divided by this number, in case the local clock runs
+/// slower than the leader's.
 const CLOCK_MARGIN_DIVISOR: u32 = 20;
-/// The minimum time between two renewals of one lease, so that an immediate error causes no busy loop.
+/// The minimum time between two renewals of one lease, so that an immediate error causes no busy
+/// loop.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
-/// The most renewals in progress. A node reads at most 1,024 requests ahead on one connection, so this leaves
-/// capacity for other calls. It also limits the number of calls that retry during an outage.
+/// The most renewals in progress. A node reads at most 1,024 requests ahead on one connection, so
+/// this leaves capacity for other calls. It also limits the number of calls that retry during an
+/// outage.
 const MAX_RENEWING: usize = 512;
 
 /// The state of a lease that is kept alive.
@@ -28,7 +31,8 @@ const MAX_RENEWING: usize = 512;
 pub struct LeaseStatus {
     /// The time before which the lease cannot expire.
     pub deadline: Instant,
-    /// Whether renewals have stopped, because the lease or its cluster is gone, or it is no longer wanted.
+    /// Whether renewals have stopped, because the lease or its cluster is gone, or it is no longer
+    /// wanted.
     pub is_stopped: bool,
     /// Why the latest renewal failed, if it did.
     pub error: Option<Error>,
@@ -44,7 +48,8 @@ struct KeptLease {
 
 /// The leases that a dispatcher keeps alive.
 ///
-/// Invariant: a lease that is not stopped is in either `due` or `renewing`. A stopped lease is in neither.
+/// Invariant: a lease that is not stopped is in either `due` or `renewing`. A stopped lease is in
+/// neither.
 #[derive(Debug, Default)]
 pub(super) struct Leases {
     all: BTreeMap<CallId, KeptLease>,
@@ -98,9 +103,13 @@ impl Leases {
         !self.renewing.is_empty()
     }
 
-    /// Returns when [`next_call`](Self::next_call) has a lease to return, unless a renewal ends first.
+    /// Returns when [`next_call`](Self::next_call) has a lease to return, unless a renewal ends
+    /// first.
     pub(super) fn next_due(&self) -> Instant {
-        self.due.first().filter(|_| self.renewing.len() < MAX_RENEWING).map_or(Instant::MAX, |(at, _)| *at)
+        self.due
+            .first()
+            .filter(|_| self.renewing.len() < MAX_RENEWING)
+            .map_or(Instant::MAX, |(at, _)| *at)
     }
 
     /// Returns a lease that must be renewed now, and the id for that call.
@@ -114,7 +123,12 @@ impl Leases {
     }
 
     /// Records the result of a renewal that began at `began`.
-    pub(super) fn on_finished(&mut self, call: CallId, began: Instant, result: Result<ResponseBody, Error>) {
+    pub(super) fn on_finished(
+        &mut self,
+        call: CallId,
+        began: Instant,
+        result: Result<ResponseBody, Error>,
+    ) {
         let lease = self.all.get_mut(&call).expect("the lease is kept");
         let interval = match result {
             Ok(ResponseBody::LeaseRenewed { ttl_ms }) => {
@@ -140,8 +154,8 @@ impl Leases {
     }
 }
 
-/// Returns the deadline after a grant or renewal that was first sent at `sent`. Counting from the response
-/// would be unsafe: the cluster starts counting at some point between the two.
+/// Returns the deadline after a grant or renewal that was first sent at `sent`. Counting from the
+/// response would be unsafe: the cluster starts counting at some point between the two.
 fn deadline(sent: Instant, ttl: Duration) -> Instant {
     sent + (ttl - ttl / CLOCK_MARGIN_DIVISOR)
 }
@@ -165,7 +179,10 @@ mod tests {
     fn only_a_successful_renewal_moves_the_deadline_and_a_missing_lease_stops_renewals() {
         let mut leases = Leases::default();
         leases.insert(CALL, LEASE, TTL, at(0));
-        assert_eq!((leases.next_call(at(999)), leases.next_call(at(1_000))), (None, Some((CALL, LEASE))));
+        assert_eq!(
+            (leases.next_call(at(999)), leases.next_call(at(1_000))),
+            (None, Some((CALL, LEASE)))
+        );
         assert!(leases.is_renewing() && leases.is_renewal(CALL));
         leases.on_finished(CALL, at(1_000), Err(Error::NoLeader));
         assert_eq!(leases.next_updated(), Some(CALL));

@@ -1,11 +1,11 @@
 //! The sans-IO client. It has no sockets, threads or clock, so the simulator can run it unchanged.
 //!
-//! [`dispatcher`] is the state machine that decides where to send each request and when to retry. It keeps
-//! its view of the cluster in `known_nodes`, takes sequence numbers from `ephemeral_sessions`, whose age
-//! `cluster_clock` measures, and uses `attempts` to decide whether a failed write may have been applied.
-//! `watches` tracks the position of each watch, so that it can resume on another node. `leases` schedules the
-//! renewals of leases. `pager` assembles the results that take several requests. `send_queue` limits the
-//! bytes on each connection.
+//! [`dispatcher`] is the state machine that decides where to send each request and when to retry.
+//! It keeps its view of the cluster in `known_nodes`, takes sequence numbers from
+//! `ephemeral_sessions`, whose age `cluster_clock` measures, and uses `attempts` to decide whether
+//! a failed write may have been applied. `watches` tracks the position of each watch, so that it
+//! can resume on another node. `leases` schedules the renewals of leases. `pager` assembles the
+//! results that take several requests. `send_queue` limits the bytes on each connection.
 
 mod attempts;
 mod cluster_clock;

@@ -10,8 +10,8 @@ use super::error::Error;
 pub struct Reply<T> {
     /// The call's result, such as the value read or the outcome of a write.
     pub value: T,
-    /// The store revision when the node responded. For a write, the revision immediately after it was
-    /// applied, which is the revision of its changes if it made any.
+    /// The store revision when the node responded. For a write, the revision immediately after it
+    /// was applied, which is the revision of its changes if it made any.
     pub revision: Revision,
     /// The index of the last log entry that the node had applied when it responded.
     pub index: LogIndex,
@@ -21,8 +21,8 @@ pub struct Reply<T> {
     pub node: NodeId,
     /// How many times the request was sent. It is 1 if there were no retries.
     pub attempts: u32,
-    /// Whether this write had already been applied, under the same id, before the call started. Always
-    /// `false` for reads.
+    /// Whether this write had already been applied, under the same id, before the call started.
+    /// Always `false` for reads.
     pub cached: bool,
 }
 
@@ -44,7 +44,8 @@ impl<T> Reply<T> {
         Reply { value: (), revision, index, term, node, attempts, cached }
     }
 
-    /// Like [`map`](Self::map), for a value that comes from a node and may not have the expected shape.
+    /// Like [`map`](Self::map), for a value that comes from a node and may not have the expected
+    /// shape.
     pub(crate) fn try_map<U>(self, to: impl FnOnce(T) -> Option<U>) -> Result<Reply<U>, Error> {
         let header = self.header();
         let value = to(self.value).ok_or_else(Error::unexpected_result)?;

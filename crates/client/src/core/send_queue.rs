@@ -1,9 +1,10 @@
 //! Flow control for the requests of one connection.
 //!
-//! Bytes that have been written to a connection cannot be taken back or overtaken, whether they are in the
-//! client's buffer, the kernel's or a proxy's. So only a *window* of bytes is written ahead of what the node is
-//! known to have received. The other requests wait here, where they are not encoded yet, can be withdrawn, and
-//! delay no smaller ones. A response *confirms* its request and everything that was written before it.
+//! Bytes that have been written to a connection cannot be taken back or overtaken, whether they are
+//! in the client's buffer, the kernel's or a proxy's. So only a *window* of bytes is written ahead
+//! of what the node is known to have received. The other requests wait here, where they are not
+//! encoded yet, can be withdrawn, and delay no smaller ones. A response *confirms* its request and
+//! everything that was written before it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -26,11 +27,12 @@ const QUEUE_DELAY: Duration = Duration::from_millis(100);
 const MAX_ROUND_TRIP: Duration = Duration::from_millis(250);
 /// The rate that a new connection is assumed to have, in bytes per second.
 const FIRST_RATE: u64 = 1 << 20;
-/// The lowest rate that is measured, in bytes per second. It limits how long a dead connection can pass for a
-/// slow one.
+/// The lowest rate that is measured, in bytes per second. It limits how long a dead connection can
+/// pass for a slow one.
 const MIN_RATE: u64 = 64 << 10;
 
-/// The size class of a request. Each class has its own window, so a full one does not block the others.
+/// The size class of a request. Each class has its own window, so a full one does not block the
+/// others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SizeClass {
     /// A request without keys or values, such as a lease renewal.
@@ -64,8 +66,8 @@ struct Unconfirmed {
 
 /// The requests of one size class.
 ///
-/// Invariants: request ids ascend through `unconfirmed` and then `waiting`. `unconfirmed_bytes` is the sum over
-/// `unconfirmed`, and exceeds [`MAX_WINDOW_BYTES`] by at most one request.
+/// Invariants: request ids ascend through `unconfirmed` and then `waiting`. `unconfirmed_bytes` is
+/// the sum over `unconfirmed`, and exceeds [`MAX_WINDOW_BYTES`] by at most one request.
 #[derive(Debug, Default)]
 struct ClassQueue {
     unconfirmed: VecDeque<Unconfirmed>,
@@ -81,8 +83,8 @@ pub(super) struct SendQueue {
     /// The total bytes that have been written, and that have been confirmed.
     written: u64,
     confirmed: u64,
-    /// When the transfer of the bytes after `confirmed` began: at the last confirmation, or when the connection
-    /// stopped being idle.
+    /// When the transfer of the bytes after `confirmed` began: at the last confirmation, or when
+    /// the connection stopped being idle.
     confirmed_at: Instant,
     /// The moving average of the bytes that are confirmed per second while the connection is busy.
     rate: u64,
@@ -112,7 +114,12 @@ impl SendQueue {
     }
 
     /// Returns `request` if it may be written now, and otherwise keeps it for [`pop`](Self::pop).
-    pub(super) fn push(&mut self, now: Instant, request: Request, payload_bytes: u64) -> Option<Request> {
+    pub(super) fn push(
+        &mut self,
+        now: Instant,
+        request: Request,
+        payload_bytes: u64,
+    ) -> Option<Request> {
         let class = SizeClass::of(payload_bytes) as usize;
         let bytes = payload_bytes + OVERHEAD_BYTES;
         if self.classes[class].waiting.is_empty() && self.has_capacity(class) {
@@ -124,7 +131,8 @@ impl SendQueue {
 
     /// Returns a waiting request that may be written now.
     pub(super) fn pop(&mut self, now: Instant) -> Option<Request> {
-        let is_ready = |class: &usize| !self.classes[*class].waiting.is_empty() && self.has_capacity(*class);
+        let is_ready =
+            |class: &usize| !self.classes[*class].waiting.is_empty() && self.has_capacity(*class);
         let class = (0..self.classes.len()).find(is_ready)?;
         let (_, (request, bytes)) = self.classes[class].waiting.pop_first()?;
         Some(self.write(now, class, request, bytes))
@@ -145,12 +153,14 @@ impl SendQueue {
         if self.abandoned.remove(&(call, request)) && self.abandoned.is_empty() {
             self.abandoned_timeout = Instant::MAX;
         }
-        let Some(Unconfirmed { at, written, confirmed, confirmed_at, .. }) = self.find(request) else {
+        let Some(Unconfirmed { at, written, confirmed, confirmed_at, .. }) = self.find(request)
+        else {
             return;
         };
         (self.confirmed, self.confirmed_at) = (written, now);
         for class in &mut self.classes {
-            while let Some(first) = class.unconfirmed.pop_front_if(|first| first.written <= written) {
+            while let Some(first) = class.unconfirmed.pop_front_if(|first| first.written <= written)
+            {
                 class.unconfirmed_bytes -= first.bytes;
             }
         }
@@ -160,7 +170,8 @@ impl SendQueue {
         } else {
             let rate = (bytes * 1_000 / millis(now.since(confirmed_at)).max(1)).max(MIN_RATE);
             if rate < self.rate {
-                // One stall of the node delays all requests in flight, and must not count once for each.
+                // One stall of the node delays all requests in flight, and must not count once for
+                // each.
                 if written <= self.written_at_slowdown {
                     return;
                 }
@@ -175,21 +186,25 @@ impl SendQueue {
         self.classes.iter().any(|class| !class.waiting.is_empty())
     }
 
-    /// Returns a generous estimate of how long the node needs to receive `request`, or `None` if it has. For a
-    /// waiting request, it is the time until the window has emptied.
+    /// Returns a generous estimate of how long the node needs to receive `request`, or `None` if it
+    /// has. For a waiting request, it is the time until the window has emptied.
     pub(super) fn delivery_time(&self, request: u64) -> Option<Duration> {
         let is_waiting = || self.classes.iter().any(|class| class.waiting.contains_key(&request));
-        let end =
-            self.find(request).map(|found| found.written).or_else(|| is_waiting().then_some(self.written));
+        let end = self
+            .find(request)
+            .map(|found| found.written)
+            .or_else(|| is_waiting().then_some(self.written));
         end.map(|end| self.time_to_confirm(end))
     }
 
-    /// Returns a generous estimate of how long the node needs to receive everything that has been written.
+    /// Returns a generous estimate of how long the node needs to receive everything that has been
+    /// written.
     pub(super) fn drain_time(&self) -> Duration {
         self.time_to_confirm(self.written)
     }
 
-    /// Records that `call` has ended without the response to `request`, which would time out at `timeout`.
+    /// Records that `call` has ended without the response to `request`, which would time out at
+    /// `timeout`.
     pub(super) fn abandon(&mut self, call: CallId, request: u64, timeout: Instant) {
         self.abandoned.insert((call, request));
         self.abandoned_timeout = self.abandoned_timeout.min(timeout);
@@ -199,15 +214,17 @@ impl SendQueue {
         self.abandoned.range((call, 0)..=(call, u64::MAX)).next().is_some()
     }
 
-    /// Returns when the abandoned attempts time out if the connection makes no progress, or [`Instant::MAX`] if
-    /// there are none.
+    /// Returns when the abandoned attempts time out if the connection makes no progress, or
+    /// [`Instant::MAX`] if there are none.
     pub(super) fn abandoned_timeout(&self) -> Instant {
         self.abandoned_timeout
     }
 
     /// Returns twice the time that the bytes up to the offset `end` take at the measured rate.
     fn time_to_confirm(&self, end: u64) -> Duration {
-        Duration::from_millis(2 * (end - self.confirmed).saturating_sub(SMALL_BYTES) * 1_000 / self.rate)
+        Duration::from_millis(
+            2 * (end - self.confirmed).saturating_sub(SMALL_BYTES) * 1_000 / self.rate,
+        )
     }
 
     fn has_capacity(&self, class: usize) -> bool {

@@ -1,12 +1,14 @@
-//! Argument validation. It runs before anything is sent, so a request that fails here certainly had no
-//! effect.
+//! Argument validation. It runs before anything is sent, so a request that fails here certainly had
+//! no effect.
 
-use kvstore_core::wire::{MAX_ADDRESS_BYTES, MAX_KEY_BYTES, MAX_MEMBERS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
+use kvstore_core::wire::{
+    MAX_ADDRESS_BYTES, MAX_KEY_BYTES, MAX_MEMBERS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES,
+};
 use kvstore_protocol::address::parse_reachable;
 use kvstore_protocol::client::users::UserQuery;
 use kvstore_protocol::client::{
-    DeleteRange, KeyRange, MAX_BOUND_BYTES, MemberChange, Op, Operation, Range, RangeEnd, RequestBody,
-    StoreError, Txn,
+    DeleteRange, KeyRange, MAX_BOUND_BYTES, MemberChange, Op, Operation, Range, RangeEnd,
+    RequestBody, StoreError, Txn,
 };
 
 use crate::core::{Error, Rejection};
@@ -14,14 +16,19 @@ use crate::core::{Error, Rejection};
 /// Checks that there is at least one endpoint and that each has the form `HOST:PORT`.
 pub(super) fn check_endpoints(endpoints: &[String]) -> Result<(), Error> {
     if endpoints.is_empty() {
-        return Err(Rejection::Invalid.error("no endpoint given: specify at least one node as HOST:PORT"));
+        return Err(
+            Rejection::Invalid.error("no endpoint given: specify at least one node as HOST:PORT")
+        );
     }
     let is_endpoint = |endpoint: &&String| {
-        let port = endpoint.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port);
+        let port =
+            endpoint.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port);
         port.is_some_and(|port| port.parse::<u16>().is_ok_and(|port| port != 0))
     };
     match endpoints.iter().find(|endpoint| !is_endpoint(endpoint)) {
-        Some(wrong) => Err(Rejection::Invalid.error(format!("endpoint {wrong:?} is not HOST:PORT"))),
+        Some(wrong) => {
+            Err(Rejection::Invalid.error(format!("endpoint {wrong:?} is not HOST:PORT")))
+        }
         None => Ok(()),
     }
 }
@@ -37,7 +44,9 @@ pub(super) fn check_operation(operation: &Operation) -> Result<(), Error> {
             check_value(new)
         }
         Operation::Txn(txn) => check_txn(txn),
-        Operation::ChangeUsers(_) => check_length("change", operation.payload_bytes(), MAX_REQUEST_BYTES),
+        Operation::ChangeUsers(_) => {
+            check_length("change", operation.payload_bytes(), MAX_REQUEST_BYTES)
+        }
         Operation::Follow { .. }
         | Operation::CloseSession { .. }
         | Operation::GrantLease { .. }
@@ -53,7 +62,9 @@ pub(super) fn check_operation(operation: &Operation) -> Result<(), Error> {
 pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
     match body {
         RequestBody::Get { key, .. } => check_key(key),
-        RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. } => check_keys(&range.keys),
+        RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. } => {
+            check_keys(&range.keys)
+        }
         RequestBody::LeaseInfo { keys_from: Some(start), .. } => {
             check_length("range bound", start.len(), MAX_BOUND_BYTES)
         }
@@ -63,10 +74,11 @@ pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
             Err(Rejection::Invalid.error("only a read of keys or leases can be limited"))
         }
         RequestBody::ChangeMembers { change, .. } => check_change(change),
-        RequestBody::Write(_) => Err(Rejection::Invalid.error("a write must be started with Driver::write")),
-        RequestBody::AsUser { .. } => {
-            Err(Rejection::Invalid.error("a forwarded request must get its user from Dispatcher::forward"))
+        RequestBody::Write(_) => {
+            Err(Rejection::Invalid.error("a write must be started with Driver::write"))
         }
+        RequestBody::AsUser { .. } => Err(Rejection::Invalid
+            .error("a forwarded request must get its user from Dispatcher::forward")),
         RequestBody::Watch { .. }
         | RequestBody::WatchCredit { .. }
         | RequestBody::CancelWatch { .. }
@@ -97,8 +109,8 @@ pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
     }
 }
 
-/// Checks that a node can decode `txn`: its depth, its number of operations, and its sizes are within the
-/// limits.
+/// Checks that a node can decode `txn`: its depth, its number of operations, and its sizes are
+/// within the limits.
 fn check_txn(txn: &Txn) -> Result<(), Error> {
     txn.check_limits().map_err(Error::Store)?;
     check_txn_keys(txn)?;
@@ -129,10 +141,13 @@ pub(crate) fn check_change(change: &MemberChange) -> Result<(), Error> {
     match change {
         MemberChange::Remove { ids, .. } if ids.len() > MAX_MEMBERS => {
             let all = ids.len();
-            Err(Rejection::Invalid
-                .error(format!("{all} members were given, but a cluster has at most {MAX_MEMBERS}")))
+            Err(Rejection::Invalid.error(format!(
+                "{all} members were given, but a cluster has at most {MAX_MEMBERS}"
+            )))
         }
-        MemberChange::Move { address, .. } if parse_reachable(address).as_ref() != Some(address) => {
+        MemberChange::Move { address, .. }
+            if parse_reachable(address).as_ref() != Some(address) =>
+        {
             Err(Rejection::Invalid
                 .error(format!("{address:?} is not a HOST:PORT at which a node can be reached")))
         }

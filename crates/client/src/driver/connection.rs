@@ -1,5 +1,5 @@
-//! The client side of one connection: sends the client hello and requests, and receives the server hello and
-//! responses. The driver and the simulator both use it.
+//! The client side of one connection: sends the client hello and requests, and receives the server
+//! hello and responses. The driver and the simulator both use it.
 
 use std::collections::VecDeque;
 use std::io;
@@ -35,7 +35,8 @@ pub enum ServerFrame {
 pub struct NodeConnection<S> {
     /// The underlying stream. The caller polls it and reads from it.
     pub stream: Stream<S>,
-    /// The requests that are not completely written yet, as (end offset in the output stream, request id).
+    /// The requests that are not completely written yet, as (end offset in the output stream,
+    /// request id).
     unsent: VecDeque<(u64, u64)>,
     has_server_hello: bool,
 }
@@ -56,8 +57,8 @@ impl<S: SocketIo> NodeConnection<S> {
     /// Writes as much output as the stream accepts, and returns whether any bytes were written.
     ///
     /// # Errors
-    /// If the write fails, returns the ids of the requests that were not completely written. Input that has
-    /// already arrived can still be read.
+    /// If the write fails, returns the ids of the requests that were not completely written. Input
+    /// that has already arrived can still be read.
     pub fn flush(&mut self) -> Result<bool, Vec<u64>> {
         let result = self.stream.flush();
         let written = self.stream.written();
@@ -68,19 +69,26 @@ impl<S: SocketIo> NodeConnection<S> {
         }
     }
 
-    /// Returns the ids of the requests that were not completely written. Call this only before closing the
-    /// connection. A node ignores a partial frame, so none of them can have been applied.
+    /// Returns the ids of the requests that were not completely written. Call this only before
+    /// closing the connection. A node ignores a partial frame, so none of them can have been
+    /// applied.
     pub fn take_unsent(&mut self) -> Vec<u64> {
         let written = self.stream.written();
-        self.unsent.drain(..).filter(|(end, _)| written < *end).map(|(_, request)| request).collect()
+        self.unsent
+            .drain(..)
+            .filter(|(end, _)| written < *end)
+            .map(|(_, request)| request)
+            .collect()
     }
 
-    /// Decodes the next message from the input buffer, or returns `None` if no complete frame has arrived.
+    /// Decodes the next message from the input buffer, or returns `None` if no complete frame has
+    /// arrived.
     ///
     /// # Errors
     /// Fails if the frame is malformed or unexpected, or if the node rejects the connection.
     pub fn next_said(&mut self) -> io::Result<Option<ServerFrame>> {
-        let Some(frame) = frame::cut(&mut self.stream.input, MAX_CLIENT_FRAME_BYTES).map_err(frame_error)?
+        let Some(frame) =
+            frame::cut(&mut self.stream.input, MAX_CLIENT_FRAME_BYTES).map_err(frame_error)?
         else {
             self.stream.compact();
             return Ok(None);
@@ -92,19 +100,20 @@ impl<S: SocketIo> NodeConnection<S> {
                     ServerHello::decode(&mut Reader::new(frame.payload)).map_err(protocol_error)?;
                 Ok(Some(ServerFrame::ServerHello(server_hello)))
             }
-            FrameKind::Response if self.has_server_hello => {
-                Ok(Some(ServerFrame::Response(Response::decode(frame.payload).map_err(protocol_error)?)))
-            }
+            FrameKind::Response if self.has_server_hello => Ok(Some(ServerFrame::Response(
+                Response::decode(frame.payload).map_err(protocol_error)?,
+            ))),
             FrameKind::Reject => {
-                let rejection = Reject::decode(&mut Reader::new(frame.payload)).map_err(protocol_error)?;
+                let rejection =
+                    Reject::decode(&mut Reader::new(frame.payload)).map_err(protocol_error)?;
                 Err(io::Error::other(rejection))
             }
             kind => Err(io::Error::other(format!("unexpected frame {kind:?}"))),
         }
     }
 
-    /// Returns the request id with which the partly received response begins. Returns 0, which no request has, if
-    /// too few bytes have arrived.
+    /// Returns the request id with which the partly received response begins. Returns 0, which no
+    /// request has, if too few bytes have arrived.
     pub fn arriving_id(&self) -> u64 {
         let payload = self.stream.input.get(frame::HEADER_BYTES..).unwrap_or_default();
         payload.first_chunk().map_or(0, |id| u64::from_le_bytes(*id))
@@ -139,21 +148,34 @@ mod tests {
     ) -> NodeConnection<ScriptedSocket> {
         let reads = reads.into_iter().collect();
         let writes = writes.into_iter().collect();
-        NodeConnection::new(Stream::connected(ScriptedSocket { reads, writes, ..ScriptedSocket::default() }))
+        NodeConnection::new(Stream::connected(ScriptedSocket {
+            reads,
+            writes,
+            ..ScriptedSocket::default()
+        }))
     }
 
     #[test]
     fn failed_flush_returns_only_incompletely_written_requests() {
-        let request =
-            |id| Request { id, time_left_ms: 1, unresponsive_leader: None, body: RequestBody::Status };
+        let request = |id| Request {
+            id,
+            time_left_ms: 1,
+            unresponsive_leader: None,
+            body: RequestBody::Status,
+        };
         let hello = hello().len();
         let mut alone = connection([], []);
         alone.queue(&request(1));
         let one = alone.stream.unsent() - hello;
-        for (taken, unsent) in
-            [(0, &[1, 2, 3][..]), (1, &[1, 2, 3]), (one - 1, &[1, 2, 3]), (one, &[2, 3]), (2 * one, &[3])]
-        {
-            let mut connection = connection([], [Ok(hello + taken), Err(ErrorKind::BrokenPipe.into())]);
+        for (taken, unsent) in [
+            (0, &[1, 2, 3][..]),
+            (1, &[1, 2, 3]),
+            (one - 1, &[1, 2, 3]),
+            (one, &[2, 3]),
+            (2 * one, &[3]),
+        ] {
+            let mut connection =
+                connection([], [Ok(hello + taken), Err(ErrorKind::BrokenPipe.into())]);
             (1..=3).for_each(|id| connection.queue(&request(id)));
             assert_eq!(connection.flush(), Err(unsent.to_vec()), "{taken} bytes");
             assert_eq!(connection.stream.unsent(), 0);
@@ -164,18 +186,24 @@ mod tests {
     fn alert_in_response_to_plain_text_is_explained() {
         let mut connection = connection([], []);
         connection.stream.input.extend_from_slice(&[0x15, 3, 3, 0, 2, 2, 50]);
-        assert!(connection.next_said().is_err_and(|error| error.to_string().contains("requires TLS")));
+        assert!(
+            connection.next_said().is_err_and(|error| error.to_string().contains("requires TLS"))
+        );
     }
 
     #[test]
     fn id_of_a_response_is_known_before_the_rest_arrives() {
         let body = ResponseBody::Value(None);
         let mut out = Writer::with_capacity(64);
-        let response = Response { id: 300, revision: Revision(1), index: LogIndex(2), term: Term(3), body };
+        let response =
+            Response { id: 300, revision: Revision(1), index: LogIndex(2), term: Term(3), body };
         frame::encode(FrameKind::Response, &mut out, |out| response.encode(out));
         let mut connection = connection([], []);
         for (arrived, byte) in out.into_bytes().into_iter().enumerate() {
-            assert_eq!(connection.arriving_id(), if arrived < frame::HEADER_BYTES + 8 { 0 } else { 300 });
+            assert_eq!(
+                connection.arriving_id(),
+                if arrived < frame::HEADER_BYTES + 8 { 0 } else { 300 }
+            );
             connection.stream.input.extend_from_slice(&[byte]);
         }
     }
@@ -186,6 +214,9 @@ mod tests {
         assert_eq!(connection.flush(), Err(Vec::new()), "the hello is not a request");
         let mut buffer = [0; 64];
         assert_eq!(connection.stream.read(&mut buffer).unwrap(), 2);
-        assert_eq!(connection.stream.read(&mut buffer).unwrap_err().kind(), ErrorKind::UnexpectedEof);
+        assert_eq!(
+            connection.stream.read(&mut buffer).unwrap_err().kind(),
+            ErrorKind::UnexpectedEof
+        );
     }
 }

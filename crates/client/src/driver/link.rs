@@ -1,7 +1,8 @@
-//! One link to a node: resolves its name, tries its addresses in order, and then carries its messages.
+//! One link to a node: resolves its name, tries its addresses in order, and then carries its
+//! messages.
 //!
-//! Resolving a host name can block, so it runs on a short-lived thread. Dials to the same name [share one
-//! lookup](super::lookups). Nothing else blocks.
+//! Resolving a host name can block, so it runs on a short-lived thread. Dials to the same name
+//! [share one lookup](super::lookups). Nothing else blocks.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -27,12 +28,13 @@ const READ_BYTES: usize = 256 << 10;
 /// The time limit for one address of a host name, when more addresses remain to be tried.
 const ADDRESS_LIMIT: Duration = Duration::from_millis(250);
 
-/// The host name lookups in progress. All clients in the process share them, because a lookup can outlive the
-/// client that started it.
+/// The host name lookups in progress. All clients in the process share them, because a lookup can
+/// outlive the client that started it.
 static LOOKUPS: Lookups = Lookups::new();
 
 thread_local! {
-    /// The read buffer. All drivers on a thread share it, because a benchmark has thousands of them.
+    /// The read buffer. All drivers on a thread share it, because a benchmark has thousands of
+    /// them.
     static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES]);
 }
 
@@ -41,8 +43,8 @@ thread_local! {
 pub(super) enum LinkEvent {
     /// A complete message arrived from the node.
     Frame(ServerFrame),
-    /// Part of a message with this request id arrived. `None` means that output was written after the connection had
-    /// been full.
+    /// Part of a message with this request id arrived. `None` means that output was written after
+    /// the connection had been full.
     Progress(Option<u64>),
     /// The request with this id was not completely written, and never will be.
     NotSent(u64),
@@ -61,7 +63,8 @@ pub(super) struct Dialler {
 /// A dial, or the connection that it opened. Dropping it closes the connection.
 #[derive(Debug)]
 pub(super) struct Link {
-    /// The dialled `HOST:PORT`. The node's certificate must be valid for this host, whichever address it resolves to.
+    /// The dialled `HOST:PORT`. The node's certificate must be valid for this host, whichever
+    /// address it resolves to.
     name: String,
     token: Token,
     /// Whether a poll event has arrived since the link was last advanced.
@@ -83,8 +86,8 @@ enum Stage {
 #[derive(Debug)]
 struct Open {
     connection: NodeConnection<Box<dyn ClientSocket>>,
-    /// The name's remaining addresses, each with its time limit. They are kept until the node sends something,
-    /// because the kernel accepts connections even for a stopped process.
+    /// The name's remaining addresses, each with its time limit. They are kept until the node sends
+    /// something, because the kernel accepts connections even for a stopped process.
     untried: VecDeque<(SocketAddr, Duration)>,
     /// When to try the next address, if there is one.
     give_up_at: Instant,
@@ -113,10 +116,19 @@ impl Dialler {
         Ok(link)
     }
 
-    /// Starts trying `addresses` in order. They share [`DIAL_LIMIT`], so an unresponsive one cannot use up the
-    /// time for the rest.
-    fn connect(&mut self, name: String, addresses: &[SocketAddr], now: Instant) -> io::Result<Link> {
-        self.connect_to_next(name, addresses.iter().copied().zip(shares(addresses.len())).collect(), now)
+    /// Starts trying `addresses` in order. They share [`DIAL_LIMIT`], so an unresponsive one cannot
+    /// use up the time for the rest.
+    fn connect(
+        &mut self,
+        name: String,
+        addresses: &[SocketAddr],
+        now: Instant,
+    ) -> io::Result<Link> {
+        self.connect_to_next(
+            name,
+            addresses.iter().copied().zip(shares(addresses.len())).collect(),
+            now,
+        )
     }
 
     fn connect_to_next(
@@ -132,7 +144,12 @@ impl Dialler {
                 Ok(socket) => {
                     let connection = NodeConnection::new(Stream::dialled(socket));
                     let open = Open { connection, untried, give_up_at: now + limit };
-                    return Ok(Link { name, token, has_event: false, stage: Stage::Open(Box::new(open)) });
+                    return Ok(Link {
+                        name,
+                        token,
+                        has_event: false,
+                        stage: Stage::Open(Box::new(open)),
+                    });
                 }
                 Err(error) => last_error = Some(error),
             }
@@ -191,8 +208,8 @@ impl Link {
         }
     }
 
-    /// Writes as much output as the socket accepts. If the connection is broken, returns the ids of the
-    /// requests that were not completely written.
+    /// Writes as much output as the socket accepts. If the connection is broken, returns the ids of
+    /// the requests that were not completely written.
     pub(super) fn flush(&mut self) -> Vec<u64> {
         match &mut self.stage {
             Stage::Open(open) => open.connection.flush().err().unwrap_or_default(),
@@ -225,10 +242,17 @@ impl Link {
             Stage::Open(open) => {
                 let result = open.exchange(&self.name, dialler.tls.as_ref(), &mut report);
                 if !open.untried.is_empty() && (result.is_err() || open.give_up_at <= now) {
-                    *self =
-                        dialler.connect_to_next(self.name.clone(), std::mem::take(&mut open.untried), now)?;
+                    *self = dialler.connect_to_next(
+                        self.name.clone(),
+                        std::mem::take(&mut open.untried),
+                        now,
+                    )?;
                 } else if result.is_err() {
-                    open.connection.take_unsent().into_iter().map(LinkEvent::NotSent).for_each(report);
+                    open.connection
+                        .take_unsent()
+                        .into_iter()
+                        .map(LinkEvent::NotSent)
+                        .for_each(report);
                     return result;
                 }
             }
@@ -256,7 +280,8 @@ impl Open {
             if !stream.finish_connect()? {
                 return Ok(());
             }
-            // Start TLS only now: computing its hello is expensive, and would be wasted on a refused dial.
+            // Start TLS only now: computing its hello is expensive, and would be wasted on a
+            // refused dial.
             if let Some(credential) = tls {
                 stream.secure(credential.dial(name)?)?;
             }
@@ -271,7 +296,10 @@ impl Open {
         }
         let read = BUFFER.with_borrow_mut(|buffer| self.connection.stream.read(buffer));
         // A rejected certificate also shows that the address is the right one.
-        if read.as_ref().map_or_else(|error| error.kind() == ErrorKind::InvalidData, |count| *count > 0) {
+        if read
+            .as_ref()
+            .map_or_else(|error| error.kind() == ErrorKind::InvalidData, |count| *count > 0)
+        {
             self.untried.clear();
         }
         while let Some(frame) = self.connection.next_said()? {
@@ -336,12 +364,13 @@ mod tests {
         addresses.map(bind).find_map(Result::ok).expect("a free port")
     }
 
-    /// Returns a listener that never responds to dials because its accept queue is full, the sockets that
-    /// fill the queue, and its address.
+    /// Returns a listener that never responds to dials because its accept queue is full, the
+    /// sockets that fill the queue, and its address.
     fn black_hole() -> (Socket, Vec<Socket>, SocketAddr) {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
         bind(|address| socket.bind(&address.into()));
-        // macOS ignores dials to a socket that is only bound, and treats a backlog of 0 as the maximum.
+        // macOS ignores dials to a socket that is only bound, and treats a backlog of 0 as the
+        // maximum.
         if cfg!(target_os = "linux") {
             socket.listen(0).unwrap();
         }
@@ -371,9 +400,12 @@ mod tests {
             };
             listener.incoming().map(connected).collect::<Vec<_>>() // Keep all connections open.
         });
-        for addresses in
-            [vec![hole.2, live], vec![stopped, live], vec![hole.2, stopped, hole.2, live], vec![live, hole.2]]
-        {
+        for addresses in [
+            vec![hole.2, live],
+            vec![stopped, live],
+            vec![hole.2, stopped, hole.2, live],
+            vec![live, hole.2],
+        ] {
             assert_eq!(first_response(&addresses), b"K");
         }
     }

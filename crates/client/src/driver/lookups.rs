@@ -1,7 +1,7 @@
 //! Host name lookups that concurrent dials share.
 //!
-//! A lookup cannot be cancelled, and an unresponsive name server blocks it for far longer than the dial
-//! timeout. If every redial started a separate lookup, the blocked threads would pile up.
+//! A lookup cannot be cancelled, and an unresponsive name server blocks it for far longer than the
+//! dial timeout. If every redial started a separate lookup, the blocked threads would pile up.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -16,8 +16,8 @@ use kvstore_core::time::Duration;
 #[derive(Debug)]
 pub(super) struct Lookups(Mutex<BTreeMap<String, Arc<Lookup>>>);
 
-/// The result of a lookup, in a form that every waiting thread can clone. The error is kept as its kind and
-/// text, because `io::Error` cannot be cloned.
+/// The result of a lookup, in a form that every waiting thread can clone. The error is kept as its
+/// kind and text, because `io::Error` cannot be cloned.
 type SharedResult = Result<Vec<SocketAddr>, (ErrorKind, String)>;
 
 #[derive(Debug, Default)]
@@ -31,8 +31,8 @@ impl Lookups {
         Self(Mutex::new(BTreeMap::new()))
     }
 
-    /// Resolves `name` with `resolver`. If another thread is already resolving it, waits up to `timeout` for
-    /// that thread's result instead.
+    /// Resolves `name` with `resolver`. If another thread is already resolving it, waits up to
+    /// `timeout` for that thread's result instead.
     pub(super) fn resolve(
         &self,
         name: &str,
@@ -83,7 +83,8 @@ mod tests {
     fn blocked_lookup_is_shared_and_delays_no_other_name() {
         let lookups = &Lookups::new();
         let at = |port| vec![SocketAddr::from(([127, 0, 0, 1], port))];
-        let resolve = |name, port| lookups.resolve(name, Duration::from_millis(1), |_| Ok(at(port)));
+        let resolve =
+            |name, port| lookups.resolve(name, Duration::from_millis(1), |_| Ok(at(port)));
         thread::scope(|scope| {
             let ((started, has_started), (respond, response)) = (mpsc::channel(), mpsc::channel());
             let blocked = move |_: &str| {

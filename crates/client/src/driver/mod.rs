@@ -1,7 +1,8 @@
 //! The client's socket I/O.
 //!
-//! A [`Driver`] runs a [`Dispatcher`] over TCP, inside a mio poll loop that its owner provides. `link` dials
-//! one node, `lookups` resolves host names, and [`connection`] encodes requests and decodes responses.
+//! A [`Driver`] runs a [`Dispatcher`] over TCP, inside a mio poll loop that its owner provides.
+//! `link` dials one node, `lookups` resolves host names, and [`connection`] encodes requests and
+//! decodes responses.
 
 mod calls;
 pub(super) mod check;
@@ -27,8 +28,8 @@ pub use self::network::{ClientSocket, Network};
 use super::core::dispatcher::{Action, CallId, Completion, Dispatcher};
 use super::core::{Error, LinkId};
 
-/// The number of consecutive poll tokens that one [`Driver`] uses. Every socket gets a new token, so that a
-/// late event cannot be mistaken for one of a newer socket.
+/// The number of consecutive poll tokens that one [`Driver`] uses. Every socket gets a new token,
+/// so that a late event cannot be mistaken for one of a newer socket.
 pub const TOKENS_PER_DRIVER: usize = 1 << 32;
 
 /// How often a client asks a node for the current members, unless it is given another interval.
@@ -49,30 +50,37 @@ pub struct Registration {
 
 /// A client that never blocks, and has no poll or clock of its own.
 ///
-/// The owner starts calls with [`write`](Self::write) and [`request`](Self::request), and passes the poll
-/// events with this driver's tokens to [`on_event`](Self::on_event). Nothing is sent or received until the next
-/// [`turn`](Self::turn). A turn is due after an event, after any change to the calls or watches, and at the
-/// time that the last turn returned. After it, take the results from [`next_finished`](Self::next_finished)
-/// and [`next_updated_watch`](Dispatcher::next_updated_watch).
+/// The owner starts calls with [`write`](Self::write) and [`request`](Self::request), and passes
+/// the poll events with this driver's tokens to [`on_event`](Self::on_event). Nothing is sent or
+/// received until the next [`turn`](Self::turn). A turn is due after an event, after any change to
+/// the calls or watches, and at the time that the last turn returned. After it, take the results
+/// from [`next_finished`](Self::next_finished) and
+/// [`next_updated_watch`](Dispatcher::next_updated_watch).
 #[derive(Debug)]
 pub struct Driver {
-    /// The state of the calls and watches. Only the driver may pull its actions and report events to it.
+    /// The state of the calls and watches. Only the driver may pull its actions and report events
+    /// to it.
     pub dispatcher: Dispatcher,
     dialler: Dialler,
-    /// Invariant: holds exactly the links that the dispatcher has dialled and that are not closed or lost.
+    /// Invariant: holds exactly the links that the dispatcher has dialled and that are not closed
+    /// or lost.
     links: BTreeMap<LinkId, Link>,
     finished: VecDeque<(CallId, Result<Completion, Error>)>,
-    /// When to check the certificates next. No turn is due for that, because a connection is used only in turns.
+    /// When to check the certificates next. No turn is due for that, because a connection is used
+    /// only in turns.
     next_certificate_check: Instant,
 }
 
 impl Driver {
-    /// Creates a driver for these `HOST:PORT` endpoints, in order of preference for reads. It uses plain TCP
-    /// if `tls` is `None`. The first call or watch opens a connection.
+    /// Creates a driver for these `HOST:PORT` endpoints, in order of preference for reads. It uses
+    /// plain TCP if `tls` is `None`. The first call or watch opens a connection.
     ///
     /// # Errors
     /// [`Invalid`](crate::Rejection::Invalid) if there is no endpoint or one is not `HOST:PORT`.
-    #[expect(clippy::disallowed_methods, reason = "draws the seed for the deterministic dispatcher")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "draws the seed for the deterministic dispatcher"
+    )]
     pub fn connect(
         endpoints: &[String],
         tls: Option<Credential>,
@@ -81,8 +89,8 @@ impl Driver {
         Self::with_seed(endpoints, tls, registration, rand::random())
     }
 
-    /// Creates a driver like [`connect`](Self::connect), whose random choices follow from `seed`. They include
-    /// its client ids, so no two drivers of a cluster may ever have the same seed.
+    /// Creates a driver like [`connect`](Self::connect), whose random choices follow from `seed`.
+    /// They include its client ids, so no two drivers of a cluster may ever have the same seed.
     ///
     /// # Errors
     /// [`Invalid`](crate::Rejection::Invalid) if there is no endpoint or one is not `HOST:PORT`.
@@ -98,16 +106,20 @@ impl Driver {
         Ok(driver)
     }
 
-    /// Sets how often the driver asks a node for the current members, so that it can follow a cluster whose
-    /// members are all replaced. The default is [`MEMBER_REFRESH`], and the minimum 10 ms. `Duration::MAX`
-    /// turns this off.
+    /// Sets how often the driver asks a node for the current members, so that it can follow a
+    /// cluster whose members are all replaced. The default is [`MEMBER_REFRESH`], and the minimum
+    /// 10 ms. `Duration::MAX` turns this off.
     pub fn set_member_refresh(&mut self, interval: Duration) {
         self.dispatcher.set_member_refresh(interval.max(MIN_MEMBER_REFRESH));
     }
 
     /// Creates a driver for `dispatcher`. It uses plain TCP if `tls` is `None`.
     #[must_use]
-    pub fn new(mut dispatcher: Dispatcher, tls: Option<Credential>, registration: Registration) -> Self {
+    pub fn new(
+        mut dispatcher: Dispatcher,
+        tls: Option<Credential>,
+        registration: Registration,
+    ) -> Self {
         dispatcher.set_certified_name(tls.as_ref().and_then(user_of));
         let dialler = Dialler::new(registration, tls);
         Self {
@@ -125,8 +137,9 @@ impl Driver {
         self.dialler.tls.as_ref()
     }
 
-    /// Uses `credential` from now on. The open connections are replaced once their calls have finished. A busy
-    /// one carries new calls until then, so create a new driver if none of them may be sent in plain text.
+    /// Uses `credential` from now on. The open connections are replaced once their calls have
+    /// finished. A busy one carries new calls until then, so create a new driver if none of them
+    /// may be sent in plain text.
     pub fn set_tls(&mut self, credential: Credential) {
         self.dispatcher.set_certified_name(user_of(&credential));
         self.dialler.tls = Some(credential);
@@ -151,11 +164,11 @@ impl Driver {
         }
     }
 
-    /// Reads what has arrived, advances the calls, and writes their requests together. Returns when the next
-    /// turn is due, even without an event.
+    /// Reads what has arrived, advances the calls, and writes their requests together. Returns when
+    /// the next turn is due, even without an event.
     ///
-    /// A turn reads each connection only once, so a node that never stops sending cannot delay the timers or
-    /// the owner's other work. If input is left, the next turn is due immediately.
+    /// A turn reads each connection only once, so a node that never stops sending cannot delay the
+    /// timers or the owner's other work. If input is left, the next turn is due immediately.
     pub fn turn(&mut self, now: Instant) -> Instant {
         if self.next_certificate_check <= now {
             self.check_certificates(now);
@@ -170,8 +183,8 @@ impl Driver {
         self.links.values().map(Link::next_due).fold(until, Instant::min)
     }
 
-    /// Asks the leader to close every ephemeral session that is safe to close. Otherwise the cluster keeps
-    /// them for ten minutes. The requests are not retried.
+    /// Asks the leader to close every ephemeral session that is safe to close. Otherwise the
+    /// cluster keeps them for ten minutes. The requests are not retried.
     pub fn close_sessions(&mut self, now: Instant) {
         while let Some((link, request)) = self.dispatcher.close_request() {
             self.send(link, &request);
@@ -179,8 +192,8 @@ impl Driver {
         self.flush(now);
     }
 
-    /// Closes the connections to nodes that are no longer trusted, and starts to replace those that were opened
-    /// in plain text, or with an earlier certificate, whose user may differ.
+    /// Closes the connections to nodes that are no longer trusted, and starts to replace those that
+    /// were opened in plain text, or with an earlier certificate, whose user may differ.
     fn check_certificates(&mut self, now: Instant) {
         self.next_certificate_check = now + CERTIFICATE_CHECK;
         let Some(credential) = &self.dialler.tls else { return };
@@ -203,7 +216,9 @@ impl Driver {
         let dispatcher = &mut self.dispatcher;
         self.links.retain(|&id, link| {
             let result = link.advance(&mut self.dialler, now, |event| match event {
-                LinkEvent::Frame(ServerFrame::ServerHello(hello)) => dispatcher.on_connected(now, id, &hello),
+                LinkEvent::Frame(ServerFrame::ServerHello(hello)) => {
+                    dispatcher.on_connected(now, id, &hello)
+                }
                 LinkEvent::Frame(ServerFrame::Response(response)) => {
                     dispatcher.on_response(now, id, response)
                 }
@@ -236,7 +251,8 @@ impl Driver {
         }
     }
 
-    /// Writes the queued requests. Returns `false` if some could not be sent because a connection is broken.
+    /// Writes the queued requests. Returns `false` if some could not be sent because a connection
+    /// is broken.
     fn flush(&mut self, now: Instant) -> bool {
         let mut is_sent = true;
         for (id, link) in &mut self.links {
@@ -271,7 +287,8 @@ mod tests {
         let registry = Arc::new(poll.registry().try_clone().unwrap());
         let endpoints = [listener.local_addr().unwrap().to_string()];
         let mut driver =
-            Driver::connect(&endpoints, None, Registration { registry, first_token: Token(0) }).unwrap();
+            Driver::connect(&endpoints, None, Registration { registry, first_token: Token(0) })
+                .unwrap();
         let now = Instant::ZERO;
         driver.dispatcher.connect(now);
         driver.turn(now);

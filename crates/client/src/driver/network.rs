@@ -8,8 +8,8 @@ use kvstore_net::{SocketIo, TcpSocket};
 use mio::net::UnixStream;
 use mio::{Interest, Registry, Token};
 
-/// Opens the sockets of a [`Driver`](super::Driver), and arranges for their events. A mio [`Registry`] does so
-/// with TCP. The simulator has the only other implementation.
+/// Opens the sockets of a [`Driver`](super::Driver), and arranges for their events. A mio
+/// [`Registry`] does so with TCP. The simulator has the only other implementation.
 pub trait Network: Debug + Send + Sync {
     /// Starts to connect to `address`. The socket's events have `token`.
     ///
@@ -17,14 +17,16 @@ pub trait Network: Debug + Send + Sync {
     /// The attempt can fail immediately, for example if the process has no file descriptor left.
     fn connect(&self, token: Token, address: SocketAddr) -> io::Result<Box<dyn ClientSocket>>;
 
-    /// Arranges for an event with `token` once `signal` is readable, which is when a name lookup has finished.
+    /// Arranges for an event with `token` once `signal` is readable, which is when a name lookup
+    /// has finished.
     ///
     /// # Errors
     /// Fails if `signal` cannot be registered.
     fn register_lookup(&self, token: Token, signal: &mut UnixStream) -> io::Result<()>;
 }
 
-/// A socket that a driver can own. It is `Send` because the threads of a blocking client share one driver.
+/// A socket that a driver can own. It is `Send` because the threads of a blocking client share one
+/// driver.
 pub trait ClientSocket: SocketIo + Debug + Send {}
 
 impl<S: SocketIo + Debug + Send> ClientSocket for S {}

@@ -11,7 +11,8 @@ use slab::Slab;
 use super::AsyncClient;
 use crate::core::Error;
 
-/// When to stop waiting for a lock or an election: at a given time, or once any thread cancels the wait.
+/// When to stop waiting for a lock or an election: at a given time, or once any thread cancels the
+/// wait.
 ///
 /// ```no_run
 /// # use std::time::Duration;
@@ -51,15 +52,16 @@ impl Deadline {
         Self { at: Some(instant), ..Self::never() }
     }
 
-    /// Returns a deadline `timeout` from now. The time must also cover the two writes that join the queue.
+    /// Returns a deadline `timeout` from now. The time must also cover the two writes that join the
+    /// queue.
     #[must_use]
     #[expect(clippy::disallowed_methods, reason = "callers give deadlines on the system's clock")]
     pub fn after(timeout: Duration) -> Self {
         Self { at: Instant::now().checked_add(timeout), ..Self::never() }
     }
 
-    /// Makes every current and later wait with this deadline, or a clone of it, fail with [`Error::Cancelled`].
-    /// A lock that has already been returned stays held.
+    /// Makes every current and later wait with this deadline, or a clone of it, fail with
+    /// [`Error::Cancelled`]. A lock that has already been returned stays held.
     pub fn cancel(&self) {
         let wakers = self.wakers().take();
         wakers.into_iter().flatten().for_each(|(_, waker)| waker.wake());
@@ -73,8 +75,9 @@ impl Deadline {
     ) -> Result<T, Error> {
         let key = self.wakers().as_mut().ok_or(Error::Cancelled)?.insert(Waker::noop().clone());
         let subscription = Subscription { deadline: self, key };
-        let until =
-            self.at.map_or(kvstore_core::time::Instant::MAX, |at| client.shared().lock().to_client_clock(at));
+        let until = self.at.map_or(kvstore_core::time::Instant::MAX, |at| {
+            client.shared().lock().to_client_clock(at)
+        });
         let mut work = pin!(work);
         let mut timer = pin!(client.sleep_until(until));
         poll_fn(|context| {
@@ -95,7 +98,8 @@ impl Deadline {
 }
 
 impl Subscription<'_> {
-    /// Stores `waker` and returns the previous one, or returns `None` if the deadline was cancelled.
+    /// Stores `waker` and returns the previous one, or returns `None` if the deadline was
+    /// cancelled.
     fn replace(&self, waker: Waker) -> Option<Waker> {
         let mut wakers = self.deadline.wakers();
         Some(std::mem::replace(&mut wakers.as_mut()?[self.key], waker))

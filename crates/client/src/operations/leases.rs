@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvstore_core::types::LeaseId;
-use kvstore_protocol::client::{LeaseInfo, Operation, Outcome, Put, RequestBody, ResponseBody, Txn};
+use kvstore_protocol::client::{
+    LeaseInfo, Operation, Outcome, Put, RequestBody, ResponseBody, Txn,
+};
 
 use super::{AsyncClient, copy};
 use crate::core::dispatcher::CallId;
@@ -13,11 +15,12 @@ use crate::shared::State;
 
 /// Leases.
 impl AsyncClient {
-    /// Grants a lease that expires, and has its keys deleted, unless it is renewed within every `ttl`. See
-    /// [`AsyncClient::lease`] for one that renews itself.
+    /// Grants a lease that expires, and has its keys deleted, unless it is renewed within every
+    /// `ttl`. See [`AsyncClient::lease`] for one that renews itself.
     ///
     /// # Errors
-    /// [`Error::Store`] if `ttl` is below 500 ms or too large, or if this client has used its share of the leases.
+    /// [`Error::Store`] if `ttl` is below 500 ms or too large, or if this client has used its share
+    /// of the leases.
     pub async fn grant_lease(&self, ttl: Duration) -> Result<Reply<LeaseId>, Error> {
         // Round up, so that the lease never ends earlier than the caller expects.
         let ttl_ms = u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
@@ -39,8 +42,8 @@ impl AsyncClient {
         Ok(self.txn(Txn::default().then(put)).await?.map(|_| ()))
     }
 
-    /// Renews a lease once, and returns its TTL. The lease then lives for at least that long, counted from
-    /// the start of this call.
+    /// Renews a lease once, and returns its TTL. The lease then lives for at least that long,
+    /// counted from the start of this call.
     ///
     /// # Errors
     /// [`LeaseNotFound`](crate::StoreError::LeaseNotFound) if the lease has expired or was revoked.
@@ -52,18 +55,25 @@ impl AsyncClient {
     /// Ends a lease, and deletes its keys at one revision.
     ///
     /// # Errors
-    /// [`LeaseNotFound`](crate::StoreError::LeaseNotFound) if the lease has already expired or was revoked.
+    /// [`LeaseNotFound`](crate::StoreError::LeaseNotFound) if the lease has already expired or was
+    /// revoked.
     pub async fn revoke_lease(&self, id: LeaseId) -> Result<Reply<()>, Error> {
         Ok(self.write(Operation::RevokeLease { id }).await?.map(|_| ()))
     }
 
-    /// Returns the TTL and remaining time of a lease, or `None` if it does not exist. With `keys`, also lists
-    /// its keys, which requires permission to read them.
+    /// Returns the TTL and remaining time of a lease, or `None` if it does not exist. With `keys`,
+    /// also lists its keys, which requires permission to read them.
     ///
-    /// More than 3 MiB of keys take several requests. A key that is attached or detached meanwhile may or may not be
-    /// listed.
-    pub async fn lease_info(&self, id: LeaseId, keys: bool) -> Result<Reply<Option<LeaseInfo>>, Error> {
-        self.read_all(Pager::lease(id, keys), false).await?.try_map(part!(ResponseBody::Lease(info) => info))
+    /// More than 3 MiB of keys take several requests. A key that is attached or detached meanwhile
+    /// may or may not be listed.
+    pub async fn lease_info(
+        &self,
+        id: LeaseId,
+        keys: bool,
+    ) -> Result<Reply<Option<LeaseInfo>>, Error> {
+        self.read_all(Pager::lease(id, keys), false)
+            .await?
+            .try_map(part!(ResponseBody::Lease(info) => info))
     }
 
     /// Lists the ids of all leases.
@@ -90,20 +100,22 @@ impl AsyncClient {
         let client = self.for_coordination();
         let sent = self.now();
         let id = client.grant_lease(ttl).await?.value;
-        let renewal = self.shared().update(|state| state.driver.dispatcher.keep_lease(id, ttl, sent));
+        let renewal =
+            self.shared().update(|state| state.driver.dispatcher.keep_lease(id, ttl, sent));
         Ok(AsyncLease { client, id, ttl, renewal, is_ended: false })
     }
 }
 
-/// A lease that renews itself, from [`AsyncClient::lease`]. Dropping it revokes the lease, without waiting.
+/// A lease that renews itself, from [`AsyncClient::lease`]. Dropping it revokes the lease, without
+/// waiting.
 ///
-/// The destructor writes the request to the leader's connection if that is open, so it normally arrives even if the
-/// process exits next. Retries continue in the background for the client's timeout. If none succeeds, the lease
-/// expires. Call [`revoke`](Self::revoke) to be certain.
+/// The destructor writes the request to the leader's connection if that is open, so it normally
+/// arrives even if the process exits next. Retries continue in the background for the client's
+/// timeout. If none succeeds, the lease expires. Call [`revoke`](Self::revoke) to be certain.
 ///
-/// One background thread renews all leases of a client, three times per TTL. Renewals continue through an
-/// outage of any length, because the cluster's clock stands still while it has no leader and the lease may
-/// well survive.
+/// One background thread renews all leases of a client, three times per TTL. Renewals continue
+/// through an outage of any length, because the cluster's clock stands still while it has no leader
+/// and the lease may well survive.
 #[derive(Debug)]
 #[must_use = "dropping a lease revokes it"]
 pub struct AsyncLease {
@@ -122,27 +134,35 @@ impl AsyncLease {
         self.id
     }
 
-    /// Returns the time before which the lease cannot expire. Each successful renewal moves it to 95% of the
-    /// TTL after that renewal was sent. Any client with permission can still revoke the lease earlier.
+    /// Returns the time before which the lease cannot expire. Each successful renewal moves it to
+    /// 95% of the TTL after that renewal was sent. Any client with permission can still revoke the
+    /// lease earlier.
     #[must_use]
     pub fn deadline(&self) -> Instant {
         let state = self.client.shared().lock();
         state.to_system_clock(state.driver.dispatcher.lease_status(self.renewal).deadline)
     }
 
-    /// Waits up to `timeout` for a renewal to find that the lease has expired or was revoked, or that its
-    /// cluster was [replaced](Error::ClusterReplaced), and returns whether one has. A client that cannot reach
-    /// the cluster never finds out, so use [`AsyncLease::deadline`] to decide whether the lease can be relied on.
+    /// Waits up to `timeout` for a renewal to find that the lease has expired or was revoked, or
+    /// that its cluster was [replaced](Error::ClusterReplaced), and returns whether one has. A
+    /// client that cannot reach the cluster never finds out, so use [`AsyncLease::deadline`] to
+    /// decide whether the lease can be relied on.
     pub async fn wait_ended(&self, timeout: Duration) -> bool {
-        let check =
-            |state: &mut State| state.driver.dispatcher.lease_status(self.renewal).is_stopped.then_some(());
-        self.client.shared().wait(&[self.renewal], self.client.now() + timeout, check).await.is_some()
+        let check = |state: &mut State| {
+            state.driver.dispatcher.lease_status(self.renewal).is_stopped.then_some(())
+        };
+        self.client
+            .shared()
+            .wait(&[self.renewal], self.client.now() + timeout, check)
+            .await
+            .is_some()
     }
 
     /// Revokes the lease, which deletes its keys. Unlike dropping it, this waits for the result.
     ///
     /// # Errors
-    /// The same as [`AsyncClient::revoke_lease`]. The lease is no longer renewed, so it expires in any case.
+    /// The same as [`AsyncClient::revoke_lease`]. The lease is no longer renewed, so it expires in
+    /// any case.
     pub async fn revoke(mut self) -> Result<(), Error> {
         self.is_ended = true;
         self.client.shared().update(|state| state.driver.dispatcher.forget_lease(self.renewal));

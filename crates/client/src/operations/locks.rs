@@ -21,8 +21,8 @@ use crate::core::dispatcher::{Contender, LockRequest, Standing};
 use crate::core::{Changes, Error, Rejection};
 use crate::shared::State;
 
-/// The pause before an observer repeats a read that failed. It only matters for errors that are returned
-/// immediately, since a call retries by itself until its timeout.
+/// The pause before an observer repeats a read that failed. It only matters for errors that are
+/// returned immediately, since a call retries by itself until its timeout.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// The time limit of a wait that only its [`Deadline`] ends.
 const NEVER: time::Instant = time::Instant::MAX;
@@ -45,14 +45,14 @@ impl AsyncClient {
     /// # Ok(()) }
     /// ```
     ///
-    /// A name must not be a path prefix of another (`jobs` and `jobs/daily`), and no other keys may start
-    /// with `name/`, because every key there counts as a contender.
+    /// A name must not be a path prefix of another (`jobs` and `jobs/daily`), and no other keys may
+    /// start with `name/`, because every key there counts as a contender.
     ///
     /// # Errors
-    /// Any error of a write if the client cannot join the queue within the timeout. After that it waits
-    /// through outages, and fails with [`Error::LockLost`] if its lease ends first. It fails with
-    /// [`Error::LockTimedOut`] at `deadline`, or with [`Error::Cancelled`], and then leaves the queue in the
-    /// background, as it does if the future is dropped.
+    /// Any error of a write if the client cannot join the queue within the timeout. After that it
+    /// waits through outages, and fails with [`Error::LockLost`] if its lease ends first. It fails
+    /// with [`Error::LockTimedOut`] at `deadline`, or with [`Error::Cancelled`], and then leaves
+    /// the queue in the background, as it does if the future is dropped.
     pub async fn lock(
         &self,
         name: impl AsRef<[u8]>,
@@ -64,13 +64,17 @@ impl AsyncClient {
 
     /// Takes the lock `name` if it is free, and returns `None` if it is held.
     ///
-    /// The attempt ends within the client's timeout, even during an outage. Leaving the queue after an
-    /// unsuccessful attempt is a separate write, which can take one more timeout.
+    /// The attempt ends within the client's timeout, even during an outage. Leaving the queue after
+    /// an unsuccessful attempt is a separate write, which can take one more timeout.
     ///
     /// # Errors
-    /// Any error of a write. [`Error::TimedOut`] if joining the queue took about half of `ttl` or more, and the
-    /// lease could not be renewed in time.
-    pub async fn try_lock(&self, name: impl AsRef<[u8]>, ttl: Duration) -> Result<Option<AsyncLock>, Error> {
+    /// Any error of a write. [`Error::TimedOut`] if joining the queue took about half of `ttl` or
+    /// more, and the lease could not be renewed in time.
+    pub async fn try_lock(
+        &self,
+        name: impl AsRef<[u8]>,
+        ttl: Duration,
+    ) -> Result<Option<AsyncLock>, Error> {
         let prefix = prefix_of(name.as_ref())?;
         let until = self.now() + self.timeout;
         let lease = self.lease(ttl).await?;
@@ -84,15 +88,16 @@ impl AsyncClient {
             Err(error) if error.is_definite() => return Err(error),
             Err(error) => Err(error),
         };
-        // Like the release above, this is awaited so that the next attempt does not find this one in the queue.
+        // Like the release above, this is awaited so that the next attempt does not find this one
+        // in the queue.
         if result.is_err() {
             _ = self.for_coordination().revoke_lease(id).await;
         }
         result.map(Some)
     }
 
-    /// Waits to be elected leader of `name`. This is [`AsyncClient::lock`], except that it also publishes `value`,
-    /// such as this process's address, to [observers](AsyncClient::observe).
+    /// Waits to be elected leader of `name`. This is [`AsyncClient::lock`], except that it also
+    /// publishes `value`, such as this process's address, to [observers](AsyncClient::observe).
     pub async fn campaign(
         &self,
         name: impl AsRef<[u8]>,
@@ -102,17 +107,18 @@ impl AsyncClient {
     ) -> Result<AsyncLock, Error> {
         let prefix = prefix_of(name.as_ref())?;
         let value = value.as_ref();
-        let acquire =
-            async { AsyncLock::join(self, self.lease(ttl).await?, prefix, value).await?.wait(NEVER).await };
+        let acquire = async {
+            AsyncLock::join(self, self.lease(ttl).await?, prefix, value).await?.wait(NEVER).await
+        };
         deadline.limit(self, acquire).await
     }
 
-    /// Does the same as [`AsyncClient::campaign`] with an existing lease, which ends when the lock is released.
-    /// Other keys of that lease therefore exist only until then.
+    /// Does the same as [`AsyncClient::campaign`] with an existing lease, which ends when the lock
+    /// is released. Other keys of that lease therefore exist only until then.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] if `lease` is not from this client or a clone of it. Otherwise the same as
-    /// [`AsyncClient::lock`].
+    /// [`Rejection::Invalid`] if `lease` is not from this client or a clone of it. Otherwise the
+    /// same as [`AsyncClient::lock`].
     pub async fn campaign_with(
         &self,
         lease: AsyncLease,
@@ -123,7 +129,9 @@ impl AsyncClient {
         let prefix = prefix_of(name.as_ref())?;
         let value = value.as_ref();
         deadline
-            .limit(self, async { AsyncLock::join(self, lease, prefix, value).await?.wait(NEVER).await })
+            .limit(self, async {
+                AsyncLock::join(self, lease, prefix, value).await?.wait(NEVER).await
+            })
             .await
     }
 
@@ -177,10 +185,18 @@ impl Queued {
         contender.standing().clone()
     }
 
-    /// Advances the contender until its standing satisfies `is_wanted`, or returns `None` at `until`.
-    async fn wait(&self, until: time::Instant, is_wanted: fn(&Standing) -> bool) -> Option<Standing> {
+    /// Advances the contender until its standing satisfies `is_wanted`, or returns `None` at
+    /// `until`.
+    async fn wait(
+        &self,
+        until: time::Instant,
+        is_wanted: fn(&Standing) -> bool,
+    ) -> Option<Standing> {
         let ids = self.contender().ids();
-        self.client.shared().wait(&ids, until, |state| Some(self.advance(state)).filter(is_wanted)).await
+        self.client
+            .shared()
+            .wait(&ids, until, |state| Some(self.advance(state)).filter(is_wanted))
+            .await
     }
 }
 
@@ -194,13 +210,14 @@ impl Drop for Queued {
     }
 }
 
-/// A lock that this client holds, or an election that it has won. Dropping it releases the lock without
-/// waiting, like an [`AsyncLease`].
+/// A lock that this client holds, or an election that it has won. Dropping it releases the lock
+/// without waiting, like an [`AsyncLease`].
 ///
 /// The lock is lost if its key is deleted or its lease cannot be renewed in time. Checking
-/// [`is_lost`](AsyncLock::is_lost) before an action cannot make that action safe, because the process may be
-/// paused between the two for longer than the TTL. So pass [`token`](AsyncLock::token) to the protected resource,
-/// or guard writes to this store with [`held_condition`](AsyncLock::held_condition).
+/// [`is_lost`](AsyncLock::is_lost) before an action cannot make that action safe, because the
+/// process may be paused between the two for longer than the TTL. So pass
+/// [`token`](AsyncLock::token) to the protected resource, or guard writes to this store with
+/// [`held_condition`](AsyncLock::held_condition).
 #[derive(Debug)]
 #[must_use = "dropping a lock releases it"]
 pub struct AsyncLock {
@@ -211,7 +228,8 @@ pub struct AsyncLock {
 }
 
 impl AsyncLock {
-    /// Creates a key at the end of the queue. The caller may use the result only after [`wait`](Self::wait).
+    /// Creates a key at the end of the queue. The caller may use the result only after
+    /// [`wait`](Self::wait).
     async fn join(
         client: &AsyncClient,
         lease: AsyncLease,
@@ -224,16 +242,21 @@ impl AsyncLock {
         }
         let request = LockRequest::new(prefix, lease.id());
         let reply = client.for_coordination().txn(request.txn(copy(value))).await?;
-        let contender = client
-            .shared()
-            .update(|state| request.into_contender(&mut state.driver.dispatcher, lease.renewal(), &reply))?;
+        let contender = client.shared().update(|state| {
+            request.into_contender(&mut state.driver.dispatcher, lease.renewal(), &reply)
+        })?;
         let key = contender.key().clone();
-        Ok(Self { queued: Queued { client: client.clone(), contender: Mutex::new(contender) }, lease, key })
+        Ok(Self {
+            queued: Queued { client: client.clone(), contender: Mutex::new(contender) },
+            lease,
+            key,
+        })
     }
 
     /// Waits until the lock is held, or fails with [`Error::TimedOut`] at `until`.
     async fn wait(self, until: time::Instant) -> Result<Self, Error> {
-        let has_ended = |standing: &Standing| matches!(standing, Standing::Holding | Standing::Lost(_));
+        let has_ended =
+            |standing: &Standing| matches!(standing, Standing::Holding | Standing::Lost(_));
         match self.queued.wait(until, has_ended).await {
             Some(Standing::Lost(error)) => Err(error),
             Some(_) => Ok(self),
@@ -241,8 +264,9 @@ impl AsyncLock {
         }
     }
 
-    /// Returns the fencing token, which is higher than that of every earlier holder. A resource that rejects
-    /// tokens below the highest it has seen is safe from a holder that has lost the lock without noticing.
+    /// Returns the fencing token, which is higher than that of every earlier holder. A resource
+    /// that rejects tokens below the highest it has seen is safe from a holder that has lost the
+    /// lock without noticing.
     #[must_use]
     pub fn token(&self) -> Revision {
         self.queued.contender().token()
@@ -266,22 +290,22 @@ impl AsyncLock {
         self.queued.contender().exists()
     }
 
-    /// Returns the time at which the lock counts as lost unless another renewal succeeds. The lease cannot
-    /// expire before then; see [`AsyncLease::deadline`].
+    /// Returns the time at which the lock counts as lost unless another renewal succeeds. The lease
+    /// cannot expire before then; see [`AsyncLease::deadline`].
     #[must_use]
     pub fn deadline(&self) -> Instant {
         self.lease.deadline()
     }
 
-    /// Returns whether the holder's key was deleted or the [deadline](AsyncLock::deadline) has passed. Once this
-    /// returns `true` it always does, and the lease is no longer renewed.
+    /// Returns whether the holder's key was deleted or the [deadline](AsyncLock::deadline) has
+    /// passed. Once this returns `true` it always does, and the lease is no longer renewed.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         self.queued.client.shared().update(|state| self.queued.advance(state)) != Standing::Holding
     }
 
-    /// Waits up to `timeout` for the lock to be lost, and returns whether it is. `Duration::MAX` waits
-    /// forever.
+    /// Waits up to `timeout` for the lock to be lost, and returns whether it is. `Duration::MAX`
+    /// waits forever.
     pub async fn wait_lost(&self, timeout: Duration) -> bool {
         let (client, (renewal, _)) = (&self.queued.client, self.lease.renewal());
         let until = client.now() + timeout;
@@ -300,8 +324,8 @@ impl AsyncLock {
     /// Releases the lock. Unlike dropping it, this waits for the result.
     ///
     /// # Errors
-    /// [`Error::LockLost`] if the lease had already ended. After any other error the lock is released when
-    /// its lease expires.
+    /// [`Error::LockLost`] if the lease had already ended. After any other error the lock is
+    /// released when its lease expires.
     pub async fn release(self) -> Result<(), Error> {
         drop(self.queued);
         self.lease.revoke().await.map_err(|error| match error {
@@ -313,8 +337,9 @@ impl AsyncLock {
 
 /// A stream of the leaders of an election, from [`AsyncClient::observe`].
 ///
-/// Each item is a leader's key, with the value that it published. Its `create_revision` is the leader's
-/// fencing token. The stream waits until the leader or its value changes, and ends only after an error.
+/// Each item is a leader's key, with the value that it published. Its `create_revision` is the
+/// leader's fencing token. The stream waits until the leader or its value changes, and ends only
+/// after an error.
 #[derive(Debug)]
 pub struct AsyncObserver {
     steps: Steps<Result<KeyValue, Error>>,
@@ -349,7 +374,8 @@ impl Election {
     async fn start(client: &AsyncClient, queue: KeyRange) -> Result<Self, Error> {
         let reply = client.range(Range::new(queue.clone())).await?;
         let watcher = client.watch_after(queue.clone(), reply.revision);
-        let candidates = reply.value.pairs.into_iter().map(|pair| (pair.key.clone(), pair)).collect();
+        let candidates =
+            reply.value.pairs.into_iter().map(|pair| (pair.key.clone(), pair)).collect();
         Ok(Self { client: client.clone(), queue, watcher, candidates, reported: None })
     }
 

@@ -1,7 +1,7 @@
 //! Calls that list and change the members.
 //!
-//! A change works like a compare-and-set: the client reads the member list, and the leader applies the change
-//! only if the list is still the same.
+//! A change works like a compare-and-set: the client reads the member list, and the leader applies
+//! the change only if the list is still the same.
 
 use std::slice;
 use std::time::Duration;
@@ -15,7 +15,8 @@ use super::AsyncClient;
 use crate::core::{Error, Rejection, Reply, UnknownReason};
 use crate::driver::check::check_change;
 
-/// The pause before retrying a membership change that raced with another change or had an unknown outcome.
+/// The pause before retrying a membership change that raced with another change or had an unknown
+/// outcome.
 const PAUSE: Duration = Duration::from_millis(5);
 
 impl AsyncClient {
@@ -26,10 +27,13 @@ impl AsyncClient {
 
     /// Retries `change` until it succeeds, is rejected, or the timeout expires.
     ///
-    /// An earlier attempt may have been applied and its response lost. After such an attempt, a rejection is
-    /// reported as an unknown outcome. A retry never affects a node that has replaced the original member in
-    /// the meantime.
-    pub(crate) async fn change_members(&self, change: &MemberChange) -> Result<Reply<String>, Error> {
+    /// An earlier attempt may have been applied and its response lost. After such an attempt, a
+    /// rejection is reported as an unknown outcome. A retry never affects a node that has replaced
+    /// the original member in the meantime.
+    pub(crate) async fn change_members(
+        &self,
+        change: &MemberChange,
+    ) -> Result<Reply<String>, Error> {
         check_change(change)?;
         let deadline = self.now() + self.timeout;
         let mut first = None;
@@ -43,8 +47,8 @@ impl AsyncClient {
             match error {
                 Error::MembersMoved | Error::Unknown { .. } if self.now() < deadline => {
                     last = last.filter(|_| is_open).or(Some(error));
-                    // Usually the previous membership change is not committed yet. The leader sends no
-                    // notification when it commits, so sleep briefly and retry.
+                    // Usually the previous membership change is not committed yet. The leader sends
+                    // no notification when it commits, so sleep briefly and retry.
                     self.sleep_until(self.now() + PAUSE).await;
                 }
                 Error::Rejected { reason: Rejection::Members, .. } if is_open => {
@@ -77,27 +81,32 @@ impl AsyncClient {
                  repeat the command if it should apply to the new node",
             ));
         }
-        // With `force`, the operator accepted the risk for a specific set of remaining voters. Return an
-        // error if one of those voters has started leaving since the first attempt.
+        // With `force`, the operator accepted the risk for a specific set of remaining voters.
+        // Return an error if one of those voters has started leaving since the first attempt.
         if let MemberChange::Remove { ids, force: true } = change {
             let now = staying(&list.value);
-            if let Some(id) = staying(before).iter().find(|id| !ids.contains(id) && !now.contains(id)) {
+            if let Some(id) =
+                staying(before).iter().find(|id| !ids.contains(id) && !now.contains(id))
+            {
                 return Err(Rejection::Members.error(format!(
-                    "node {id} has started leaving or has left in the meantime: check `member list`, \
-                     and repeat the command if you still want this change"
+                    "node {id} has started leaving or has left in the meantime: check `member \
+                     list`, and repeat the command if you still want this change"
                 )));
             }
         }
         let seen = list.value.seen;
         let body = RequestBody::ChangeMembers { seen, change: change.clone() };
-        self.until(deadline).call(body, part!(ResponseBody::MembersChanged(message) => message)).await
+        self.until(deadline)
+            .call(body, part!(ResponseBody::MembersChanged(message) => message))
+            .await
     }
 }
 
 /// Returns the voters that are not being removed.
 fn staying(list: &MemberList) -> Vec<NodeId> {
     let records = list.members.iter().map(|member| &member.record);
-    let stay = records.filter(|record| record.role == MemberRole::Voter && record.goal != Some(Goal::Leave));
+    let stay = records
+        .filter(|record| record.role == MemberRole::Voter && record.goal != Some(Goal::Leave));
     stay.map(|record| record.id).collect()
 }
 
@@ -109,5 +118,8 @@ fn leaving(list: &MemberList, change: &MemberChange) -> Vec<Incarnation> {
         _ => &[],
     };
     let records = list.members.iter().map(|member| &member.record);
-    records.filter(|record| ids.contains(&record.id)).filter_map(|record| record.directory).collect()
+    records
+        .filter(|record| ids.contains(&record.id))
+        .filter_map(|record| record.directory)
+        .collect()
 }

@@ -1,7 +1,7 @@
 //! The client's operations, each written once, as an `async fn` of [`AsyncClient`].
 
-/// Builds a closure that extracts a value from a matching response body, and returns `None` for any other
-/// body.
+/// Builds a closure that extracts a value from a matching response body, and returns `None` for any
+/// other body.
 macro_rules! part {
     ($response:pat => $part:expr) => {
         |body| match body {
@@ -49,9 +49,9 @@ use super::shared::{Handle, Mode, Shared};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
-    /// The `HOST:PORT` of at least one node, in order of preference for reads. One live node is enough,
-    /// because the client learns the other members from it. If the endpoints belong to different clusters,
-    /// calls fail with [`Error::DifferentClusters`].
+    /// The `HOST:PORT` of at least one node, in order of preference for reads. One live node is
+    /// enough, because the client learns the other members from it. If the endpoints belong to
+    /// different clusters, calls fail with [`Error::DifferentClusters`].
     pub endpoints: Vec<String>,
     /// The time limit for each call, including retries and failover.
     pub timeout: Duration,
@@ -62,8 +62,8 @@ pub struct Options {
 }
 
 impl Options {
-    /// Creates options for these `HOST:PORT` endpoints, with a timeout of 20 seconds and no TLS. That is enough
-    /// for a write to disks whose syncs take 5 seconds.
+    /// Creates options for these `HOST:PORT` endpoints, with a timeout of 20 seconds and no TLS.
+    /// That is enough for a write to disks whose syncs take 5 seconds.
     pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Self {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
         Self { endpoints, timeout: DEFAULT_TIMEOUT, tls: None, user: None }
@@ -75,18 +75,19 @@ impl Options {
         Self { timeout, ..self }
     }
 
-    /// Sets the user for a cluster that has authentication on. Without one, the client is the user that its certificate
-    /// names.
+    /// Sets the user for a cluster that has authentication on. Without one, the client is the user
+    /// that its certificate names.
     ///
-    /// The client logs in when a node first asks for it, and again whenever its token has ended. If the password is
-    /// wrong, calls fail with [`AuthError::WrongPassword`](crate::AuthError::WrongPassword).
+    /// The client logs in when a node first asks for it, and again whenever its token has ended. If
+    /// the password is wrong, calls fail with
+    /// [`AuthError::WrongPassword`](crate::AuthError::WrongPassword).
     #[must_use]
     pub fn with_user(self, name: impl Into<String>, password: impl AsRef<[u8]>) -> Self {
         Self { user: Some((name.into(), Secret::new(password))), ..self }
     }
 
-    /// Enables TLS with `credential`. Each node's certificate must be valid for the host at which the client dials it.
-    /// `None` means plain TCP.
+    /// Enables TLS with `credential`. Each node's certificate must be valid for the host at which
+    /// the client dials it. `None` means plain TCP.
     #[must_use]
     pub fn with_tls(self, credential: impl Into<Option<Credential>>) -> Self {
         Self { tls: credential.into(), ..self }
@@ -97,11 +98,12 @@ impl Options {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Consistency {
-    /// The read reflects every write that was acknowledged before the call. It needs a majority of the nodes.
+    /// The read reflects every write that was acknowledged before the call. It needs a majority of
+    /// the nodes.
     #[default]
     Linearizable,
-    /// The read uses the local state of the first reachable endpoint, which needs no leader. The result may be
-    /// out of date: [`Reply::revision`] says how recent it is.
+    /// The read uses the local state of the first reachable endpoint, which needs no leader. The
+    /// result may be out of date: [`Reply::revision`] says how recent it is.
     Stale,
 }
 
@@ -123,31 +125,34 @@ pub enum Comparison {
 /// How long a call may run before the client reports what is delaying it.
 const LONG_WAIT: Duration = Duration::from_secs(1);
 
-/// A client for one cluster, whose futures run on any executor. [`Client`](super::Client) is its blocking form.
+/// A client for one cluster, whose futures run on any executor. [`Client`](super::Client) is its
+/// blocking form.
 ///
-/// Any number of tasks can use a client at the same time, by reference or through clones. All clones share
-/// their connections. Calls that overlap may take effect in any order, and a slow or failed call does not
-/// affect the others. Connections are opened on demand and reused, and a long-lived client gradually connects
-/// to all members. One background thread polls the connections, wakes the futures, renews the leases and keeps
-/// the member list current. The futures are `Send`, and polling one never waits for the network.
+/// Any number of tasks can use a client at the same time, by reference or through clones. All
+/// clones share their connections. Calls that overlap may take effect in any order, and a slow or
+/// failed call does not affect the others. Connections are opened on demand and reused, and a
+/// long-lived client gradually connects to all members. One background thread polls the
+/// connections, wakes the futures, renews the leases and keeps the member list current. The futures
+/// are `Send`, and polling one never waits for the network.
 ///
-/// The client opens a session with its first write, so that retried writes are applied only once. Dropping
-/// the last clone closes its sessions if that is safe.
+/// The client opens a session with its first write, so that retried writes are applied only once.
+/// Dropping the last clone closes its sessions if that is safe.
 ///
-/// A key is 1 byte to 4 KiB long, and a value at most 10 MiB. An empty key fails with [`Error::Store`],
-/// and an oversized key or value with [`TooLarge`](crate::Rejection::TooLarge). Any write can fail with
-/// [`Error::Unknown`], which means that it may have been applied.
+/// A key is 1 byte to 4 KiB long, and a value at most 10 MiB. An empty key fails with
+/// [`Error::Store`], and an oversized key or value with [`TooLarge`](crate::Rejection::TooLarge).
+/// Any write can fail with [`Error::Unknown`], which means that it may have been applied.
 ///
 /// # Cancellation
 ///
 /// A future sends nothing before its first poll, and may be dropped at any time without waiting.
 ///
-/// - A dropped write is no longer retried, and does not delay later writes. Its outcome is unknown: it is applied
-///   once or not at all, possibly after writes that start later. To be able to learn the outcome, use
-///   [`with_write_id`](Self::with_write_id), and repeat the call with the same id.
-/// - A dropped [`lease`](Self::lease), [`grant_lease`](Self::grant_lease) or [`lock`](Self::lock) revokes its
-///   lease in the background, which also leaves the queue or releases the lock. A revocation that has started
-///   continues. If the cluster does not respond within the timeout, the lease expires instead.
+/// - A dropped write is no longer retried, and does not delay later writes. Its outcome is unknown:
+///   it is applied once or not at all, possibly after writes that start later. To be able to learn
+///   the outcome, use [`with_write_id`](Self::with_write_id), and repeat the call with the same id.
+/// - A dropped [`lease`](Self::lease), [`grant_lease`](Self::grant_lease) or [`lock`](Self::lock)
+///   revokes its lease in the background, which also leaves the queue or releases the lock. A
+///   revocation that has started continues. If the cluster does not respond within the timeout, the
+///   lease expires instead.
 /// - Dropping the future of a stream's `next` loses no item.
 #[derive(Clone, Debug)]
 pub struct AsyncClient {
@@ -172,8 +177,8 @@ impl fmt::Debug for ErrorCallback {
 
 /// Configuration, reads and writes.
 impl AsyncClient {
-    /// Creates a client without blocking. The first request opens a connection, within that request's
-    /// timeout.
+    /// Creates a client without blocking. The first request opens a connection, within that
+    /// request's timeout.
     ///
     /// # Errors
     /// [`Invalid`](crate::Rejection::Invalid) if there is no endpoint or one is not `HOST:PORT`.
@@ -189,7 +194,13 @@ impl AsyncClient {
             handle.shared().lock().driver.dispatcher.set_user(name, password, rand::random());
         }
         let consistency = Consistency::default();
-        Ok(Self { handle, timeout: options.timeout, consistency, write_id: None, error_callback: None })
+        Ok(Self {
+            handle,
+            timeout: options.timeout,
+            consistency,
+            write_id: None,
+            error_callback: None,
+        })
     }
 
     /// Returns a clone that has this time limit for each call, including retries and failover.
@@ -198,59 +209,66 @@ impl AsyncClient {
         Self { timeout, ..self.clone() }
     }
 
-    /// Returns a clone that reads keys with this consistency, in [`get`](Self::get), [`get_pair`](Self::get_pair),
-    /// [`range`](Self::range), [`scan`](Self::scan) and a read-only [`txn`](Self::txn). It does not affect
-    /// writes, leases, locks, elections or watches, nor a transaction that has a [write id](Self::with_write_id).
+    /// Returns a clone that reads keys with this consistency, in [`get`](Self::get),
+    /// [`get_pair`](Self::get_pair), [`range`](Self::range), [`scan`](Self::scan) and a read-only
+    /// [`txn`](Self::txn). It does not affect writes, leases, locks, elections or watches, nor a
+    /// transaction that has a [write id](Self::with_write_id).
     #[must_use]
     pub fn with_consistency(&self, consistency: Consistency) -> Self {
         Self { consistency, ..self.clone() }
     }
 
-    /// Returns a clone for one write, which it sends under `id`. The id comes from [`Error::Unknown`], or the
-    /// caller chooses it. See the [example](crate).
+    /// Returns a clone for one write, which it sends under `id`. The id comes from
+    /// [`Error::Unknown`], or the caller chooses it. See the [example](crate).
     ///
-    /// If the same call with the same arguments was already applied under `id`, even by another process, it
-    /// returns its original result and is not applied again. A different write fails with
-    /// [`Error::SequenceReused`].
+    /// If the same call with the same arguments was already applied under `id`, even by another
+    /// process, it returns its original result and is not applied again. A different write fails
+    /// with [`Error::SequenceReused`].
     ///
-    /// [`lease`](Self::lease), locks and elections ignore `id`. They take several writes, and are safe to repeat
-    /// without it, because the lease of a failed call is not renewed.
+    /// [`lease`](Self::lease), locks and elections ignore `id`. They take several writes, and are
+    /// safe to repeat without it, because the lease of a failed call is not renewed.
     #[must_use]
     pub fn with_write_id(&self, id: WriteId) -> Self {
         Self { write_id: Some(id), ..self.clone() }
     }
 
-    /// Sets the time limit for each later call, including retries and failover. Existing clones keep theirs.
+    /// Sets the time limit for each later call, including retries and failover. Existing clones
+    /// keep theirs.
     pub fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = timeout;
     }
 
-    /// Uses `credential` from now on, also for clones. The open connections are replaced once
-    /// their calls have finished. A credential from [`Credential::read`] reloads its files, so this call is not
-    /// needed after those files are overwritten with renewed ones.
+    /// Uses `credential` from now on, also for clones. The open connections are replaced once their
+    /// calls have finished. A credential from [`Credential::read`] reloads its files, so this call
+    /// is not needed after those files are overwritten with renewed ones.
     pub fn set_tls(&self, credential: Credential) {
         self.shared().lock().driver.set_tls(credential);
     }
 
-    /// Sets how often this client and its clones ask a node for the current members, even while idle. That
-    /// lets them follow a cluster whose members are all replaced at new addresses. The default is 10 seconds,
-    /// and the minimum 10 ms. `Duration::MAX` turns this off.
+    /// Sets how often this client and its clones ask a node for the current members, even while
+    /// idle. That lets them follow a cluster whose members are all replaced at new addresses. The
+    /// default is 10 seconds, and the minimum 10 ms. `Duration::MAX` turns this off.
     pub fn set_member_refresh(&self, interval: Duration) {
         self.shared().update(|state| state.driver.set_member_refresh(interval));
     }
 
-    /// Sets a callback that reports why a call is slow, so that a user can act before the timeout expires. It
-    /// runs at most once per call, after one second, and only if the cause is known. Later clones share it.
+    /// Sets a callback that reports why a call is slow, so that a user can act before the timeout
+    /// expires. It runs at most once per call, after one second, and only if the cause is known.
+    /// Later clones share it.
     pub fn on_retryable_error(&mut self, callback: impl Fn(&Error) + Send + Sync + 'static) {
         self.error_callback = Some(Arc::new(ErrorCallback(Box::new(callback))));
     }
 
-    /// Sets `key` (1 byte to 4 KiB) to `value` (at most 10 MiB). The write is applied at most once, even if
-    /// it is retried.
+    /// Sets `key` (1 byte to 4 KiB) to `value` (at most 10 MiB). The write is applied at most once,
+    /// even if it is retried.
     ///
     /// # Errors
     /// After [`Error::Unknown`] the write may have been applied. After any other error it was not.
-    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Reply<()>, Error> {
+    pub async fn put(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+    ) -> Result<Reply<()>, Error> {
         let operation = Operation::Put { key: copy(key), value: copy(value) };
         Ok(self.write(operation).await?.map(|_| ()))
     }
@@ -264,9 +282,9 @@ impl AsyncClient {
         Ok(reply.map(|outcome| outcome == Outcome::Done))
     }
 
-    /// Atomically sets `key` to `new` if its current value is `expected`. With `expected` set to `None`, sets
-    /// the key only if it does not exist. A mismatch is not an error: it is returned as
-    /// [`Comparison::Mismatch`].
+    /// Atomically sets `key` to `new` if its current value is `expected`. With `expected` set to
+    /// `None`, sets the key only if it does not exist. A mismatch is not an error: it is returned
+    /// as [`Comparison::Mismatch`].
     ///
     /// # Errors
     /// After [`Error::Unknown`] the write may have been applied. After any other error it was not.
@@ -277,16 +295,20 @@ impl AsyncClient {
         new: impl AsRef<[u8]>,
     ) -> Result<Reply<Comparison>, Error> {
         let expected = expected.map(Bytes::copy_from_slice);
-        let reply = self.write(Operation::CompareAndSet { key: copy(key), expected, new: copy(new) }).await?;
+        let reply = self
+            .write(Operation::CompareAndSet { key: copy(key), expected, new: copy(new) })
+            .await?;
         reply.try_map(|outcome| match outcome {
             Outcome::Done => Some(Comparison::Set),
-            Outcome::Mismatch { current, truncated } => Some(Comparison::Mismatch { current, truncated }),
+            Outcome::Mismatch { current, truncated } => {
+                Some(Comparison::Mismatch { current, truncated })
+            }
             _ => None,
         })
     }
 
-    /// Closes the session of `client`, which discards its cached write results. Returns whether the session
-    /// existed.
+    /// Closes the session of `client`, which discards its cached write results. Returns whether the
+    /// session existed.
     pub async fn close_session(&self, client: ClientId) -> Result<Reply<bool>, Error> {
         let reply = self.write(Operation::CloseSession { client }).await?;
         Ok(reply.map(|outcome| outcome == Outcome::Done))
@@ -294,14 +316,15 @@ impl AsyncClient {
 
     /// Returns the value of `key`, or `None` if the key does not exist.
     ///
-    /// By [default](Self::with_consistency), the read reflects every write acknowledged before the call. Any node
-    /// can serve it, and the endpoints are tried in order.
+    /// By [default](Self::with_consistency), the read reflects every write acknowledged before the
+    /// call. Any node can serve it, and the endpoints are tried in order.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Reply<Option<Bytes>>, Error> {
         let body = RequestBody::Get { key: copy(key), stale: self.is_stale() };
         self.call(body, part!(ResponseBody::Value(value) => value)).await
     }
 
-    /// Applies `operation` under the caller's write id, or else under one of this client's sessions.
+    /// Applies `operation` under the caller's write id, or else under one of this client's
+    /// sessions.
     pub(crate) async fn write(&self, operation: Operation) -> Result<Reply<Outcome>, Error> {
         let mut call = self.begin(|driver, now, deadline| {
             driver.write(now, deadline, operation.clone(), self.write_id.clone())
@@ -328,7 +351,8 @@ impl AsyncClient {
         Ok(reply(call.result().await?, take))
     }
 
-    /// Sends the requests of `pager` one after another, each with the full timeout, and returns its response.
+    /// Sends the requests of `pager` one after another, each with the full timeout, and returns its
+    /// response.
     async fn read_all(&self, mut pager: Pager, stale: bool) -> Result<Completion, Error> {
         loop {
             if let Some(response) = pager.on_result(self.call(pager.request(stale), Some).await)? {
@@ -350,8 +374,8 @@ impl AsyncClient {
         Ok(RunningCall { client: self, id, began, outlives_future: false, is_finished: false })
     }
 
-    /// Returns a clone for the requests of a lease, lock or election. Those need current data, and a new id for
-    /// each write.
+    /// Returns a clone for the requests of a lease, lock or election. Those need current data, and
+    /// a new id for each write.
     fn for_coordination(&self) -> Self {
         Self { consistency: Consistency::Linearizable, write_id: None, ..self.clone() }
     }
@@ -378,7 +402,8 @@ impl AsyncClient {
     }
 }
 
-/// A call in progress. Dropping it cancels the call and discards its result, unless it `outlives_future`.
+/// A call in progress. Dropping it cancels the call and discards its result, unless it
+/// `outlives_future`.
 struct RunningCall<'a> {
     client: &'a AsyncClient,
     id: CallId,
@@ -424,10 +449,12 @@ impl Drop for RunningCall<'_> {
     }
 }
 
-/// Extracts the result from a response body. The dispatcher has already checked that the body matches the
-/// request.
+/// Extracts the result from a response body. The dispatcher has already checked that the body
+/// matches the request.
 fn reply<T>(response: Completion, take: impl FnOnce(ResponseBody) -> Option<T>) -> Reply<T> {
-    response.map(|body| take(body).expect("the dispatcher accepts only responses that match the request"))
+    response.map(|body| {
+        take(body).expect("the dispatcher accepts only responses that match the request")
+    })
 }
 
 fn copy(bytes: impl AsRef<[u8]>) -> Bytes {

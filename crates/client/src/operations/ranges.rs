@@ -7,8 +7,8 @@ use std::task::{Context, Poll};
 use futures_core::Stream;
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::{
-    DeleteRange, HistoryInfo, KeyRange, KeyValue, OpResult, Operation, Range, RangeResult, RequestBody,
-    ResponseBody, StoreError, Txn,
+    DeleteRange, HistoryInfo, KeyRange, KeyValue, OpResult, Operation, Range, RangeResult,
+    RequestBody, ResponseBody, StoreError, Txn,
 };
 
 use super::steps::Steps;
@@ -18,20 +18,23 @@ use crate::driver::check::check_key;
 
 /// Ranges and history.
 impl AsyncClient {
-    /// Returns the value of `key` with its revisions, version and lease, or `None` if the key does not exist.
-    /// The read is linearizable by [default](Self::with_consistency).
+    /// Returns the value of `key` with its revisions, version and lease, or `None` if the key does
+    /// not exist. The read is linearizable by [default](Self::with_consistency).
     pub async fn get_pair(&self, key: impl AsRef<[u8]>) -> Result<Reply<Option<KeyValue>>, Error> {
         check_key(key.as_ref())?;
-        let body = RequestBody::Range { range: Range::new(KeyRange::key(copy(key))), stale: self.is_stale() };
+        let body = RequestBody::Range {
+            range: Range::new(KeyRange::key(copy(key))),
+            stale: self.is_stale(),
+        };
         self.call(body, part!(ResponseBody::Range(mut result) => result.pairs.pop())).await
     }
 
-    /// Returns all pairs that `range` selects. The read is linearizable by default, and all pairs come from one
-    /// revision: `range.revision`, or [`Reply::revision`] if that is 0.
+    /// Returns all pairs that `range` selects. The read is linearizable by default, and all pairs
+    /// come from one revision: `range.revision`, or [`Reply::revision`] if that is 0.
     ///
-    /// A large result takes several requests, and the timeout applies to each. So does sorting or filtering a
-    /// very large range, which needs memory only in proportion to the limit. Use [`AsyncClient::scan`] to avoid
-    /// holding a whole result in memory.
+    /// A large result takes several requests, and the timeout applies to each. So does sorting or
+    /// filtering a very large range, which needs memory only in proportion to the limit. Use
+    /// [`AsyncClient::scan`] to avoid holding a whole result in memory.
     ///
     /// ```no_run
     /// # use kvstore_client::{AsyncClient, KeyRange, Options, Range};
@@ -51,23 +54,27 @@ impl AsyncClient {
         reply.try_map(part!(ResponseBody::Range(result) => result))
     }
 
-    /// Reads the same pairs as [`AsyncClient::range`], one page at a time. Every page has the [`Reply::revision`]
-    /// and the `count` of the first. There is always a first page, which may be empty.
+    /// Reads the same pairs as [`AsyncClient::range`], one page at a time. Every page has the
+    /// [`Reply::revision`] and the `count` of the first. There is always a first page, which may be
+    /// empty.
     ///
-    /// Only a range that is sorted by key can be read in pages. Any other is returned as a single page.
+    /// Only a range that is sorted by key can be read in pages. Any other is returned as a single
+    /// page.
     ///
     /// A [stale](crate::Consistency::Stale) scan fails with [`Error::NoLeader`] if
     /// it has to continue on a node that lags behind its first page.
     pub fn scan(&self, range: Range) -> AsyncScan {
         AsyncScan {
-            steps: Pages { client: self.clone(), pager: RangePager::new(range), revision: None }.steps(),
+            steps: Pages { client: self.clone(), pager: RangePager::new(range), revision: None }
+                .steps(),
         }
     }
 
     /// Deletes all keys in `keys` at one revision, and returns how many there were.
     ///
     /// # Errors
-    /// After [`Error::Unknown`] the keys may have been deleted. After any other error they were not.
+    /// After [`Error::Unknown`] the keys may have been deleted. After any other error they were
+    /// not.
     pub async fn delete_range(&self, keys: KeyRange) -> Result<Reply<u64>, Error> {
         let reply = self.txn(Txn::default().then(DeleteRange::new(keys))).await?;
         reply.try_map(|result| match result.results[..] {
@@ -84,18 +91,21 @@ impl AsyncClient {
         Ok(self.write(Operation::Compact { revision }).await?.map(|_| ()))
     }
 
-    /// Returns the oldest revision that can be read or watched, and the size and age of the history.
+    /// Returns the oldest revision that can be read or watched, and the size and age of the
+    /// history.
     pub async fn history(&self) -> Result<Reply<HistoryInfo>, Error> {
         self.call(RequestBody::History, part!(ResponseBody::History(history, ..) => history)).await
     }
 
-    /// Sets how long a revision stays in the history after the next one. The default is ten minutes.
+    /// Sets how long a revision stays in the history after the next one. The default is ten
+    /// minutes.
     pub async fn set_history_age(&self, max_age: std::time::Duration) -> Result<Reply<()>, Error> {
         let max_age_ms = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
         Ok(self.write(Operation::SetHistoryAge { max_age_ms }).await?.map(|_| ()))
     }
 
-    /// Limits the history to `max_bytes`, even where the quota allows more. The oldest revisions are dropped to stay within it.
+    /// Limits the history to `max_bytes`, even where the quota allows more. The oldest revisions
+    /// are dropped to stay within it.
     pub async fn set_history_limit(&self, max_bytes: u64) -> Result<Reply<()>, Error> {
         Ok(self.write(Operation::SetHistoryLimit { max_bytes }).await?.map(|_| ()))
     }
@@ -135,7 +145,8 @@ impl Pages {
     fn steps(mut self) -> Steps<Result<Reply<RangeResult>, Error>> {
         Steps::new(async move {
             let page = self.read().await;
-            let rest = if page.is_ok() && !self.pager.is_done() { self.steps() } else { Steps::END };
+            let rest =
+                if page.is_ok() && !self.pager.is_done() { self.steps() } else { Steps::END };
             (page, rest)
         })
     }

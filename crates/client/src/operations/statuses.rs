@@ -16,15 +16,16 @@ const STATUS_LIMIT: Duration = Duration::from_secs(1);
 /// One node's entry in the result of [`cluster_status`](crate::unstable::Admin::cluster_status).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeView {
-    /// The node's id, or `None` if the node is unreachable and its address is in no other node's member list.
+    /// The node's id, or `None` if the node is unreachable and its address is in no other node's
+    /// member list.
     pub id: Option<NodeId>,
-    /// The address where the node responded, or else the address that was tried. Empty if no address is
-    /// known.
+    /// The address where the node responded, or else the address that was tried. Empty if no
+    /// address is known.
     pub address: String,
     /// The status that the node reported, or the reason it could not be reached.
     pub status: Result<NodeStatus, String>,
-    /// Set if the node responded at `address` but not at the address it advertises. Holds the advertised
-    /// address and the reason it failed.
+    /// Set if the node responded at `address` but not at the address it advertises. Holds the
+    /// advertised address and the reason it failed.
     pub misdirected: Option<(String, String)>,
     /// The problems that the node knows of. Empty if it is unreachable or runs version 0.1.0.
     pub warnings: Vec<Warning>,
@@ -51,12 +52,14 @@ impl AsyncClient {
             // Next, query the members that the responses list and that have not been queried yet.
             let members = responses.values().flatten().flat_map(|status| &status.members);
             let addresses = members.map(|member| &member.address);
-            let new = addresses.filter(|address| !address.is_empty() && !responses.contains_key(*address));
+            let new = addresses
+                .filter(|address| !address.is_empty() && !responses.contains_key(*address));
             unasked = new.cloned().collect();
         }
         if responses.values().all(Result::is_err) {
-            let troubles =
-                responses.iter().filter_map(|(address, response)| Some((address, response.as_ref().err()?)));
+            let troubles = responses
+                .iter()
+                .filter_map(|(address, response)| Some((address, response.as_ref().err()?)));
             return Err(none_reachable(troubles));
         }
         let mut views = views(&responses);
@@ -75,14 +78,17 @@ impl AsyncClient {
     ) -> StatusResults {
         let timeout = (self.timeout / 2).min(STATUS_LIMIT).min(deadline.since(self.now()));
         let tls = self.shared().lock().driver.tls().cloned();
-        let connect =
-            |address| Self::connect(Options::new([address]).with_timeout(timeout).with_tls(tls.clone()));
+        let connect = |address| {
+            Self::connect(Options::new([address]).with_timeout(timeout).with_tls(tls.clone()))
+        };
         let clients: Vec<_> = addresses.iter().map(connect).collect();
         // All calls start before the first wait, so they run in parallel.
         let mut calls = Vec::new();
         for client in &clients {
             calls.push(client.as_ref().map_err(Error::clone).and_then(|client| {
-                let begin = |body| client.begin(|driver, now, deadline| driver.request(now, deadline, body));
+                let begin = |body| {
+                    client.begin(|driver, now, deadline| driver.request(now, deadline, body))
+                };
                 Ok((begin(RequestBody::Status)?, begin(RequestBody::Warnings)?))
             }));
         }
@@ -103,18 +109,19 @@ impl AsyncClient {
                 }
                 Err(error) => Err(LastError::from(error.to_string().as_str())),
             };
-            let status = |response| reply(response, part!(ResponseBody::Status(status) => *status)).value;
+            let status =
+                |response| reply(response, part!(ResponseBody::Status(status) => *status)).value;
             responses.insert(address, response.map(status));
         }
         responses
     }
 }
 
-/// Merges the status responses into one `NodeView` per node, sorted by id. A second process with the same
-/// node id gets a separate `NodeView`.
+/// Merges the status responses into one `NodeView` per node, sorted by id. A second process with
+/// the same node id gets a separate `NodeView`.
 fn views(responses: &StatusResults) -> Vec<NodeView> {
-    // Collect the advertised addresses of each member. The map key includes the cluster id, because the
-    // endpoints may belong to several clusters.
+    // Collect the advertised addresses of each member. The map key includes the cluster id, because
+    // the endpoints may belong to several clusters.
     let mut reported: BTreeMap<(ClusterId, NodeId), BTreeSet<&str>> = BTreeMap::new();
     for status in responses.values().flatten() {
         let Ok(cluster) = status.cluster else { continue };
@@ -128,8 +135,8 @@ fn views(responses: &StatusResults) -> Vec<NodeView> {
         .iter()
         .filter_map(|((cluster, id), reported)| member_view(responses, (*cluster, *id), reported));
     let is_of_member = |address: &str| reported.values().any(|reported| reported.contains(address));
-    // List each node that is in no cluster by its address instead of merging by id, because two such nodes
-    // may share an id by mistake.
+    // List each node that is in no cluster by its address instead of merging by id, because two
+    // such nodes may share an id by mistake.
     let others = responses.iter().filter_map(|(address, response)| match response {
         Ok(status) if status.cluster.is_ok() => None,
         Err(_) if is_of_member(address) => None,
@@ -141,7 +148,9 @@ fn views(responses: &StatusResults) -> Vec<NodeView> {
     });
     let mut views: Vec<NodeView> = members.chain(others).collect();
     for (address, response) in responses {
-        let Some(status) = response.as_ref().ok().filter(|status| status.cluster.is_ok()) else { continue };
+        let Some(status) = response.as_ref().ok().filter(|status| status.cluster.is_ok()) else {
+            continue;
+        };
         if !views.iter().flat_map(|view| &view.status).any(|shown| is_same_process(shown, status)) {
             views.push(NodeView::new(Some(status.id), address, Ok(status.clone())));
         }
@@ -150,22 +159,26 @@ fn views(responses: &StatusResults) -> Vec<NodeView> {
     views
 }
 
-/// Returns whether two statuses come from the same process. A node can be reachable under several names, but
-/// it advertises only one address.
+/// Returns whether two statuses come from the same process. A node can be reachable under several
+/// names, but it advertises only one address.
 fn is_same_process(one: &NodeStatus, other: &NodeStatus) -> bool {
-    let local = [one, other].map(|status| status.members.iter().find(|member| member.id == status.id));
-    (&one.cluster, one.id) == (&other.cluster, other.id) && !matches!(local, [Some(a), Some(b)] if a != b)
+    let local =
+        [one, other].map(|status| status.members.iter().find(|member| member.id == status.id));
+    (&one.cluster, one.id) == (&other.cluster, other.id)
+        && !matches!(local, [Some(a), Some(b)] if a != b)
 }
 
-/// Builds the `NodeView` of one member, given the addresses that the nodes list for it. Returns `None` if the
-/// member did not respond but a node in no cluster has its id, because that node is shown instead.
+/// Builds the `NodeView` of one member, given the addresses that the nodes list for it. Returns
+/// `None` if the member did not respond but a node in no cluster has its id, because that node is
+/// shown instead.
 fn member_view(
     responses: &StatusResults,
     (cluster, id): (ClusterId, NodeId),
     reported: &BTreeSet<&str>,
 ) -> Option<NodeView> {
     let is_it = |status: &NodeStatus| (&status.cluster, status.id) == (&Ok(cluster), id);
-    let local = responses.iter().filter_map(|(address, response)| Some((address, response.as_ref().ok()?)));
+    let local =
+        responses.iter().filter_map(|(address, response)| Some((address, response.as_ref().ok()?)));
     let local = local.filter(|(_, status)| is_it(status));
     // Prefer a response from the advertised address.
     let preferred = local.min_by_key(|(address, _)| !reported.contains(address.as_str()));
@@ -182,11 +195,15 @@ fn member_view(
     });
     if let Some((address, status)) = preferred {
         let misdirected = elsewhere.filter(|_| !reported.contains(address.as_str()));
-        return Some(NodeView { misdirected, ..NodeView::new(Some(id), address, Ok(status.clone())) });
+        return Some(NodeView {
+            misdirected,
+            ..NodeView::new(Some(id), address, Ok(status.clone()))
+        });
     }
     if responses.values().flatten().any(|status| status.cluster.is_err() && status.id == id) {
         return None;
     }
-    let (address, why) = elsewhere.unwrap_or_else(|| (String::new(), "its address is unknown".to_owned()));
+    let (address, why) =
+        elsewhere.unwrap_or_else(|| (String::new(), "its address is unknown".to_owned()));
     Some(NodeView::new(Some(id), &address, Err(why)))
 }

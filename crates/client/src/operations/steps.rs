@@ -6,8 +6,8 @@ use std::task::{Context, Poll, ready};
 
 type Step<T> = Pin<Box<dyn Future<Output = (T, Steps<T>)> + Send + Sync>>;
 
-/// The rest of a stream: a future that returns the next item, and the steps after it. The stream owns that future,
-/// so a caller that stops waiting loses no progress.
+/// The rest of a stream: a future that returns the next item, and the steps after it. The stream
+/// owns that future, so a caller that stops waiting loses no progress.
 pub(super) struct Steps<T>(Option<Step<T>>);
 
 impl<T> Steps<T> {

@@ -7,12 +7,14 @@ use crate::core::{Error, Pager, Reply};
 
 /// Transactions.
 impl AsyncClient {
-    /// Runs `txn` atomically: its `then` operations if all of its compares hold, and its `otherwise`
-    /// operations if not. Like every write, it is applied at most once, however often it is retried. A
-    /// transaction without writes is a read with the client's [consistency](Self::with_consistency), and does
-    /// not go through the log unless it has a write id.
+    /// Runs `txn` atomically: its `then` operations if all of its compares hold, and its
+    /// `otherwise` operations if not. Like every write, it is applied at most once, however often
+    /// it is retried. A transaction without writes is a read with the client's
+    /// [consistency](Self::with_consistency), and does not go through the log unless it has a write
+    /// id.
     ///
-    /// The results may have any size. Above 3 MiB they take several requests, and the timeout applies to each.
+    /// The results may have any size. Above 3 MiB they take several requests, and the timeout
+    /// applies to each.
     ///
     /// ```no_run
     /// # use kvstore_client::{AsyncClient, Compare, KeyRange, Options, Put, Range, Relation, Txn};
@@ -30,11 +32,15 @@ impl AsyncClient {
     /// ```
     ///
     /// # Errors
-    /// After [`Error::Unknown`] the transaction may have been applied; retry it with [`Self::with_write_id`].
-    /// After [`Error::ResultsLost`] it was applied. After any other error no part of it was.
+    /// After [`Error::Unknown`] the transaction may have been applied; retry it with
+    /// [`Self::with_write_id`]. After [`Error::ResultsLost`] it was applied. After any other error
+    /// no part of it was.
     pub async fn txn(&self, txn: Txn) -> Result<Reply<TxnResult>, Error> {
         if !txn.is_read_only() || self.write_id.is_some() {
-            return self.write(Operation::Txn(txn)).await?.try_map(part!(Outcome::Txn(result) => result));
+            return self
+                .write(Operation::Txn(txn))
+                .await?
+                .try_map(part!(Outcome::Txn(result) => result));
         }
         let reply = self.read_all(Pager::read_only(txn), self.is_stale()).await?;
         reply.try_map(part!(ResponseBody::Txn(result) => result))

@@ -18,9 +18,10 @@ use crate::shared::{State, Waiter};
 impl AsyncClient {
     /// Starts watching `keys`, and returns once a node has created the watch.
     ///
-    /// The watcher returns every revision that changes those keys: in order, whole, and exactly once. If its
-    /// node dies, freezes, is cut off or is removed, it continues on another. It waits through an outage of
-    /// any length, but fails with [`Error::ClusterReplaced`] if a restored cluster takes over the addresses.
+    /// The watcher returns every revision that changes those keys: in order, whole, and exactly
+    /// once. If its node dies, freezes, is cut off or is removed, it continues on another. It waits
+    /// through an outage of any length, but fails with [`Error::ClusterReplaced`] if a restored
+    /// cluster takes over the addresses.
     ///
     /// ```no_run
     /// # use kvstore_client::{AsyncClient, KeyRange, Options, WatchOptions};
@@ -37,7 +38,11 @@ impl AsyncClient {
     ///
     /// # Errors
     /// [`Error::Store`] if `options.from` has been compacted. Otherwise the same as a read.
-    pub async fn watch(&self, keys: KeyRange, options: WatchOptions) -> Result<AsyncWatcher, Error> {
+    pub async fn watch(
+        &self,
+        keys: KeyRange,
+        options: WatchOptions,
+    ) -> Result<AsyncWatcher, Error> {
         let id = self.shared().update(|state| {
             let create_by = state.now() + self.timeout;
             state.driver.watch(keys, options, Some(create_by))
@@ -61,10 +66,11 @@ impl AsyncClient {
 /// watch.
 ///
 /// The stream ends only after an error. The usual one is
-/// [`StoreError::Compacted`](crate::StoreError::Compacted): the watcher has fallen so far behind that
-/// its next revision is no longer in the history. Read the keys again, and watch from there.
+/// [`StoreError::Compacted`](crate::StoreError::Compacted): the watcher has fallen so far behind
+/// that its next revision is no longer in the history. Read the keys again, and watch from there.
 ///
-/// A watcher that is not read buffers about 1 MiB, plus at most one revision, and delays no other call.
+/// A watcher that is not read buffers about 1 MiB, plus at most one revision, and delays no other
+/// call.
 #[derive(Debug)]
 #[must_use = "dropping a watcher cancels the watch"]
 pub struct AsyncWatcher {
@@ -93,8 +99,8 @@ impl AsyncWatcher {
         self.wait(timeout, |state| state.take_changes(self.id).transpose()).await.transpose()
     }
 
-    /// Returns the revision up to which all changes have been returned. It rises even while the watched keys
-    /// do not change, so it is the best point from which another process can continue.
+    /// Returns the revision up to which all changes have been returned. It rises even while the
+    /// watched keys do not change, so it is the best point from which another process can continue.
     #[must_use]
     pub fn revision(&self) -> Revision {
         let status = self.client.shared().lock().driver.dispatcher.watch_status(self.id);
@@ -107,21 +113,28 @@ impl AsyncWatcher {
         self.client.shared().lock().driver.dispatcher.watch_status(self.id).is_connected
     }
 
-    /// Asks the node how far the watch has come, and returns the updated [`revision`](Self::revision).
-    /// Without this call, it is updated about every 100 ms.
+    /// Asks the node how far the watch has come, and returns the updated
+    /// [`revision`](Self::revision). Without this call, it is updated about every 100 ms.
     ///
     /// # Errors
-    /// [`Error::TimedOut`] if no node responds within the client's timeout, or the error that ended the
-    /// watch.
+    /// [`Error::TimedOut`] if no node responds within the client's timeout, or the error that ended
+    /// the watch.
     pub async fn progress(&mut self) -> Result<Revision, Error> {
-        self.client.shared().update(|state| state.driver.dispatcher.request_watch_progress(self.id));
-        let status = self.wait_for_status(self.client.timeout, |status| !status.awaits_progress).await;
+        self.client
+            .shared()
+            .update(|state| state.driver.dispatcher.request_watch_progress(self.id));
+        let status =
+            self.wait_for_status(self.client.timeout, |status| !status.awaits_progress).await;
         status.ok_or(Error::TimedOut)?.error.map_or_else(|| Ok(self.revision()), Err)
     }
 
-    /// Calls `check` whenever the watch is updated, until it returns a value or `timeout` has passed. `check`
-    /// runs under the client's lock.
-    async fn wait<T>(&self, timeout: Duration, check: impl FnMut(&mut State) -> Option<T>) -> Option<T> {
+    /// Calls `check` whenever the watch is updated, until it returns a value or `timeout` has
+    /// passed. `check` runs under the client's lock.
+    async fn wait<T>(
+        &self,
+        timeout: Duration,
+        check: impl FnMut(&mut State) -> Option<T>,
+    ) -> Option<T> {
         self.client.shared().wait(&[self.id.into()], self.client.now() + timeout, check).await
     }
 

@@ -1,10 +1,11 @@
 //! The driver that all clones of a client share, and the wakers of the futures that wait for it.
 //!
-//! A future writes its own request to the socket, and then registers a [`Waiter`]. One thread at a time polls the
-//! sockets, serves the timers and calls the wakers. [`polling`] decides which thread that is.
+//! A future writes its own request to the socket, and then registers a [`Waiter`]. One thread at a
+//! time polls the sockets, serves the timers and calls the wakers. [`polling`] decides which thread
+//! that is.
 //!
-//! A waker may poll or drop its future inline, and so may the waker's destructor. So no waker is called or dropped
-//! while the lock is held.
+//! A waker may poll or drop its future inline, and so may the waker's destructor. So no waker is
+//! called or dropped while the lock is held.
 
 mod polling;
 mod waiter;
@@ -28,8 +29,8 @@ use crate::core::dispatcher::{CallId, Completion, WatchId};
 use crate::core::{Changes, Error};
 use crate::driver::Driver;
 
-/// The clients' reference to their shared state. Dropping it closes the sessions and stops the background
-/// thread, which holds the state directly.
+/// The clients' reference to their shared state. Dropping it closes the sessions and stops the
+/// background thread, which holds the state directly.
 #[derive(Debug)]
 pub(super) struct Handle(Arc<Shared>);
 
@@ -39,7 +40,8 @@ pub(super) struct Shared(Mutex<State>);
 
 /// The contents of [`Shared`].
 ///
-/// Invariant: every call in `detached` is in progress, and every result in `results` has a future that will take it.
+/// Invariant: every call in `detached` is in progress, and every result in `results` has a future
+/// that will take it.
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) driver: Driver,
@@ -51,7 +53,8 @@ pub(super) struct State {
     /// The number of turns so far.
     turns: u64,
     results: BTreeMap<CallId, Result<Completion, Error>>,
-    /// The grants and revocations of leases that continue without a future, each with its client's timeout.
+    /// The grants and revocations of leases that continue without a future, each with its client's
+    /// timeout.
     detached: BTreeMap<CallId, Duration>,
     waiters: Waiters,
     poller: Poller,
@@ -62,7 +65,8 @@ pub(super) struct State {
 /// The locked [`State`]. Dropping it releases the lock, and then calls the wakers that are due.
 pub(super) struct Locked<'a> {
     guard: Option<MutexGuard<'a, State>>,
-    /// Whether the thread was already unwinding when it took the lock. That panic does not poison the lock.
+    /// Whether the thread was already unwinding when it took the lock. That panic does not poison
+    /// the lock.
     was_panicking: bool,
 }
 
@@ -71,8 +75,15 @@ impl Handle {
     ///
     /// # Errors
     /// Fails if the endpoints are invalid, or the process is out of file descriptors or threads.
-    #[expect(clippy::disallowed_methods, reason = "callers compare deadlines with the system's clock")]
-    pub(super) fn new(endpoints: &[String], tls: Option<Credential>, mode: Mode) -> Result<Self, Error> {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "callers compare deadlines with the system's clock"
+    )]
+    pub(super) fn new(
+        endpoints: &[String],
+        tls: Option<Credential>,
+        mode: Mode,
+    ) -> Result<Self, Error> {
         let (poller, registration) =
             Poller::new(mode).map_err(|error| Error::out_of_resources("open a socket", &error))?;
         let shared = Arc::new(Shared(Mutex::new(State {
@@ -98,7 +109,8 @@ impl Handle {
 }
 
 impl Drop for Handle {
-    /// Closes the sessions without waiting for the responses. The background thread finishes the detached calls.
+    /// Closes the sessions without waiting for the responses. The background thread finishes the
+    /// detached calls.
     fn drop(&mut self) {
         if self.0.is_poisoned() {
             return;
@@ -118,13 +130,14 @@ impl Shared {
         Locked { guard: Some(guard), was_panicking: thread::panicking() }
     }
 
-    /// Returns whether a thread has panicked while it held the lock, so that [`lock`](Self::lock) would panic.
+    /// Returns whether a thread has panicked while it held the lock, so that [`lock`](Self::lock)
+    /// would panic.
     pub(super) fn is_poisoned(&self) -> bool {
         self.0.is_poisoned()
     }
 
-    /// Applies `change`, and sends the resulting requests. The caller must [`wait`](Self::wait) next, because no
-    /// other thread may be polling.
+    /// Applies `change`, and sends the resulting requests. The caller must [`wait`](Self::wait)
+    /// next, because no other thread may be polling.
     pub(super) fn begin<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.lock();
         if state.poller.mode == Mode::Blocking {
@@ -135,7 +148,8 @@ impl Shared {
         result
     }
 
-    /// Like [`begin`](Self::begin), for a caller that does not wait. The background thread continues the work.
+    /// Like [`begin`](Self::begin), for a caller that does not wait. The background thread
+    /// continues the work.
     pub(super) fn update<T>(self: &Arc<Self>, change: impl FnOnce(&mut State) -> T) -> T {
         let result = self.begin(change);
         self.leave(&mut self.lock());
@@ -149,8 +163,8 @@ impl Shared {
         }
     }
 
-    /// Waits until `check` returns a value, or returns `None` at `until`. `check` runs under the lock, and again
-    /// whenever a call, watch or lease among `keys` has news.
+    /// Waits until `check` returns a value, or returns `None` at `until`. `check` runs under the
+    /// lock, and again whenever a call, watch or lease among `keys` has news.
     pub(super) async fn wait<T>(
         self: &Arc<Self>,
         keys: &[CallId],
@@ -167,12 +181,14 @@ impl State {
         self.clock.now()
     }
 
-    /// Converts `instant` to the system's clock. The result may be slightly early, but is never late.
+    /// Converts `instant` to the system's clock. The result may be slightly early, but is never
+    /// late.
     pub(super) fn to_system_clock(&self, instant: Instant) -> std::time::Instant {
         self.origin + instant.since(Instant::ZERO)
     }
 
-    /// Converts `instant` from the system's clock. The result may be slightly late, but is never early.
+    /// Converts `instant` from the system's clock. The result may be slightly late, but is never
+    /// early.
     pub(super) fn to_client_clock(&self, instant: std::time::Instant) -> Instant {
         Instant::ZERO + instant.saturating_duration_since(self.origin)
     }
@@ -182,8 +198,8 @@ impl State {
         self.results.remove(&call)
     }
 
-    /// Lets the grant or revocation `call` finish without its future. A lease that it grants is revoked within
-    /// `timeout`, because no caller will learn its id.
+    /// Lets the grant or revocation `call` finish without its future. A lease that it grants is
+    /// revoked within `timeout`, because no caller will learn its id.
     pub(super) fn detach(&mut self, call: CallId, timeout: Duration) {
         match self.take_result(call) {
             None => _ = self.detached.insert(call, timeout),
@@ -243,8 +259,8 @@ impl State {
     }
 
     fn close_sessions(&mut self) {
-        // Read pending input first, because closing a socket with unread data resets the connection, which could
-        // lose the last requests.
+        // Read pending input first, because closing a socket with unread data resets the
+        // connection, which could lose the last requests.
         self.catch_up();
         self.driver.close_sessions(self.clock.now());
     }

@@ -1,9 +1,10 @@
 //! Decides which thread polls the sockets.
 //!
-//! For an async client, a background thread always does. For a blocking client, that would add two context
-//! switches to every call. So one of the threads in [`Shared::block_on`] polls for all of them. The others park
-//! until their future is woken, or until the polling thread leaves and one of them must take over. The background
-//! thread joins them only while there is work that no caller waits for.
+//! For an async client, a background thread always does. For a blocking client, that would add two
+//! context switches to every call. So one of the threads in [`Shared::block_on`] polls for all of
+//! them. The others park until their future is woken, or until the polling thread leaves and one of
+//! them must take over. The background thread joins them only while there is work that no caller
+//! waits for.
 
 use std::io::{self, ErrorKind};
 use std::pin::pin;
@@ -24,8 +25,8 @@ const INTERRUPTER: Token = Token(usize::MAX);
 const EVENTS: usize = 32;
 /// The limit on a single wait, because a very long one would overflow the system's time type.
 const LONGEST_WAIT: Duration = Duration::from_secs(3_600);
-/// How many times a call polls for events that arrived while no thread was polling, before it sends its
-/// request. Without a limit, a node that never stops sending could stall the call.
+/// How many times a call polls for events that arrived while no thread was polling, before it sends
+/// its request. Without a limit, a node that never stops sending could stall the call.
 const FIRST_LOOKS: usize = 16;
 
 /// How a client's futures are run.
@@ -39,7 +40,8 @@ pub(crate) enum Mode {
 
 /// The poll, and the threads that may use it.
 ///
-/// Invariant: if a thread is in `parked`, then another is polling or has been unparked to take over.
+/// Invariant: if a thread is in `parked`, then another is polling or has been unparked to take
+/// over.
 #[derive(Debug)]
 pub(super) struct Poller {
     pub(super) mode: Mode,
@@ -49,7 +51,8 @@ pub(super) struct Poller {
     /// The threads that would poll if no other did. The last one takes over first.
     parked: Vec<Thread>,
     background: Option<Thread>,
-    /// When the background thread wakes by itself, if it is resting. It does not take over the poll meanwhile.
+    /// When the background thread wakes by itself, if it is resting. It does not take over the poll
+    /// meanwhile.
     rests_until: Option<Instant>,
 }
 
@@ -63,8 +66,8 @@ enum Polling {
 
 /// The waker of a thread in [`Shared::block_on`].
 ///
-/// The thread sets `is_polling` before it reads `is_woken`, and a wake-up does the reverse. So the thread either
-/// sees the wake-up before it polls, or is interrupted.
+/// The thread sets `is_polling` before it reads `is_woken`, and a wake-up does the reverse. So the
+/// thread either sees the wake-up before it polls, or is interrupted.
 struct Caller {
     thread: Thread,
     interrupter: Arc<mio::Waker>,
@@ -78,7 +81,8 @@ impl Wake for Caller {
         if self.is_polling.load(SeqCst) {
             interrupt(&self.interrupter);
         } else if self.thread.id() != thread::current().id() {
-            // A thread that unparked itself would return early from the next `park` in the caller's code.
+            // A thread that unparked itself would return early from the next `park` in the caller's
+            // code.
             self.thread.unpark();
         }
     }
@@ -88,12 +92,21 @@ impl Poller {
     /// Creates a poll, and the registration with which a driver uses it.
     pub(super) fn new(mode: Mode) -> io::Result<(Self, Registration)> {
         let poll = Poll::new()?;
-        let registration =
-            Registration { registry: Arc::new(poll.registry().try_clone()?), first_token: Token(0) };
+        let registration = Registration {
+            registry: Arc::new(poll.registry().try_clone()?),
+            first_token: Token(0),
+        };
         let interrupter = Arc::new(mio::Waker::new(poll.registry(), INTERRUPTER)?);
         let polling = Polling::Idle(poll, Events::with_capacity(EVENTS));
         Ok((
-            Self { mode, polling, interrupter, parked: Vec::new(), background: None, rests_until: None },
+            Self {
+                mode,
+                polling,
+                interrupter,
+                parked: Vec::new(),
+                background: None,
+                rests_until: None,
+            },
             registration,
         ))
     }
@@ -120,7 +133,8 @@ impl Poller {
 }
 
 impl Shared {
-    /// Runs `future` on the current thread, which polls the sockets while it waits unless another thread does.
+    /// Runs `future` on the current thread, which polls the sockets while it waits unless another
+    /// thread does.
     pub(crate) fn block_on<T>(self: &Arc<Self>, future: impl Future<Output = T>) -> T {
         let caller = Arc::new(Caller {
             thread: thread::current(),
@@ -131,7 +145,9 @@ impl Shared {
         let waker = task::Waker::from(Arc::clone(&caller));
         let mut future = pin!(future);
         loop {
-            if let task::Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            if let task::Poll::Ready(output) =
+                future.as_mut().poll(&mut Context::from_waker(&waker))
+            {
                 self.leave(&mut self.lock());
                 return output;
             }
@@ -145,12 +161,14 @@ impl Shared {
             caller.is_polling.store(state.poller.is_idle(), SeqCst);
             let is_woken = caller.is_woken.swap(false, SeqCst);
             if is_woken {
-                // The future may call the user's callback, so the other threads must not depend on this one.
+                // The future may call the user's callback, so the other threads must not depend on
+                // this one.
                 self.leave(&mut state);
             } else {
                 state = self.poll_or_park(state, Vec::len);
             }
-            // This precedes the guard's destructor, so that a thread that wakes itself writes no interrupt.
+            // This precedes the guard's destructor, so that a thread that wakes itself writes no
+            // interrupt.
             caller.is_polling.store(false, SeqCst);
             drop(state);
             if is_woken {
@@ -159,9 +177,13 @@ impl Shared {
         }
     }
 
-    /// Waits for socket events without holding the lock, and then gives the driver a turn. If another thread is
-    /// polling, parks instead, at the index in `parked` that `place` returns.
-    fn poll_or_park<'a>(&'a self, mut state: Locked<'a>, place: fn(&Vec<Thread>) -> usize) -> Locked<'a> {
+    /// Waits for socket events without holding the lock, and then gives the driver a turn. If
+    /// another thread is polling, parks instead, at the index in `parked` that `place` returns.
+    fn poll_or_park<'a>(
+        &'a self,
+        mut state: Locked<'a>,
+        place: fn(&Vec<Thread>) -> usize,
+    ) -> Locked<'a> {
         if !state.poller.is_idle() {
             let current = thread::current();
             let index = place(&state.poller.parked);
@@ -208,13 +230,16 @@ impl Shared {
                 state.poller.background =
                     Some(builder.spawn(move || shared.run_background())?.thread().clone());
             }
-            Some(thread) if state.poller.rests_until.is_some_and(|until| due < until) => thread.unpark(),
+            Some(thread) if state.poller.rests_until.is_some_and(|until| due < until) => {
+                thread.unpark()
+            }
             _ => {}
         }
         Ok(())
     }
 
-    /// Runs the background thread, until the last client is dropped and the detached calls have finished.
+    /// Runs the background thread, until the last client is dropped and the detached calls have
+    /// finished.
     fn run_background(self: &Arc<Self>) {
         loop {
             let mut state = self.lock();
@@ -257,8 +282,9 @@ impl State {
         }
     }
 
-    /// Handles the events that arrived while no thread was polling, so that a request is not sent on a
-    /// connection that is already closed. Polls repeatedly, because a late response may precede the close.
+    /// Handles the events that arrived while no thread was polling, so that a request is not sent
+    /// on a connection that is already closed. Polls repeatedly, because a late response may
+    /// precede the close.
     pub(super) fn catch_up(&mut self) {
         for _ in 0..FIRST_LOOKS {
             let Polling::Idle(poll, events) = &mut self.poller.polling else { return };

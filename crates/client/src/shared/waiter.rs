@@ -1,4 +1,5 @@
-//! The registration of pending futures: the news and the time that each one waits for, and its waker.
+//! The registration of pending futures: the news and the time that each one waits for, and its
+//! waker.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -59,7 +60,8 @@ impl Waiter {
         Self { shared: Arc::clone(shared), keys: keys.to_vec(), until, number: None }
     }
 
-    /// Returns the value of `check` if there is one, or `None` if the time is up. Otherwise registers the waker.
+    /// Returns the value of `check` if there is one, or `None` if the time is up. Otherwise
+    /// registers the waker.
     pub(crate) fn poll<T>(
         &mut self,
         context: &Context<'_>,
@@ -69,7 +71,8 @@ impl Waiter {
         let (waker, _previous);
         waker = context.waker().clone();
         let mut state = self.shared.lock();
-        _previous = self.number.take().and_then(|number| self.unregister(&mut state.waiters, number));
+        _previous =
+            self.number.take().and_then(|number| self.unregister(&mut state.waiters, number));
         loop {
             let turns = state.turns;
             let found = check(&mut state);

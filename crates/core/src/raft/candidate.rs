@@ -11,9 +11,10 @@ use crate::wire::raft::{Message, PreVoteResponse, RequestVote, RequestVoteRespon
 
 /// The state of a candidate or pre-candidate.
 ///
-/// Invariant: `votes` only holds responses from the current term. The votes are kept when the candidate
-/// retries, because a retry starts with a pre-vote in the same term. If the voters' disks are slower than the
-/// candidate's timeout, their votes arrive during that pre-vote and are still valid.
+/// Invariant: `votes` only holds responses from the current term. The votes are kept when the
+/// candidate retries, because a retry starts with a pre-vote in the same term. If the voters' disks
+/// are slower than the candidate's timeout, their votes arrive during that pre-vote and are still
+/// valid.
 #[derive(Debug)]
 pub(super) struct Candidate {
     phase: Phase,
@@ -24,8 +25,8 @@ pub(super) struct Candidate {
     campaign: Campaign,
     /// Whether this round counts in `campaign.late_rounds`.
     is_late: bool,
-    /// When to retry the election. A candidate's timeout starts out shorter than a follower's election
-    /// timeout, because the cluster has no leader while the candidate waits.
+    /// When to retry the election. A candidate's timeout starts out shorter than a follower's
+    /// election timeout, because the cluster has no leader while the candidate waits.
     retry_deadline: Instant,
 }
 
@@ -56,19 +57,26 @@ pub(super) struct Campaign {
 }
 
 impl Campaign {
-    /// Returns a random timeout for the next election attempt. The timeout doubles after each failed
-    /// election, up to three times. Otherwise, if slow disks make voting take longer than the timeout,
-    /// competing candidates would split the vote in every term. It also doubles, up to five times, while the
-    /// responses to pre-votes are late, so that it exceeds the round trip.
+    /// Returns a random timeout for the next election attempt. The timeout doubles after each
+    /// failed election, up to three times. Otherwise, if slow disks make voting take longer than
+    /// the timeout, competing candidates would split the vote in every term. It also doubles, up to
+    /// five times, while the responses to pre-votes are late, so that it exceeds the round trip.
     fn timeout(&self, core: &mut Core) -> Duration {
-        core.candidate_timeout() * (1 << self.tries.saturating_sub(1).min(3).max(self.late_rounds.min(5)))
+        core.candidate_timeout()
+            * (1 << self.tries.saturating_sub(1).min(3).max(self.late_rounds.min(5)))
     }
 }
 
 impl Candidate {
-    /// Starts a pre-vote: asks the other voters whether they would vote for this node in the next term.
-    /// `votes` holds the votes of the previous attempt, if that attempt was in the current term.
-    pub(super) fn pre_vote(core: &mut Core, now: Instant, campaign: Campaign, votes: Option<Tally>) -> Self {
+    /// Starts a pre-vote: asks the other voters whether they would vote for this node in the next
+    /// term. `votes` holds the votes of the previous attempt, if that attempt was in the current
+    /// term.
+    pub(super) fn pre_vote(
+        core: &mut Core,
+        now: Instant,
+        campaign: Campaign,
+        votes: Option<Tally>,
+    ) -> Self {
         let message = core.next_pre_vote();
         for peer in core.other_voters() {
             core.outbox.send(peer, Message::PreVote(message));
@@ -79,13 +87,18 @@ impl Candidate {
         candidate
     }
 
-    /// Starts an election. "On conversion to candidate, start election: increment currentTerm, vote for self,
-    /// reset election timer, send RequestVote RPCs to all other servers" (Figure 2). The requests are sent
-    /// only after this node's vote for itself is durable.
+    /// Starts an election. "On conversion to candidate, start election: increment currentTerm, vote
+    /// for self, reset election timer, send RequestVote RPCs to all other servers" (Figure 2). The
+    /// requests are sent only after this node's vote for itself is durable.
     ///
-    /// If the previous leader asked for this election, the requests carry the leadership transfer flag.
-    /// Retries in later terms do not carry it.
-    pub(super) fn vote(core: &mut Core, now: Instant, mut campaign: Campaign, is_transfer: bool) -> Self {
+    /// If the previous leader asked for this election, the requests carry the leadership transfer
+    /// flag. Retries in later terms do not carry it.
+    pub(super) fn vote(
+        core: &mut Core,
+        now: Instant,
+        mut campaign: Campaign,
+        is_transfer: bool,
+    ) -> Self {
         campaign.tries += 1;
         core.begin_term(core.term().next());
         core.hard_state.voted_for = Some(core.config.member);
@@ -106,7 +119,14 @@ impl Candidate {
 
     fn new(core: &mut Core, now: Instant, phase: Phase, campaign: Campaign) -> Self {
         let retry_deadline = now + campaign.timeout(core);
-        Self { phase, pre_votes: Tally::default(), votes: None, campaign, is_late: false, retry_deadline }
+        Self {
+            phase,
+            pre_votes: Tally::default(),
+            votes: None,
+            campaign,
+            is_late: false,
+            retry_deadline,
+        }
     }
 
     pub(super) fn phase(&self) -> Phase {
@@ -131,8 +151,8 @@ impl Candidate {
         self.retry_deadline = self.retry_deadline.max(until);
     }
 
-    /// Starts a new pre-vote if the deadline has passed. "If election timeout elapses: start new election"
-    /// (Figure 2).
+    /// Starts a new pre-vote if the deadline has passed. "If election timeout elapses: start new
+    /// election" (Figure 2).
     pub(super) fn tick(&mut self, now: Instant) -> Transition {
         if now < self.retry_deadline {
             return Transition::Stay;
@@ -150,16 +170,18 @@ impl Candidate {
             return Transition::Leader;
         }
         match (self.phase, self.pre_votes.result(core.voters())) {
-            (Phase::PreVote { .. }, VoteResult::Won) => Transition::Candidate { cause: self.campaign.cause },
-            // Too many voters rejected the pre-vote (they still have a leader, or a newer log), so this node
-            // cannot win.
+            (Phase::PreVote { .. }, VoteResult::Won) => {
+                Transition::Candidate { cause: self.campaign.cause }
+            }
+            // Too many voters rejected the pre-vote (they still have a leader, or a newer log), so
+            // this node cannot win.
             (Phase::PreVote { .. }, VoteResult::Lost) => Transition::Follower,
             (Phase::PreVote { .. }, VoteResult::Pending) | (Phase::Vote, _) => Transition::Stay,
         }
     }
 
-    /// Counts this node's vote for itself once that vote is on disk. The vote requests were held back until
-    /// now, so the election timeout restarts.
+    /// Counts this node's vote for itself once that vote is on disk. The vote requests were held
+    /// back until now, so the election timeout restarts.
     pub(super) fn on_local_vote_durable(&mut self, core: &mut Core, now: Instant) -> Transition {
         if let Some(votes) = &mut self.votes
             && votes.record(core.config.member, true)
@@ -194,8 +216,8 @@ impl Candidate {
         let Some(votes) = &mut self.votes else {
             return Transition::Stay; // This node has not requested votes in this term.
         };
-        // Vote requests are sent only after this node's vote is durable, so no valid response can arrive
-        // before that.
+        // Vote requests are sent only after this node's vote is durable, so no valid response can
+        // arrive before that.
         if !votes.has(core.config.member) {
             core.violation(from, "a vote response before the request was sent");
             return Transition::Stay;

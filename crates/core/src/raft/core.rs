@@ -17,7 +17,9 @@ use super::timeouts::Timeouts;
 use crate::time::{Duration, Instant};
 use crate::types::{LogIndex, Term};
 use crate::wire::entry::{Entry, HardState, Member, Payload, Snapshot, SnapshotId};
-use crate::wire::raft::{Message, PreVote, ReadIndex, ReadIndexResponse, RequestVote, RequestVoteResponse};
+use crate::wire::raft::{
+    Message, PreVote, ReadIndex, ReadIndexResponse, RequestVote, RequestVoteResponse,
+};
 
 /// The state that a node keeps in every role.
 #[derive(Debug)]
@@ -28,7 +30,8 @@ pub(super) struct Core {
     pub(super) durable: Durable,
     pub(super) log: Log,
     pub(super) outbox: Outbox,
-    /// The peers that this node is currently connected to, and when each link was last reported to be up.
+    /// The peers that this node is currently connected to, and when each link was last reported to
+    /// be up.
     pub(super) links: BTreeMap<Member, Instant>,
     /// See [`Raft::quarantined`](super::Raft::quarantined).
     pub(super) quarantined: BTreeMap<Member, LogIndex>,
@@ -51,13 +54,13 @@ pub(super) struct Durable {
     pub(super) batches: u64,
     /// The latest durable snapshot. The log starts at or before its index.
     pub(super) snapshot: Option<Snapshot>,
-    /// The term that this node was leading before it restarted. Cleared when the node reports stepping down
-    /// or wins another election.
+    /// The term that this node was leading before it restarted. Cleared when the node reports
+    /// stepping down or wins another election.
     pub(super) led_before: Option<Term>,
 }
 
-/// Counters that number pre-vote rounds and ReadIndex requests. They start at a random value and only
-/// increase, so a response to a request from before a restart does not match a new request.
+/// Counters that number pre-vote rounds and ReadIndex requests. They start at a random value and
+/// only increase, so a response to a request from before a restart does not match a new request.
 #[derive(Debug)]
 pub(super) struct UniqueCounter {
     pub(super) pre_vote_round: u64,
@@ -96,7 +99,8 @@ pub enum TransferError {
 }
 
 impl Core {
-    /// Builds the state shared by all roles from the term, vote, snapshot and entries recovered from disk.
+    /// Builds the state shared by all roles from the term, vote, snapshot and entries recovered
+    /// from disk.
     pub(super) fn recover(
         config: Config,
         hard_state: HardState,
@@ -142,8 +146,8 @@ impl Core {
         self.voters().contains(self.config.member)
     }
 
-    /// Returns whether an expired timer may start an election. It may not while the term or the vote is waiting for the
-    /// disk, because the election that changed them cannot have ended yet.
+    /// Returns whether an expired timer may start an election. It may not while the term or the
+    /// vote is waiting for the disk, because the election that changed them cannot have ended yet.
     pub(super) fn may_campaign(&self) -> bool {
         self.is_voter() && self.is_hard_state_durable()
     }
@@ -166,8 +170,8 @@ impl Core {
         self.voters().iter().filter(|voter| *voter != self.config.member).collect()
     }
 
-    /// Returns whether `member` is due to leave the cluster. Such a member is a poor choice of leader,
-    /// because it would have to transfer leadership again.
+    /// Returns whether `member` is due to leave the cluster. Such a member is a poor choice of
+    /// leader, because it would have to transfer leadership again.
     pub(super) fn is_to_leave(&self, member: Member) -> bool {
         self.log
             .configuration()
@@ -175,8 +179,9 @@ impl Core {
             .is_some_and(|record| record.goal.is_some())
     }
 
-    /// Returns this node's zero-based position in the order in which voters campaign after the leader `dead`
-    /// has died. Voters are ordered by id, and those that are leaving the cluster come last.
+    /// Returns this node's zero-based position in the order in which voters campaign after the
+    /// leader `dead` has died. Voters are ordered by id, and those that are leaving the cluster
+    /// come last.
     pub(super) fn rank_without(&self, dead: Member) -> u32 {
         let place = |voter: Member| (self.is_to_leave(voter), voter);
         let local = place(self.config.member);
@@ -184,14 +189,14 @@ impl Core {
         u32::try_from(before.count()).expect("the number of voters fits in a u32")
     }
 
-    /// Returns a new random election timeout: "election timeouts are chosen randomly from a fixed interval"
-    /// (section 5.2).
+    /// Returns a new random election timeout: "election timeouts are chosen randomly from a fixed
+    /// interval" (section 5.2).
     pub(super) fn election_timeout(&mut self) -> Duration {
         self.random_between(self.election_min(), self.election_max())
     }
 
-    /// Returns a candidate's random timeout, before backoff. It is shorter than the election timeout, because
-    /// a candidate only has to wait for the responses to its vote requests.
+    /// Returns a candidate's random timeout, before backoff. It is shorter than the election
+    /// timeout, because a candidate only has to wait for the responses to its vote requests.
     pub(super) fn candidate_timeout(&mut self) -> Duration {
         self.random_between(self.config.election_min / 4, self.config.election_min / 2)
     }
@@ -211,16 +216,21 @@ impl Core {
         self.links.get(&peer).is_some_and(|linked_at| *linked_at <= time)
     }
 
-    /// Enters a higher term and clears the vote; both are persisted in one record. Drops the messages of the
-    /// old term that are still waiting for a disk write.
+    /// Enters a higher term and clears the vote; both are persisted in one record. Drops the
+    /// messages of the old term that are still waiting for a disk write.
     pub(super) fn begin_term(&mut self, term: Term) {
-        assert!(term > self.term(), "new term {term} is not higher than current term {}", self.term());
+        assert!(
+            term > self.term(),
+            "new term {term} is not higher than current term {}",
+            self.term()
+        );
         self.hard_state = HardState { term, voted_for: None };
         self.outbox.forget_promises();
         self.timeouts.contact_at = None;
     }
 
-    /// Reports `SteppingDown` if this node was the leader before it restarted and has now seen a higher term.
+    /// Reports `SteppingDown` if this node was the leader before it restarted and has now seen a
+    /// higher term.
     pub(super) fn end_old_leadership(&mut self) {
         let to = self.term();
         if let Some(from) = self.durable.led_before.take_if(|led| *led < to) {
@@ -228,12 +238,12 @@ impl Core {
         }
     }
 
-    /// Sends a message that carries the current term. If the term and vote are already on disk, the message
-    /// is sent immediately; otherwise it is sent after the next disk write.
+    /// Sends a message that carries the current term. If the term and vote are already on disk, the
+    /// message is sent immediately; otherwise it is sent after the next disk write.
     ///
-    /// Waiting for the disk keeps a pre-vote response from overtaking a vote that is still being written.
-    /// Otherwise a candidate could win its next pre-vote before the real votes arrive. It would then start a
-    /// new election and lose those votes, again and again.
+    /// Waiting for the disk keeps a pre-vote response from overtaking a vote that is still being
+    /// written. Otherwise a candidate could win its next pre-vote before the real votes arrive. It
+    /// would then start a new election and lose those votes, again and again.
     pub(super) fn send_in_term(&mut self, to: Member, message: Message) {
         if self.is_hard_state_durable() {
             self.outbox.send(to, message);
@@ -254,10 +264,13 @@ impl Core {
         }
     }
 
-    /// Returns whether the snapshot covers entries that this log is not known to contain, or ends a quarantine.
+    /// Returns whether the snapshot covers entries that this log is not known to contain, or ends a
+    /// quarantine.
     pub(super) fn needs_snapshot(&self, id: &SnapshotId) -> bool {
         match self.log.term_at(id.index) == Some(id.term) {
-            true => self.quarantined.contains_key(&self.config.member) && id.index > self.log.applied(),
+            true => {
+                self.quarantined.contains_key(&self.config.member) && id.index > self.log.applied()
+            }
             false => id.index > self.log.committed(),
         }
     }
@@ -266,8 +279,8 @@ impl Core {
         self.events.push(RaftEvent::ProtocolViolation { from, what });
     }
 
-    /// Returns whether this node may vote for `from`: "if votedFor is null or candidateId, and candidate's
-    /// log is at least as up-to-date as receiver's log, grant vote" (Figure 2).
+    /// Returns whether this node may vote for `from`: "if votedFor is null or candidateId, and
+    /// candidate's log is at least as up-to-date as receiver's log, grant vote" (Figure 2).
     pub(super) fn would_grant(&self, from: Member, request: &RequestVote) -> bool {
         let candidate = Position { index: request.last_log_index, term: request.last_log_term };
         let is_free = self.hard_state.voted_for.is_none_or(|voted_for| voted_for == from);
@@ -288,8 +301,8 @@ impl Core {
     }
 }
 
-/// Returns the term that node `local` led, if it is the most recent leader recorded in `entries`. Every new
-/// leader appends a no-op entry with its id, so the last no-op identifies that leader.
+/// Returns the term that node `local` led, if it is the most recent leader recorded in `entries`.
+/// Every new leader appends a no-op entry with its id, so the last no-op identifies that leader.
 fn term_led(local: Member, entries: &[Entry]) -> Option<Term> {
     let is_no_op = |entry: &&Entry| matches!(entry.payload, Payload::NoOp { .. });
     let last = entries.iter().rev().find(is_no_op)?;

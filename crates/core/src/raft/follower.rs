@@ -10,21 +10,21 @@ use super::snapshots::SnapshotInput;
 use crate::time::{Duration, Instant};
 use crate::wire::entry::Member;
 use crate::wire::raft::{
-    AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse, InstallResult,
-    InstallSnapshot, InstallSnapshotResponse, Message, PreVote, PreVoteResponse, ReadIndex,
-    ReadIndexResponse, RequestVote, RequestVoteResponse,
+    AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse,
+    InstallResult, InstallSnapshot, InstallSnapshotResponse, Message, PreVote, PreVoteResponse,
+    ReadIndex, ReadIndexResponse, RequestVote, RequestVoteResponse,
 };
 
 /// The state of a follower.
 ///
-/// Invariant: a follower without a leader is not waiting for a reconnection attempt, for the confirmation of
-/// a leadership transfer, or for a read index.
+/// Invariant: a follower without a leader is not waiting for a reconnection attempt, for the
+/// confirmation of a leadership transfer, or for a read index.
 #[derive(Debug)]
 pub(super) struct Follower {
     /// The leader of the current term, if known.
     leader: Option<Member>,
-    /// When this node last accepted a message from the leader or, if it never has, when it started waiting
-    /// for one.
+    /// When this node last accepted a message from the leader or, if it never has, when it started
+    /// waiting for one.
     heard_at: Instant,
     /// When this node last [reassured](Self::reassure_leader) the leader.
     reassured_at: Instant,
@@ -34,23 +34,24 @@ pub(super) struct Follower {
     election_deadline: Instant,
     /// The reason to log for the election that starts if `election_deadline` is reached.
     pub(super) cause: Cause,
-    /// Whether this node led or campaigned before it restarted, and may still [resume](Self::resume).
+    /// Whether this node led or campaigned before it restarted, and may still
+    /// [resume](Self::resume).
     pub(super) may_resume: bool,
-    /// The time until which responses to pre-votes are delayed. Set while this node is reconnecting to the
-    /// leader and does not know yet whether the leader is dead.
+    /// The time until which responses to pre-votes are delayed. Set while this node is reconnecting
+    /// to the leader and does not know yet whether the leader is dead.
     undecided_until: Option<Instant>,
-    /// Pre-vote requests whose responses are delayed until a reconnection attempt shows whether the leader is
-    /// dead.
+    /// Pre-vote requests whose responses are delayed until a reconnection attempt shows whether the
+    /// leader is dead.
     held: Vec<(Member, PreVote)>,
-    /// The number of the pre-vote that this node sent to the leader after a TimeoutNow, to confirm that the
-    /// leader still wants to transfer leadership.
+    /// The number of the pre-vote that this node sent to the leader after a TimeoutNow, to confirm
+    /// that the leader still wants to transfer leadership.
     transfer_round: Option<u64>,
     reads: ForwardedReads,
 }
 
 impl Follower {
-    /// Creates a follower whose election timer starts now. `heard_at` is when the node last heard from a
-    /// leader.
+    /// Creates a follower whose election timer starts now. `heard_at` is when the node last heard
+    /// from a leader.
     pub(super) fn new(core: &mut Core, now: Instant, heard_at: Instant) -> Self {
         Self {
             leader: None,
@@ -67,8 +68,8 @@ impl Follower {
         }
     }
 
-    /// Restarts the election timer when the cluster is bootstrapped. No leader could exist before then, so
-    /// the time already spent waiting for one does not count.
+    /// Restarts the election timer when the cluster is bootstrapped. No leader could exist before
+    /// then, so the time already spent waiting for one does not count.
     pub(super) fn begin_to_wait(&mut self, core: &mut Core, now: Instant) {
         self.heard_at = now;
         self.election_deadline = now + core.election_timeout();
@@ -98,14 +99,14 @@ impl Follower {
         self.heard_at.max(self.reassured_at)
     }
 
-    /// Returns whether this follower heard from its leader within the minimum election timeout, and therefore
-    /// rejects candidates.
+    /// Returns whether this follower heard from its leader within the minimum election timeout, and
+    /// therefore rejects candidates.
     pub(super) fn is_sticky(&self, now: Instant, core: &Core) -> bool {
         self.leader.is_some() && now.since(self.contact_at()) < core.election_min() + self.stalled
     }
 
-    /// Returns whether responses to pre-votes should be delayed: the connection to the leader is down, and a
-    /// reconnection attempt will soon show whether the leader is dead.
+    /// Returns whether responses to pre-votes should be delayed: the connection to the leader is
+    /// down, and a reconnection attempt will soon show whether the leader is dead.
     pub(super) fn is_undecided(&self) -> bool {
         self.undecided_until.is_some()
     }
@@ -122,9 +123,9 @@ impl Follower {
         election.min(self.undecided_until.unwrap_or(Instant::MAX)).min(retry)
     }
 
-    /// Starts a pre-vote if the election deadline has passed: "if election timeout elapses without receiving
-    /// AppendEntries RPC from current leader or granting vote to candidate: convert to candidate" (Figure 2).
-    /// A node that may not campaign only forgets the unresponsive leader.
+    /// Starts a pre-vote if the election deadline has passed: "if election timeout elapses without
+    /// receiving AppendEntries RPC from current leader or granting vote to candidate: convert to
+    /// candidate" (Figure 2). A node that may not campaign only forgets the unresponsive leader.
     pub(super) fn tick(&mut self, core: &mut Core, now: Instant) -> Transition {
         match now >= self.election_deadline {
             true if core.may_campaign() => return Transition::PreCandidate(self.cause),
@@ -134,7 +135,8 @@ impl Follower {
         Transition::Stay
     }
 
-    /// Replaces the election deadline and its cause, for example with those that this node had as a candidate.
+    /// Replaces the election deadline and its cause, for example with those that this node had as a
+    /// candidate.
     pub(super) fn campaign_at(&mut self, election_deadline: Instant, cause: Cause) {
         self.election_deadline = election_deadline;
         self.cause = cause;
@@ -146,8 +148,8 @@ impl Follower {
         self.election_deadline = self.election_deadline.max(until);
     }
 
-    /// Takes the pre-votes whose responses were delayed. Returns none while the attempt to reconnect to the
-    /// leader is still pending and `Config::HOLD` has not elapsed.
+    /// Takes the pre-votes whose responses were delayed. Returns none while the attempt to
+    /// reconnect to the leader is still pending and `Config::HOLD` has not elapsed.
     pub(super) fn take_decided(&mut self, now: Instant) -> Vec<(Member, PreVote)> {
         match self.undecided_until {
             Some(until) if now < until => Vec::new(),
@@ -158,17 +160,18 @@ impl Follower {
         }
     }
 
-    /// Postpones the election if `from` is the leader, because bytes that are waiting to be read show that
-    /// the leader is alive.
+    /// Postpones the election if `from` is the leader, because bytes that are waiting to be read
+    /// show that the leader is alive.
     pub(super) fn on_unread(&mut self, now: Instant, from: Option<Member>, config: &Config) {
         if self.leader == from {
             self.election_deadline = self.election_deadline.max(now + config.heartbeat);
         }
     }
 
-    /// Sends a heartbeat response of round 0 in each heartbeat interval in which no message from the leader `from` was
-    /// complete. The leader's heartbeats are then stuck behind a large entry, and without responses it would step down.
-    /// Also restarts the election timer, as the heartbeat would have done, so that a lost packet causes no election.
+    /// Sends a heartbeat response of round 0 in each heartbeat interval in which no message from
+    /// the leader `from` was complete. The leader's heartbeats are then stuck behind a large entry,
+    /// and without responses it would step down. Also restarts the election timer, as the heartbeat
+    /// would have done, so that a lost packet causes no election.
     pub(super) fn reassure_leader(&mut self, core: &mut Core, now: Instant, from: Option<Member>) {
         if let Some(leader) = self.leader
             && from == Some(leader)
@@ -181,8 +184,8 @@ impl Follower {
         }
     }
 
-    /// Postpones the election by the duration of a stall of this process. A stall that began after the leader was
-    /// overdue does not count, so an overloaded follower still notices a failure.
+    /// Postpones the election by the duration of a stall of this process. A stall that began after
+    /// the leader was overdue does not count, so an overloaded follower still notices a failure.
     pub(super) fn on_stalled(&mut self, began: Instant, now: Instant, core: &Core) {
         if self.leader.is_some() && began.since(self.contact_at()) < core.election_min() {
             self.stalled += now.since(began);
@@ -196,9 +199,9 @@ impl Follower {
         }
     }
 
-    /// Handles a new connection to `peer`. If `peer` is the leader, postpones the election, because the
-    /// connection shows that the leader is alive. Its recent messages may have been lost with the previous
-    /// connection, but it sends a heartbeat on every new connection.
+    /// Handles a new connection to `peer`. If `peer` is the leader, postpones the election, because
+    /// the connection shows that the leader is alive. Its recent messages may have been lost with
+    /// the previous connection, but it sends a heartbeat on every new connection.
     pub(super) fn on_link_up(&mut self, now: Instant, peer: Member, config: &Config) {
         if self.leader == Some(peer) {
             self.undecided_until = None;
@@ -206,18 +209,20 @@ impl Follower {
         }
     }
 
-    /// Shortens the first election timeout of a restarted leader if all members have accepted its links, so that
-    /// none knows its data to be rolled back. A new leader sends a heartbeat on each new link, within the time left.
+    /// Shortens the first election timeout of a restarted leader if all members have accepted its
+    /// links, so that none knows its data to be rolled back. A new leader sends a heartbeat on each
+    /// new link, within the time left.
     pub(super) fn resume(&mut self, core: &Core, now: Instant) {
-        let is_linked = |member: &Member| *member == core.config.member || core.links.contains_key(member);
+        let is_linked =
+            |member: &Member| *member == core.config.member || core.links.contains_key(member);
         if self.may_resume && self.leader.is_none() && core.log.members().iter().all(is_linked) {
             self.election_deadline = self.election_deadline.min(now + core.config.stagger());
         }
     }
 
-    /// Handles evidence that `peer`'s process has died. If `peer` was the leader, schedules a pre-vote
-    /// without waiting for the election timeout. Each surviving voter waits a different time, to avoid a
-    /// split vote.
+    /// Handles evidence that `peer`'s process has died. If `peer` was the leader, schedules a
+    /// pre-vote without waiting for the election timeout. Each surviving voter waits a different
+    /// time, to avoid a split vote.
     pub(super) fn on_peer_dead(&mut self, core: &mut Core, now: Instant, peer: Member) {
         if self.leader != Some(peer) {
             return;
@@ -228,8 +233,8 @@ impl Follower {
         self.cause = Cause::LostConnection;
     }
 
-    /// Forgets the current leader and fails the reads that were waiting for it, so that the caller retries
-    /// them.
+    /// Forgets the current leader and fails the reads that were waiting for it, so that the caller
+    /// retries them.
     pub(super) fn forget_leader(&mut self, core: &mut Core) {
         self.leader = None;
         self.may_resume = false;
@@ -239,8 +244,9 @@ impl Follower {
         core.reads.extend(unread.into_iter().map(|batch| ReadState { batch, read_index: None }));
     }
 
-    /// Accepts `from` as the leader of the current term, restarts the election timer and drops any suspicion
-    /// that the leader is dead. Returns `false` if this term already has a different leader.
+    /// Accepts `from` as the leader of the current term, restarts the election timer and drops any
+    /// suspicion that the leader is dead. Returns `false` if this term already has a different
+    /// leader.
     pub(super) fn follow(&mut self, core: &mut Core, now: Instant, from: Member) -> bool {
         match self.leader {
             Some(leader) if leader != from => return false,
@@ -264,15 +270,20 @@ impl Follower {
         true
     }
 
-    /// Appends the leader's entries and updates the commit index (AppendEntries receiver steps 2 to 5 in
-    /// Figure 2). The caller has done step 1, the term check.
-    pub(super) fn on_append_entries(&mut self, core: &mut Core, from: Member, message: AppendEntries) {
+    /// Appends the leader's entries and updates the commit index (AppendEntries receiver steps 2 to
+    /// 5 in Figure 2). The caller has done step 1, the term check.
+    pub(super) fn on_append_entries(
+        &mut self,
+        core: &mut Core,
+        from: Member,
+        message: AppendEntries,
+    ) {
         let prev = Position { index: message.prev_log_index, term: message.prev_log_term };
         match core.log.splice(prev, message.entries) {
             Ok(match_index) => {
-                // "If leaderCommit > commitIndex, set commitIndex = min(leaderCommit, index of last new
-                // entry)". Local entries beyond this message's last entry may be stale, so they must not be
-                // committed.
+                // "If leaderCommit > commitIndex, set commitIndex = min(leaderCommit, index of last
+                // new entry)". Local entries beyond this message's last entry may be stale, so they
+                // must not be committed.
                 core.log.commit_to(message.leader_commit.min(match_index));
                 core.outbox.promise_match(from, core.term(), match_index);
             }
@@ -294,10 +305,15 @@ impl Follower {
         }
     }
 
-    /// Handles a snapshot chunk. If the log already has the snapshot's last entry, or has committed past it,
-    /// there is nothing to install (Figure 13, step 6). Otherwise the chunk is queued for the caller of
-    /// `Raft`, which stores snapshot data.
-    pub(super) fn on_install_snapshot(&mut self, core: &mut Core, from: Member, message: InstallSnapshot) {
+    /// Handles a snapshot chunk. If the log already has the snapshot's last entry, or has committed
+    /// past it, there is nothing to install (Figure 13, step 6). Otherwise the chunk is queued for
+    /// the caller of `Raft`, which stores snapshot data.
+    pub(super) fn on_install_snapshot(
+        &mut self,
+        core: &mut Core,
+        from: Member,
+        message: InstallSnapshot,
+    ) {
         if core.needs_snapshot(&message.snapshot) {
             core.snapshot_inputs.push(SnapshotInput::Chunk(from, message));
             return;
@@ -310,10 +326,11 @@ impl Follower {
         core.outbox.promise(from, Message::InstallSnapshotResponse(response));
     }
 
-    /// Handles a heartbeat: updates the commit index and responds without waiting for entries to be written
-    /// to disk. The response therefore does not acknowledge any entries.
+    /// Handles a heartbeat: updates the commit index and responds without waiting for entries to be
+    /// written to disk. The response therefore does not acknowledge any entries.
     pub(super) fn on_heartbeat(&mut self, core: &mut Core, from: Member, message: Heartbeat) {
-        // A correct leader never sends a commit index beyond the entries that this follower has acknowledged.
+        // A correct leader never sends a commit index beyond the entries that this follower has
+        // acknowledged.
         if message.commit > core.log.last_index() {
             core.violation(from, "a commit index beyond the end of this node's log");
             return;
@@ -325,8 +342,9 @@ impl Follower {
         }
     }
 
-    /// Grants or rejects a vote. A grant is sent only after it is durable. Once the term has a known leader,
-    /// no new vote is granted, but an existing vote is repeated in case the first response was lost.
+    /// Grants or rejects a vote. A grant is sent only after it is durable. Once the term has a
+    /// known leader, no new vote is granted, but an existing vote is repeated in case the first
+    /// response was lost.
     pub(super) fn on_request_vote(
         &mut self,
         core: &mut Core,
@@ -345,17 +363,18 @@ impl Follower {
         core.outbox.promise(from, Message::RequestVoteResponse(grant));
     }
 
-    /// Restarts the election timer when a granted vote reaches the disk. The vote could not be sent earlier,
-    /// and the candidate needs a full timeout from now to win and send its first heartbeat.
+    /// Restarts the election timer when a granted vote reaches the disk. The vote could not be sent
+    /// earlier, and the candidate needs a full timeout from now to win and send its first
+    /// heartbeat.
     pub(super) fn on_vote_durable(&mut self, core: &mut Core, now: Instant) {
         self.election_deadline = self.election_deadline.max(now + core.election_timeout());
     }
 
     /// Handles TimeoutNow by sending a pre-vote to the leader alone, while continuing to follow it.
     ///
-    /// In thesis 3.10, TimeoutNow "is equivalent to the server's election timer firing". But the message may
-    /// have been delayed while this node was paused or partitioned, and the leader may have abandoned the
-    /// transfer since. Campaigning then would depose a healthy leader.
+    /// In thesis 3.10, TimeoutNow "is equivalent to the server's election timer firing". But the
+    /// message may have been delayed while this node was paused or partitioned, and the leader may
+    /// have abandoned the transfer since. Campaigning then would depose a healthy leader.
     pub(super) fn on_timeout_now(&mut self, core: &mut Core, from: Member) {
         if !core.is_voter() {
             return;
@@ -365,9 +384,14 @@ impl Follower {
         core.outbox.send(from, Message::PreVote(question));
     }
 
-    /// Handles the leader's response to the pre-vote that followed a TimeoutNow. If it is granted, this node
-    /// starts an election immediately, with the transfer flag that overrides leader stickiness.
-    pub(super) fn on_pre_vote_response(&mut self, from: Member, message: PreVoteResponse) -> Transition {
+    /// Handles the leader's response to the pre-vote that followed a TimeoutNow. If it is granted,
+    /// this node starts an election immediately, with the transfer flag that overrides leader
+    /// stickiness.
+    pub(super) fn on_pre_vote_response(
+        &mut self,
+        from: Member,
+        message: PreVoteResponse,
+    ) -> Transition {
         if self.leader != Some(from) || self.transfer_round != Some(message.round) {
             return Transition::Stay; // Ignore responses to earlier pre-vote rounds.
         }
@@ -378,7 +402,8 @@ impl Follower {
         }
     }
 
-    /// Queues a batch of local reads for the next ReadIndex request. Fails the batch if no leader is known.
+    /// Queues a batch of local reads for the next ReadIndex request. Fails the batch if no leader
+    /// is known.
     pub(super) fn read_index(&mut self, core: &mut Core, batch: u64) {
         if self.leader.is_some() {
             self.reads.register(batch);
@@ -405,9 +430,9 @@ impl Follower {
         self.reads.wants_request(if is_late { now } else { Instant::ZERO })
     }
 
-    /// Handles a ReadIndex response. A rejection means that the leader has stepped down and cannot lead again
-    /// in this term, so the follower forgets that leader. Responses to requests from an earlier term are
-    /// ignored, because even an active leader rejects such requests.
+    /// Handles a ReadIndex response. A rejection means that the leader has stepped down and cannot
+    /// lead again in this term, so the follower forgets that leader. Responses to requests from an
+    /// earlier term are ignored, because even an active leader rejects such requests.
     pub(super) fn on_read_index_response(
         &mut self,
         core: &mut Core,

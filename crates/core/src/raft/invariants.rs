@@ -15,11 +15,25 @@ pub fn check(raft: &Raft) {
     let last = log.last();
     assert!(applied <= committed, "applied index {applied} exceeds commit index {committed}");
     assert!(committed <= last.index, "commit index {committed} exceeds last index {}", last.index);
-    assert!(log.stable() <= last.index, "durable index {} exceeds last index {}", log.stable(), last.index);
+    assert!(
+        log.stable() <= last.index,
+        "durable index {} exceeds last index {}",
+        log.stable(),
+        last.index
+    );
     let snapshot = raft.snapshot_index();
-    assert!(log.base().index <= snapshot, "log base {} exceeds snapshot index {snapshot}", log.base().index);
+    assert!(
+        log.base().index <= snapshot,
+        "log base {} exceeds snapshot index {snapshot}",
+        log.base().index
+    );
     assert!(snapshot <= applied, "snapshot index {snapshot} exceeds applied index {applied}");
-    assert!(last.term <= raft.term(), "last entry's term {} exceeds current term {}", last.term, raft.term());
+    assert!(
+        last.term <= raft.term(),
+        "last entry's term {} exceeds current term {}",
+        last.term,
+        raft.term()
+    );
     let durable = raft.core.durable.hard_state;
     assert!(
         durable.term <= raft.term(),

@@ -6,8 +6,8 @@ use crate::types::LogIndex;
 
 /// The durations of a member's recent log writes. One write is timed at a time.
 ///
-/// A leader times a follower from sending entries until their acknowledgement. That includes the round trip, and the
-/// rest of any sync that was in progress when the entries arrived.
+/// A leader times a follower from sending entries until their acknowledgement. That includes the
+/// round trip, and the rest of any sync that was in progress when the entries arrived.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteLatency {
     /// When the timed write began, and its last index.
@@ -41,7 +41,8 @@ impl WriteLatency {
         self.timed.map_or(Duration::ZERO, |(began, _)| now.since(began))
     }
 
-    /// Returns whether the write in flight has taken 20 seconds, which is too long even for the slowest disk.
+    /// Returns whether the write in flight has taken 20 seconds, which is too long even for the
+    /// slowest disk.
     pub fn is_hung(&self, now: Instant) -> bool {
         self.pending(now) >= Config::SLOWEST_SYNC * 4
     }
@@ -51,7 +52,8 @@ impl WriteLatency {
         self.recent[2].max(self.pending(now))
     }
 
-    /// Returns the [typical](Self::typical) duration, or the [pending](Self::pending) one if that is longer.
+    /// Returns the [typical](Self::typical) duration, or the [pending](Self::pending) one if that
+    /// is longer.
     pub fn current(&self, now: Instant) -> Duration {
         self.typical().max(self.pending(now))
     }

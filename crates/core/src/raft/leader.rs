@@ -16,41 +16,42 @@ use crate::time::{Duration, Instant};
 use crate::types::{ClusterTime, LogIndex, Term};
 use crate::wire::entry::{Entry, Member, Payload};
 use crate::wire::raft::{
-    AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse, InstallResult,
-    InstallSnapshotResponse, Message, ReadIndex, ReadIndexResponse, TimeoutNow,
+    AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse,
+    InstallResult, InstallSnapshotResponse, Message, ReadIndex, ReadIndexResponse, TimeoutNow,
 };
 
 /// The state of a leader: the "volatile state on leaders" of Figure 2, plus heartbeat rounds.
 ///
-/// Invariants: `progress` has an entry for every other member that the leader sends to, and marks the voters
-/// of the latest configuration. `no_op` is the index of the first entry of this leader's term; earlier
-/// entries are never committed by counting replicas (section 5.4.2).
+/// Invariants: `progress` has an entry for every other member that the leader sends to, and marks
+/// the voters of the latest configuration. `no_op` is the index of the first entry of this leader's
+/// term; earlier entries are never committed by counting replicas (section 5.4.2).
 #[derive(Debug)]
 pub(super) struct Leader {
     pub(super) progress: BTreeMap<Member, Progress>,
     rounds: Rounds,
     heartbeat_deadline: Instant,
-    /// When to send the latest commit index in a separate message, to followers that have no entries in
-    /// flight.
+    /// When to send the latest commit index in a separate message, to followers that have no
+    /// entries in flight.
     commit_deadline: Instant,
-    /// The commit index at each of the last three heartbeat intervals, oldest first. Used to decide whether a
-    /// follower keeps up. Extra heartbeats sent to confirm reads do not count as intervals.
+    /// The commit index at each of the last three heartbeat intervals, oldest first. Used to decide
+    /// whether a follower keeps up. Extra heartbeats sent to confirm reads do not count as
+    /// intervals.
     committed_before: [LogIndex; 3],
     readiness_deadline: Instant,
     /// After a stall of this process, the leader counts as having a quorum until this time.
     grace_until: Instant,
     no_op: LogIndex,
     term: Term,
-    /// The timings of the election that this leader won. Reported and cleared when its first entry is
-    /// committed.
+    /// The timings of the election that this leader won. Reported and cleared when its first entry
+    /// is committed.
     timeline: Option<Timeline>,
     pub(super) transfer: Option<Transfer>,
 }
 
 impl Leader {
-    /// Creates the state of a newly elected leader and appends a no-op entry (section 8). A leader can only
-    /// commit entries of its current term by counting replicas, and committing the no-op also commits all
-    /// earlier entries.
+    /// Creates the state of a newly elected leader and appends a no-op entry (section 8). A leader
+    /// can only commit entries of its current term by counting replicas, and committing the no-op
+    /// also commits all earlier entries.
     pub(super) fn new(core: &mut Core, now: Instant, timeline: Timeline) -> Self {
         let mut leader = Self {
             progress: BTreeMap::new(),
@@ -76,7 +77,12 @@ impl Leader {
         self.progress.values().filter(|progress| progress.is_voter)
     }
 
-    pub(super) fn append(&mut self, core: &mut Core, timestamp: ClusterTime, payload: Payload) -> LogIndex {
+    pub(super) fn append(
+        &mut self,
+        core: &mut Core,
+        timestamp: ClusterTime,
+        payload: Payload,
+    ) -> LogIndex {
         let index = core.log.last_index().next();
         let timestamp = timestamp.max(core.log.last_timestamp());
         core.log.append(Entry::new(index, core.term(), timestamp, payload));
@@ -86,16 +92,18 @@ impl Leader {
     pub(super) fn next_deadline(&self, core: &Core) -> Instant {
         let transfer = self.transfer.map_or(Instant::MAX, |transfer| transfer.next_deadline());
         let quorum_lost = (self.heard_quorum_at() + core.election_max()).max(self.grace_until);
-        let is_owed = self.progress.values().any(|progress| owed_commit(core, progress, true).is_some());
+        let is_owed =
+            self.progress.values().any(|progress| owed_commit(core, progress, true).is_some());
         let commit = if is_owed { self.commit_deadline } else { Instant::MAX };
         self.heartbeat_deadline.min(commit).min(transfer).min(quorum_lost)
     }
 
-    /// Advances or times out a leadership transfer, and steps down if no quorum has responded within the
-    /// maximum election timeout (thesis 6.2) or the disk has hung.
+    /// Advances or times out a leadership transfer, and steps down if no quorum has responded
+    /// within the maximum election timeout (thesis 6.2) or the disk has hung.
     pub(super) fn tick(&mut self, core: &mut Core, now: Instant) -> Transition {
         self.tick_transfer(core, now);
-        // A follower that lags may need entries from the hung disk. With two voters, no other leader could commit either.
+        // A follower that lags may need entries from the hung disk. With two voters, no other
+        // leader could commit either.
         let is_hung = core.latency.is_hung(now) && core.voters().len() > 2;
         if self.has_fresh_quorum(now, core.election_max()) && !is_hung {
             Transition::Stay
@@ -104,20 +112,22 @@ impl Leader {
         }
     }
 
-    /// Gives the followers time to respond after a stall of this process. A stall that began after the quorum was lost does
-    /// not count, so an isolated leader still steps down.
+    /// Gives the followers time to respond after a stall of this process. A stall that began after
+    /// the quorum was lost does not count, so an isolated leader still steps down.
     pub(super) fn on_stalled(&mut self, began: Instant, now: Instant, core: &Core) {
         if began.since(self.heard_quorum_at()) < core.election_max() {
             self.grace_until = now + core.election_min();
         }
     }
 
-    /// Returns whether this leader has heard from a majority within `window`, or has just resumed after a stall.
+    /// Returns whether this leader has heard from a majority within `window`, or has just resumed
+    /// after a stall.
     pub(super) fn has_fresh_quorum(&self, now: Instant, window: Duration) -> bool {
         now.since(self.heard_quorum_at()) < window || now < self.grace_until
     }
 
-    /// Returns the latest time at which a majority, including this node, was known to follow this leader.
+    /// Returns the latest time at which a majority, including this node, was known to follow this
+    /// leader.
     fn heard_quorum_at(&self) -> Instant {
         let heard = self.voters().map(|progress| progress.heard_at);
         quorum::reached(heard.chain([Instant::MAX]))
@@ -125,17 +135,18 @@ impl Leader {
 
     /// Records an AppendEntries or InstallSnapshot response as contact with a follower.
     ///
-    /// On a slow link or disk, a heartbeat queues behind many entries, so its response may miss the quorum
-    /// timeout even though other responses keep arriving. Counting those responses is safe because it only
-    /// affects when the leader steps down. Reads are confirmed by heartbeat rounds alone.
+    /// On a slow link or disk, a heartbeat queues behind many entries, so its response may miss the
+    /// quorum timeout even though other responses keep arriving. Counting those responses is safe
+    /// because it only affects when the leader steps down. Reads are confirmed by heartbeat rounds
+    /// alone.
     pub(super) fn note_response(&mut self, now: Instant, from: Member) {
         if let Some(progress) = self.progress.get_mut(&from) {
             progress.note_response(now);
         }
     }
 
-    /// Records a sign of life from a follower. Like [`note_response`](Self::note_response), it only affects when the
-    /// leader steps down.
+    /// Records a sign of life from a follower. Like [`note_response`](Self::note_response), it only
+    /// affects when the leader steps down.
     pub(super) fn note_contact(&mut self, now: Instant, from: Member) {
         if let Some(progress) = self.progress.get_mut(&from) {
             progress.heard_at = progress.heard_at.max(now);
@@ -168,8 +179,8 @@ impl Leader {
         is_read_ready || now >= self.heartbeat_deadline
     }
 
-    /// Returns whether the leader has committed an entry of its current term. Until then, its commit index
-    /// may be behind that of an earlier leader, so it cannot serve reads (section 8).
+    /// Returns whether the leader has committed an entry of its current term. Until then, its
+    /// commit index may be behind that of an earlier leader, so it cannot serve reads (section 8).
     pub(super) fn may_read(&self, core: &Core) -> bool {
         core.log.committed() >= self.no_op
     }
@@ -177,8 +188,10 @@ impl Leader {
     /// Returns how long a majority of the voters typically takes to store an entry.
     fn commit_latency(&self, core: &Core) -> Duration {
         // A voter that is down has no measurements, so it would otherwise count as the fastest.
-        let measured =
-            self.voters().map(|progress| progress.latency.typical()).filter(|typical| !typical.is_zero());
+        let measured = self
+            .voters()
+            .map(|progress| progress.latency.typical())
+            .filter(|typical| !typical.is_zero());
         quorum::reached(measured.chain([core.latency.typical()]).map(Reverse)).0
     }
 
@@ -188,8 +201,9 @@ impl Leader {
         let round = self.rounds.begin(now, read_index);
         if now >= self.readiness_deadline {
             self.readiness_deadline = now + core.config.heartbeat.max(self.commit_latency(core));
-            // Judge whether each follower keeps up by the commit index of three intervals ago. The current
-            // index would be too strict, because a round trip or a sync may take a whole interval.
+            // Judge whether each follower keeps up by the commit index of three intervals ago. The
+            // current index would be too strict, because a round trip or a sync may take a whole
+            // interval.
             let [oldest, before, last] = self.committed_before;
             self.committed_before = [before, last, committed];
             self.progress.values_mut().for_each(|progress| progress.note_whether_ready(oldest));
@@ -222,8 +236,11 @@ impl Leader {
             }
             let prev_log_index = progress.next_index().prev();
             let Some(prev_log_term) = core.log.term_at(prev_log_index) else {
-                let snapshot =
-                    core.durable.snapshot.as_ref().expect("a snapshot covers every compacted entry");
+                let snapshot = core
+                    .durable
+                    .snapshot
+                    .as_ref()
+                    .expect("a snapshot covers every compacted entry");
                 progress.begin_snapshot(snapshot.index);
                 continue;
             };
@@ -243,13 +260,14 @@ impl Leader {
                 progress.latency.begin(now, last_index);
             }
             progress.sent_commit = progress.sent_commit.max(leader_commit.min(last_index));
-            let append = AppendEntries { term, prev_log_index, prev_log_term, entries, leader_commit };
+            let append =
+                AppendEntries { term, prev_log_index, prev_log_term, entries, leader_commit };
             core.outbox.send(*id, Message::AppendEntries(append));
         }
     }
 
-    /// Switches followers whose snapshot transfer has stalled to the latest snapshot, so that the leader need
-    /// not keep older snapshots for them.
+    /// Switches followers whose snapshot transfer has stalled to the latest snapshot, so that the
+    /// leader need not keep older snapshots for them.
     fn renew_snapshots(&mut self, core: &Core, now: Instant) {
         let Some(last) = &core.durable.snapshot else { return };
         for progress in self.progress.values_mut() {
@@ -282,9 +300,9 @@ impl Leader {
                 if prev_log_index <= last_index =>
             {
                 let hint = Position { index: hint_index, term: hint_term };
-                // The follower's hint is the last index at which its log may match. If that index is already
-                // compacted, continue right after it. The leader then finds that it lacks the next entry, and
-                // sends a snapshot.
+                // The follower's hint is the last index at which its log may match. If that index
+                // is already compacted, continue right after it. The leader then finds that it
+                // lacks the next entry, and sends a snapshot.
                 let next_index = match hint_index < core.log.base().index {
                     true => hint_index.next(),
                     false => core.log.last_possible_match(hint).index.next(),
@@ -295,8 +313,8 @@ impl Leader {
         }
     }
 
-    /// Handles a follower's snapshot progress. Its match index advances to the snapshot's index only once the
-    /// snapshot is durably installed.
+    /// Handles a follower's snapshot progress. Its match index advances to the snapshot's index
+    /// only once the snapshot is durably installed.
     pub(super) fn on_install_snapshot_response(
         &mut self,
         core: &mut Core,
@@ -349,7 +367,8 @@ impl Leader {
         message: HeartbeatResponse,
     ) {
         if message.round == 0 {
-            // The follower is alive, but has not received a heartbeat of this term since its last response.
+            // The follower is alive, but has not received a heartbeat of this term since its last
+            // response.
             return self.note_contact(now, from);
         }
         if message.round > self.rounds.current() {
@@ -358,7 +377,8 @@ impl Leader {
         }
         let Some(progress) = self.progress.get_mut(&from) else { return };
         progress.acked_round = progress.acked_round.max(message.round);
-        progress.heard_at = self.rounds.begun_at(message.round).unwrap_or_default().max(progress.heard_at);
+        progress.heard_at =
+            self.rounds.begun_at(message.round).unwrap_or_default().max(progress.heard_at);
         progress.seen_at = now;
         progress.window.on_heartbeat_response(&core.config, now, message.round);
         progress.on_heard(last_for(core, progress));
@@ -383,7 +403,9 @@ impl Leader {
 
     fn respond_to_read(&mut self, core: &mut Core, read_index: LogIndex, reader: ReadOrigin) {
         match reader {
-            ReadOrigin::Local { batch } => core.reads.push(ReadState { batch, read_index: Some(read_index) }),
+            ReadOrigin::Local { batch } => {
+                core.reads.push(ReadState { batch, read_index: Some(read_index) })
+            }
             ReadOrigin::Remote { follower, request } => {
                 let term = core.term();
                 let response = ReadIndexResponse { term, request, read_index: Some(read_index) };
@@ -392,7 +414,8 @@ impl Leader {
         }
     }
 
-    /// Queues a follower's ReadIndex request for the next heartbeat round (thesis 6.4, last paragraph).
+    /// Queues a follower's ReadIndex request for the next heartbeat round (thesis 6.4, last
+    /// paragraph).
     pub(super) fn on_read_index(&mut self, now: Instant, from: Member, message: ReadIndex) {
         if let Some(progress) = self.progress.get_mut(&from) {
             progress.read_at = Some(now);
@@ -406,8 +429,8 @@ impl Leader {
     }
 
     /// Advances the commit index: "if there exists an N such that N > commitIndex, a majority of
-    /// matchIndex[i] ≥ N, and log[N].term == currentTerm: set commitIndex = N" (Figure 2, sections 5.3 and
-    /// 5.4). The leader counts itself only for entries that are on its disk.
+    /// matchIndex[i] ≥ N, and log[N].term == currentTerm: set commitIndex = N" (Figure 2, sections
+    /// 5.3 and 5.4). The leader counts itself only for entries that are on its disk.
     pub(super) fn advance_commit(&mut self, core: &mut Core, now: Instant) {
         let matched = self.voters().map(Progress::match_index);
         let reached = quorum::reached(matched.chain([core.log.stable()]));
@@ -425,8 +448,8 @@ impl Leader {
         }
     }
 
-    /// Sends the commit index to each follower that [needs a separate message](owed_commit) for it. The
-    /// message is a heartbeat with round number 0, which means that no response is expected.
+    /// Sends the commit index to each follower that [needs a separate message](owed_commit) for it.
+    /// The message is a heartbeat with round number 0, which means that no response is expected.
     pub(super) fn send_commit(&mut self, core: &mut Core, now: Instant) {
         let is_due = now >= self.commit_deadline;
         for (id, progress) in &mut self.progress {
@@ -438,9 +461,10 @@ impl Leader {
         }
     }
 
-    /// Handles a new connection to `peer` by making a heartbeat due immediately. An unstable connection may
-    /// be down again by the next regular heartbeat, and a healthy leader would then step down for lack of
-    /// responses. Also resends a pending TimeoutNow, which may have been lost with the previous connection.
+    /// Handles a new connection to `peer` by making a heartbeat due immediately. An unstable
+    /// connection may be down again by the next regular heartbeat, and a healthy leader would then
+    /// step down for lack of responses. Also resends a pending TimeoutNow, which may have been lost
+    /// with the previous connection.
     pub(super) fn on_link_up(&mut self, core: &mut Core, now: Instant, peer: Member) {
         self.heartbeat_deadline = self.heartbeat_deadline.min(now);
         if let Some(progress) = self.progress.get_mut(&peer) {
@@ -452,8 +476,8 @@ impl Leader {
     }
 
     /// Handles a lost connection to `peer`: treats the messages in flight as lost, and abandons any
-    /// leadership transfer to `peer`. If the leader has not confirmed the transfer yet, `peer` will not
-    /// campaign. Otherwise `peer` may still win, and this node will soon see the new term.
+    /// leadership transfer to `peer`. If the leader has not confirmed the transfer yet, `peer` will
+    /// not campaign. Otherwise `peer` may still win, and this node will soon see the new term.
     pub(super) fn on_link_down(&mut self, peer: Member) {
         if let Some(progress) = self.progress.get_mut(&peer) {
             progress.on_link_down();
@@ -472,12 +496,16 @@ impl Leader {
 
     fn step_down_cause(&self, core: &Core, now: Instant) -> StepDown {
         if core.term() > self.term {
-            return self.transfer.map_or(StepDown::HigherTerm, |transfer| StepDown::Transfer(transfer.to()));
+            return self
+                .transfer
+                .map_or(StepDown::HigherTerm, |transfer| StepDown::Transfer(transfer.to()));
         }
         let voters = self.progress.iter().filter(|(_, progress)| progress.is_voter);
         let waits = voters.map(|(member, progress)| (now.since(progress.heard_at), *member));
         match waits.filter(|(waited, _)| *waited >= core.election_max()).min() {
-            Some((waited, missing)) if !core.latency.is_hung(now) => StepDown::NoQuorum { missing, waited },
+            Some((waited, missing)) if !core.latency.is_hung(now) => {
+                StepDown::NoQuorum { missing, waited }
+            }
             _ => StepDown::HungDisk(core.latency.pending(now)),
         }
     }
@@ -490,7 +518,9 @@ impl Leader {
         core.events.push(RaftEvent::SteppingDown { from: self.term, to: term, cause });
         for reader in self.rounds.abandon() {
             match reader {
-                ReadOrigin::Local { batch } => core.reads.push(ReadState { batch, read_index: None }),
+                ReadOrigin::Local { batch } => {
+                    core.reads.push(ReadState { batch, read_index: None })
+                }
                 ReadOrigin::Remote { follower, request } => {
                     let response = ReadIndexResponse { term, request, read_index: None };
                     core.send_in_term(follower, Message::ReadIndexResponse(response));
@@ -500,8 +530,9 @@ impl Leader {
     }
 }
 
-/// Returns whether the entry at `index` is from the current term, and so may be committed by counting
-/// replicas. Entries from earlier terms are only committed together with a later entry (Figure 8).
+/// Returns whether the entry at `index` is from the current term, and so may be committed by
+/// counting replicas. Entries from earlier terms are only committed together with a later entry
+/// (Figure 8).
 fn may_commit(core: &Core, index: LogIndex) -> bool {
     core.log.term_at(index) == Some(core.term())
 }
@@ -516,8 +547,8 @@ fn next_entry<'a>(core: &'a Core, progress: &'a Progress) -> Option<&'a Entry> {
     core.log.entry(progress.next_index()).or_else(|| progress.to_send.peek(progress.next_index()))
 }
 
-/// Returns as many of the follower's next entries as fit in its window. Returns none if they must first be read
-/// back from disk.
+/// Returns as many of the follower's next entries as fit in its window. Returns none if they must
+/// first be read back from disk.
 fn next_entries(core: &Core, progress: &Progress) -> Vec<Entry> {
     let max_bytes = progress.window.available(&core.config);
     match progress.next_index() < core.log.first_in_memory() {
@@ -526,18 +557,19 @@ fn next_entries(core: &Core, progress: &Progress) -> Vec<Entry> {
     }
 }
 
-/// Returns whether the follower's replication state and flow-control window allow sending its next entry.
+/// Returns whether the follower's replication state and flow-control window allow sending its next
+/// entry.
 fn may_send(core: &Core, progress: &Progress) -> bool {
     let entry = next_entry(core, progress);
     progress.may_send(&core.config, entry.map_or(0, |entry| entry.encoded().len()))
 }
 
-/// Returns the commit index to send to a follower in a separate message, limited to the follower's match
-/// index, or `None` if no message is needed.
+/// Returns the commit index to send to a follower in a separate message, limited to the follower's
+/// match index, or `None` if no message is needed.
 ///
-/// A message is needed if the follower is serving reads or watches, or if the commit delay has expired
-/// (`is_due`) and no entries are in flight. Under steady writes the next AppendEntries carries the commit
-/// index, which saves one message per write.
+/// A message is needed if the follower is serving reads or watches, or if the commit delay has
+/// expired (`is_due`) and no entries are in flight. Under steady writes the next AppendEntries
+/// carries the commit index, which saves one message per write.
 fn owed_commit(core: &Core, progress: &Progress, is_due: bool) -> Option<LogIndex> {
     let commit = core.log.committed().min(progress.match_index());
     let is_owed = progress.read_at.is_some() || (is_due && progress.window.is_empty());

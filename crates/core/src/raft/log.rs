@@ -9,8 +9,8 @@ use crate::wire::entry::{Configuration, Entry, Member, Payload, Snapshot};
 
 /// The log entries after its *base*, which is either index 0 or an entry covered by a snapshot.
 ///
-/// Only the latest entries are in memory. The others are read back from disk when they are
-/// needed. The terms and configurations of all entries stay in memory, so no rule of Raft waits for a read.
+/// Only the latest entries are in memory. The others are read back from disk when they are needed.
+/// The terms and configurations of all entries stay in memory, so no rule of Raft waits for a read.
 ///
 /// ```text
 /// compacted | on disk only | on disk and in memory | in memory only
@@ -18,15 +18,18 @@ use crate::wire::entry::{Configuration, Entry, Member, Payload, Snapshot};
 /// ```
 ///
 /// Invariants, asserted wherever they could break:
-/// 1. `entries` is contiguous and ends at `last`. All earlier entries after the base are on this node's disk.
-/// 2. Terms never decrease from one entry to the next. Nor do timestamps, unless a faulty leader has replaced the
-///    entries after one that was on disk only. A lower timestamp then counts as the previous one.
+/// 1. `entries` is contiguous and ends at `last`. All earlier entries after the base are on this
+///    node's disk.
+/// 2. Terms never decrease from one entry to the next. Nor do timestamps, unless a faulty leader
+///    has replaced the entries after one that was on disk only. A lower timestamp then counts as
+///    the previous one.
 /// 3. base ≤ `applied` ≤ `committed` ≤ last index.
 /// 4. An entry at or below `committed` is never changed or truncated.
 /// 5. `stable` ≤ last index, and all entries up to `stable` are on this node's disk.
-/// 6. `held_bytes` is the memory of `entries`, `uncommitted_bytes` the size of those above `committed`, and
-///    `unstable_bytes` the size of those above `stable`.
-/// 7. `configurations` ends with every configuration entry after the base, and `voters` matches the latest one.
+/// 6. `held_bytes` is the memory of `entries`, `uncommitted_bytes` the size of those above
+///    `committed`, and `unstable_bytes` the size of those above `stable`.
+/// 7. `configurations` ends with every configuration entry after the base, and `voters` matches the
+///    latest one.
 #[derive(Clone, Debug)]
 pub struct Log {
     /// The base, followed by the first entry of each later term.
@@ -43,15 +46,16 @@ pub struct Log {
     held_bytes: usize,
     uncommitted_bytes: usize,
     unstable_bytes: usize,
-    /// The configurations in log order, each with the index of its entry or of the snapshot that it came from.
+    /// The configurations in log order, each with the index of its entry or of the snapshot that it
+    /// came from.
     configurations: Vec<(LogIndex, Configuration)>,
     voters: Voters,
     /// Incremented whenever a configuration is appended, truncated or committed.
     configuration_version: u64,
 }
 
-/// An entry's index and term. By the Log Matching Property (section 5.3), two logs that share a position are
-/// identical up to that position.
+/// An entry's index and term. By the Log Matching Property (section 5.3), two logs that share a
+/// position are identical up to that position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Position {
     /// Index of the entry.
@@ -63,37 +67,42 @@ pub struct Position {
 /// The reason that a leader's entries were not appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mismatch {
-    /// The log has no entry that matches `prev`, the position just before the leader's new entries. The
-    /// leader should retry from `hint` or earlier.
+    /// The log has no entry that matches `prev`, the position just before the leader's new entries.
+    /// The leader should retry from `hint` or earlier.
     Conflict {
         /// The highest local position that could match the leader's log.
         hint: Position,
     },
-    /// The entries would change committed entries or break a log invariant, so the sender is violating the
-    /// protocol.
+    /// The entries would change committed entries or break a log invariant, so the sender is
+    /// violating the protocol.
     Contradiction,
 }
 
 impl Log {
-    /// Builds a log from what storage recovered. Everything up to `snapshot` counts as committed and applied.
+    /// Builds a log from what storage recovered. Everything up to `snapshot` counts as committed
+    /// and applied.
     ///
-    /// - `term_starts` lists the oldest position on disk and the first entry of each later term. It lets the log
-    ///   reach back before the snapshot, and may be empty.
-    /// - `entries` follow the snapshot. They may omit commands that are on disk, except for the last entry and
-    ///   the first entry of each term.
+    /// - `term_starts` lists the oldest position on disk and the first entry of each later term. It
+    ///   lets the log reach back before the snapshot, and may be empty.
+    /// - `entries` follow the snapshot. They may omit commands that are on disk, except for the
+    ///   last entry and the first entry of each term.
     ///
     /// # Panics
-    /// If the indexes of `entries` do not increase, or their terms decrease. Storage rules out both.
+    /// If the indexes of `entries` do not increase, or their terms decrease. Storage rules out
+    /// both.
     pub fn recover_after(
         snapshot: Option<&Snapshot>,
         term_starts: &[(LogIndex, Term)],
         entries: Vec<Entry>,
     ) -> Self {
-        let last = snapshot.map_or_else(Position::default, |at| Position { index: at.index, term: at.term });
+        let last = snapshot
+            .map_or_else(Position::default, |at| Position { index: at.index, term: at.term });
         let timestamp = snapshot.map_or(ClusterTime::ZERO, |snapshot| snapshot.timestamp);
         let configuration = snapshot.map(|snapshot| &snapshot.configuration);
-        let covered = term_starts.iter().filter(|(index, _)| (LogIndex(1)..=last.index).contains(index));
-        let mut term_starts: Vec<_> = covered.map(|&(index, term)| Position { index, term }).collect();
+        let covered =
+            term_starts.iter().filter(|(index, _)| (LogIndex(1)..=last.index).contains(index));
+        let mut term_starts: Vec<_> =
+            covered.map(|&(index, term)| Position { index, term }).collect();
         if term_starts.last().is_none_or(|start| start.term != last.term) {
             term_starts = vec![last];
         }
@@ -110,7 +119,10 @@ impl Log {
             held_bytes: 0,
             uncommitted_bytes: 0,
             unstable_bytes: 0,
-            configurations: configuration.map(|members| (last.index, members.clone())).into_iter().collect(),
+            configurations: configuration
+                .map(|members| (last.index, members.clone()))
+                .into_iter()
+                .collect(),
             voters: Voters::of(configuration),
             configuration_version: 0,
         };
@@ -125,8 +137,8 @@ impl Log {
         log
     }
 
-    /// Frees the oldest entries in memory, up to index `upto`, until the rest use at most `max_bytes`. Entries
-    /// that are not on disk yet are kept.
+    /// Frees the oldest entries in memory, up to index `upto`, until the rest use at most
+    /// `max_bytes`. Entries that are not on disk yet are kept.
     pub(super) fn evict(&mut self, upto: LogIndex, max_bytes: usize) {
         let upto = upto.min(self.stable);
         while let Some(entry) =
@@ -180,25 +192,31 @@ impl Log {
             self.committed
         );
         let configuration_version = self.configuration_version + 1;
-        *self = Self { configuration_version, ..Self::recover_after(Some(snapshot), &[], Vec::new()) };
+        *self =
+            Self { configuration_version, ..Self::recover_after(Some(snapshot), &[], Vec::new()) };
     }
 
-    /// Counts the entries up to `snapshot` as committed and applied. The log must have the snapshot's last entry.
+    /// Counts the entries up to `snapshot` as committed and applied. The log must have the
+    /// snapshot's last entry.
     pub(super) fn skip_to(&mut self, snapshot: &Snapshot) {
         self.commit_to(snapshot.index);
         (self.applied, self.applied_timestamp) = (snapshot.index, snapshot.timestamp);
         self.to_apply.advance_to(snapshot.index.next());
     }
 
-    /// Returns the latest configuration, which is in effect even if uncommitted. Returns `None` before the
-    /// log has its first entry.
+    /// Returns the latest configuration, which is in effect even if uncommitted. Returns `None`
+    /// before the log has its first entry.
     pub fn configuration(&self) -> Option<&Configuration> {
         self.configuration_at(self.last_index())
     }
 
-    /// Returns the configuration in effect at `index`, which must not be below the latest snapshot's index.
+    /// Returns the configuration in effect at `index`, which must not be below the latest
+    /// snapshot's index.
     pub fn configuration_at(&self, index: LogIndex) -> Option<&Configuration> {
-        self.configurations.iter().rfind(|(at, _)| *at <= index).map(|(_, configuration)| configuration)
+        self.configurations
+            .iter()
+            .rfind(|(at, _)| *at <= index)
+            .map(|(_, configuration)| configuration)
     }
 
     /// Returns the index of the latest configuration's entry, or of the snapshot that it came from.
@@ -206,9 +224,13 @@ impl Log {
         self.configured_by(self.last_index())
     }
 
-    /// Returns the index of the entry or snapshot that holds the configuration in effect at `index`.
+    /// Returns the index of the entry or snapshot that holds the configuration in effect at
+    /// `index`.
     pub fn configured_by(&self, index: LogIndex) -> LogIndex {
-        self.configurations.iter().rfind(|(at, _)| *at <= index).map_or(LogIndex::ZERO, |(at, _)| *at)
+        self.configurations
+            .iter()
+            .rfind(|(at, _)| *at <= index)
+            .map_or(LogIndex::ZERO, |(at, _)| *at)
     }
 
     /// Returns the voters of the latest configuration.
@@ -224,25 +246,31 @@ impl Log {
     /// Returns the latest committed configuration, followed by all later ones.
     pub fn configurations(&self) -> impl Iterator<Item = &Configuration> {
         let later = self.configurations.iter().filter(|(at, _)| *at > self.committed);
-        self.configuration_at(self.committed).into_iter().chain(later.map(|(_, configuration)| configuration))
+        self.configuration_at(self.committed)
+            .into_iter()
+            .chain(later.map(|(_, configuration)| configuration))
     }
 
-    /// Returns every configuration that is still in memory, oldest first. The history is complete if the log
-    /// has never been compacted, that is, if its [base](Log::base) is at index 0.
+    /// Returns every configuration that is still in memory, oldest first. The history is complete
+    /// if the log has never been compacted, that is, if its [base](Log::base) is at index 0.
     pub fn configuration_history(&self) -> impl Iterator<Item = &Configuration> {
         self.indexed_configurations().map(|(_, configuration)| configuration)
     }
 
-    /// Returns every configuration that is [still in memory](Log::configuration_history), each with the index
-    /// of its entry. A configuration whose entry has been compacted gets the last compacted index.
+    /// Returns every configuration that is [still in memory](Log::configuration_history), each with
+    /// the index of its entry. A configuration whose entry has been compacted gets the last
+    /// compacted index.
     pub fn indexed_configurations(&self) -> impl Iterator<Item = (LogIndex, &Configuration)> {
-        self.configurations.iter().map(|(at, configuration)| (self.base().index.max(*at), configuration))
+        self.configurations
+            .iter()
+            .map(|(at, configuration)| (self.base().index.max(*at), configuration))
     }
 
-    /// Returns the members of the [committed and later configurations](Log::configurations), sorted and
-    /// without duplicates.
+    /// Returns the members of the [committed and later configurations](Log::configurations), sorted
+    /// and without duplicates.
     pub fn members(&self) -> Vec<Member> {
-        let mut members: Vec<Member> = self.configurations().flat_map(Configuration::members).collect();
+        let mut members: Vec<Member> =
+            self.configurations().flat_map(Configuration::members).collect();
         members.sort_unstable();
         members.dedup();
         members
@@ -258,18 +286,21 @@ impl Log {
         self.configuration_version += 1;
     }
 
-    /// Returns the memory that the latest entries use, in bytes. Entries that were read back do not count.
+    /// Returns the memory that the latest entries use, in bytes. Entries that were read back do not
+    /// count.
     pub fn held_bytes(&self) -> usize {
         self.held_bytes
     }
 
-    /// Returns the log's base: the position of the last compacted entry, or index 0 if nothing is compacted.
+    /// Returns the log's base: the position of the last compacted entry, or index 0 if nothing is
+    /// compacted.
     pub fn base(&self) -> Position {
         self.term_starts[0]
     }
 
-    /// Returns the timestamp of the entry at `index`, which must be from the applied index to the last index. For
-    /// an unapplied entry that is on disk only, returns the last applied entry's timestamp, which is not later.
+    /// Returns the timestamp of the entry at `index`, which must be from the applied index to the
+    /// last index. For an unapplied entry that is on disk only, returns the last applied entry's
+    /// timestamp, which is not later.
     pub fn timestamp_at(&self, index: LogIndex) -> ClusterTime {
         if index == self.last.index {
             return self.last_timestamp;
@@ -277,23 +308,26 @@ impl Log {
         self.entry(index).map_or(self.applied_timestamp, |entry| entry.timestamp)
     }
 
-    /// Returns the position of the last entry, even if that entry has been compacted. It is index 0 for a new
-    /// log.
+    /// Returns the position of the last entry, even if that entry has been compacted. It is index 0
+    /// for a new log.
     pub fn last(&self) -> Position {
         self.last
     }
 
-    /// Returns the index of the last entry, even if that entry has been compacted. It is 0 for a new log.
+    /// Returns the index of the last entry, even if that entry has been compacted. It is 0 for a
+    /// new log.
     pub fn last_index(&self) -> LogIndex {
         self.last().index
     }
 
-    /// Returns the index of the first entry on disk or in memory or, if there is none, of the next entry to be appended.
+    /// Returns the index of the first entry on disk or in memory or, if there is none, of the next
+    /// entry to be appended.
     pub fn first_index(&self) -> LogIndex {
         self.base().index.next()
     }
 
-    /// Returns the index of the first entry in memory or, if there is none, of the next entry to be appended.
+    /// Returns the index of the first entry in memory or, if there is none, of the next entry to be
+    /// appended.
     pub fn first_in_memory(&self) -> LogIndex {
         self.entries.front().map_or(self.last.index.next(), |entry| entry.index)
     }
@@ -318,19 +352,20 @@ impl Log {
         self.stable
     }
 
-    /// Returns the total encoded size of the uncommitted entries in memory. A leader keeps all uncommitted
-    /// entries of its term in memory.
+    /// Returns the total encoded size of the uncommitted entries in memory. A leader keeps all
+    /// uncommitted entries of its term in memory.
     pub fn uncommitted_bytes(&self) -> usize {
         self.uncommitted_bytes
     }
 
-    /// Returns the total encoded size of the entries that are uncommitted or not yet on this node's disk. Followers can
-    /// commit entries faster than their leader stores them.
+    /// Returns the total encoded size of the entries that are uncommitted or not yet on this node's
+    /// disk. Followers can commit entries faster than their leader stores them.
     pub fn pending_bytes(&self) -> usize {
         self.uncommitted_bytes.max(self.unstable_bytes)
     }
 
-    /// Returns the total encoded size of the entries in memory after index `after`, up to index `upto`.
+    /// Returns the total encoded size of the entries in memory after index `after`, up to index
+    /// `upto`.
     fn bytes_between(&self, after: LogIndex, upto: LogIndex) -> usize {
         let entries = self.entries.range(self.offset_of(after.next())..self.offset_of(upto.next()));
         entries.map(|entry| entry.encoded().len()).sum()
@@ -342,8 +377,9 @@ impl Log {
         self.entries.get(usize::try_from(offset).ok()?)
     }
 
-    /// Returns the term of the entry at `index`, or `None` if `index` is below the last compacted entry or
-    /// beyond the end of the log. Returning term 0 instead could make two missing entries appear to match.
+    /// Returns the term of the entry at `index`, or `None` if `index` is below the last compacted
+    /// entry or beyond the end of the log. Returning term 0 instead could make two missing entries
+    /// appear to match.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.run_of(index).map(|run| self.term_starts[run].term)
     }
@@ -354,8 +390,8 @@ impl Log {
         later.checked_sub(1).filter(|_| index <= self.last.index)
     }
 
-    /// Returns whether the "candidate's log is at least as up-to-date as receiver's log" (sections 5.2 and
-    /// 5.4.1). The last terms are compared first, then the lengths.
+    /// Returns whether the "candidate's log is at least as up-to-date as receiver's log" (sections
+    /// 5.2 and 5.4.1). The last terms are compared first, then the lengths.
     pub fn is_up_to_date(&self, candidate: Position) -> bool {
         let local = self.last();
         (candidate.term, candidate.index) >= (local.term, local.index)
@@ -383,8 +419,10 @@ impl Log {
         self.held_bytes += entry.memory_bytes();
         self.uncommitted_bytes += entry.encoded().len();
         self.unstable_bytes += entry.encoded().len();
-        (self.last, self.last_timestamp) =
-            (Position { index: entry.index, term: entry.term }, entry.timestamp.max(self.last_timestamp));
+        (self.last, self.last_timestamp) = (
+            Position { index: entry.index, term: entry.term },
+            entry.timestamp.max(self.last_timestamp),
+        );
         if entry.term > last.term {
             self.term_starts.push(self.last);
         }
@@ -395,9 +433,9 @@ impl Log {
         self.entries.push_back(entry);
     }
 
-    /// Performs receiver steps 2 to 4 of AppendEntries (Figure 2): checks that the log contains `prev`,
-    /// truncates conflicting entries and appends the new ones. Returns the match index, which is the index of
-    /// `prev` plus the number of entries.
+    /// Performs receiver steps 2 to 4 of AppendEntries (Figure 2): checks that the log contains
+    /// `prev`, truncates conflicting entries and appends the new ones. Returns the match index,
+    /// which is the index of `prev` plus the number of entries.
     ///
     /// `entries` must be contiguous after `prev`, which the decoder guarantees.
     pub fn splice(&mut self, prev: Position, entries: Vec<Entry>) -> Result<LogIndex, Mismatch> {
@@ -408,11 +446,12 @@ impl Log {
             }
             return Err(Mismatch::Conflict { hint: self.last_possible_match(prev) });
         }
-        // "If an existing entry conflicts with a new one (same index but different terms), delete the
-        // existing entry and all that follow it". Truncate only on a conflict: a delayed or empty message
-        // must not shorten the log.
-        let is_new =
-            |entry: &Entry| entry.index > self.base().index && self.term_at(entry.index) != Some(entry.term);
+        // "If an existing entry conflicts with a new one (same index but different terms), delete
+        // the existing entry and all that follow it". Truncate only on a conflict: a delayed or
+        // empty message must not shorten the log.
+        let is_new = |entry: &Entry| {
+            entry.index > self.base().index && self.term_at(entry.index) != Some(entry.term)
+        };
         let Some(first_new) = entries.iter().position(is_new) else { return Ok(match_index) };
         let new = &entries[first_new..];
         if !self.may_replace_from(new) {
@@ -423,9 +462,9 @@ impl Log {
         Ok(match_index)
     }
 
-    /// Returns whether `new` can replace the end of the log without changing a committed entry, lowering a
-    /// term or timestamp, or making an invalid configuration change. This check keeps input from the network
-    /// from triggering the assertions in `append`.
+    /// Returns whether `new` can replace the end of the log without changing a committed entry,
+    /// lowering a term or timestamp, or making an invalid configuration change. This check keeps
+    /// input from the network from triggering the assertions in `append`.
     fn may_replace_from(&self, new: &[Entry]) -> bool {
         let first = &new[0];
         let before = first.index.prev();
@@ -448,11 +487,16 @@ impl Log {
     }
 
     fn truncate_from(&mut self, index: LogIndex) {
-        assert!(index > self.committed, "cannot truncate entry {index} with commit index {}", self.committed);
+        assert!(
+            index > self.committed,
+            "cannot truncate entry {index} with commit index {}",
+            self.committed
+        );
         if index > self.last.index {
             return;
         }
-        let term = self.term_at(index.prev()).expect("the log has every entry from the commit index on");
+        let term =
+            self.term_at(index.prev()).expect("the log has every entry from the commit index on");
         self.last_timestamp = self.timestamp_at(index.prev());
         self.last = Position { index: index.prev(), term };
         self.term_starts.retain(|start| start.index < index);
@@ -467,10 +511,11 @@ impl Log {
         self.stable = self.stable.min(self.last_index());
     }
 
-    /// Returns the highest local position whose index and term are both at most those of `other`. No later
-    /// local entry can match the log that contains `other`: that entry is either beyond `other`, or has a
-    /// higher term than any entry up to `other`. Skipping those entries lets the leader find the match with
-    /// one round trip per term instead of one per entry (end of section 5.3).
+    /// Returns the highest local position whose index and term are both at most those of `other`.
+    /// No later local entry can match the log that contains `other`: that entry is either beyond
+    /// `other`, or has a higher term than any entry up to `other`. Skipping those entries lets the
+    /// leader find the match with one round trip per term instead of one per entry (end of section
+    /// 5.3).
     pub fn last_possible_match(&self, other: Position) -> Position {
         let too_high = self.term_starts.iter().find(|start| start.term > other.term);
         let highest = too_high.map_or(self.last.index, |start| start.index.prev());
@@ -478,8 +523,8 @@ impl Log {
         self.term_at(index).map_or(self.base(), |term| Position { index, term })
     }
 
-    /// Returns the entries in memory from index `from` on, up to `max_bytes` in total. The first entry is included
-    /// even if it is larger.
+    /// Returns the entries in memory from index `from` on, up to `max_bytes` in total. The first
+    /// entry is included even if it is larger.
     pub fn entries_from(&self, from: LogIndex, max_bytes: usize) -> Vec<Entry> {
         batch_of(self.entries.range(self.offset_of(from)..), max_bytes)
     }
@@ -510,23 +555,27 @@ impl Log {
         self.committed = index;
     }
 
-    /// Returns the next committed entry without marking it as applied. Returns `None` if there is none, or if it
-    /// must first be read back from disk.
+    /// Returns the next committed entry without marking it as applied. Returns `None` if there is
+    /// none, or if it must first be read back from disk.
     pub fn peek_to_apply(&self) -> Option<&Entry> {
         let index = Some(self.applied.next()).filter(|index| *index <= self.committed)?;
         self.entry(index).or_else(|| self.to_apply.peek(index))
     }
 
-    /// Returns the index from which committed entries should be read back, unless `enough_bytes` are waiting.
+    /// Returns the index from which committed entries should be read back, unless `enough_bytes`
+    /// are waiting.
     pub(super) fn wanted_to_apply(&self, enough_bytes: usize) -> Option<LogIndex> {
-        self.to_apply.wanted(self.applied.next(), self, enough_bytes).filter(|from| *from <= self.committed)
+        self.to_apply
+            .wanted(self.applied.next(), self, enough_bytes)
+            .filter(|from| *from <= self.committed)
     }
 
-    /// Returns the next committed entry and marks it as applied. "If commitIndex > lastApplied: increment
-    /// lastApplied, apply `log[lastApplied]`" (Figure 2).
+    /// Returns the next committed entry and marks it as applied. "If commitIndex > lastApplied:
+    /// increment lastApplied, apply `log[lastApplied]`" (Figure 2).
     pub fn next_to_apply(&mut self) -> Option<Entry> {
         let entry = self.peek_to_apply()?.clone();
-        (self.applied, self.applied_timestamp) = (entry.index, entry.timestamp.max(self.applied_timestamp));
+        (self.applied, self.applied_timestamp) =
+            (entry.index, entry.timestamp.max(self.applied_timestamp));
         self.to_apply.advance_to(entry.index.next());
         Some(entry)
     }
@@ -536,7 +585,8 @@ impl Log {
         self.entries_from(self.stable.next(), usize::MAX)
     }
 
-    /// Records that the log is durable up to `position`, unless that entry has since been truncated.
+    /// Records that the log is durable up to `position`, unless that entry has since been
+    /// truncated.
     pub fn stable_to(&mut self, position: Position) {
         if position.index > self.stable && self.term_at(position.index) == Some(position.term) {
             self.unstable_bytes -= self.bytes_between(self.stable, position.index);
@@ -545,8 +595,12 @@ impl Log {
     }
 }
 
-/// Returns the first of `entries`, up to `max_bytes` in total. The first entry is included even if it is larger.
-pub(super) fn batch_of<'a>(entries: impl Iterator<Item = &'a Entry> + Clone, max_bytes: usize) -> Vec<Entry> {
+/// Returns the first of `entries`, up to `max_bytes` in total. The first entry is included even if
+/// it is larger.
+pub(super) fn batch_of<'a>(
+    entries: impl Iterator<Item = &'a Entry> + Clone,
+    max_bytes: usize,
+) -> Vec<Entry> {
     let mut bytes = 0;
     let fits = |entry: &&Entry| {
         let first = bytes == 0;
@@ -588,7 +642,11 @@ mod tests {
     fn splice_of_existing_entries_changes_nothing() {
         let mut log = log(&[0, 1, 1, 2]);
         assert_eq!(log.splice(position(1, 0), vec![entry(2, 1), entry(3, 1)]), Ok(LogIndex(3)));
-        assert_eq!(log.splice(position(2, 1), vec![]), Ok(LogIndex(2)), "an empty message matches at `prev`");
+        assert_eq!(
+            log.splice(position(2, 1), vec![]),
+            Ok(LogIndex(2)),
+            "an empty message matches at `prev`"
+        );
         assert_eq!(terms(&log), [0, 1, 1, 2]);
     }
 
@@ -607,7 +665,11 @@ mod tests {
             Err(Mismatch::Conflict { hint }) => hint,
             other => panic!("{other:?}"),
         };
-        assert_eq!(hint(&mut log, position(9, 4)), position(5, 4), "`prev` is beyond the end of the log");
+        assert_eq!(
+            hint(&mut log, position(9, 4)),
+            position(5, 4),
+            "`prev` is beyond the end of the log"
+        );
         assert_eq!(hint(&mut log, position(5, 2)), position(3, 1), "terms above 2 cannot match");
         assert_eq!(hint(&mut log, position(5, 0)), position(1, 0));
     }
@@ -623,11 +685,13 @@ mod tests {
 
     #[test]
     fn splice_of_invalid_entries_is_a_contradiction() {
-        let timestamped =
-            |index, timestamp, payload| Entry::new(LogIndex(index), Term(2), ClusterTime(timestamp), payload);
+        let timestamped = |index, timestamp, payload| {
+            Entry::new(LogIndex(index), Term(2), ClusterTime(timestamp), payload)
+        };
         let command = || Payload::Command(Bytes::from_static(b"x"));
         let of_cluster = |cluster, ids: &[u64]| {
-            let voter = |id: &u64| (Member { id: NodeId(*id), incarnation: Incarnation(1) }, String::new());
+            let voter =
+                |id: &u64| (Member { id: NodeId(*id), incarnation: Incarnation(1) }, String::new());
             Configuration::bootstrap(ClusterId(cluster), 1, ids.iter().map(voter)).unwrap()
         };
         let members = Payload::Configuration(of_cluster(1, &[1, 2]));
@@ -662,8 +726,13 @@ mod tests {
     fn compacted_log_has_no_terms_below_its_base() {
         let log = compacted();
         assert_eq!((log.first_index(), log.last_index()), (LogIndex(4), LogIndex(4)));
-        let known: Vec<_> = (0..6).map(|index| log.term_at(LogIndex(index)).map(|term| term.0)).collect();
-        assert_eq!(known, [None, None, None, Some(1), Some(2), None], "missing entries have no term");
+        let known: Vec<_> =
+            (0..6).map(|index| log.term_at(LogIndex(index)).map(|term| term.0)).collect();
+        assert_eq!(
+            known,
+            [None, None, None, Some(1), Some(2), None],
+            "missing entries have no term"
+        );
         assert_eq!(log.held_bytes(), log.entry(LogIndex(4)).unwrap().memory_bytes());
     }
 
@@ -690,13 +759,20 @@ mod tests {
         let mut log = log(&[0, 1, 1, 1, 1, 1]);
         log.reset(&snapshot_at(4, 3));
         assert_eq!((log.last(), log.base()), (position(4, 3), position(4, 3)));
-        assert_eq!((log.stable(), log.committed(), log.applied()), (LogIndex(4), LogIndex(4), LogIndex(4)));
-        assert_eq!((log.held_bytes(), log.uncommitted_bytes(), log.last_timestamp()), (0, 0, ClusterTime(7)));
+        assert_eq!(
+            (log.stable(), log.committed(), log.applied()),
+            (LogIndex(4), LogIndex(4), LogIndex(4))
+        );
+        assert_eq!(
+            (log.held_bytes(), log.uncommitted_bytes(), log.last_timestamp()),
+            (0, 0, ClusterTime(7))
+        );
         assert!(log.next_to_apply().is_none(), "the snapshot's last entry is not applied again");
     }
 
     fn snapshot_at(index: u64, term: u64) -> Snapshot {
-        let bootstrap = Configuration::bootstrap(ClusterId(1), 1, [(Member::default(), String::new())]);
+        let bootstrap =
+            Configuration::bootstrap(ClusterId(1), 1, [(Member::default(), String::new())]);
         let index = LogIndex(index);
         let term = Term(term);
         Snapshot { index, term, timestamp: ClusterTime(7), configuration: bootstrap.unwrap() }
@@ -704,12 +780,18 @@ mod tests {
 
     #[test]
     fn recovered_log_knows_the_terms_of_entries_that_are_on_disk_only() {
-        let later =
-            |index, term| Entry::new(LogIndex(index), Term(term), ClusterTime(7), entry(0, 0).payload);
-        let term_starts = [(2, 1), (3, 2), (6, 3)].map(|(index, term)| (LogIndex(index), Term(term)));
-        let mut log =
-            Log::recover_after(Some(&snapshot_at(4, 2)), &term_starts, vec![later(6, 3), later(9, 3)]);
-        let known: Vec<_> = (1..=10).filter_map(|index| Some(log.term_at(LogIndex(index))?.0)).collect();
+        let later = |index, term| {
+            Entry::new(LogIndex(index), Term(term), ClusterTime(7), entry(0, 0).payload)
+        };
+        let term_starts =
+            [(2, 1), (3, 2), (6, 3)].map(|(index, term)| (LogIndex(index), Term(term)));
+        let mut log = Log::recover_after(
+            Some(&snapshot_at(4, 2)),
+            &term_starts,
+            vec![later(6, 3), later(9, 3)],
+        );
+        let known: Vec<_> =
+            (1..=10).filter_map(|index| Some(log.term_at(LogIndex(index))?.0)).collect();
         assert_eq!(known, [1, 2, 2, 2, 3, 3, 3, 3]);
         assert_eq!((log.first_index(), log.first_in_memory()), (LogIndex(3), LogIndex(9)));
 
@@ -741,9 +823,15 @@ mod tests {
             assert!(batch.iter().zip(2..).all(|(entry, index)| entry.index.0 == index));
         }
         assert!(log.entries_from(LogIndex(6), 100).is_empty());
-        let two =
-            log.entries_from(LogIndex(2), usize::MAX)[..2].iter().map(|entry| entry.encoded().len()).sum();
-        assert_eq!(log.entries_from(LogIndex(2), two).len(), 2, "the batch has as many entries as fit");
+        let two = log.entries_from(LogIndex(2), usize::MAX)[..2]
+            .iter()
+            .map(|entry| entry.encoded().len())
+            .sum();
+        assert_eq!(
+            log.entries_from(LogIndex(2), two).len(),
+            2,
+            "the batch has as many entries as fit"
+        );
     }
 
     #[test]

@@ -1,17 +1,19 @@
 //! Cluster membership changes (thesis chapter 4).
 //!
-//! A configuration is a log entry. It **takes effect when it is appended**, whether or not it is committed,
-//! on both leaders and followers. The [log](super::log) tracks all configurations, so truncating the latest
-//! one restores the previous one. Consecutive configurations differ by **at most one voter**. Their
-//! majorities therefore always overlap, and two leaders cannot be elected in the same term.
+//! A configuration is a log entry. It **takes effect when it is appended**, whether or not it is
+//! committed, on both leaders and followers. The [log](super::log) tracks all configurations, so
+//! truncating the latest one restores the previous one. Consecutive configurations differ by **at
+//! most one voter**. Their majorities therefore always overlap, and two leaders cannot be elected
+//! in the same term.
 //!
-//! That argument only holds for consecutive configurations. A leader therefore starts a change only after it
-//! has committed both the previous change and an entry of its current term. Otherwise two successive leaders
-//! could each append a different change to the same log prefix (Ongaro's 2015 correction).
+//! That argument only holds for consecutive configurations. A leader therefore starts a change only
+//! after it has committed both the previous change and an entry of its current term. Otherwise two
+//! successive leaders could each append a different change to the same log prefix (Ongaro's 2015
+//! correction).
 //!
-//! Non-voting members (**learners**) do not count towards any quorum, and only receive committed entries.
-//! Uncommitted entries could make a learner's log more up to date than the voters' logs. Once promoted, the
-//! learner could then deny its vote to the only node that can win.
+//! Non-voting members (**learners**) do not count towards any quorum, and only receive committed
+//! entries. Uncommitted entries could make a learner's log more up to date than the voters' logs.
+//! Once promoted, the learner could then deny its vote to the only node that can win.
 
 use smallvec::SmallVec;
 use thiserror::Error;
@@ -63,13 +65,14 @@ impl Voters {
 
     /// Returns whether `next` adds or removes at most one voter.
     fn may_become(&self, next: &Voters) -> bool {
-        let missing = |from: &Voters, of: &Voters| from.iter().filter(|voter| !of.contains(*voter)).count();
+        let missing =
+            |from: &Voters, of: &Voters| from.iter().filter(|voter| !of.contains(*voter)).count();
         missing(self, next) + missing(next, self) <= 1
     }
 }
 
-/// Returns whether `next` may directly follow `before` in a log: the cluster is the same and at most one
-/// voter changes.
+/// Returns whether `next` may directly follow `before` in a log: the cluster is the same and at
+/// most one voter changes.
 pub(super) fn may_follow(before: &Configuration, next: &Configuration) -> bool {
     before.cluster == next.cluster && Voters::of(Some(before)).may_become(&Voters::of(Some(next)))
 }
@@ -80,8 +83,8 @@ pub enum ChangeError {
     /// Only the leader can change the configuration.
     #[error("this node is not the leader")]
     NotLeader,
-    /// The change must wait until an earlier entry is committed or a leadership transfer finishes. Retry
-    /// shortly.
+    /// The change must wait until an earlier entry is committed or a leadership transfer finishes.
+    /// Retry shortly.
     #[error("{0}")]
     NotYet(&'static str),
     /// The change adds or removes more than one voter, or would make the leader a non-voter.
@@ -90,11 +93,13 @@ pub enum ChangeError {
 }
 
 impl Leader {
-    /// Updates `progress` to track exactly the other members of the committed and later configurations. A
-    /// member that is being removed keeps receiving heartbeats until its removal is committed.
+    /// Updates `progress` to track exactly the other members of the committed and later
+    /// configurations. A member that is being removed keeps receiving heartbeats until its removal
+    /// is committed.
     pub(super) fn follow_configuration(&mut self, core: &Core, now: Instant) {
         let local = core.config.member;
-        let members: Vec<Member> = core.log.members().into_iter().filter(|member| *member != local).collect();
+        let members: Vec<Member> =
+            core.log.members().into_iter().filter(|member| *member != local).collect();
         self.progress.retain(|member, _| members.contains(member));
         for member in members {
             let is_voter = core.log.voters().contains(member);
@@ -111,7 +116,8 @@ impl Raft {
     /// Appends a configuration entry, which takes effect immediately, and returns its index.
     ///
     /// # Errors
-    /// If this node is not the leader, the change is invalid, or the change must wait. See [`ChangeError`].
+    /// If this node is not the leader, the change is invalid, or the change must wait. See
+    /// [`ChangeError`].
     pub fn change_configuration(
         &mut self,
         now: Instant,
@@ -120,7 +126,9 @@ impl Raft {
         let core = &mut self.core;
         let Role::Leader(leader) = &mut self.role else { return Err(ChangeError::NotLeader) };
         if !leader.may_read(core) {
-            return Err(ChangeError::NotYet("the leader has not committed an entry in its term yet"));
+            return Err(ChangeError::NotYet(
+                "the leader has not committed an entry in its term yet",
+            ));
         }
         if core.log.has_uncommitted_configuration() {
             return Err(ChangeError::NotYet("the previous membership change is not committed yet"));
@@ -139,8 +147,8 @@ impl Raft {
         Ok(index)
     }
 
-    /// Returns the replication progress of `member`, or `None` if this node is not the leader or does not
-    /// replicate to it.
+    /// Returns the replication progress of `member`, or `None` if this node is not the leader or
+    /// does not replicate to it.
     pub fn progress_of(&self, member: Member) -> Option<MemberProgress> {
         let progress = self.leading()?.progress.get(&member)?;
         let match_index = progress.match_index();

@@ -1,19 +1,20 @@
 //! The Raft consensus algorithm, implemented as a pure state machine.
 //!
-//! Comments refer to two sources. "The paper" is Ongaro and Ousterhout, *In Search of an Understandable
-//! Consensus Algorithm* (extended version, 2014); bare section and figure numbers refer to it. "The thesis"
-//! is Ongaro, *Consensus: Bridging Theory and Practice* (2014). Keep the paper's Figure 2 at hand: the code
-//! uses its names and quotes each rule where it is implemented.
+//! Comments refer to two sources. "The paper" is Ongaro and Ousterhout, *In Search of an
+//! Understandable Consensus Algorithm* (extended version, 2014); bare section and figure numbers
+//! refer to it. "The thesis" is Ongaro, *Consensus: Bridging Theory and Practice* (2014). Keep the
+//! paper's Figure 2 at hand: the code uses its names and quotes each rule where it is implemented.
 //!
 //! # Structure
 //!
-//! [`Raft`] has no clock, socket or file. The caller passes in messages with [`Raft::step`] and time with
-//! [`Raft::tick`]. Once per turn (one iteration of the event loop), [`Raft::ready`] returns the messages to
-//! send and the state to persist. When that state is durable, [`Raft::advance`] returns the messages that had
-//! to wait for it. While a slow write is in flight, the node keeps running and sends [`Raft::take_messages`].
+//! [`Raft`] has no clock, socket or file. The caller passes in messages with [`Raft::step`] and
+//! time with [`Raft::tick`]. Once per turn (one iteration of the event loop), [`Raft::ready`]
+//! returns the messages to send and the state to persist. When that state is durable,
+//! [`Raft::advance`] returns the messages that had to wait for it. While a slow write is in flight,
+//! the node keeps running and sends [`Raft::take_messages`].
 //!
-//! Commands are opaque bytes, so Raft knows nothing of keys or clients. This module exports the types that a caller
-//! needs, and `examples/three_nodes.rs` uses them to run a cluster in memory.
+//! Commands are opaque bytes, so Raft knows nothing of keys or clients. This module exports the
+//! types that a caller needs, and `examples/three_nodes.rs` uses them to run a cluster in memory.
 //!
 //! | file | contents |
 //! |---|---|
@@ -39,32 +40,35 @@
 //!
 //! - **Pre-vote** (thesis 9.6): a node that cannot win an election does not increment its term.
 //! - **Check-quorum** (thesis 6.2): a leader steps down if it does not hear from a majority.
-//! - **Leader stickiness** (thesis 4.2.3): a node that recently heard from its leader rejects candidates.
-//! - **Heartbeats** are a separate message type. Followers respond without waiting for entries to be written,
-//!   so the responses do not acknowledge entries. Heartbeats also confirm reads (thesis 6.4).
+//! - **Leader stickiness** (thesis 4.2.3): a node that recently heard from its leader rejects
+//!   candidates.
+//! - **Heartbeats** are a separate message type. Followers respond without waiting for entries to
+//!   be written, so the responses do not acknowledge entries. Heartbeats also confirm reads (thesis
+//!   6.4).
 //! - **Conflict hints** take one round trip per conflicting term, and **pipelining** keeps several
-//!   AppendEntries in flight. A leader sends entries before writing them to its disk (thesis 10.2.1), and
-//!   counts itself only after the write.
-//! - **Leadership transfer** (thesis 3.10): the target confirms a TimeoutNow with the leader before it
-//!   campaigns.
-//! - **InstallSnapshot** (section 7): each chunk identifies its snapshot file and is acknowledged separately.
-//!   This module tracks which entries a snapshot covers and which followers need one; the caller handles the
-//!   data.
-//! - **Candidate timeouts** start when the vote requests are sent, and double after a failed election. A
-//!   retry starts with a pre-vote in the same term, during which late votes still count. Slow disks therefore
-//!   delay an election but do not prevent it.
+//!   AppendEntries in flight. A leader sends entries before writing them to its disk (thesis
+//!   10.2.1), and counts itself only after the write.
+//! - **Leadership transfer** (thesis 3.10): the target confirms a TimeoutNow with the leader before
+//!   it campaigns.
+//! - **InstallSnapshot** (section 7): each chunk identifies its snapshot file and is acknowledged
+//!   separately. This module tracks which entries a snapshot covers and which followers need one;
+//!   the caller handles the data.
+//! - **Candidate timeouts** start when the vote requests are sent, and double after a failed
+//!   election. A retry starts with a pre-vote in the same term, during which late votes still
+//!   count. Slow disks therefore delay an election but do not prevent it.
 //!
 //! # Not implemented
 //!
-//! - Clock leases. They would save a round trip per read, but a paused machine could then violate safety.
-//!   They also rule out electing a new leader as soon as the old one is known to be dead.
-//! - Joint consensus (section 6). Members change one at a time, and learners catch up before they vote. A
-//!   joint configuration would last about a millisecond, yet add a second majority to every rule.
+//! - Clock leases. They would save a round trip per read, but a paused machine could then violate
+//!   safety. They also rule out electing a new leader as soon as the old one is known to be dead.
+//! - Joint consensus (section 6). Members change one at a time, and learners catch up before they
+//!   vote. A joint configuration would last about a millisecond, yet add a second majority to every
+//!   rule.
 //!
 //! # Tests
 //!
-//! `tests/mod.rs` maps each rule of the paper and the thesis to a golden script in `testscripts/`. Other
-//! tests inject random network faults, slow disks, crashes and invalid messages.
+//! `tests/mod.rs` maps each rule of the paper and the thesis to a golden script in `testscripts/`.
+//! Other tests inject random network faults, slow disks, crashes and invalid messages.
 
 mod config;
 mod core;
@@ -108,12 +112,13 @@ pub use timeouts::Stall;
 pub use crate::time::{Duration, Instant};
 pub use crate::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 pub use crate::wire::entry::{
-    Configuration, Entry, Goal, HardState, Member, MemberRecord, MemberRole, Payload, Snapshot, SnapshotId,
+    Configuration, Entry, Goal, HardState, Member, MemberRecord, MemberRole, Payload, Snapshot,
+    SnapshotId,
 };
 pub use crate::wire::raft::{
-    AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse, InstallResult,
-    InstallSnapshot, InstallSnapshotResponse, Message, PreVote, PreVoteResponse, ReadIndex,
-    ReadIndexResponse, RequestVote, RequestVoteResponse, RoleName, TimeoutNow,
+    AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse,
+    InstallResult, InstallSnapshot, InstallSnapshotResponse, Message, PreVote, PreVoteResponse,
+    ReadIndex, ReadIndexResponse, RequestVote, RequestVoteResponse, RoleName, TimeoutNow,
 };
 
 #[cfg(test)]

@@ -16,30 +16,32 @@ use crate::time::{Duration, Instant};
 use crate::types::{ClusterTime, LogIndex, Term};
 use crate::wire::entry::{Configuration, Entry, HardState, Member, Payload, Snapshot};
 use crate::wire::raft::{
-    AppendEntriesResponse, AppendResult, HeartbeatResponse, InstallResult, InstallSnapshotResponse, Message,
-    RoleName,
+    AppendEntriesResponse, AppendResult, HeartbeatResponse, InstallResult, InstallSnapshotResponse,
+    Message, RoleName,
 };
 
-/// The largest amount by which a message's term may exceed the local term. No correct node is further ahead,
-/// and adopting such terms could exhaust the term counter.
+/// The largest amount by which a message's term may exceed the local term. No correct node is
+/// further ahead, and adopting such terms could exhaust the term counter.
 const MAX_TERM_JUMP: u64 = 1 << 32;
 
-/// The consensus state of one node. It does no I/O and reads no clock: the caller passes in time and
-/// messages, and carries out the resulting actions.
+/// The consensus state of one node. It does no I/O and reads no clock: the caller passes in time
+/// and messages, and carries out the resulting actions.
 ///
-/// - **Inputs**: [`step`](Raft::step), [`tick`](Raft::tick), and the `on_link_…` and `on_peer_…` methods.
+/// - **Inputs**: [`step`](Raft::step), [`tick`](Raft::tick), and the `on_link_…` and `on_peer_…`
+///   methods.
 /// - **Commands**: [`bootstrap`](Raft::bootstrap), [`propose`](Raft::propose),
 ///   [`read_index`](Raft::read_index) and [`transfer_leadership`](Raft::transfer_leadership).
 /// - **Outputs**: once per turn, call [`ready`](Raft::ready), persist its result, then call
-///   [`advance`](Raft::advance). Call [`next_to_apply`](Raft::next_to_apply), `take_reads` and `take_events`
-///   at any time. Read the [`wanted_entries`](Raft::wanted_entries) from disk.
+///   [`advance`](Raft::advance). Call [`next_to_apply`](Raft::next_to_apply), `take_reads` and
+///   `take_events` at any time. Read the [`wanted_entries`](Raft::wanted_entries) from disk.
 #[derive(Debug)]
 pub struct Raft {
     pub(super) core: Core,
     pub(super) role: Role,
 }
 
-/// A node's role and its state: "at any given time each server is in one of three states" (section 5.1).
+/// A node's role and its state: "at any given time each server is in one of three states" (section
+/// 5.1).
 #[derive(Debug)]
 pub(super) enum Role {
     Follower(Follower),
@@ -58,8 +60,8 @@ pub(super) enum Transition {
 }
 
 impl Raft {
-    /// Creates a node from the state that storage recovered. A node without entries does not belong to a
-    /// cluster yet. "When servers start up, they begin as followers" (section 5.2).
+    /// Creates a node from the state that storage recovered. A node without entries does not belong
+    /// to a cluster yet. "When servers start up, they begin as followers" (section 5.2).
     ///
     /// # Panics
     /// If there are entries but no configuration among them. Storage rules this out.
@@ -67,8 +69,8 @@ impl Raft {
         Self::recover(config, hard_state, None, &[], entries, now)
     }
 
-    /// Creates a node like [`Raft::new`], but from an optional snapshot and the entries that follow it.
-    /// [`Log::recover_after`] describes `term_starts`, and which entries may be omitted.
+    /// Creates a node like [`Raft::new`], but from an optional snapshot and the entries that follow
+    /// it. [`Log::recover_after`] describes `term_starts`, and which entries may be omitted.
     ///
     /// # Panics
     /// If there is no snapshot, and there are entries but no configuration among them.
@@ -82,18 +84,23 @@ impl Raft {
     ) -> Self {
         let mut core = Core::recover(config, hard_state, snapshot, term_starts, entries);
         let is_empty = core.log.last_index() == LogIndex::ZERO;
-        assert!(is_empty || core.log.configuration().is_some(), "the first log entry is not a configuration");
+        assert!(
+            is_empty || core.log.configuration().is_some(),
+            "the first log entry is not a configuration"
+        );
         let mut follower = Follower::new(&mut core, now, now);
-        follower.may_resume = config.resumes_leadership && hard_state.voted_for == Some(config.member);
-        // Learners get one timeout to reject this node, in case its data directory has been rolled back.
+        follower.may_resume =
+            config.resumes_leadership && hard_state.voted_for == Some(config.member);
+        // Learners get one timeout to reject this node, in case its data directory has been rolled
+        // back.
         if core.is_voter() && core.log.members().len() == 1 {
             follower.campaign_at(now, Cause::OnlyVoter);
         }
         Self { core, role: Role::Follower(follower) }
     }
 
-    /// Bootstraps the cluster: appends `configuration` as entry 1 and campaigns immediately. The other nodes
-    /// receive that entry through normal replication.
+    /// Bootstraps the cluster: appends `configuration` as entry 1 and campaigns immediately. The
+    /// other nodes receive that entry through normal replication.
     ///
     /// # Panics
     /// If this node already belongs to a cluster.
@@ -111,17 +118,19 @@ impl Raft {
         self.transition(now, Transition::PreCandidate(Cause::Bootstrap));
     }
 
-    /// Processes a message from peer `from`. Call this only once this node belongs to the same cluster as
-    /// `from`.
+    /// Processes a message from peer `from`. Call this only once this node belongs to the same
+    /// cluster as `from`.
     pub fn step(&mut self, now: Instant, from: Member, message: Message) {
-        // Accept messages from any connected peer, even one that is not in the local configuration yet: the
-        // local log may be behind.
+        // Accept messages from any connected peer, even one that is not in the local configuration
+        // yet: the local log may be behind.
         if from == self.core.config.member || self.is_implausible(from, &message) {
             return;
         }
         match &message {
             Message::PreVote(pre_vote) => return self.on_pre_vote(now, from, *pre_vote),
-            Message::RequestVote(request) if !request.leadership_transfer && self.is_sticky(now) => {
+            Message::RequestVote(request)
+                if !request.leadership_transfer && self.is_sticky(now) =>
+            {
                 return self.core.reject_vote(from);
             }
             _ => {}
@@ -151,13 +160,13 @@ impl Raft {
         is_implausible
     }
 
-    /// Adopts a higher term: "if RPC request or response contains term T > currentTerm: set currentTerm = T,
-    /// convert to follower" (Figure 2, All Servers).
+    /// Adopts a higher term: "if RPC request or response contains term T > currentTerm: set
+    /// currentTerm = T, convert to follower" (Figure 2, All Servers).
     fn adopt_term(&mut self, now: Instant, term: Term) {
         self.core.begin_term(term);
         self.core.end_old_leadership();
-        // Do not reset the election timer. Only a message from the leader or a granted vote resets it, not a
-        // higher term alone.
+        // Do not reset the election timer. Only a message from the leader or a granted vote resets
+        // it, not a higher term alone.
         match &mut self.role {
             Role::Follower(follower) => follower.forget_leader(&mut self.core),
             Role::Candidate(candidate) => {
@@ -172,8 +181,9 @@ impl Raft {
         }
     }
 
-    /// Rejects a request from an older term: "reply false if term < currentTerm" (Figure 2). The term in the
-    /// rejection shows the sender that it is behind. Responses from older terms are dropped.
+    /// Rejects a request from an older term: "reply false if term < currentTerm" (Figure 2). The
+    /// term in the rejection shows the sender that it is behind. Responses from older terms are
+    /// dropped.
     fn respond_to_stale(&mut self, from: Member, message: &Message) {
         let term = self.core.term();
         let response = match message {
@@ -184,7 +194,9 @@ impl Raft {
                 let result = AppendResult::Conflict { prev_log_index, hint_index, hint_term };
                 Message::AppendEntriesResponse(AppendEntriesResponse { term, result })
             }
-            Message::Heartbeat(_) => Message::HeartbeatResponse(HeartbeatResponse { term, round: 0 }),
+            Message::Heartbeat(_) => {
+                Message::HeartbeatResponse(HeartbeatResponse { term, round: 0 })
+            }
             Message::InstallSnapshot(stale) => {
                 let snapshot = stale.snapshot;
                 let chunk = stale.offset;
@@ -210,8 +222,8 @@ impl Raft {
             self.core.violation(from, "a claim to lead a term that already has a leader");
             return Transition::Stay;
         }
-        // A pre-candidate that has not voted in this term can grant its vote, and becomes a follower to do
-        // so. A real candidate has already voted for itself.
+        // A pre-candidate that has not voted in this term can grant its vote, and becomes a
+        // follower to do so. A real candidate has already voted for itself.
         if let (Role::Candidate(_), Message::RequestVote(request)) = (&self.role, &message)
             && self.core.would_grant(from, request)
         {
@@ -220,8 +232,8 @@ impl Raft {
         let core = &mut self.core;
         match (&mut self.role, message) {
             (Role::Follower(_) | Role::Candidate(_), Message::HeartbeatResponse(response)) => {
-                // Round 0 responds to no heartbeat of this term. Any other round means that this node led the current
-                // term, and stepped down before this response arrived.
+                // Round 0 responds to no heartbeat of this term. Any other round means that this
+                // node led the current term, and stepped down before this response arrived.
                 if response.round != 0
                     && let Some(began) = core.timeouts.contact_at.take()
                     && core.is_linked_since(from, began)
@@ -230,7 +242,9 @@ impl Raft {
                 }
                 Transition::Stay
             }
-            (Role::Follower(follower), message) => Self::to_follower(follower, core, now, from, message),
+            (Role::Follower(follower), message) => {
+                Self::to_follower(follower, core, now, from, message)
+            }
             (Role::Candidate(candidate), Message::PreVoteResponse(m)) => {
                 candidate.on_pre_vote_response(core, from, m)
             }
@@ -282,9 +296,13 @@ impl Raft {
             leader.note_response(now, from);
         }
         match message {
-            Message::AppendEntriesResponse(m) => leader.on_append_entries_response(core, now, from, m),
+            Message::AppendEntriesResponse(m) => {
+                leader.on_append_entries_response(core, now, from, m)
+            }
             Message::HeartbeatResponse(m) => leader.on_heartbeat_response(core, now, from, m),
-            Message::InstallSnapshotResponse(m) => leader.on_install_snapshot_response(core, now, from, m),
+            Message::InstallSnapshotResponse(m) => {
+                leader.on_install_snapshot_response(core, now, from, m)
+            }
             Message::ReadIndex(m) => leader.on_read_index(now, from, m),
             // A leader has already voted for itself in this term.
             Message::RequestVote(_) => core.reject_vote(from),
@@ -293,8 +311,8 @@ impl Raft {
         Transition::Stay
     }
 
-    /// Recognizes `from` as the leader of the current term; a candidate returns to follower state (section
-    /// 5.2). Returns `false` if the term already has a different leader.
+    /// Recognizes `from` as the leader of the current term; a candidate returns to follower state
+    /// (section 5.2). Returns `false` if the term already has a different leader.
     fn follow(&mut self, now: Instant, from: Member) -> bool {
         if let Role::Candidate(_) = self.role {
             self.transition(now, Transition::Follower);
@@ -331,10 +349,14 @@ impl Raft {
         }
     }
 
-    /// Appends a command to the log, with the given cluster time as its timestamp, and returns the entry's
-    /// index. "If command received from client: append entry to local log, respond after entry applied to state
-    /// machine" (Figure 2).
-    pub fn propose(&mut self, timestamp: ClusterTime, command: Bytes) -> Result<LogIndex, ProposeError> {
+    /// Appends a command to the log, with the given cluster time as its timestamp, and returns the
+    /// entry's index. "If command received from client: append entry to local log, respond after
+    /// entry applied to state machine" (Figure 2).
+    pub fn propose(
+        &mut self,
+        timestamp: ClusterTime,
+        command: Bytes,
+    ) -> Result<LogIndex, ProposeError> {
         let is_accepting = self.leading().is_some_and(|leader| leader.transfer.is_none());
         if is_accepting && self.core.log.pending_bytes() >= self.core.config.max_uncommitted_bytes {
             return Err(ProposeError::Full);
@@ -342,8 +364,8 @@ impl Raft {
         self.propose_reserved(timestamp, command)
     }
 
-    /// Appends a command like [`Raft::propose`], but even if the uncommitted entries have reached their size
-    /// limit. The caller must limit the total size of such commands.
+    /// Appends a command like [`Raft::propose`], but even if the uncommitted entries have reached
+    /// their size limit. The caller must limit the total size of such commands.
     pub fn propose_reserved(
         &mut self,
         timestamp: ClusterTime,
@@ -351,13 +373,16 @@ impl Raft {
     ) -> Result<LogIndex, ProposeError> {
         match &mut self.role {
             Role::Leader(leader) if leader.transfer.is_some() => Err(ProposeError::Transferring),
-            Role::Leader(leader) => Ok(leader.append(&mut self.core, timestamp, Payload::Command(command))),
+            Role::Leader(leader) => {
+                Ok(leader.append(&mut self.core, timestamp, Payload::Command(command)))
+            }
             _ => Err(ProposeError::NotLeader),
         }
     }
 
-    /// Requests a read index (the log index that must be applied before a linearizable read) for a batch of
-    /// reads. The leader confirms the index with a new round of heartbeats, and `take_reads` then returns it.
+    /// Requests a read index (the log index that must be applied before a linearizable read) for a
+    /// batch of reads. The leader confirms the index with a new round of heartbeats, and
+    /// `take_reads` then returns it.
     pub fn read_index(&mut self, batch: u64) {
         match &mut self.role {
             Role::Leader(leader) => leader.read_index(batch),
@@ -366,8 +391,9 @@ impl Raft {
         }
     }
 
-    /// Performs a role transition and any that follow from it. This is the only place where the role changes.
-    /// It implements Figure 4, with a pre-candidate state between follower and candidate (thesis 9.6).
+    /// Performs a role transition and any that follow from it. This is the only place where the
+    /// role changes. It implements Figure 4, with a pre-candidate state between follower and
+    /// candidate (thesis 9.6).
     pub(super) fn transition(&mut self, now: Instant, mut next: Transition) {
         loop {
             next = match next {
@@ -423,7 +449,8 @@ impl Raft {
         Transition::Stay
     }
 
-    /// Prepares a follower to campaign: forgets its leader and responds to the pre-votes that it has delayed.
+    /// Prepares a follower to campaign: forgets its leader and responds to the pre-votes that it
+    /// has delayed.
     fn stop_following(&mut self, now: Instant, cause: Cause) -> Campaign {
         let Role::Follower(follower) = &mut self.role else {
             unreachable!("the node must be a follower");
@@ -452,11 +479,13 @@ impl Raft {
         Transition::Stay
     }
 
-    /// Returns the node's role as shown to operators. Unlike the three Raft roles, the result distinguishes
-    /// learners from followers and pre-candidates from candidates.
+    /// Returns the node's role as shown to operators. Unlike the three Raft roles, the result
+    /// distinguishes learners from followers and pre-candidates from candidates.
     pub fn role_name(&self) -> RoleName {
         match &self.role {
-            Role::Follower(_) if self.configuration().is_some() && !self.core.is_voter() => RoleName::Learner,
+            Role::Follower(_) if self.configuration().is_some() && !self.core.is_voter() => {
+                RoleName::Learner
+            }
             Role::Follower(_) => RoleName::Follower,
             Role::Candidate(candidate) => match candidate.phase() {
                 Phase::PreVote { .. } => RoleName::PreCandidate,
@@ -495,10 +524,12 @@ impl Raft {
         self.core.config.member
     }
 
-    /// Returns whether this node is a follower that has heard from its leader within two heartbeat intervals.
+    /// Returns whether this node is a follower that has heard from its leader within two heartbeat
+    /// intervals.
     pub fn hears_leader(&self, now: Instant) -> bool {
         let Role::Follower(follower) = &self.role else { return false };
-        follower.leader().is_some() && now.since(follower.heard_at()) < self.core.config.heartbeat * 2
+        follower.leader().is_some()
+            && now.since(follower.heard_at()) < self.core.config.heartbeat * 2
     }
 
     /// Returns the current term and vote, which may not be durable yet.
@@ -516,7 +547,8 @@ impl Raft {
         &self.core.log
     }
 
-    /// Returns the current minimum election timeout: the configured one, or a longer one while stalls recur.
+    /// Returns the current minimum election timeout: the configured one, or a longer one while
+    /// stalls recur.
     pub fn election_min(&self) -> Duration {
         self.core.election_min()
     }
@@ -541,7 +573,8 @@ impl Raft {
         &self.core.config
     }
 
-    /// Returns the latest configuration in the log, or `None` if this node does not belong to a cluster yet.
+    /// Returns the latest configuration in the log, or `None` if this node does not belong to a
+    /// cluster yet.
     pub fn configuration(&self) -> Option<&Configuration> {
         self.core.log.configuration()
     }

@@ -1,4 +1,5 @@
-//! A leader's view of one follower: `nextIndex` and `matchIndex` from Figure 2, and the messages in flight.
+//! A leader's view of one follower: `nextIndex` and `matchIndex` from Figure 2, and the messages in
+//! flight.
 
 use super::config::Config;
 use super::latency::WriteLatency;
@@ -11,14 +12,15 @@ use crate::types::LogIndex;
 /// The mode in which a leader replicates to a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProgressState {
-    /// The leader does not know where the logs diverge, so it sends one message at a time until one matches.
+    /// The leader does not know where the logs diverge, so it sends one message at a time until one
+    /// matches.
     Probe {
         /// Whether sending is paused, because the previous AppendEntries has no response yet or the
         /// connection is down.
         paused: bool,
     },
-    /// The logs match, so the leader pipelines messages and advances `next_index` without waiting for
-    /// responses.
+    /// The logs match, so the leader pipelines messages and advances `next_index` without waiting
+    /// for responses.
     Replicate,
     /// The follower needs compacted entries, so the leader sends it a snapshot instead of entries.
     Snapshot {
@@ -27,13 +29,15 @@ pub(super) enum ProgressState {
     },
 }
 
-/// The number of consecutive heartbeats for which a learner must keep up before it can be promoted to voter.
+/// The number of consecutive heartbeats for which a learner must keep up before it can be promoted
+/// to voter.
 const STEADY_HEARTBEATS: u32 = 3;
 
 /// The replication progress of one follower.
 ///
-/// Invariants: `match_index` < `next_index`; `match_index` never decreases within a term; the messages in
-/// flight lie between the two indexes, in order; `to_send` is empty or starts at `next_index`.
+/// Invariants: `match_index` < `next_index`; `match_index` never decreases within a term; the
+/// messages in flight lie between the two indexes, in order; `to_send` is empty or starts at
+/// `next_index`.
 #[derive(Clone, Debug)]
 pub(super) struct Progress {
     match_index: LogIndex,
@@ -41,41 +45,44 @@ pub(super) struct Progress {
     state: ProgressState,
     /// Whether the follower is a voter in the latest configuration.
     pub(super) is_voter: bool,
-    /// The number of consecutive heartbeats at which the follower was keeping up. A follower keeps up if it
-    /// has every entry that was committed three heartbeats earlier.
+    /// The number of consecutive heartbeats at which the follower was keeping up. A follower keeps
+    /// up if it has every entry that was committed three heartbeats earlier.
     steady_heartbeats: u32,
     pub(super) window: Window,
-    /// Snapshot bytes sent but not yet acknowledged. A quarantined follower receives them alongside entries.
+    /// Snapshot bytes sent but not yet acknowledged. A quarantined follower receives them alongside
+    /// entries.
     pub(super) chunk_bytes: usize,
     pub(super) latency: WriteLatency,
     /// Entries that were read back from disk for this follower.
     pub(super) to_send: ReadBuffer,
     /// The highest heartbeat round that the follower has acknowledged in this term.
     pub(super) acked_round: u64,
-    /// The latest time at which the follower is known to have followed this leader. Used for check-quorum.
+    /// The latest time at which the follower is known to have followed this leader. Used for
+    /// check-quorum.
     pub(super) heard_at: Instant,
     /// When the follower's latest response arrived, regardless of how old the request was.
     pub(super) seen_at: Instant,
-    /// When the follower last responded to entries or snapshot chunks. Also reset when the leader starts
-    /// tracking the follower or reconnects to it. `None` if the follower's process has died.
+    /// When the follower last responded to entries or snapshot chunks. Also reset when the leader
+    /// starts tracking the follower or reconnects to it. `None` if the follower's process has died.
     responded_at: Option<Instant>,
     /// The highest commit index sent to the follower.
     pub(super) sent_commit: LogIndex,
-    /// When the follower last requested a read index, if that was within `Config::READER_TIMEOUT`. Such a
-    /// follower is serving reads or watches, which wait for it to learn of commits.
+    /// When the follower last requested a read index, if that was within `Config::READER_TIMEOUT`.
+    /// Such a follower is serving reads or watches, which wait for it to learn of commits.
     pub(super) read_at: Option<Instant>,
-    /// Whether messages in flight may have been lost. If so, the leader sends an AppendEntries, empty if
-    /// necessary, to find out.
+    /// Whether messages in flight may have been lost. If so, the leader sends an AppendEntries,
+    /// empty if necessary, to find out.
     pub(super) may_have_lost: bool,
-    /// Whether the leader has confirmed a leadership transfer to this follower. If so, the follower may win a
-    /// later term at any time, even after the transfer is abandoned.
+    /// Whether the leader has confirmed a leadership transfer to this follower. If so, the follower
+    /// may win a later term at any time, even after the transfer is abandoned.
     pub(super) may_win: bool,
 }
 
 impl Progress {
-    /// Starts tracking a follower: "nextIndex: initialized to leader last log index + 1; matchIndex:
-    /// initialized to 0" (Figure 2). Pass `paused` if the connection to the follower is down. `now` counts as
-    /// the first contact, because a new leader has just received a majority of votes.
+    /// Starts tracking a follower: "nextIndex: initialized to leader last log index + 1;
+    /// matchIndex: initialized to 0" (Figure 2). Pass `paused` if the connection to the follower is
+    /// down. `now` counts as the first contact, because a new leader has just received a majority
+    /// of votes.
     pub(super) fn new(config: &Config, last_index: LogIndex, paused: bool, now: Instant) -> Self {
         Self {
             match_index: LogIndex::ZERO,
@@ -98,14 +105,16 @@ impl Progress {
         }
     }
 
-    /// Records whether the follower is keeping up. Called once per heartbeat interval with the commit index
-    /// from three intervals earlier.
+    /// Records whether the follower is keeping up. Called once per heartbeat interval with the
+    /// commit index from three intervals earlier.
     pub(super) fn note_whether_ready(&mut self, committed: LogIndex) {
         let keeps_up = self.match_index >= committed && committed > LogIndex::ZERO;
-        self.steady_heartbeats = if keeps_up { self.steady_heartbeats.saturating_add(1) } else { 0 };
+        self.steady_heartbeats =
+            if keeps_up { self.steady_heartbeats.saturating_add(1) } else { 0 };
     }
 
-    /// Returns whether the follower keeps up well enough that making it a voter would not delay commits.
+    /// Returns whether the follower keeps up well enough that making it a voter would not delay
+    /// commits.
     pub(super) fn is_ready(&self) -> bool {
         self.steady_heartbeats >= STEADY_HEARTBEATS
     }
@@ -124,7 +133,8 @@ impl Progress {
         self.state
     }
 
-    /// Returns whether the leader may send an AppendEntries whose first entry has `entry_bytes` bytes.
+    /// Returns whether the leader may send an AppendEntries whose first entry has `entry_bytes`
+    /// bytes.
     pub(super) fn may_send(&self, config: &Config, entry_bytes: usize) -> bool {
         match self.state {
             ProgressState::Probe { paused } => !paused,
@@ -133,15 +143,16 @@ impl Progress {
         }
     }
 
-    /// Returns the index from which entries should be read back for this follower, unless `enough_bytes` are
-    /// waiting. A probe needs no entries, so nothing is read until the logs are known to match.
+    /// Returns the index from which entries should be read back for this follower, unless
+    /// `enough_bytes` are waiting. A probe needs no entries, so nothing is read until the logs are
+    /// known to match.
     pub(super) fn wanted_entries(&self, log: &Log, enough_bytes: usize) -> Option<LogIndex> {
         let wanted = self.to_send.wanted(self.next_index, log, enough_bytes);
         wanted.filter(|_| self.state == ProgressState::Replicate)
     }
 
-    /// Records that an AppendEntries with entries up to `last_index` was sent. For an empty message,
-    /// `last_index` is `next_index` - 1.
+    /// Records that an AppendEntries with entries up to `last_index` was sent. For an empty
+    /// message, `last_index` is `next_index` - 1.
     pub(super) fn on_sent(&mut self, last_index: LogIndex, bytes: usize) {
         self.may_have_lost = false;
         match self.state {
@@ -156,8 +167,8 @@ impl Progress {
         self.check();
     }
 
-    /// Handles a successful AppendEntries: "update nextIndex and matchIndex for follower" (Figure 2). Returns
-    /// whether the match index advanced.
+    /// Handles a successful AppendEntries: "update nextIndex and matchIndex for follower" (Figure
+    /// 2). Returns whether the match index advanced.
     pub(super) fn on_match(&mut self, match_index: LogIndex) -> bool {
         let is_news = match_index > self.match_index;
         self.match_index = self.match_index.max(match_index);
@@ -177,9 +188,9 @@ impl Progress {
         is_news
     }
 
-    /// Handles a rejected AppendEntries: "decrement nextIndex and retry" (Figure 2). `next_index` is where to
-    /// retry, derived from the follower's hint. `rejected` is the `prev_log_index` of the rejected message,
-    /// and is used to ignore late rejections of earlier messages.
+    /// Handles a rejected AppendEntries: "decrement nextIndex and retry" (Figure 2). `next_index`
+    /// is where to retry, derived from the follower's hint. `rejected` is the `prev_log_index` of
+    /// the rejected message, and is used to ignore late rejections of earlier messages.
     pub(super) fn on_conflict(&mut self, rejected: LogIndex, next_index: LogIndex) {
         let is_late = match self.state {
             ProgressState::Probe { .. } => rejected.next() != self.next_index,
@@ -193,8 +204,8 @@ impl Progress {
         self.check();
     }
 
-    /// Switches to sending a snapshot up to `index`, because the entries that the follower needs are
-    /// compacted.
+    /// Switches to sending a snapshot up to `index`, because the entries that the follower needs
+    /// are compacted.
     pub(super) fn begin_snapshot(&mut self, index: LogIndex) {
         self.probe(false);
         self.state = ProgressState::Snapshot { index };
@@ -213,8 +224,8 @@ impl Progress {
         self.on_link_changed(true);
     }
 
-    /// Returns to sending one AppendEntries at a time, because entries in flight may have been lost with the
-    /// connection. A snapshot transfer continues where it left off.
+    /// Returns to sending one AppendEntries at a time, because entries in flight may have been lost
+    /// with the connection. A snapshot transfer continues where it left off.
     fn on_link_changed(&mut self, paused: bool) {
         self.latency = WriteLatency::default();
         if !matches!(self.state, ProgressState::Snapshot { .. }) {
@@ -229,19 +240,26 @@ impl Progress {
         self.responded_at = Some(now);
     }
 
-    /// Records that the follower's process has died, so that the leader stops retaining entries for it.
+    /// Records that the follower's process has died, so that the leader stops retaining entries for
+    /// it.
     pub(super) fn on_dead(&mut self) {
         self.responded_at = None;
     }
 
-    /// Returns whether the follower has responded to entries or snapshot chunks within the stall timeout.
+    /// Returns whether the follower has responded to entries or snapshot chunks within the stall
+    /// timeout.
     pub(super) fn is_responsive(&self, config: &Config, now: Instant) -> bool {
         self.responded_at.is_some_and(|then| now.since(then) < config.stall())
     }
 
     /// Records that a heartbeat was sent, and how many bytes are in flight ahead of it.
     pub(super) fn on_heartbeat(&mut self, config: &Config, now: Instant, round: u64) {
-        self.window.on_heartbeat(config, now, round, self.window.in_flight_bytes() + self.chunk_bytes);
+        self.window.on_heartbeat(
+            config,
+            now,
+            round,
+            self.window.in_flight_bytes() + self.chunk_bytes,
+        );
         self.read_at.take_if(|then| now.since(*then) >= Config::READER_TIMEOUT);
     }
 
@@ -257,9 +275,9 @@ impl Progress {
         self.check();
     }
 
-    /// Handles a heartbeat response. If earlier AppendEntries are still unacknowledged, schedules an empty
-    /// AppendEntries, which the follower rejects if the earlier ones were lost. The entries are not resent
-    /// yet, because they may still be in flight.
+    /// Handles a heartbeat response. If earlier AppendEntries are still unacknowledged, schedules
+    /// an empty AppendEntries, which the follower rejects if the earlier ones were lost. The
+    /// entries are not resent yet, because they may still be in flight.
     pub(super) fn on_heard(&mut self, last_index: LogIndex) {
         self.may_have_lost = match self.state {
             ProgressState::Probe { paused } => paused,
@@ -273,7 +291,10 @@ impl Progress {
         let next = self.next_index;
         assert!(matched < next, "match index {matched} is not below next index {next}");
         let bytes = self.window.in_flight_bytes();
-        assert!(!self.window.is_empty() || bytes == 0, "an empty window has {bytes} bytes in flight");
+        assert!(
+            !self.window.is_empty() || bytes == 0,
+            "an empty window has {bytes} bytes in flight"
+        );
     }
 }
 

@@ -1,11 +1,14 @@
-//! Members whose state machine is wrong, although their log is intact. The Raft paper does not cover this.
+//! Members whose state machine is wrong, although their log is intact. The Raft paper does not
+//! cover this.
 //!
-//! A *quarantined* member applies no entries, but it still votes and stores entries, so the quorum is as strong as
-//! before. The leader sends it a snapshot beyond its applied index. Installing that snapshot ends the quarantine, and
-//! keeps the entries after the snapshot, because the member may have acknowledged them.
+//! A *quarantined* member applies no entries, but it still votes and stores entries, so the quorum
+//! is as strong as before. The leader sends it a snapshot beyond its applied index. Installing that
+//! snapshot ends the quarantine, and keeps the entries after the snapshot, because the member may
+//! have acknowledged them.
 //!
-//! A quarantined member is never chosen as a successor. It may still win an election, because its log may be the only
-//! one with the latest committed entries. The caller must then make it [resign](Raft::resign).
+//! A quarantined member is never chosen as a successor. It may still win an election, because its
+//! log may be the only one with the latest committed entries. The caller must then make it
+//! [resign](Raft::resign).
 
 use std::collections::BTreeMap;
 
@@ -14,8 +17,8 @@ use crate::types::LogIndex;
 use crate::wire::entry::Member;
 
 impl Raft {
-    /// Records that `member`, which may be this node, is quarantined at the applied index `at`, or is no longer
-    /// quarantined. A peer's record is dropped with its link.
+    /// Records that `member`, which may be this node, is quarantined at the applied index `at`, or
+    /// is no longer quarantined. A peer's record is dropped with its link.
     pub fn set_quarantined(&mut self, member: Member, at: Option<LogIndex>) {
         match at {
             Some(index) => self.core.quarantined.insert(member, index),

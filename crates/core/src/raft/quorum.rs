@@ -12,8 +12,9 @@ pub(super) fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// Returns the highest value that a majority has reached, given one value per voter (a match index, heartbeat
-/// round or time). This is the largest N for which "a majority of matchIndex[i] ≥ N" (Figure 2).
+/// Returns the highest value that a majority has reached, given one value per voter (a match index,
+/// heartbeat round or time). This is the largest N for which "a majority of matchIndex[i] ≥ N"
+/// (Figure 2).
 ///
 /// # Panics
 /// If `values` is empty.
@@ -56,7 +57,9 @@ impl Tally {
 
     /// Returns the result so far. Responses from nodes outside `voters` are ignored.
     pub(super) fn result(&self, voters: &Voters) -> VoteResult {
-        let count = |response| voters.iter().filter(|voter| self.votes.get(voter) == Some(&response)).count();
+        let count = |response| {
+            voters.iter().filter(|voter| self.votes.get(voter) == Some(&response)).count()
+        };
         let granted = count(true);
         let rejected = count(false);
         if granted >= voters.majority() {
@@ -89,8 +92,9 @@ mod tests {
         for voters in 1..=7_usize {
             // Try every assignment of the values 0, 1 and 2 to the voters.
             for code in 0..3_usize.pow(u32::try_from(voters).unwrap()) {
-                let values: Vec<u64> =
-                    (0..voters).map(|place| (code / 3_usize.pow(place as u32) % 3) as u64).collect();
+                let values: Vec<u64> = (0..voters)
+                    .map(|place| (code / 3_usize.pow(place as u32) % 3) as u64)
+                    .collect();
                 let brute = (0..=2).rev().find(|n| {
                     let having = values.iter().filter(|value| *value >= n).count();
                     having * 2 > voters
@@ -106,11 +110,16 @@ mod tests {
             let ids: Vec<Member> = (1..=voters).map(member).collect();
             for code in 0..3_u64.pow(voters as u32) {
                 let mut tally = Tally::default();
-                let responses: Vec<u64> = (0..voters).map(|v| code / 3_u64.pow(v as u32) % 3).collect();
-                for (id, response) in ids.iter().zip(&responses).filter(|(_, response)| **response < 2) {
+                let responses: Vec<u64> =
+                    (0..voters).map(|v| code / 3_u64.pow(v as u32) % 3).collect();
+                for (id, response) in
+                    ids.iter().zip(&responses).filter(|(_, response)| **response < 2)
+                {
                     tally.record(*id, *response == 1);
                 }
-                let count = |wanted| responses.iter().filter(|response| **response == wanted).count() as u64;
+                let count = |wanted| {
+                    responses.iter().filter(|response| **response == wanted).count() as u64
+                };
                 let expected = if count(1) * 2 > voters {
                     VoteResult::Won
                 } else if (voters - count(0)) * 2 <= voters {

@@ -1,8 +1,10 @@
-//! Reads entries back from disk after they have left memory, to apply them or to send them to a follower.
+//! Reads entries back from disk after they have left memory, to apply them or to send them to a
+//! follower.
 //!
-//! Raft does no I/O, so the caller reads the entries that [`Raft::wanted_entries`] names and passes them to
-//! [`Raft::on_entries_read`]. The log may have been truncated or replaced in the meantime. An entry is therefore
-//! accepted only if the log still has its index and term. By the Log Matching Property, it is then the same entry.
+//! Raft does no I/O, so the caller reads the entries that [`Raft::wanted_entries`] names and passes
+//! them to [`Raft::on_entries_read`]. The log may have been truncated or replaced in the meantime.
+//! An entry is therefore accepted only if the log still has its index and term. By the Log Matching
+//! Property, it is then the same entry.
 
 use std::collections::VecDeque;
 
@@ -26,7 +28,8 @@ impl ReadBuffer {
         self.entries.front().filter(|entry| entry.index == index)
     }
 
-    /// Returns the first entries, up to `max_bytes` in total. The first entry is included even if it is larger.
+    /// Returns the first entries, up to `max_bytes` in total. The first entry is included even if
+    /// it is larger.
     pub(super) fn batch(&self, max_bytes: usize) -> Vec<Entry> {
         batch_of(self.entries.iter(), max_bytes)
     }
@@ -41,9 +44,15 @@ impl ReadBuffer {
         }
     }
 
-    /// Returns the index from which to read for a consumer that needs entry `next`. Returns `None` if the buffer
-    /// has `enough_bytes`, or if the entry that follows the buffer is in memory or compacted.
-    pub(super) fn wanted(&self, next: LogIndex, log: &Log, enough_bytes: usize) -> Option<LogIndex> {
+    /// Returns the index from which to read for a consumer that needs entry `next`. Returns `None`
+    /// if the buffer has `enough_bytes`, or if the entry that follows the buffer is in memory or
+    /// compacted.
+    pub(super) fn wanted(
+        &self,
+        next: LogIndex,
+        log: &Log,
+        enough_bytes: usize,
+    ) -> Option<LogIndex> {
         let from = self.entries.back().map_or(next, |last| last.index.next());
         let is_on_disk_only = (log.first_index()..log.first_in_memory()).contains(&from);
         (is_on_disk_only && self.bytes < enough_bytes).then_some(from)
@@ -57,27 +66,31 @@ impl ReadBuffer {
 }
 
 impl Raft {
-    /// Frees the durable, applied entries up to `upto`. They are read back from disk if a follower needs them.
+    /// Frees the durable, applied entries up to `upto`. They are read back from disk if a follower
+    /// needs them.
     pub fn evict_applied(&mut self, upto: LogIndex) {
         self.core.log.evict(upto.min(self.core.log.applied()), 0);
     }
 
-    /// Returns the indexes from which the caller should read entries from disk: at most one for the state machine
-    /// and one for each follower. An index is returned again until [`Raft::on_entries_read`] supplies its entry.
+    /// Returns the indexes from which the caller should read entries from disk: at most one for the
+    /// state machine and one for each follower. An index is returned again until
+    /// [`Raft::on_entries_read`] supplies its entry.
     pub fn wanted_entries(&self) -> impl Iterator<Item = LogIndex> {
         let log = &self.core.log;
         let enough_bytes = self.core.config.max_append_bytes;
-        let to_send =
-            self.followers().filter_map(move |(_, progress)| progress.wanted_entries(log, enough_bytes));
+        let to_send = self
+            .followers()
+            .filter_map(move |(_, progress)| progress.wanted_entries(log, enough_bytes));
         log.wanted_to_apply(enough_bytes).into_iter().chain(to_send)
     }
 
-    /// Supplies contiguous entries that were read from this node's disk. Ignores entries that are no longer wanted
-    /// or no longer in the log, so a read may complete at any time.
+    /// Supplies contiguous entries that were read from this node's disk. Ignores entries that are
+    /// no longer wanted or no longer in the log, so a read may complete at any time.
     pub fn on_entries_read(&mut self, entries: &[Entry]) {
         let log = &mut self.core.log;
         let enough_bytes = self.core.config.max_append_bytes;
-        let current = entries.iter().take_while(|entry| log.term_at(entry.index) == Some(entry.term));
+        let current =
+            entries.iter().take_while(|entry| log.term_at(entry.index) == Some(entry.term));
         let entries = &entries[..current.count()];
         let Some(first) = entries.first() else { return };
         if log.wanted_to_apply(enough_bytes) == Some(first.index) {

@@ -1,12 +1,13 @@
 //! Linearizable reads without a log entry (ReadIndex, thesis 6.4).
 //!
-//! The leader records its commit index as the read index and *then* starts a round of heartbeats. Once a
-//! majority has acknowledged that round, the leader knows that it was still the leader when the round
-//! started. Every write committed before the read is therefore at or below the read index.
+//! The leader records its commit index as the read index and *then* starts a round of heartbeats.
+//! Once a majority has acknowledged that round, the leader knows that it was still the leader when
+//! the round started. Every write committed before the read is therefore at or below the read
+//! index.
 //!
-//! Rounds are numbered within a term, so a late response to an older round cannot confirm a newer read. A
-//! response to a heartbeat from an earlier term carries round 0 and confirms nothing. All reads in a turn
-//! share one round, and every periodic heartbeat starts a round.
+//! Rounds are numbered within a term, so a late response to an older round cannot confirm a newer
+//! read. A response to a heartbeat from an earlier term carries round 0 and confirms nothing. All
+//! reads in a turn share one round, and every periodic heartbeat starts a round.
 
 use std::collections::VecDeque;
 
@@ -31,19 +32,20 @@ pub(super) enum ReadOrigin {
     },
 }
 
-/// A leader's heartbeat rounds in its current term, and the reads that wait for them. A round is one numbered
-/// heartbeat to every follower, and is confirmed once a majority has responded.
+/// A leader's heartbeat rounds in its current term, and the reads that wait for them. A round is
+/// one numbered heartbeat to every follower, and is confirmed once a majority has responded.
 ///
-/// Invariants: `confirmed` ≤ `current`; `open` holds the rounds above `confirmed`, in order; each in-flight
-/// read waits for a round above `confirmed`.
+/// Invariants: `confirmed` ≤ `current`; `open` holds the rounds above `confirmed`, in order; each
+/// in-flight read waits for a round above `confirmed`.
 #[derive(Debug, Default)]
 pub(super) struct Rounds {
     current: u64,
     confirmed: u64,
-    /// When the latest heartbeat round that a majority acknowledged was started. This node was certainly the
-    /// leader at that time.
+    /// When the latest heartbeat round that a majority acknowledged was started. This node was
+    /// certainly the leader at that time.
     confirmed_at: Instant,
-    /// The start time of each heartbeat round that a majority has not acknowledged yet, oldest first.
+    /// The start time of each heartbeat round that a majority has not acknowledged yet, oldest
+    /// first.
     open: VecDeque<Instant>,
     waiting: Vec<ReadOrigin>,
     in_flight: VecDeque<(u64, LogIndex, ReadOrigin)>,
@@ -60,8 +62,8 @@ impl Rounds {
         self.current
     }
 
-    /// Returns when heartbeat round `round` started, or `None` if it has not started or is older than the
-    /// latest round that a majority acknowledged.
+    /// Returns when heartbeat round `round` started, or `None` if it has not started or is older
+    /// than the latest round that a majority acknowledged.
     pub(super) fn begun_at(&self, round: u64) -> Option<Instant> {
         match round.checked_sub(self.confirmed)? {
             0 => Some(self.confirmed_at),
@@ -84,8 +86,9 @@ impl Rounds {
         !self.waiting.is_empty()
     }
 
-    /// Starts a heartbeat round and returns its number. `read_index` is the commit index, or `None` if no
-    /// entry of this term is committed yet, in which case the queued reads wait for a later round.
+    /// Starts a heartbeat round and returns its number. `read_index` is the commit index, or `None`
+    /// if no entry of this term is committed yet, in which case the queued reads wait for a later
+    /// round.
     pub(super) fn begin(&mut self, now: Instant, read_index: Option<LogIndex>) -> u64 {
         self.current += 1;
         self.open.push_back(now);
@@ -96,13 +99,18 @@ impl Rounds {
         self.current
     }
 
-    /// Records that a majority has acknowledged heartbeat round `round` or a later one. Returns the reads
-    /// that are now confirmed, each with its read index.
+    /// Records that a majority has acknowledged heartbeat round `round` or a later one. Returns the
+    /// reads that are now confirmed, each with its read index.
     pub(super) fn confirm(&mut self, round: u64) -> Vec<(LogIndex, ReadOrigin)> {
-        assert!(round <= self.current, "cannot confirm round {round}: the latest round is {}", self.current);
+        assert!(
+            round <= self.current,
+            "cannot confirm round {round}: the latest round is {}",
+            self.current
+        );
         while self.confirmed < round {
             self.confirmed += 1;
-            self.confirmed_at = self.open.pop_front().expect("every unconfirmed round has a start time");
+            self.confirmed_at =
+                self.open.pop_front().expect("every unconfirmed round has a start time");
         }
         let open = self.open.len() as u64;
         assert_eq!(
@@ -123,24 +131,24 @@ impl Rounds {
 
 /// A follower's reads that are waiting for a read index from the leader.
 ///
-/// Request numbers keep increasing across leader changes, so a late response is never mistaken for a newer
-/// one. The response to request `r` serves every batch first sent in `r` or earlier, because the leader chose
-/// the read index after those reads arrived.
+/// Request numbers keep increasing across leader changes, so a late response is never mistaken for
+/// a newer one. The response to request `r` serves every batch first sent in `r` or earlier,
+/// because the leader chose the read index after those reads arrived.
 #[derive(Debug, Default)]
 pub(super) struct ForwardedReads {
-    /// The waiting batches of reads, as `(request, batch)` pairs. `request` is the number of the first
-    /// ReadIndex request sent for the batch, or 0 if none has been sent yet.
+    /// The waiting batches of reads, as `(request, batch)` pairs. `request` is the number of the
+    /// first ReadIndex request sent for the batch, or 0 if none has been sent yet.
     batches: Vec<(u64, u64)>,
-    /// ReadIndex requests up to this number were sent to an earlier leader or in an earlier term, so
-    /// responses to them are ignored.
+    /// ReadIndex requests up to this number were sent to an earlier leader or in an earlier term,
+    /// so responses to them are ignored.
     before: u64,
     last_request: u64,
     asked_at: Instant,
 }
 
 impl ForwardedReads {
-    /// Records that a new leader is known. `requests` is the sequence number of the last ReadIndex request
-    /// sent so far. Responses to that request and to earlier ones are ignored from now on.
+    /// Records that a new leader is known. `requests` is the sequence number of the last ReadIndex
+    /// request sent so far. Responses to that request and to earlier ones are ignored from now on.
     pub(super) fn begin(&mut self, requests: u64) {
         self.before = requests;
     }
@@ -150,13 +158,14 @@ impl ForwardedReads {
         self.before < request && request <= self.last_request
     }
 
-    /// Adds a batch of reads to the ReadIndex request that is sent at the end of this event loop iteration.
+    /// Adds a batch of reads to the ReadIndex request that is sent at the end of this event loop
+    /// iteration.
     pub(super) fn register(&mut self, batch: u64) {
         self.batches.push((0, batch));
     }
 
-    /// Returns whether to send a ReadIndex request: there are new batches of reads, or batches are waiting
-    /// and the last request was sent before `retry_before`.
+    /// Returns whether to send a ReadIndex request: there are new batches of reads, or batches are
+    /// waiting and the last request was sent before `retry_before`.
     pub(super) fn wants_request(&self, retry_before: Instant) -> bool {
         let is_new = self.batches.iter().any(|(request, _)| *request == 0);
         is_new || (!self.batches.is_empty() && self.asked_at < retry_before)
@@ -172,19 +181,22 @@ impl ForwardedReads {
         assert!(request > self.last_request, "request numbers must increase");
         self.last_request = request;
         self.asked_at = now;
-        for (first_request, _) in self.batches.iter_mut().filter(|(first_request, _)| *first_request == 0) {
+        for (first_request, _) in
+            self.batches.iter_mut().filter(|(first_request, _)| *first_request == 0)
+        {
             *first_request = request;
         }
     }
 
-    /// Removes and returns the batches of reads that may use the read index in the response to `request`:
-    /// those first sent in that request or an earlier one.
+    /// Removes and returns the batches of reads that may use the read index in the response to
+    /// `request`: those first sent in that request or an earlier one.
     pub(super) fn answered(&mut self, request: u64) -> Vec<u64> {
         let serves = |asked: u64| asked != 0 && asked <= request && request <= self.last_request;
         self.batches.extract_if(.., |(asked, _)| serves(*asked)).map(|(_, batch)| batch).collect()
     }
 
-    /// Removes and returns all waiting batches of reads, so that they can be retried when the leader changes.
+    /// Removes and returns all waiting batches of reads, so that they can be retried when the
+    /// leader changes.
     pub(super) fn abandon(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.batches).into_iter().map(|(_, batch)| batch).collect()
     }
@@ -230,7 +242,10 @@ mod tests {
         reads.on_asked(Instant::ZERO, 11);
         assert!(reads.answered(9).is_empty(), "a response to an older request serves nothing");
         assert_eq!(reads.answered(10), [1]);
-        assert!(reads.answered(99).is_empty(), "a response to a request that was never sent serves nothing");
+        assert!(
+            reads.answered(99).is_empty(),
+            "a response to a request that was never sent serves nothing"
+        );
         reads.register(3);
         assert_eq!(reads.answered(11), [2], "batch 3 has not been requested yet");
         assert_eq!(reads.abandon(), [3]);

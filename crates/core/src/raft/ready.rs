@@ -12,8 +12,8 @@ use crate::wire::raft::{AppendEntriesResponse, AppendResult, Message};
 /// [`super::Raft::ready`].
 #[derive(Debug)]
 pub struct Ready {
-    /// Messages that do not depend on `hard_state` or `entries` being durable. Send them before writing to
-    /// disk.
+    /// Messages that do not depend on `hard_state` or `entries` being durable. Send them before
+    /// writing to disk.
     pub messages: Vec<Envelope>,
     /// The term and vote to persist, or `None` if they are unchanged.
     pub hard_state: Option<HardState>,
@@ -45,8 +45,8 @@ pub struct Mark {
 pub struct ReadState {
     /// The number that the caller of `Raft::read_index` gave the batch.
     pub batch: u64,
-    /// The index that must be applied before the reads run. `None` means that the leader is unknown or has
-    /// changed, and the caller must retry.
+    /// The index that must be applied before the reads run. `None` means that the leader is unknown
+    /// or has changed, and the caller must retry.
     pub read_index: Option<LogIndex>,
 }
 
@@ -55,7 +55,8 @@ pub struct ReadState {
 pub enum Cause {
     /// The node did not hear from a leader for an election timeout.
     Timeout,
-    /// The connection to the leader was lost, and an attempt to reconnect proved that its process has died.
+    /// The connection to the leader was lost, and an attempt to reconnect proved that its process
+    /// has died.
     LostConnection,
     /// The leader is transferring leadership to this node (thesis 3.10).
     LeadershipTransfer,
@@ -102,7 +103,8 @@ pub enum StepDown {
 pub struct Timeline {
     /// The reason that the election started.
     pub cause: Cause,
-    /// When the node last heard from the previous leader, or when the node started if there was none.
+    /// When the node last heard from the previous leader, or when the node started if there was
+    /// none.
     pub last_heard: Instant,
     /// When the node started its first pre-vote.
     pub noticed: Instant,
@@ -111,8 +113,8 @@ pub struct Timeline {
 }
 
 impl Timeline {
-    /// Returns the time from the last contact with the previous leader to each step of the failover: the
-    /// first pre-vote, the election win, and the first commit (`committed`).
+    /// Returns the time from the last contact with the previous leader to each step of the
+    /// failover: the first pre-vote, the election win, and the first commit (`committed`).
     pub fn steps(&self, committed: Instant) -> [Duration; 3] {
         [self.noticed, self.won, committed].map(|moment| moment.since(self.last_heard))
     }
@@ -128,7 +130,8 @@ pub enum RaftEvent {
         /// The reason for the election.
         cause: Cause,
     },
-    /// This node has won an election. It can serve requests once the first entry of its term is committed.
+    /// This node has won an election. It can serve requests once the first entry of its term is
+    /// committed.
     Won {
         /// The term that the node won.
         term: Term,
@@ -167,15 +170,16 @@ pub enum RaftEvent {
     },
 }
 
-/// The maximum number of messages that wait for the next disk write. Raft tolerates the loss of further ones, which a
-/// node with a hung disk would otherwise collect without limit.
+/// The maximum number of messages that wait for the next disk write. Raft tolerates the loss of
+/// further ones, which a node with a hung disk would otherwise collect without limit.
 const MAX_PROMISES: usize = 4096;
 
 /// Outgoing messages that the caller has not collected yet.
 ///
-/// A *promise* is a message that depends on durable state: a granted vote, an acknowledgement of entries, or
-/// a RequestVote (which implies a vote for the sender). It must not be sent before that state is on disk.
-/// Promises are queued separately, and the caller only sees them after [`Outbox::release`].
+/// A *promise* is a message that depends on durable state: a granted vote, an acknowledgement of
+/// entries, or a RequestVote (which implies a vote for the sender). It must not be sent before that
+/// state is on disk. Promises are queued separately, and the caller only sees them after
+/// [`Outbox::release`].
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     messages: Vec<Envelope>,
@@ -197,8 +201,8 @@ impl Outbox {
         }
     }
 
-    /// Queues an acknowledgement of entries, to be sent once they are durable. Acknowledgements that wait for
-    /// the same disk write are merged into one with the highest match index.
+    /// Queues an acknowledgement of entries, to be sent once they are durable. Acknowledgements
+    /// that wait for the same disk write are merged into one with the highest match index.
     pub(super) fn promise_match(&mut self, to: Member, term: Term, match_index: LogIndex) {
         for promise in &mut self.promises {
             if let Message::AppendEntriesResponse(AppendEntriesResponse {
@@ -216,8 +220,8 @@ impl Outbox {
         self.promise(to, message);
     }
 
-    /// Drops the messages that are waiting for a disk write. Called when a new term makes them obsolete. The new
-    /// leader may also truncate the entries that they acknowledge.
+    /// Drops the messages that are waiting for a disk write. Called when a new term makes them
+    /// obsolete. The new leader may also truncate the entries that they acknowledge.
     pub(super) fn forget_promises(&mut self) {
         self.promises.clear();
         self.in_batch.clear();
@@ -233,16 +237,17 @@ impl Outbox {
         self.in_batch.append(&mut self.promises);
     }
 
-    /// Makes the messages that waited for the current disk write ready to send, now that it has completed.
+    /// Makes the messages that waited for the current disk write ready to send, now that it has
+    /// completed.
     pub(super) fn release(&mut self) {
         self.messages.append(&mut self.in_batch);
     }
 }
 
 impl Raft {
-    /// Returns the messages to send and the state to persist at the end of an event loop iteration. The
-    /// caller may send the messages immediately. Before calling `ready` again, it must persist the hard state
-    /// and entries and pass the returned `mark` to `advance`.
+    /// Returns the messages to send and the state to persist at the end of an event loop iteration.
+    /// The caller may send the messages immediately. Before calling `ready` again, it must persist
+    /// the hard state and entries and pass the returned `mark` to `advance`.
     ///
     /// # Panics
     /// If the previous mark has not been passed to `advance`.
@@ -253,7 +258,11 @@ impl Raft {
         let core = &mut self.core;
         core.durable.batches += 1;
         core.outbox.begin_batch();
-        let mark = Mark { number: core.durable.batches, hard_state: core.hard_state, last: core.log.last() };
+        let mark = Mark {
+            number: core.durable.batches,
+            hard_state: core.hard_state,
+            last: core.log.last(),
+        };
         core.durable.in_flight = Some(mark);
         let is_changed = core.hard_state != core.durable.hard_state;
         Ready {
@@ -264,8 +273,8 @@ impl Raft {
         }
     }
 
-    /// Returns the messages that need not wait for the disk. Call this instead of [`Raft::ready`] while the disk is
-    /// busy, so that heartbeats, their responses and new entries keep flowing.
+    /// Returns the messages that need not wait for the disk. Call this instead of [`Raft::ready`]
+    /// while the disk is busy, so that heartbeats, their responses and new entries keep flowing.
     #[must_use]
     pub fn take_messages(&mut self, now: Instant) -> Vec<Envelope> {
         self.evict();
@@ -280,29 +289,35 @@ impl Raft {
         self.core.outbox.take_messages()
     }
 
-    /// Frees entries that are on disk, to keep the log within [`Config::cached_bytes`](super::Config).
+    /// Frees entries that are on disk, to keep the log within
+    /// [`Config::cached_bytes`](super::Config).
     fn evict(&mut self) {
         let is_leader = self.is_leader();
         let log = &mut self.core.log;
         let config = &self.core.config;
         log.evict(log.applied(), config.cached_bytes.saturating_add(log.uncommitted_bytes()));
-        // A leader keeps its uncommitted entries, because their size decides whether it accepts proposals.
+        // A leader keeps its uncommitted entries, because their size decides whether it accepts
+        // proposals.
         let upto = if is_leader { log.committed() } else { log.last_index() };
         log.evict(upto, config.cached_bytes.saturating_add(config.max_uncommitted_bytes));
     }
 
-    /// Reports that the state identified by `mark` is durable, and returns the messages that were waiting for
-    /// the write. This node's vote and entries now count towards a majority, which may win an election or
-    /// advance the commit index.
+    /// Reports that the state identified by `mark` is durable, and returns the messages that were
+    /// waiting for the write. This node's vote and entries now count towards a majority, which may
+    /// win an election or advance the commit index.
     ///
-    /// The caller must read `now` from the clock after the write, because the timeouts for responses start
-    /// when the requests are sent.
+    /// The caller must read `now` from the clock after the write, because the timeouts for
+    /// responses start when the requests are sent.
     ///
     /// # Panics
     /// If `mark` is not from the latest call to `ready`.
     #[must_use]
     pub fn advance(&mut self, now: Instant, mark: Mark) -> Vec<Envelope> {
-        assert_eq!(self.core.durable.in_flight.take(), Some(mark), "the mark is not from the latest ready()");
+        assert_eq!(
+            self.core.durable.in_flight.take(),
+            Some(mark),
+            "the mark is not from the latest ready()"
+        );
         let before = std::mem::replace(&mut self.core.durable.hard_state, mark.hard_state);
         self.core.log.stable_to(mark.last);
         self.core.outbox.release();
@@ -313,7 +328,9 @@ impl Raft {
             Role::Candidate(candidate) if self.core.is_hard_state_durable() => {
                 candidate.on_local_vote_durable(&mut self.core, now)
             }
-            Role::Follower(follower) if before != mark.hard_state && mark.hard_state.voted_for.is_some() => {
+            Role::Follower(follower)
+                if before != mark.hard_state && mark.hard_state.voted_for.is_some() =>
+            {
                 follower.on_vote_durable(&mut self.core, now);
                 Transition::Stay
             }
@@ -331,8 +348,8 @@ impl Raft {
         self.core.outbox.take_messages()
     }
 
-    /// Returns whether there is anything to send or persist now. Work that waits for a timeout or a response does not
-    /// count.
+    /// Returns whether there is anything to send or persist now. Work that waits for a timeout or a
+    /// response does not count.
     pub fn has_ready(&self, now: Instant) -> bool {
         self.has_messages(now) || self.has_unsynced() || !self.core.outbox.promises.is_empty()
     }
@@ -353,8 +370,8 @@ impl Raft {
         has_role_work || !core.outbox.messages.is_empty() || !core.snapshot_inputs.is_empty()
     }
 
-    /// Returns the next committed entry to apply. Each entry is returned once, in log order. An entry that has left
-    /// memory is returned only after [`Raft::on_entries_read`] has supplied it.
+    /// Returns the next committed entry to apply. Each entry is returned once, in log order. An
+    /// entry that has left memory is returned only after [`Raft::on_entries_read`] has supplied it.
     pub fn next_to_apply(&mut self) -> Option<Entry> {
         self.core.log.next_to_apply()
     }
@@ -364,15 +381,16 @@ impl Raft {
         std::mem::take(&mut self.core.reads)
     }
 
-    /// Returns, for each follower, the highest committed index known to be durable on it. Empty if this node
-    /// is not the leader.
+    /// Returns, for each follower, the highest committed index known to be durable on it. Empty if
+    /// this node is not the leader.
     pub fn acknowledged(&self) -> impl Iterator<Item = (Member, LogIndex)> {
         // Uncommitted entries do not count, because the follower may still have to truncate them.
-        self.followers().map(|(id, progress)| (*id, progress.match_index().min(self.core.log.committed())))
+        self.followers()
+            .map(|(id, progress)| (*id, progress.match_index().min(self.core.log.committed())))
     }
 
-    /// Returns the largest number of entry bytes in flight to any one follower, or 0 if this node is not the
-    /// leader.
+    /// Returns the largest number of entry bytes in flight to any one follower, or 0 if this node
+    /// is not the leader.
     pub fn in_flight_bytes(&self) -> usize {
         self.followers().map(|(_, progress)| progress.window.in_flight_bytes()).max().unwrap_or(0)
     }

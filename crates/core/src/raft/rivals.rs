@@ -1,14 +1,17 @@
 //! Keeps candidates apart when votes take long to sync.
 //!
-//! Raft relies on a candidate's vote requests arriving before the next node times out (section 5.6). But they are sent
-//! only once the candidate's own vote is durable. If that takes longer than an election timeout, several nodes become
-//! candidates in every term, and the vote splits forever. A node whose writes take longer than a heartbeat interval
-//! therefore follows three more rules:
+//! Raft relies on a candidate's vote requests arriving before the next node times out (section
+//! 5.6). But they are sent only once the candidate's own vote is durable. If that takes longer than
+//! an election timeout, several nodes become candidates in every term, and the vote splits forever.
+//! A node whose writes take longer than a heartbeat interval therefore follows three more rules:
 //!
-//! 1. After it grants a pre-vote, it gives that rival the time for two writes before it campaigns itself.
-//! 2. It ignores pre-votes while it stores a vote, and until the winner of that vote could have sent a heartbeat.
-//! 3. It waits for a random time after it has stored a vote, because its rivals' writes end at about the same time.
-//!    A candidate first gives its voters the time for two writes: the one in flight, and their vote.
+//! 1. After it grants a pre-vote, it gives that rival the time for two writes before it campaigns
+//!    itself.
+//! 2. It ignores pre-votes while it stores a vote, and until the winner of that vote could have
+//!    sent a heartbeat.
+//! 3. It waits for a random time after it has stored a vote, because its rivals' writes end at
+//!    about the same time. A candidate first gives its voters the time for two writes: the one in
+//!    flight, and their vote.
 //!
 //! The rules only delay elections, so safety does not depend on them.
 
@@ -21,7 +24,8 @@ use crate::time::{Duration, Instant};
 pub(super) struct Rivals {
     /// This node ignores pre-votes until this time.
     ignored_until: Instant,
-    /// This node waits for no further rival until this time, so a rival that cannot win does not block it forever.
+    /// This node waits for no further rival until this time, so a rival that cannot win does not
+    /// block it forever.
     next_wait_at: Instant,
 }
 
@@ -53,7 +57,8 @@ impl Raft {
         if let Some(write) = self.slow_write(now).filter(|_| self.leader().is_none()) {
             let wait = write.min(self.core.election_max());
             self.core.rivals = Rivals { ignored_until: now + wait, next_wait_at: now };
-            let voting = if matches!(self.role, Role::Candidate(_)) { write * 2 } else { Duration::ZERO };
+            let voting =
+                if matches!(self.role, Role::Candidate(_)) { write * 2 } else { Duration::ZERO };
             let until = now + voting + self.core.random_between(wait, wait * 4);
             self.postpone_campaign(until);
         }

@@ -1,9 +1,9 @@
 //! Log compaction and snapshots (paper section 7).
 //!
 //! The caller saves a snapshot of the applied state and reports it. The log can then drop the
-//! entries that the snapshot covers. A follower that needs a dropped entry receives the snapshot instead.
-//! Snapshot chunks pass through this module only for the term and leadership checks; the caller handles the
-//! data.
+//! entries that the snapshot covers. A follower that needs a dropped entry receives the snapshot
+//! instead. Snapshot chunks pass through this module only for the term and leadership checks; the
+//! caller handles the data.
 
 use super::node::{Raft, Role};
 use super::progress::ProgressState;
@@ -21,7 +21,8 @@ pub enum SnapshotInput {
     Response(Member, InstallSnapshotResponse),
 }
 
-/// A follower that needs a snapshot because the entries it lacks have been compacted, or because it is quarantined.
+/// A follower that needs a snapshot because the entries it lacks have been compacted, or because it
+/// is quarantined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotReceiver {
     /// The follower's identity.
@@ -45,8 +46,9 @@ impl Raft {
         self.snapshot().map_or(LogIndex::ZERO, |snapshot| snapshot.index)
     }
 
-    /// Returns the metadata for a snapshot of the currently applied state. Returns `None` if nothing was
-    /// applied since the last snapshot. The caller may save the snapshot only once the log is durable up to its index.
+    /// Returns the metadata for a snapshot of the currently applied state. Returns `None` if
+    /// nothing was applied since the last snapshot. The caller may save the snapshot only once the
+    /// log is durable up to its index.
     pub fn next_snapshot(&self) -> Option<Snapshot> {
         if self.core.log.applied() <= self.snapshot_index() {
             return None;
@@ -54,21 +56,27 @@ impl Raft {
         self.applied_snapshot()
     }
 
-    /// Returns the metadata that describes the currently applied state, or `None` if no entry has been applied.
+    /// Returns the metadata that describes the currently applied state, or `None` if no entry has
+    /// been applied.
     pub fn applied_snapshot(&self) -> Option<Snapshot> {
         let log = &self.core.log;
         let index = log.applied();
         // Use the configuration in effect at the snapshot's index, not the latest one, which may be
         // uncommitted and could still be truncated.
         let configuration = log.configuration_at(index)?.clone();
-        Some(Snapshot { index, term: log.term_at(index)?, timestamp: log.timestamp_at(index), configuration })
+        Some(Snapshot {
+            index,
+            term: log.term_at(index)?,
+            timestamp: log.timestamp_at(index),
+            configuration,
+        })
     }
 
     /// Reports that a snapshot taken by this node is durable.
     ///
     /// # Panics
-    /// If the snapshot is not newer than the previous one, is beyond the applied index, or does not match the
-    /// log.
+    /// If the snapshot is not newer than the previous one, is beyond the applied index, or does not
+    /// match the log.
     pub fn on_snapshot_saved(&mut self, snapshot: Snapshot) {
         assert!(
             self.snapshot_index() < snapshot.index && snapshot.index <= self.core.log.applied(),
@@ -82,18 +90,20 @@ impl Raft {
         self.core.durable.snapshot = Some(snapshot);
     }
 
-    /// Drops the entries up to `upto` from the log, but only those that the snapshot covers. The caller may then
-    /// delete the entries up to the log's [base](super::Log::base) from disk.
+    /// Drops the entries up to `upto` from the log, but only those that the snapshot covers. The
+    /// caller may then delete the entries up to the log's [base](super::Log::base) from disk.
     pub fn compact(&mut self, upto: LogIndex) {
         if let Some(snapshot) = &self.core.durable.snapshot {
             self.core.log.compact(upto.min(snapshot.index));
         }
     }
 
-    /// Returns the index after which responsive followers still need entries. A follower that is receiving a
-    /// snapshot needs the entries after that snapshot. Returns the last index if this node is not the leader.
+    /// Returns the index after which responsive followers still need entries. A follower that is
+    /// receiving a snapshot needs the entries after that snapshot. Returns the last index if this
+    /// node is not the leader.
     pub fn wanted_after(&self, now: Instant) -> LogIndex {
-        let moving = self.followers().filter(|(_, progress)| progress.is_responsive(&self.core.config, now));
+        let moving =
+            self.followers().filter(|(_, progress)| progress.is_responsive(&self.core.config, now));
         let after = moving.map(|(_, progress)| match progress.state() {
             ProgressState::Snapshot { index } => index,
             _ => progress.match_index(),
@@ -101,14 +111,15 @@ impl Raft {
         after.min().unwrap_or(self.core.log.last_index())
     }
 
-    /// Returns the followers that need a snapshot. Empty if this node is not the leader, or is quarantined.
+    /// Returns the followers that need a snapshot. Empty if this node is not the leader, or is
+    /// quarantined.
     pub fn snapshot_receivers(&self) -> impl Iterator<Item = SnapshotReceiver> {
         let leader = self.leading().filter(|_| !self.is_quarantined());
         leader.into_iter().flat_map(|leader| leader.snapshot_receivers(&self.core))
     }
 
-    /// Reports that `bytes` bytes of snapshot data are in flight to follower `to`. Flow control needs the
-    /// number because heartbeats queue behind that data.
+    /// Reports that `bytes` bytes of snapshot data are in flight to follower `to`. Flow control
+    /// needs the number because heartbeats queue behind that data.
     pub fn on_chunks(&mut self, to: Member, bytes: usize) {
         if let Role::Leader(leader) = &mut self.role
             && let Some(progress) = leader.progress.get_mut(&to)
@@ -122,18 +133,18 @@ impl Raft {
         std::mem::take(&mut self.core.snapshot_inputs)
     }
 
-    /// Returns whether the snapshot covers entries that this node's log is not known to contain, or ends this
-    /// node's quarantine.
+    /// Returns whether the snapshot covers entries that this node's log is not known to contain, or
+    /// ends this node's quarantine.
     pub fn needs_snapshot(&self, id: &SnapshotId) -> bool {
         self.core.needs_snapshot(id)
     }
 
-    /// Reports that a snapshot from the leader is durably installed, which ends a quarantine. The snapshot replaces
-    /// the whole log, unless the log has its last entry (Figure 13, step 6).
+    /// Reports that a snapshot from the leader is durably installed, which ends a quarantine. The
+    /// snapshot replaces the whole log, unless the log has its last entry (Figure 13, step 6).
     ///
     /// # Panics
-    /// If this node is the leader, is writing a batch, or has committed another entry at the snapshot's index (see
-    /// [`Raft::needs_snapshot`]).
+    /// If this node is the leader, is writing a batch, or has committed another entry at the
+    /// snapshot's index (see [`Raft::needs_snapshot`]).
     pub fn on_snapshot_installed(&mut self, snapshot: Snapshot) {
         assert_eq!(
             self.core.durable.in_flight, None,
@@ -148,8 +159,8 @@ impl Raft {
         self.core.durable.snapshot = Some(snapshot);
     }
 
-    /// Sends the response to a snapshot chunk. Pass [`InstallResult::Installed`] only once the snapshot is
-    /// durable.
+    /// Sends the response to a snapshot chunk. Pass [`InstallResult::Installed`] only once the
+    /// snapshot is durable.
     pub fn respond_to_chunk(&mut self, to: Member, snapshot: SnapshotId, result: InstallResult) {
         let term = self.core.term();
         let response = InstallSnapshotResponse { term, snapshot, result };

@@ -1,10 +1,11 @@
-//! Leader stickiness and fast failure detection: when a node supports an election against its leader.
+//! Leader stickiness and fast failure detection: when a node supports an election against its
+//! leader.
 //!
-//! A lost connection does not prove that the leader has died. The follower tries to reconnect (a redial), and
-//! delays its responses to pre-votes until the attempt has a result. If the connection is refused, or the
-//! peer reports a higher boot number (it has restarted), the leader's process is dead. Its followers then
-//! forget it and start pre-votes one after another, without waiting for the election timeout. An early
-//! election is safe because no read relies on a clock lease.
+//! A lost connection does not prove that the leader has died. The follower tries to reconnect (a
+//! redial), and delays its responses to pre-votes until the attempt has a result. If the connection
+//! is refused, or the peer reports a higher boot number (it has restarted), the leader's process is
+//! dead. Its followers then forget it and start pre-votes one after another, without waiting for
+//! the election timeout. An early election is safe because no read relies on a clock lease.
 
 use super::log::Position;
 use super::node::{Raft, Role};
@@ -15,8 +16,8 @@ use crate::wire::raft::{Message, PreVote, PreVoteResponse};
 impl Raft {
     /// Reports that a link (an established peer connection) to `peer` is now available.
     ///
-    /// Only a linked peer can receive a leadership transfer, or extend this node's election timeouts by stalling. A
-    /// repeated call counts as a new link.
+    /// Only a linked peer can receive a leadership transfer, or extend this node's election
+    /// timeouts by stalling. A repeated call counts as a new link.
     pub fn on_link_up(&mut self, now: Instant, peer: Member) {
         self.core.links.insert(peer, now);
         match &mut self.role {
@@ -30,8 +31,8 @@ impl Raft {
         }
     }
 
-    /// Reports that the connection to `peer` is down. The caller then reconnects to find out whether the
-    /// peer's process has died.
+    /// Reports that the connection to `peer` is down. The caller then reconnects to find out
+    /// whether the peer's process has died.
     pub fn on_link_down(&mut self, now: Instant, peer: Member) {
         self.core.links.remove(&peer);
         self.core.quarantined.remove(&peer);
@@ -59,8 +60,8 @@ impl Raft {
         }
     }
 
-    /// Responds to the pre-votes that this follower delayed, once its attempt to reconnect to the leader has
-    /// a result or `Config::HOLD` has elapsed.
+    /// Responds to the pre-votes that this follower delayed, once its attempt to reconnect to the
+    /// leader has a result or `Config::HOLD` has elapsed.
     pub(super) fn respond_to_held(&mut self, now: Instant) {
         if let Role::Follower(follower) = &mut self.role {
             for (from, pre_vote) in follower.take_decided(now) {
@@ -69,9 +70,10 @@ impl Raft {
         }
     }
 
-    /// Reports that bytes from `from` are waiting to be read, or that its message is still arriving. Heartbeats or their
-    /// responses may be queued behind them, so a follower postpones its election and a leader does not step down. If no
-    /// leader is known, pass `None` for bytes from a peer that might be the leader.
+    /// Reports that bytes from `from` are waiting to be read, or that its message is still
+    /// arriving. Heartbeats or their responses may be queued behind them, so a follower postpones
+    /// its election and a leader does not step down. If no leader is known, pass `None` for bytes
+    /// from a peer that might be the leader.
     pub fn on_unread(&mut self, now: Instant, from: Option<Member>) {
         match (&mut self.role, from) {
             (Role::Follower(follower), _) => {
@@ -83,8 +85,9 @@ impl Raft {
         }
     }
 
-    /// Reports that this process was paused or blocked from `began` until `now`. The peers' silence meanwhile proves
-    /// little: a leader has sent no heartbeats to answer, and nodes that share a host stall together.
+    /// Reports that this process was paused or blocked from `began` until `now`. The peers' silence
+    /// meanwhile proves little: a leader has sent no heartbeats to answer, and nodes that share a
+    /// host stall together.
     pub fn on_stalled(&mut self, began: Instant, now: Instant) {
         match &mut self.role {
             Role::Follower(follower) => follower.on_stalled(began, now, &self.core),
@@ -93,12 +96,13 @@ impl Raft {
         }
     }
 
-    /// Returns whether this node rejects candidates without adopting their term (leader stickiness, thesis
-    /// 4.2.3). A follower does so if it heard from its leader within the minimum election timeout, and a
-    /// leader if it heard from a quorum within that time.
+    /// Returns whether this node rejects candidates without adopting their term (leader stickiness,
+    /// thesis 4.2.3). A follower does so if it heard from its leader within the minimum election
+    /// timeout, and a leader if it heard from a quorum within that time.
     ///
-    /// There are three exceptions: a RequestVote with the leadership transfer flag, a follower that has
-    /// evidence of its leader's death, and a pre-vote from the target of this leader's transfer.
+    /// There are three exceptions: a RequestVote with the leadership transfer flag, a follower that
+    /// has evidence of its leader's death, and a pre-vote from the target of this leader's
+    /// transfer.
     pub fn is_sticky(&self, now: Instant) -> bool {
         match &self.role {
             Role::Follower(follower) => follower.is_sticky(now, &self.core),
@@ -107,8 +111,9 @@ impl Raft {
         }
     }
 
-    /// Responds to a pre-vote with whether this node would vote for the sender (thesis 9.6). The response
-    /// changes neither the term nor the vote, and the election timer only on a [slow disk](super::rivals).
+    /// Responds to a pre-vote with whether this node would vote for the sender (thesis 9.6). The
+    /// response changes neither the term nor the vote, and the election timer only on a
+    /// [slow disk](super::rivals).
     pub(super) fn on_pre_vote(&mut self, now: Instant, from: Member, message: PreVote) {
         if self.ignores_pre_votes(now) {
             return;

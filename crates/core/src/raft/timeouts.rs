@@ -1,18 +1,20 @@
 //! Election timeouts that follow the delays that a node observes.
 //!
-//! A short timeout replaces a frozen leader quickly. On machines that pause, or over a long round trip, it also
-//! replaces leaders that are no worse than their successors. Each node therefore records *stalls*: long waits for the
-//! leader or for a quorum, which ended without a new term. While stalls recur, the timeouts are long enough to outlast
-//! them. They return to the configured values within [`MEMORY`].
+//! A short timeout replaces a frozen leader quickly. On machines that pause, or over a long round
+//! trip, it also replaces leaders that are no worse than their successors. Each node therefore
+//! records *stalls*: long waits for the leader or for a quorum, which ended without a new term.
+//! While stalls recur, the timeouts are long enough to outlast them. They return to the configured
+//! values within [`MEMORY`].
 //!
-//! A wait ends with a message, and counts only if the link to its sender stayed up throughout. A wait that includes a
-//! lost connection says nothing about the delays on a working one. The links to other members do not matter.
+//! A wait ends with a message, and counts only if the link to its sender stayed up throughout. A
+//! wait that includes a lost connection says nothing about the delays on a working one. The links
+//! to other members do not matter.
 //!
-//! Syncs that are slow all the time count as stalls too. An election needs several of them, so it is then cheaper to wait
-//! for a leader that has paused.
+//! Syncs that are slow all the time count as stalls too. An election needs several of them, so it
+//! is then cheaper to wait for a leader that has paused.
 //!
-//! A single stall changes nothing, and nor does a leader that froze and was replaced. The next failover is then as fast
-//! as the first.
+//! A single stall changes nothing, and nor does a leader that froze and was replaced. The next
+//! failover is then as fast as the first.
 
 use std::cmp::Reverse;
 
@@ -20,15 +22,18 @@ use super::Config;
 use crate::time::{Duration, Instant};
 use crate::wire::entry::Member;
 
-/// How long a stall is remembered. Stalls are long and do not overlap, so this also limits their number.
+/// How long a stall is remembered. Stalls are long and do not overlap, so this also limits their
+/// number.
 const MEMORY: Duration = Duration::from_secs(20);
-/// A wait of more than this many maximum election timeouts is an outage, which no timeout should outlast.
+/// A wait of more than this many maximum election timeouts is an outage, which no timeout should
+/// outlast.
 const OUTAGE_TIMEOUTS: u32 = 6;
 
 /// A long wait for a message from another member, or for the local disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stall {
-    /// The member whose message ended the wait, or this node if its process or its disk was stalled.
+    /// The member whose message ended the wait, or this node if its process or its disk was
+    /// stalled.
     pub member: Member,
     /// How long the wait lasted.
     pub length: Duration,
@@ -42,20 +47,27 @@ pub struct Stall {
 #[derive(Debug, Default)]
 pub(super) struct Timeouts {
     stalls: Vec<Stall>,
-    /// When this node last heard from the leader of the current term or, if it was that leader, from a quorum.
+    /// When this node last heard from the leader of the current term or, if it was that leader,
+    /// from a quorum.
     pub(super) contact_at: Option<Instant>,
 }
 
 impl Timeouts {
     /// Records that this node waited for `member` from `began` until `now`.
-    pub(super) fn observe(&mut self, config: &Config, member: Member, began: Instant, now: Instant) {
+    pub(super) fn observe(
+        &mut self,
+        config: &Config,
+        member: Member,
+        began: Instant,
+        now: Instant,
+    ) {
         self.record(config, Stall { member, length: now.since(began), ended: now });
     }
 
     fn record(&mut self, config: &Config, stall: Stall) {
         let Stall { length, ended, .. } = stall;
-        let is_stall =
-            with_margin(length) > config.election_min && length <= config.election_max * OUTAGE_TIMEOUTS;
+        let is_stall = with_margin(length) > config.election_min
+            && length <= config.election_max * OUTAGE_TIMEOUTS;
         if is_stall && self.stalls.iter().all(|earlier| earlier.ended + length <= ended) {
             self.stalls.push(stall);
             self.stalls.sort_by_key(|stall| Reverse(stall.length));
@@ -63,7 +75,8 @@ impl Timeouts {
         }
     }
 
-    /// Records that a local write has ended at `now`, on a disk whose writes take this `typical` time.
+    /// Records that a local write has ended at `now`, on a disk whose writes take this `typical`
+    /// time.
     pub(super) fn on_write(&mut self, config: &Config, typical: Duration, now: Instant) {
         let length = typical.min(config.election_max * OUTAGE_TIMEOUTS);
         self.record(config, Stall { member: config.member, length, ended: now });
@@ -80,7 +93,8 @@ impl Timeouts {
 
     /// Returns the time to add to the configured election timeouts.
     pub(super) fn extension(&self, config: &Config) -> Duration {
-        self.recurring().map_or(Duration::ZERO, |stall| with_margin(stall.length) - config.election_min)
+        self.recurring()
+            .map_or(Duration::ZERO, |stall| with_margin(stall.length) - config.election_min)
     }
 }
 
@@ -93,7 +107,8 @@ fn with_margin(length: Duration) -> Duration {
 mod tests {
     use super::*;
 
-    /// Returns the extension in milliseconds at time `now`, after waits with the given starts and ends.
+    /// Returns the extension in milliseconds at time `now`, after waits with the given starts and
+    /// ends.
     fn extension_after(waits: &[(u64, u64)], now: u64) -> u128 {
         let config = Config::new(Member::default(), 0);
         let mut timeouts = Timeouts::default();

@@ -1,9 +1,10 @@
 //! Leadership transfer (thesis 3.10).
 //!
-//! The leader stops accepting proposals, waits for the target to catch up, and sends it TimeoutNow. That
-//! message may be delayed, so the target first sends a pre-vote to the leader to confirm the transfer, and
-//! campaigns as soon as it is granted (see `follower.rs`). Until it grants the pre-vote, the leader can
-//! safely abandon the transfer. After that, the target may win regardless of what the leader does.
+//! The leader stops accepting proposals, waits for the target to catch up, and sends it TimeoutNow.
+//! That message may be delayed, so the target first sends a pre-vote to the leader to confirm the
+//! transfer, and campaigns as soon as it is granted (see `follower.rs`). Until it grants the
+//! pre-vote, the leader can safely abandon the transfer. After that, the target may win regardless
+//! of what the leader does.
 
 use std::cmp::Reverse;
 
@@ -15,8 +16,8 @@ use crate::time::{Duration, Instant};
 use crate::wire::entry::Member;
 use crate::wire::raft::{Message, TimeoutNow};
 
-/// A leadership transfer in progress. The leader rejects proposals during it, so that the target can catch
-/// up.
+/// A leadership transfer in progress. The leader rejects proposals during it, so that the target
+/// can catch up.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Transfer {
     to: Member,
@@ -61,14 +62,15 @@ impl Leader {
         self.continue_transfer(core, now);
     }
 
-    /// Returns the best leadership transfer target among the connected voters that satisfy `may_lead`.
-    /// Prefers a voter that keeps up with the log and is not leaving the cluster, then the highest match
-    /// index, then the most recent heartbeat acknowledged, then the lowest id.
+    /// Returns the best leadership transfer target among the connected voters that satisfy
+    /// `may_lead`. Prefers a voter that keeps up with the log and is not leaving the cluster, then
+    /// the highest match index, then the most recent heartbeat acknowledged, then the lowest id.
     fn successor(&self, core: &Core, may_lead: impl Fn(Member) -> bool) -> Option<Member> {
         let may_win = |id: Member, progress: &Progress| {
             progress.is_voter && core.links.contains_key(&id) && !core.quarantined.contains_key(&id)
         };
-        let linked = self.progress.iter().filter(|(id, progress)| may_win(**id, progress) && may_lead(**id));
+        let linked =
+            self.progress.iter().filter(|(id, progress)| may_win(**id, progress) && may_lead(**id));
         let best = linked.max_by_key(|(id, progress)| {
             let stays = progress.is_ready() && !core.is_to_leave(**id);
             (stays, progress.match_index(), progress.acked_round, Reverse(**id))
@@ -76,8 +78,8 @@ impl Leader {
         best.map(|(id, _)| *id)
     }
 
-    /// Starts a transfer to `to`. If it does not finish within [`Leader::transfer_timeout`], the leader
-    /// abandons it and accepts proposals again.
+    /// Starts a transfer to `to`. If it does not finish within [`Leader::transfer_timeout`], the
+    /// leader abandons it and accepts proposals again.
     fn transfer_leadership(
         &mut self,
         core: &mut Core,
@@ -94,25 +96,29 @@ impl Leader {
             None => {}
         }
         let deadline = now + self.transfer_timeout(core, to);
-        self.transfer =
-            Some(Transfer { to, deadline, stage_deadline: Instant::MAX, stage: TransferStage::CatchingUp });
+        self.transfer = Some(Transfer {
+            to,
+            deadline,
+            stage_deadline: Instant::MAX,
+            stage: TransferStage::CatchingUp,
+        });
         self.continue_transfer(core, now);
         Ok(())
     }
 
-    /// Returns how long `to` may take to catch up, and then to start its election: the maximum election timeout and two
-    /// writes of its log.
+    /// Returns how long `to` may take to catch up, and then to start its election: the maximum
+    /// election timeout and two writes of its log.
     fn transfer_timeout(&self, core: &Core, to: Member) -> Duration {
         core.election_max() + self.progress[&to].latency.typical() * 2
     }
 
-    /// Starts or speeds up a transfer because this node is about to leave. Returns the target, or `None` if
-    /// no other voter is connected.
+    /// Starts or speeds up a transfer because this node is about to leave. Returns the target, or
+    /// `None` if no other voter is connected.
     ///
-    /// The target gets one heartbeat interval to catch up. Then the leader sends TimeoutNow without waiting
-    /// any longer. The link preserves order, so the entries in flight still arrive first. If the target has
-    /// not confirmed after another interval, its process may be paused. The leader then abandons the
-    /// transfer, and can try another voter.
+    /// The target gets one heartbeat interval to catch up. Then the leader sends TimeoutNow without
+    /// waiting any longer. The link preserves order, so the entries in flight still arrive first.
+    /// If the target has not confirmed after another interval, its process may be paused. The
+    /// leader then abandons the transfer, and can try another voter.
     fn resign(&mut self, core: &mut Core, now: Instant) -> Option<Member> {
         let timeout = now + core.config.heartbeat;
         let deadline = now + core.config.heartbeat * 2;
@@ -139,7 +145,9 @@ impl Leader {
     pub(super) fn continue_transfer(&mut self, core: &mut Core, now: Instant) {
         let Some(transfer) = &mut self.transfer else { return };
         let caught_up = self.progress[&transfer.to].match_index() == core.log.last_index();
-        if transfer.stage == TransferStage::CatchingUp && (caught_up || now >= transfer.stage_deadline) {
+        if transfer.stage == TransferStage::CatchingUp
+            && (caught_up || now >= transfer.stage_deadline)
+        {
             transfer.stage = TransferStage::TimeoutNowSent;
             core.outbox.send(transfer.to, Message::TimeoutNow(TimeoutNow { term: core.term() }));
         }
@@ -147,22 +155,31 @@ impl Leader {
 
     /// Returns whether the current transfer has sent TimeoutNow to `peer`.
     pub(super) fn has_sent_timeout_now(&self, peer: Member) -> bool {
-        self.transfer
-            .is_some_and(|transfer| transfer.to == peer && transfer.stage != TransferStage::CatchingUp)
+        self.transfer.is_some_and(|transfer| {
+            transfer.to == peer && transfer.stage != TransferStage::CatchingUp
+        })
     }
 
-    /// Handles the pre-vote with which the transfer target confirms a TimeoutNow, and returns whether to
-    /// grant it. If the target's log is up to date (`would_win`), the target gets another timeout to
-    /// win. Otherwise the leader sends another TimeoutNow once the target has caught up.
-    pub(super) fn on_target_pre_vote(&mut self, core: &Core, now: Instant, would_win: bool) -> bool {
+    /// Handles the pre-vote with which the transfer target confirms a TimeoutNow, and returns
+    /// whether to grant it. If the target's log is up to date (`would_win`), the target gets
+    /// another timeout to win. Otherwise the leader sends another TimeoutNow once the target has
+    /// caught up.
+    pub(super) fn on_target_pre_vote(
+        &mut self,
+        core: &Core,
+        now: Instant,
+        would_win: bool,
+    ) -> bool {
         let timeout = self.transfer.map(|transfer| self.transfer_timeout(core, transfer.to));
         let Some((transfer, timeout)) = self.transfer.as_mut().zip(timeout) else { return false };
         match (would_win, transfer.stage) {
             (true, TransferStage::TimeoutNowSent) => {
                 transfer.stage = TransferStage::Confirmed;
                 transfer.deadline = now + timeout;
-                self.progress.get_mut(&transfer.to).expect("the leader tracks the transfer target").may_win =
-                    true;
+                self.progress
+                    .get_mut(&transfer.to)
+                    .expect("the leader tracks the transfer target")
+                    .may_win = true;
             }
             (false, TransferStage::TimeoutNowSent) => {
                 transfer.stage = TransferStage::CatchingUp;
@@ -175,9 +192,10 @@ impl Leader {
 }
 
 impl Raft {
-    /// Starts transferring leadership to `to`. The transfer has succeeded once `to` is the leader. It has
-    /// failed if [`transferring_to`](Raft::transferring_to) returns `None` and this node is still the leader,
-    /// unless it was [confirmed](Raft::has_confirmed_transfer), in which case it may still succeed.
+    /// Starts transferring leadership to `to`. The transfer has succeeded once `to` is the leader.
+    /// It has failed if [`transferring_to`](Raft::transferring_to) returns `None` and this node is
+    /// still the leader, unless it was [confirmed](Raft::has_confirmed_transfer), in which case it
+    /// may still succeed.
     ///
     /// # Errors
     /// If the transfer cannot start. The node's state is then unchanged.
@@ -188,8 +206,9 @@ impl Raft {
         }
     }
 
-    /// Transfers leadership to the most suitable follower because this node is about to leave. Returns that
-    /// follower, or `None` if this node is not the leader or no other voter is connected.
+    /// Transfers leadership to the most suitable follower because this node is about to leave.
+    /// Returns that follower, or `None` if this node is not the leader or no other voter is
+    /// connected.
     pub fn resign(&mut self, now: Instant) -> Option<Member> {
         match &mut self.role {
             Role::Leader(leader) => leader.resign(&mut self.core, now),
@@ -197,8 +216,8 @@ impl Raft {
         }
     }
 
-    /// Returns the most up-to-date connected voter that satisfies `may_lead`, preferring voters that are not
-    /// leaving. Returns `None` if there is none or this node is not the leader.
+    /// Returns the most up-to-date connected voter that satisfies `may_lead`, preferring voters
+    /// that are not leaving. Returns `None` if there is none or this node is not the leader.
     pub fn successor(&self, may_lead: impl Fn(Member) -> bool) -> Option<Member> {
         self.leading()?.successor(&self.core, may_lead)
     }
@@ -208,8 +227,8 @@ impl Raft {
         self.leading()?.transfer.map(|transfer| transfer.to)
     }
 
-    /// Returns whether this leader has allowed `peer` to campaign in a leadership transfer during the current
-    /// term. If so, the transfer may succeed even after the leader has abandoned it.
+    /// Returns whether this leader has allowed `peer` to campaign in a leadership transfer during
+    /// the current term. If so, the transfer may succeed even after the leader has abandoned it.
     pub fn has_confirmed_transfer(&self, peer: Member) -> bool {
         let progress = self.leading().and_then(|leader| leader.progress.get(&peer));
         progress.is_some_and(|progress| progress.may_win)

@@ -1,18 +1,19 @@
 //! Flow control: limits the data in flight to one follower.
 //!
-//! The leader pipelines entries, sending more before earlier ones are acknowledged. But a heartbeat queues
-//! behind those entries in the socket buffers, on the link and at the follower's disk. If it waits too long,
-//! the follower starts an election. The window therefore adapts to heartbeat latency:
+//! The leader pipelines entries, sending more before earlier ones are acknowledged. But a heartbeat
+//! queues behind those entries in the socket buffers, on the link and at the follower's disk. If it
+//! waits too long, the follower starts an election. The window therefore adapts to heartbeat
+//! latency:
 //!
 //! - It starts at the size of one full AppendEntries.
 //! - It doubles when a heartbeat response would have been on time even behind twice as much data.
 //! - It shrinks to a quarter of one AppendEntries as soon as a response is late.
 //!
-//! Only queueing delay counts, not the link's base round-trip time. A follower times out on long gaps between
-//! heartbeats, and a constant delay does not cause gaps.
+//! Only queueing delay counts, not the link's base round-trip time. A follower times out on long
+//! gaps between heartbeats, and a constant delay does not cause gaps.
 //!
-//! The same window limits the [snapshot](super::snapshots) data in flight. At its smallest, it allows one
-//! chunk.
+//! The same window limits the [snapshot](super::snapshots) data in flight. At its smallest, it
+//! allows one chunk.
 
 use std::collections::VecDeque;
 
@@ -22,8 +23,9 @@ use crate::types::LogIndex;
 
 /// The flow-control window of one follower.
 ///
-/// Invariants: the messages in flight are in log order. Their total size is at most `width`, unless there is
-/// only one entry or they were sent while the window was wider. `width` never exceeds the configured limit.
+/// Invariants: the messages in flight are in log order. Their total size is at most `width`, unless
+/// there is only one entry or they were sent while the window was wider. `width` never exceeds the
+/// configured limit.
 #[derive(Clone, Debug)]
 pub(super) struct Window {
     in_flight: VecDeque<InFlight>,
@@ -54,7 +56,13 @@ impl Window {
     /// Creates an empty window for a link of unknown speed.
     pub(super) fn new(config: &Config) -> Self {
         let width = config.max_append_bytes.min(config.window_bytes);
-        Self { in_flight: VecDeque::new(), in_flight_bytes: 0, width, timed: None, round_trip: None }
+        Self {
+            in_flight: VecDeque::new(),
+            in_flight_bytes: 0,
+            width,
+            timed: None,
+            round_trip: None,
+        }
     }
 
     /// Returns whether no entries are in flight.
@@ -66,13 +74,15 @@ impl Window {
         self.in_flight_bytes
     }
 
-    /// Returns whether the window allows another AppendEntries whose first entry has `entry_bytes` bytes.
+    /// Returns whether the window allows another AppendEntries whose first entry has `entry_bytes`
+    /// bytes.
     pub(super) fn has_capacity(&self, config: &Config, entry_bytes: usize) -> bool {
         let fits = self.in_flight_bytes.saturating_add(entry_bytes) <= self.width;
         self.is_empty() || (fits && self.in_flight.len() < config.window_messages)
     }
 
-    /// Returns the maximum number of entry bytes for the next AppendEntries. A single entry may exceed it.
+    /// Returns the maximum number of entry bytes for the next AppendEntries. A single entry may
+    /// exceed it.
     pub(super) fn available(&self, config: &Config) -> usize {
         self.width.saturating_sub(self.in_flight_bytes).min(config.max_append_bytes)
     }
@@ -101,17 +111,23 @@ impl Window {
         self.in_flight_bytes = 0;
     }
 
-    /// Records a heartbeat sent with `behind` bytes in flight ahead of it. Shrinks the window if the response
-    /// to an earlier heartbeat is overdue.
-    pub(super) fn on_heartbeat(&mut self, config: &Config, now: Instant, round: u64, behind: usize) {
+    /// Records a heartbeat sent with `behind` bytes in flight ahead of it. Shrinks the window if
+    /// the response to an earlier heartbeat is overdue.
+    pub(super) fn on_heartbeat(
+        &mut self,
+        config: &Config,
+        now: Instant,
+        round: u64,
+        behind: usize,
+    ) {
         let timed = self.timed.get_or_insert(TimedHeartbeat { round, left_at: now, behind });
         if now.since(timed.left_at) >= timeout(config) + self.round_trip.unwrap_or_default() {
             self.width = narrowest(config);
         }
     }
 
-    /// Handles a heartbeat response. Doubles the window if the measured delay shows that a heartbeat would
-    /// still be on time with twice the current window of data queued ahead of it.
+    /// Handles a heartbeat response. Doubles the window if the measured delay shows that a
+    /// heartbeat would still be on time with twice the current window of data queued ahead of it.
     pub(super) fn on_heartbeat_response(&mut self, config: &Config, now: Instant, round: u64) {
         let Some(timed) = self.timed.take_if(|timed| timed.round <= round) else { return };
         let took = now.since(timed.left_at);
@@ -120,8 +136,9 @@ impl Window {
         }
         let waited = took.saturating_sub(self.round_trip.unwrap_or_default()).as_nanos();
         let twice = self.width.saturating_mul(2);
-        // Reduce the allowed delay by one heartbeat interval. The heartbeat may have been sent up to an
-        // interval after the data ahead of it, so its measured delay understates how long that data takes.
+        // Reduce the allowed delay by one heartbeat interval. The heartbeat may have been sent up
+        // to an interval after the data ahead of it, so its measured delay understates how long
+        // that data takes.
         let most = (timeout(config) - config.heartbeat).as_nanos();
         if waited * (twice as u128) < most * (timed.behind as u128) {
             self.width = twice.min(config.window_bytes);
@@ -180,8 +197,8 @@ mod tests {
         assert!(!window.has_capacity(&config, 1));
     }
 
-    /// The base round trip is 100 ms, which is longer than the maximum queueing delay but must not keep the
-    /// window from growing.
+    /// The base round trip is 100 ms, which is longer than the maximum queueing delay but must not
+    /// keep the window from growing.
     #[test]
     fn width_depends_on_queueing_delay_not_on_round_trip_time() {
         let config = Config::new(Member::default(), 0);
@@ -191,7 +208,11 @@ mod tests {
             window.on_heartbeat_response(&config, at(round * 1_000 + took), round);
             window.width / config.max_append_bytes
         };
-        assert_eq!(response(1, 0, 100), 1, "a heartbeat on an idle link only measures the round trip");
+        assert_eq!(
+            response(1, 0, 100),
+            1,
+            "a heartbeat on an idle link only measures the round trip"
+        );
         assert_eq!(response(2, config.max_append_bytes, 110), 2);
         assert_eq!(response(3, 2 * config.max_append_bytes, 120), 4);
         assert_eq!(

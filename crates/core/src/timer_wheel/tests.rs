@@ -9,11 +9,24 @@ use super::*;
 use crate::time::Duration;
 
 /// Distances in ticks at and around the boundaries between levels.
-const BORDERS: [u64; 12] =
-    [1, 63, 64, 65, 4095, 4096, (1 << 18) - 1, 1 << 18, (1 << 18) + 1, (1 << 24) - 1, 1 << 24, (1 << 24) + 1];
+const BORDERS: [u64; 12] = [
+    1,
+    63,
+    64,
+    65,
+    4095,
+    4096,
+    (1 << 18) - 1,
+    1 << 18,
+    (1 << 18) + 1,
+    (1 << 24) - 1,
+    1 << 24,
+    (1 << 24) + 1,
+];
 
 impl<T> TimerWheel<T> {
-    /// Asserts the invariants documented on `TimerWheel`, and that each timer is in exactly one list.
+    /// Asserts the invariants documented on `TimerWheel`, and that each timer is in exactly one
+    /// list.
     fn check(&self) {
         let mut listed = 0;
         for list in 0..LISTS {
@@ -21,7 +34,11 @@ impl<T> TimerWheel<T> {
             let mut next = self.heads[list];
             while let Some(slot) = next {
                 let timer = &self.timers[slot as usize];
-                assert_eq!((timer.list, timer.previous), (list, previous), "timer {slot} has wrong links");
+                assert_eq!(
+                    (timer.list, timer.previous),
+                    (list, previous),
+                    "timer {slot} has wrong links"
+                );
                 assert_eq!(self.list_of(timer.deadline), list, "timer {slot} is in the wrong list");
                 (previous, next) = (next, timer.next);
                 listed += 1;
@@ -56,7 +73,11 @@ fn timer_at_each_border_fires_in_its_tick_and_not_before() {
         for distance in BORDERS {
             let mut wheel = TimerWheel::new(ms(start));
             wheel.insert(ms(start + distance), ());
-            assert_eq!(fired(&mut wheel, ms(start + distance - 1)), [], "{start} + {distance} fired early");
+            assert_eq!(
+                fired(&mut wheel, ms(start + distance - 1)),
+                [],
+                "{start} + {distance} fired early"
+            );
             assert_eq!(
                 wheel.next_wake(),
                 Some(ms(start + distance)),
@@ -111,7 +132,8 @@ fn advance_to_an_earlier_time_does_not_move_the_wheel() {
 fn long_jump_fires_timers_by_deadline_then_insertion_order() {
     let mut wheel = TimerWheel::new(ms(7));
     let day = 86_400_000;
-    for (deadline, name) in [(day, "d"), (5_000, "b"), (5_000, "c"), (8, "a"), (3 * day, "not yet")] {
+    for (deadline, name) in [(day, "d"), (5_000, "b"), (5_000, "c"), (8, "a"), (3 * day, "not yet")]
+    {
         wheel.insert(ms(deadline), name);
     }
     assert_eq!(fired(&mut wheel, ms(2 * day)), ["a", "b", "c", "d"]);
@@ -180,7 +202,8 @@ fn rescheduled_timer_fires_last_among_timers_with_its_new_deadline() {
     assert_eq!(fired(&mut wheel, ms(70)), ["equal", "moved"]);
 }
 
-/// One operation in a random test. `pick` selects among all keys issued so far, including stale ones.
+/// One operation in a random test. `pick` selects among all keys issued so far, including stale
+/// ones.
 #[derive(Clone, Debug)]
 enum Step {
     Insert { deadline: When },
@@ -208,8 +231,8 @@ impl When {
     }
 }
 
-/// Generates time offsets in nanoseconds: often whole milliseconds, often near a boundary between levels of
-/// the wheel, and occasionally beyond the range of the highest level.
+/// Generates time offsets in nanoseconds: often whole milliseconds, often near a boundary between
+/// levels of the wheel, and occasionally beyond the range of the highest level.
 fn nanos() -> impl Strategy<Value = u64> {
     let ticks = prop_oneof![
         4 => 0..200_u64,
@@ -222,7 +245,8 @@ fn nanos() -> impl Strategy<Value = u64> {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let when = || prop_oneof![1 => nanos().prop_map(When::Before), 8 => nanos().prop_map(When::After)];
+    let when =
+        || prop_oneof![1 => nanos().prop_map(When::Before), 8 => nanos().prop_map(When::After)];
     let deadline = move || prop_oneof![30 => when(), 1 => Just(When::Never)];
     prop_oneof![
         6 => deadline().prop_map(|deadline| Step::Insert { deadline }),
@@ -234,10 +258,12 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Generates start times of up to 34 years, including times just before and after each level boundary.
+/// Generates start times of up to 34 years, including times just before and after each level
+/// boundary.
 fn start() -> impl Strategy<Value = u64> {
     let bits = prop::sample::select(vec![6, 12, 18, 24, 30, 36, 40]);
-    let border = (1..1000_u64, bits, 0..3_u64).prop_map(|(turn, bits, offset)| (turn << bits) + offset - 1);
+    let border =
+        (1..1000_u64, bits, 0..3_u64).prop_map(|(turn, bits, offset)| (turn << bits) + offset - 1);
     prop_oneof![0..1_u64 << 40, border.prop_map(|tick| tick % (1 << 40))]
 }
 
@@ -274,7 +300,8 @@ impl Model {
     }
 }
 
-/// Applies the same operations to a wheel and to the model. Each timer's value is its index in `keys`.
+/// Applies the same operations to a wheel and to the model. Each timer's value is its index in
+/// `keys`.
 struct Pair {
     wheel: TimerWheel<usize>,
     model: Model,
@@ -291,9 +318,13 @@ impl Pair {
                 self.model.insert(deadline, name);
             }
             Step::Cancel { pick } => self.cancel(pick),
-            Step::Reschedule { pick, deadline } => self.reschedule(pick, deadline.from(self.model.now)),
+            Step::Reschedule { pick, deadline } => {
+                self.reschedule(pick, deadline.from(self.model.now))
+            }
             Step::Advance { to } => self.advance(to.from(self.model.now)),
-            Step::AdvanceToNextWake => self.advance(self.wheel.next_wake().unwrap_or(self.model.now)),
+            Step::AdvanceToNextWake => {
+                self.advance(self.wheel.next_wake().unwrap_or(self.model.now))
+            }
         }
         self.compare();
     }
@@ -334,7 +365,11 @@ impl Pair {
         assert_eq!(self.wheel.len(), self.model.set.len());
         let wake = self.wheel.next_wake();
         let first = self.model.first();
-        assert_eq!(wake.is_some(), first.is_some(), "there is a wake time if and only if a timer is pending");
+        assert_eq!(
+            wake.is_some(),
+            first.is_some(),
+            "there is a wake time if and only if a timer is pending"
+        );
         assert!(wake <= first, "wake at {wake:?}, but the first timer is due at {first:?}");
         if first.is_some_and(|first| first.as_millis() >> 6 == self.model.now.as_millis() >> 6) {
             assert_eq!(wake, first, "the wake time is exact on level 0");

@@ -1,10 +1,10 @@
 //! Accounts, which share each resource limit fairly among the authenticated identities.
 //!
-//! One rule covers every limit: an identity may hold at most 15 times the amount that remains
-//! free. A single identity can therefore use 15/16 of a limit, and the largest holder is always the first to
-//! be rejected. The rule needs no configuration and no list of identities. Network switches share packet
-//! buffers in the same way (Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet
-//! Switches", 1998).
+//! One rule covers every limit: an identity may hold at most 15 times the amount that remains free.
+//! A single identity can therefore use 15/16 of a limit, and the largest holder is always the first
+//! to be rejected. The rule needs no configuration and no list of identities. Network switches
+//! share packet buffers in the same way (Choudhury and Hahne, "Dynamic Queue Length Thresholds for
+//! Shared-Memory Packet Switches", 1998).
 //!
 //! Shares nest: a proxy's share is divided among its [`Caller`]s by the same rule.
 
@@ -12,21 +12,23 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-/// An identity may hold at most this many units of a limited resource for each unit that remains free. Every
-/// node applies this rule to sessions when it applies the log, so changing the value changes the log format.
+/// An identity may hold at most this many units of a limited resource for each unit that remains
+/// free. Every node applies this rule to sessions when it applies the log, so changing the value
+/// changes the log format.
 const HELD_PER_FREE: u64 = 15;
-/// The accounts that own named sessions are below this number, which distinguishes them from those of certificates and hosts.
+/// The accounts that own named sessions are below this number, which distinguishes them from those
+/// of certificates and hosts.
 const OWNERS_END: u64 = 1 << 44;
 
-/// The identity whose share of the resource limits a request counts against: a hash of its user's name, or of the
-/// common name in its client's certificate. A hash collision would make two users share their limits, but not their
-/// permissions.
+/// The identity whose share of the resource limits a request counts against: a hash of its user's
+/// name, or of the common name in its client's certificate. A hash collision would make two users
+/// share their limits, but not their permissions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Account(pub u64);
 
 impl Account {
-    /// The account shared by all clients without a certificate or a user. They cannot be told apart, so
-    /// fair sharing does not apply and they may use all of a resource.
+    /// The account shared by all clients without a certificate or a user. They cannot be told
+    /// apart, so fair sharing does not apply and they may use all of a resource.
     pub const ANONYMOUS: Self = Self(0);
 
     /// Returns the account of the user `name`.
@@ -41,7 +43,8 @@ impl Account {
         Self((Self::of_user(name).0 % OWNERS_END).max(1))
     }
 
-    /// Returns whether this account comes from [`Account::of_owner`]. One in 2^20 other accounts also passes this test.
+    /// Returns whether this account comes from [`Account::of_owner`]. One in 2^20 other accounts
+    /// also passes this test.
     #[must_use]
     pub fn is_owner(self) -> bool {
         (1..OWNERS_END).contains(&self.0)
@@ -50,16 +53,18 @@ impl Account {
     /// Returns the account with this name, which is never [`Account::ANONYMOUS`].
     #[must_use]
     pub fn named(name: &str) -> Self {
-        // Hash with FNV-1a, because accounts are stored on disk and the standard library's hashers may change
-        // between Rust releases.
+        // Hash with FNV-1a, because accounts are stored on disk and the standard library's hashers
+        // may change between Rust releases.
         const OFFSET_BASIS: u64 = 0xCBF2_9CE4_8422_2325;
         const PRIME: u64 = 0x0100_0000_01B3;
-        let hash = name.bytes().fold(OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(PRIME));
+        let hash = name
+            .bytes()
+            .fold(OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(PRIME));
         Self(hash.max(1))
     }
 
-    /// Returns the account of the machine at `address`. One machine can use any loopback address, and usually any address
-    /// in its IPv6 /64.
+    /// Returns the account of the machine at `address`. One machine can use any loopback address,
+    /// and usually any address in its IPv6 /64.
     #[must_use]
     pub fn of_machine(address: SocketAddr) -> Self {
         Self::named(&match address.ip().to_canonical() {
@@ -69,10 +74,11 @@ impl Account {
         })
     }
 
-    /// Returns how many more units of a limited resource this account may take, if it holds `held` units and
-    /// `free` units are unused.
+    /// Returns how many more units of a limited resource this account may take, if it holds `held`
+    /// units and `free` units are unused.
     ///
-    /// An account that holds nothing may take all unused units, so that the resource can be used completely.
+    /// An account that holds nothing may take all unused units, so that the resource can be used
+    /// completely.
     #[must_use]
     pub fn allowance(self, held: u64, free: u64) -> u64 {
         if self == Self::ANONYMOUS || held == 0 {
@@ -81,23 +87,23 @@ impl Account {
         free.saturating_mul(HELD_PER_FREE).saturating_sub(held) / (HELD_PER_FREE + 1)
     }
 
-    /// Returns whether this account may take `amount` more units of a limited resource, if it holds `held`
-    /// units and `free` units are unused.
+    /// Returns whether this account may take `amount` more units of a limited resource, if it holds
+    /// `held` units and `free` units are unused.
     ///
-    /// The limit is soft: if the account may take all unused units, its request is allowed even if `amount`
-    /// exceeds `free`.
+    /// The limit is soft: if the account may take all unused units, its request is allowed even if
+    /// `amount` exceeds `free`.
     #[must_use]
     pub fn may_take(self, amount: usize, held: usize, free: usize) -> bool {
         let allowance = self.allowance(held as u64, free as u64);
         free > 0 && (allowance == free as u64 || amount as u64 <= allowance)
     }
 
-    /// Returns whether this account may take one more of `limit` slots, given the holder of each occupied
-    /// slot.
+    /// Returns whether this account may take one more of `limit` slots, given the holder of each
+    /// occupied slot.
     #[must_use]
     pub fn may_join(self, holders: impl Iterator<Item = Account>, limit: usize) -> bool {
-        let (total, held) =
-            holders.fold((0, 0), |(total, held), holder| (total + 1, held + usize::from(holder == self)));
+        let (total, held) = holders
+            .fold((0, 0), |(total, held), holder| (total + 1, held + usize::from(holder == self)));
         self.may_take(1, held, limit.saturating_sub(total))
     }
 }
@@ -107,7 +113,8 @@ impl Account {
 pub struct Certified {
     /// The account of the certificate's holder, or [`Account::ANONYMOUS`] without a certificate.
     pub account: Account,
-    /// The certificate's common name, if the listener takes that as the client's user. It is never empty.
+    /// The certificate's common name, if the listener takes that as the client's user. It is never
+    /// empty.
     pub user: Option<Arc<str>>,
 }
 
@@ -121,9 +128,9 @@ impl Certified {
 
 /// A caller of a proxy such as `kv_gateway`: one connection of one client.
 ///
-/// The clients share a limit, and the connections of a client share that client's allowance. A lone caller can
-/// therefore use 225/256 of a limit. It leaves capacity for other clients, and also for other programs that cannot
-/// be told apart from it except by their connection.
+/// The clients share a limit, and the connections of a client share that client's allowance. A lone
+/// caller can therefore use 225/256 of a limit. It leaves capacity for other clients, and also for
+/// other programs that cannot be told apart from it except by their connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Caller {
     /// The caller's identity or, if it has none, its host.
@@ -133,31 +140,39 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// The caller of a request that no proxy has sent. It may use the whole share of the request's sender.
+    /// The caller of a request that no proxy has sent. It may use the whole share of the request's
+    /// sender.
     pub const NONE: Self = Self { client: Account::ANONYMOUS, connection: Account::ANONYMOUS };
 
-    /// Returns the caller on the connection from `address` that its proxy has numbered `number`. `account` is that
-    /// of its certificate, if it has one.
+    /// Returns the caller on the connection from `address` that its proxy has numbered `number`.
+    /// `account` is that of its certificate, if it has one.
     #[must_use]
     pub fn new(account: Option<Account>, address: SocketAddr, number: u64) -> Self {
-        let client =
-            account.unwrap_or_else(|| Account::named(&format!("host/{}", address.ip().to_canonical())));
-        // A lease outlives its connection. Ports are reused, and every proxy process uses the same numbers, so
-        // with only one of the two a new connection could be charged for an old one's leases.
-        Self { client, connection: Account::named(&format!("connection/{}/{address}/{number}", client.0)) }
+        let client = account
+            .unwrap_or_else(|| Account::named(&format!("host/{}", address.ip().to_canonical())));
+        // A lease outlives its connection. Ports are reused, and every proxy process uses the same
+        // numbers, so with only one of the two a new connection could be charged for an old one's
+        // leases.
+        Self {
+            client,
+            connection: Account::named(&format!("connection/{}/{address}/{number}", client.0)),
+        }
     }
 
     /// Returns this caller's connection as one of another `client`.
     #[must_use]
     pub fn with_client(self, client: Account) -> Self {
-        Self { client, connection: Account::named(&format!("connection/{}/{}", client.0, self.connection.0)) }
+        Self {
+            client,
+            connection: Account::named(&format!("connection/{}/{}", client.0, self.connection.0)),
+        }
     }
 }
 
 /// Tracks how much of one limited resource is in use on a node, in total and by account.
 ///
-/// Invariant: `by_account` contains no zero amounts. It omits [`Account::ANONYMOUS`], to which fair sharing
-/// does not apply.
+/// Invariant: `by_account` contains no zero amounts. It omits [`Account::ANONYMOUS`], to which fair
+/// sharing does not apply.
 #[derive(Debug, Default)]
 pub struct Usage {
     total: usize,
@@ -177,8 +192,8 @@ impl Usage {
         self.by_account.get(&account).copied().unwrap_or(0)
     }
 
-    /// Returns whether `account` may take `amount` more units of a resource whose total is limited to
-    /// `limit`. See [`Account::may_take`].
+    /// Returns whether `account` may take `amount` more units of a resource whose total is limited
+    /// to `limit`. See [`Account::may_take`].
     #[must_use]
     pub fn allows(&self, account: Account, amount: usize, limit: usize) -> bool {
         account.may_take(amount, self.held_by(account), limit.saturating_sub(self.total))

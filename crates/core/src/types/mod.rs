@@ -1,7 +1,7 @@
 //! The basic types shared by all layers, such as node ids, terms and log indexes.
 //!
-//! Each is a newtype with only the arithmetic that makes sense for it, so that a term cannot be mistaken for
-//! an index. Their encodings are defined in [`crate::wire`].
+//! Each is a newtype with only the arithmetic that makes sense for it, so that a term cannot be
+//! mistaken for an index. Their encodings are defined in [`crate::wire`].
 
 pub mod account;
 
@@ -27,8 +27,8 @@ macro_rules! numbers {
     )*};
 }
 
-/// Declares methods that each replace one field. Other crates need them to build a `#[non_exhaustive]` struct in
-/// one expression.
+/// Declares methods that each replace one field. Other crates need them to build a
+/// `#[non_exhaustive]` struct in one expression.
 #[macro_export]
 macro_rules! setters {
     ($($method:ident($field:ident: $type:ty),)*) => {$(
@@ -46,38 +46,41 @@ numbers! {
     /// A Raft term (section 5.1 of the Raft paper). Zero is the term before the first election.
     Term,
 
-    /// A position in the Raft log. The first entry has index 1, and zero means "before the first entry".
+    /// A position in the Raft log. The first entry has index 1, and zero means "before the first
+    /// entry".
     LogIndex,
 
-    /// A version of the key-value store. An empty store has revision 1, and each request that changes a key
-    /// adds exactly one. Revisions mean the same on every node. Unlike a [`LogIndex`], they do not count
-    /// elections, membership changes or writes that change no key.
+    /// A version of the key-value store. An empty store has revision 1, and each request that
+    /// changes a key adds exactly one. Revisions mean the same on every node. Unlike a
+    /// [`LogIndex`], they do not count elections, membership changes or writes that change no key.
     Revision,
 
-    /// A random id given to a data directory when it is created. Together with the [`NodeId`], it identifies
-    /// a member permanently: a node that returns with the same id but an empty directory is a different
-    /// member.
+    /// A random id given to a data directory when it is created. Together with the [`NodeId`], it
+    /// identifies a member permanently: a node that returns with the same id but an empty directory
+    /// is a different member.
     Incarnation,
 
-    /// A number that increases each time a data directory is opened. If two connections come from the same
-    /// node, the one with the lower boot number belongs to a dead process.
+    /// A number that increases each time a data directory is opened. If two connections come from
+    /// the same node, the one with the lower boot number belongs to a dead process.
     BootNumber,
 
-    /// The number that a client assigns to a write. Together with the [`ClientId`] it identifies the write,
-    /// so that a retry is not applied twice.
+    /// The number that a client assigns to a write. Together with the [`ClientId`] it identifies
+    /// the write, so that a retry is not applied twice.
     Sequence,
 
     /// Cluster time in milliseconds: the total time during which the cluster has had a leader.
     ///
-    /// The leader puts it in each entry as a timestamp. The state machine uses no other clock, so sessions
-    /// expire at the same entry on every node. It is unrelated to wall-clock time and never decreases.
+    /// The leader puts it in each entry as a timestamp. The state machine uses no other clock, so
+    /// sessions expire at the same entry on every node. It is unrelated to wall-clock time and
+    /// never decreases.
     ClusterTime,
 }
 
 /// A node's id within its cluster, which is at least 1.
 ///
-/// An id that an operator has chosen is written in decimal, with up to 10 digits. A larger id has been generated, and
-/// is written in hexadecimal as in etcdctl. It then has at least 11 digits, so parsing reverses formatting.
+/// An id that an operator has chosen is written in decimal, with up to 10 digits. A larger id has
+/// been generated, and is written in hexadecimal as in etcdctl. It then has at least 11 digits, so
+/// parsing reverses formatting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
 
@@ -140,7 +143,8 @@ impl Term {
     /// Returns the next term.
     ///
     /// # Panics
-    /// Panics at `u64::MAX`. Elections never reach that term, and a peer that claims it is rejected earlier.
+    /// Panics at `u64::MAX`. Elections never reach that term, and a peer that claims it is rejected
+    /// earlier.
     #[must_use]
     pub fn next(self) -> Term {
         Term(self.0.checked_add(1).expect("a term never reaches u64::MAX"))
@@ -178,7 +182,8 @@ impl LogIndex {
         LogIndex(self.0.checked_add(count).expect("a log index never overflows u64"))
     }
 
-    /// Returns the number of entries after `earlier`, up to and including this index. Saturates at zero.
+    /// Returns the number of entries after `earlier`, up to and including this index. Saturates at
+    /// zero.
     #[must_use]
     pub fn distance_from(self, earlier: LogIndex) -> u64 {
         self.0.saturating_sub(earlier.0)
@@ -197,9 +202,9 @@ impl Revision {
 }
 
 impl BootNumber {
-    /// Returns the next boot number, increased by a step derived from the random value `drawn`. With a fixed
-    /// step, a copied data directory would reach the same boot number as the original, and peers could not
-    /// distinguish the two.
+    /// Returns the next boot number, increased by a step derived from the random value `drawn`.
+    /// With a fixed step, a copied data directory would reach the same boot number as the original,
+    /// and peers could not distinguish the two.
     #[must_use]
     pub fn next(self, drawn: u64) -> BootNumber {
         BootNumber(self.0.saturating_add(1 + (drawn >> 40)))
@@ -232,22 +237,25 @@ impl ClusterTime {
     }
 }
 
-/// A random 128-bit id, chosen when the cluster is bootstrapped. Nodes reject peers from other clusters.
+/// A random 128-bit id, chosen when the cluster is bootstrapped. Nodes reject peers from other
+/// clusters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u128);
 
 impl ClusterId {
-    /// The bits that a restored cluster inherits. They are 0 if its data came from a snapshot that etcd wrote, which
-    /// names no cluster.
+    /// The bits that a restored cluster inherits. They are 0 if its data came from a snapshot that
+    /// etcd wrote, which names no cluster.
     const ORIGIN_MASK: u128 = (1 << 48) - 1;
 
-    /// Returns the id of a cluster that is restored from the data of this one. Its other bits come from `random`.
+    /// Returns the id of a cluster that is restored from the data of this one. Its other bits come
+    /// from `random`.
     #[must_use]
     pub fn restored(self, random: u128) -> Self {
         Self((random & !Self::ORIGIN_MASK) | (self.0 & Self::ORIGIN_MASK))
     }
 
-    /// Returns whether this cluster's data has the same origin as that of `old`, or was restored from an unknown one.
+    /// Returns whether this cluster's data has the same origin as that of `old`, or was restored
+    /// from an unknown one.
     #[must_use]
     pub fn may_be_restored_from(self, old: Self) -> bool {
         [0, old.0 & Self::ORIGIN_MASK].contains(&(self.0 & Self::ORIGIN_MASK))
@@ -299,8 +307,8 @@ pub struct ParseLeaseIdError;
 pub enum ClientId {
     /// An id that the client library generates. Its session is ephemeral and expires when idle.
     Ephemeral {
-        /// The cluster time at which the id was generated. Only a recently generated id can open a session,
-        /// so an expired session can never be reopened.
+        /// The cluster time at which the id was generated. Only a recently generated id can open a
+        /// session, so an expired session can never be reopened.
         born: ClusterTime,
         /// Random bits that make the id unique among clients.
         nonce: u64,
@@ -362,7 +370,9 @@ mod tests {
             assert_eq!(NodeId(id).to_string(), text);
             assert_eq!(text.parse(), Ok(NodeId(id)));
         }
-        assert!(["", "a", "-1", "18e9e05c52164694d"].iter().all(|text| text.parse::<NodeId>().is_err()));
+        assert!(
+            ["", "a", "-1", "18e9e05c52164694d"].iter().all(|text| text.parse::<NodeId>().is_err())
+        );
     }
 
     #[test]

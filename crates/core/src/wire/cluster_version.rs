@@ -1,20 +1,20 @@
 //! Cluster versions, which make rolling upgrades possible.
 //!
 //! During an upgrade, old and new releases run side by side. The **cluster version**, stored in the
-//! [configuration](super::entry::Configuration), names the formats that all members understand. Its value is
-//! the release that introduced those formats, as major * 65,536 + minor, so 0.2 is 2. A release that changes
-//! no network, log or disk format adds no version.
+//! [configuration](super::entry::Configuration), names the formats that all members understand. Its
+//! value is the release that introduced those formats, as major * 65,536 + minor, so 0.2 is 2. A
+//! release that changes no network, log or disk format adds no version.
 //!
-//! The leader raises the version one step at a time, once every member has supported the next version for a
-//! while. Code for a new version must follow these rules:
+//! The leader raises the version one step at a time, once every member has supported the next
+//! version for a while. Code for a new version must follow these rules:
 //!
-//! * **Do not propose or send anything new until the entry that raises the version is in the local log**, and
-//!   do not write new file formats until that entry is committed. In every log, new content then follows the
-//!   entry that allows it.
-//! * If a command's behaviour changes, it changes **from that entry's index on**, on every node and in every
-//!   replay.
-//! * Never change data that is decoded before the version is known: peer hellos, rejections, the snapshot
-//!   header, and a configuration up to its version field.
+//! * **Do not propose or send anything new until the entry that raises the version is in the local
+//!   log**, and do not write new file formats until that entry is committed. In every log, new
+//!   content then follows the entry that allows it.
+//! * If a command's behaviour changes, it changes **from that entry's index on**, on every node and
+//!   in every replay.
+//! * Never change data that is decoded before the version is known: peer hellos, rejections, the
+//!   snapshot header, and a configuration up to its version field.
 //!
 //! The uses of [`DIGESTS`] show how code waits for a version.
 
@@ -24,14 +24,15 @@ use thiserror::Error;
 
 use super::layout::layout;
 
-/// The cluster versions that this build supports, in ascending order. Keep at least the newest one of
-/// the previous release, whose files this one must read (`docs/stability.md`).
+/// The cluster versions that this build supports, in ascending order. Keep at least the newest one
+/// of the previous release, whose files this one must read (`docs/stability.md`).
 const VERSIONS: [u32; 2] = [
     // 0.1: the formats of the first release.
     1, DIGESTS,
 ];
 
-/// Cluster version 0.2, from which members compare the digests of their states and repair a member that differs.
+/// Cluster version 0.2, from which members compare the digests of their states and repair a member
+/// that differs.
 pub const DIGESTS: u32 = 2;
 
 /// The cluster version from which a leader may propose `ExpireLeasesBefore`.
@@ -40,13 +41,15 @@ pub const LEASE_GRACE: u32 = 2;
 /// The cluster version from which a configuration holds each member's metadata and next address.
 pub const MEMBER_METADATA: u32 = 2;
 
-/// The cluster version from which nodes prove their keys, a configuration holds those, and members send introductions.
+/// The cluster version from which nodes prove their keys, a configuration holds those, and members
+/// send introductions.
 pub const MEMBER_KEYS: u32 = 2;
 
 /// The cluster version from which a cluster can have users.
 pub const USERS: u32 = 2;
 
-/// The cluster version from which a transaction or value may exceed [`USUAL_REQUEST_BYTES`](super::USUAL_REQUEST_BYTES).
+/// The cluster version from which a transaction or value may exceed
+/// [`USUAL_REQUEST_BYTES`](super::USUAL_REQUEST_BYTES).
 pub const LARGE_REQUESTS: u32 = 2;
 
 /// The range of cluster versions that a build supports.
@@ -108,11 +111,14 @@ fn hint(cluster_version: u32, VersionRange { lowest, highest }: VersionRange) ->
     let highest = Release(highest);
     match cluster_version.0 > highest.0 {
         true => {
-            format!("but this build supports at most {highest}: install kvstore {cluster_version} or later")
+            format!(
+                "but this build supports at most {highest}: install kvstore {cluster_version} or \
+                 later"
+            )
         }
         false => format!(
-            "but this build needs at least {lowest}: install kvstore {lowest} on every node first, and wait until \
-             the cluster version is {lowest}"
+            "but this build needs at least {lowest}: install kvstore {lowest} on every node first, \
+             and wait until the cluster version is {lowest}"
         ),
     }
 }
@@ -124,16 +130,20 @@ mod tests {
     #[test]
     fn unsupported_version_error_names_the_release_to_install() {
         let versions = VersionRange { lowest: 3, highest: 0x1_0000 };
-        assert_eq!([3, 4, 0x1_0000].map(|cluster_version| versions.check(cluster_version)), [Ok(()); 3]);
+        assert_eq!(
+            [3, 4, 0x1_0000].map(|cluster_version| versions.check(cluster_version)),
+            [Ok(()); 3]
+        );
         let reported = |cluster_version| versions.check(cluster_version).unwrap_err().to_string();
         assert_eq!(
             reported(0x1_0002),
-            "the cluster version is 1.2, but this build supports at most 1.0: install kvstore 1.2 or later"
+            "the cluster version is 1.2, but this build supports at most 1.0: install kvstore 1.2 \
+             or later"
         );
         assert_eq!(
             reported(2),
-            "the cluster version is 0.2, but this build needs at least 0.3: install kvstore 0.3 on every node \
-             first, and wait until the cluster version is 0.3"
+            "the cluster version is 0.2, but this build needs at least 0.3: install kvstore 0.3 on \
+             every node first, and wait until the cluster version is 0.3"
         );
     }
 
@@ -150,7 +160,8 @@ mod tests {
     #[test]
     fn highest_version_is_not_newer_than_this_release() {
         let number = |text: &str| text.parse::<u32>().unwrap();
-        let local = (number(env!("CARGO_PKG_VERSION_MAJOR")) << 16) + number(env!("CARGO_PKG_VERSION_MINOR"));
+        let local = (number(env!("CARGO_PKG_VERSION_MAJOR")) << 16)
+            + number(env!("CARGO_PKG_VERSION_MINOR"));
         assert!(VersionRange::SUPPORTED.highest <= local);
     }
 }

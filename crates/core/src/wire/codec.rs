@@ -1,5 +1,5 @@
-//! Encodes and decodes primitive values: little-endian integers and length-prefixed byte strings. All network
-//! and disk formats are built from these.
+//! Encodes and decodes primitive values: little-endian integers and length-prefixed byte strings.
+//! All network and disk formats are built from these.
 
 use std::io;
 
@@ -55,7 +55,8 @@ pub enum DecodeError {
     ClusterVersion(#[from] ClusterVersionError),
 }
 
-/// Decodes values from the front of a buffer. Byte strings share the buffer's memory instead of being copied.
+/// Decodes values from the front of a buffer. Byte strings share the buffer's memory instead of
+/// being copied.
 #[derive(Clone, Debug)]
 pub struct Reader {
     bytes: Bytes,
@@ -92,7 +93,8 @@ impl Reader {
         std::mem::take(&mut self.bytes)
     }
 
-    /// Reads the bytes of an integer. They are copied, which avoids updating the buffer's reference count.
+    /// Reads the bytes of an integer. They are copied, which avoids updating the buffer's reference
+    /// count.
     fn number<const BYTES: usize>(&mut self) -> Result<[u8; BYTES], DecodeError> {
         let Some(number) = self.bytes.first_chunk().copied() else {
             return Err(DecodeError::Truncated { needed: BYTES, left: self.bytes.len() });
@@ -156,8 +158,8 @@ impl Reader {
         String::from_utf8(bytes.to_vec()).map_err(|_| DecodeError::Invalid(what))
     }
 
-    /// Reads a `u32` count followed by that many values. Memory is allocated as values are decoded, so a
-    /// false count cannot force a large allocation.
+    /// Reads a `u32` count followed by that many values. Memory is allocated as values are decoded,
+    /// so a false count cannot force a large allocation.
     pub fn list<T>(
         &mut self,
         mut read: impl FnMut(&mut Self) -> Result<T, DecodeError>,
@@ -283,7 +285,11 @@ impl Writer {
     ///
     /// # Panics
     /// Panics at 2^32 or more values. Size limits reject such lists earlier.
-    pub fn list<T>(&mut self, values: impl ExactSizeIterator<Item = T>, mut write: impl FnMut(&mut Self, T)) {
+    pub fn list<T>(
+        &mut self,
+        values: impl ExactSizeIterator<Item = T>,
+        mut write: impl FnMut(&mut Self, T),
+    ) {
         self.count(values.len());
         for value in values {
             write(self, value);

@@ -1,4 +1,5 @@
-//! Types that are both sent over the network and stored on disk: log entries, hard state and configurations.
+//! Types that are both sent over the network and stored on disk: log entries, hard state and
+//! configurations.
 //!
 //! ```text
 //! entry:  index u64 | term u64 | timestamp u64 | type u8 | payload
@@ -27,8 +28,8 @@ use super::layout::{Field, Omitted, formats, layout, put, take};
 use super::{MAX_CLIENT_FRAME_BYTES, MAX_MEMBERS};
 use crate::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 
-/// The maximum size of an encoded entry, in bytes. An entry is longer than its request, because the leader
-/// adds the entry header and the client's account and permissions.
+/// The maximum size of an encoded entry, in bytes. An entry is longer than its request, because the
+/// leader adds the entry header and the client's account and permissions.
 pub const MAX_ENTRY_BYTES: usize = MAX_CLIENT_FRAME_BYTES as usize + (64 << 10);
 
 /// The size of an entry's index, term, timestamp and type, in bytes.
@@ -37,22 +38,23 @@ pub const ENTRY_HEADER_BYTES: usize = 25;
 /// The maximum size of [`MemberRecord::metadata`], in bytes.
 pub const MAX_METADATA_BYTES: usize = 2 << 10;
 
-/// The term and vote: Raft's "persistent state on all servers" (Figure 2 of the paper) except the log.
+/// The term and vote: Raft's "persistent state on all servers" (Figure 2 of the paper) except the
+/// log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// The latest term that this node has seen (`currentTerm`).
     pub term: Term,
-    /// The candidate that received this node's vote in the current term (`votedFor`). It includes the id of
-    /// the candidate's data directory, so that the vote does not carry over to a replacement with the same
-    /// node id.
+    /// The candidate that received this node's vote in the current term (`votedFor`). It includes
+    /// the id of the candidate's data directory, so that the vote does not carry over to a
+    /// replacement with the same node id.
     pub voted_for: Option<Member>,
 }
 
 layout! { struct HardState { term, voted_for } }
 formats! { part HardState }
 
-/// Identifies a member by its node id and data directory. The id alone is not enough, because a lost
-/// directory can be replaced by a new one under the same id.
+/// Identifies a member by its node id and data directory. The id alone is not enough, because a
+/// lost directory can be replaced by a new one under the same id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Member {
     /// The node id that the operator chose.
@@ -70,12 +72,13 @@ impl fmt::Display for Member {
     }
 }
 
-/// The Ed25519 public key of a data directory. A node proves on each connection that it has the private key.
+/// The Ed25519 public key of a data directory. A node proves on each connection that it has the
+/// private key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublicKey(pub [u8; 32]);
 
-/// A random value that only the nodes with the cluster's log know. A member uses it to show that it was admitted, if the
-/// other node's log is too old to have the member's key.
+/// A random value that only the nodes with the cluster's log know. A member uses it to show that it
+/// was admitted, if the other node's log is too old to have the member's key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ClusterSecret(pub [u8; 32]);
 
@@ -109,8 +112,8 @@ layout! {
 pub enum Goal {
     /// The member is to be removed from the cluster.
     Leave,
-    /// The member is to be replaced by the node with this id. If that is the member's current id, the node
-    /// rejoins with a new data directory.
+    /// The member is to be replaced by the node with this id. If that is the member's current id,
+    /// the node rejoins with a new data directory.
     ReplacedBy(NodeId),
 }
 
@@ -141,11 +144,11 @@ impl Field<Option<Goal>> for Goal {
 pub struct MemberRecord {
     /// The node id, which is unique within the configuration.
     pub id: NodeId,
-    /// The random id of the node's data directory. `None` means that the node was added but has not joined
-    /// yet; the first data directory to connect with this node id is then accepted.
+    /// The random id of the node's data directory. `None` means that the node was added but has not
+    /// joined yet; the first data directory to connect with this node id is then accepted.
     pub directory: Option<Incarnation>,
-    /// The node's advertised `HOST:PORT`, not resolved. Empty until the node has joined, unless it was invited at
-    /// an address.
+    /// The node's advertised `HOST:PORT`, not resolved. Empty until the node has joined, unless it
+    /// was invited at an address.
     pub address: String,
     /// Whether the node is a voter, a reader or still joining.
     pub role: MemberRole,
@@ -153,17 +156,21 @@ pub struct MemberRecord {
     pub goal: Option<Goal>,
     /// The highest cluster version that the node supports, or 0 until it has joined.
     pub cluster_version: u32,
-    /// The `HOST:PORT` to which an administrator has allowed the node to move, or an empty string. It replaces
-    /// `address` once the leader has reached the node there, so a wrong value cannot lock the node out.
+    /// The `HOST:PORT` to which an administrator has allowed the node to move, or an empty string.
+    /// It replaces `address` once the leader has reached the node there, so a wrong value cannot
+    /// lock the node out.
     pub next_address: String,
-    /// At most [`MAX_METADATA_BYTES`] that describe the member to the program that runs it. Nodes do not interpret them.
+    /// At most [`MAX_METADATA_BYTES`] that describe the member to the program that runs it. Nodes
+    /// do not interpret them.
     pub metadata: Bytes,
-    /// The key of the data directory, or `None` until a leader has recorded it. Reset it whenever `directory` changes.
+    /// The key of the data directory, or `None` until a leader has recorded it. Reset it whenever
+    /// `directory` changes.
     pub key: Option<PublicKey>,
 }
 
 impl MemberRecord {
-    /// Creates the record of a node that has not joined yet. If `address` is empty, it may join from any address.
+    /// Creates the record of a node that has not joined yet. If `address` is empty, it may join
+    /// from any address.
     pub fn invited(id: NodeId, role: MemberRole, address: String) -> Self {
         Self {
             id,
@@ -178,9 +185,12 @@ impl MemberRecord {
         }
     }
 
-    /// Returns the addresses at which the node is expected: its current one and its next one, if it has them.
+    /// Returns the addresses at which the node is expected: its current one and its next one, if it
+    /// has them.
     pub fn addresses(&self) -> impl Iterator<Item = &str> {
-        [self.address.as_str(), &self.next_address].into_iter().filter(|address| !address.is_empty())
+        [self.address.as_str(), &self.next_address]
+            .into_iter()
+            .filter(|address| !address.is_empty())
     }
 
     /// Returns the node's id and incarnation, or `None` if it has not joined yet.
@@ -188,8 +198,8 @@ impl MemberRecord {
         Some(Member { id: self.id, incarnation: self.directory? })
     }
 
-    /// Returns the only address from which a new data directory may join under this id, if there is one. That is the
-    /// address of an invitation, or of a lost member whose metadata can name it.
+    /// Returns the only address from which a new data directory may join under this id, if there is
+    /// one. That is the address of an invitation, or of a lost member whose metadata can name it.
     pub fn invited_at(&self) -> Option<&str> {
         let is_fixed = self.directory.is_none() || self.is_awaited() && !self.metadata.is_empty();
         (is_fixed && !self.address.is_empty()).then_some(&self.address)
@@ -201,7 +211,8 @@ impl MemberRecord {
     }
 }
 
-// Clients of version 0.1.0 read this layout in the member list, so only a `Configuration` encodes the newer fields.
+// Clients of version 0.1.0 read this layout in the member list, so only a `Configuration` encodes
+// the newer fields.
 layout! {
     struct MemberRecord {
         id, directory, address, role, goal: Goal, cluster_version, next_address: Omitted, metadata: Omitted, key: Omitted
@@ -210,10 +221,10 @@ layout! {
 
 /// The cluster's membership. Entry 1 of every log is a configuration.
 ///
-/// Invariants: there are 1 to [`MAX_MEMBERS`] members with distinct ids in ascending order. At least one is a
-/// voter, and every voter has a data directory. Metadata is within its limit. Below the cluster version
-/// [`MEMBER_METADATA`], no member has metadata or a next address. Below [`MEMBER_KEYS`], none has a key, and there is
-/// no secret.
+/// Invariants: there are 1 to [`MAX_MEMBERS`] members with distinct ids in ascending order. At
+/// least one is a voter, and every voter has a data directory. Metadata is within its limit. Below
+/// the cluster version [`MEMBER_METADATA`], no member has metadata or a next address. Below
+/// [`MEMBER_KEYS`], none has a key, and there is no secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Configuration {
     /// The cluster that these members form.
@@ -226,9 +237,13 @@ pub struct Configuration {
 }
 
 impl Configuration {
-    /// Creates a configuration without a secret, from members in any order. Returns `None` if an invariant would
-    /// be violated.
-    pub fn new(cluster: ClusterId, cluster_version: u32, mut records: Vec<MemberRecord>) -> Option<Self> {
+    /// Creates a configuration without a secret, from members in any order. Returns `None` if an
+    /// invariant would be violated.
+    pub fn new(
+        cluster: ClusterId,
+        cluster_version: u32,
+        mut records: Vec<MemberRecord>,
+    ) -> Option<Self> {
         records.sort_unstable_by_key(|record| record.id);
         let is_distinct = records.windows(2).all(|pair| pair[0].id < pair[1].id);
         let is_voter = |record: &&MemberRecord| record.role == MemberRole::Voter;
@@ -238,13 +253,19 @@ impl Configuration {
             true => record.metadata.len() <= MAX_METADATA_BYTES,
             false => record.metadata.is_empty() && record.next_address.is_empty(),
         });
-        let keys_fit = cluster_version >= MEMBER_KEYS || records.iter().all(|record| record.key.is_none());
-        (is_distinct && has_voters && have_come && is_encodable && keys_fit && records.len() <= MAX_MEMBERS)
+        let keys_fit =
+            cluster_version >= MEMBER_KEYS || records.iter().all(|record| record.key.is_none());
+        (is_distinct
+            && has_voters
+            && have_come
+            && is_encodable
+            && keys_fit
+            && records.len() <= MAX_MEMBERS)
             .then_some(Self { cluster, cluster_version, secret: None, records })
     }
 
-    /// Creates a cluster's initial configuration, in which all members are voters. Returns `None` if `voters`
-    /// is empty, too long or has duplicate ids.
+    /// Creates a cluster's initial configuration, in which all members are voters. Returns `None`
+    /// if `voters` is empty, too long or has duplicate ids.
     pub fn bootstrap(
         cluster: ClusterId,
         cluster_version: u32,
@@ -258,8 +279,8 @@ impl Configuration {
         Self::new(cluster, cluster_version, voters.into_iter().map(record).collect())
     }
 
-    /// Returns the records of all nodes, sorted by id, including nodes that were added but have not joined
-    /// yet.
+    /// Returns the records of all nodes, sorted by id, including nodes that were added but have not
+    /// joined yet.
     pub fn records(&self) -> &[MemberRecord] {
         &self.records
     }
@@ -281,7 +302,10 @@ impl Configuration {
 
     /// Returns the voters, sorted by id.
     pub fn voters(&self) -> impl Iterator<Item = Member> {
-        self.records.iter().filter(|record| record.role == MemberRole::Voter).filter_map(MemberRecord::member)
+        self.records
+            .iter()
+            .filter(|record| record.role == MemberRole::Voter)
+            .filter_map(MemberRecord::member)
     }
 }
 
@@ -293,7 +317,8 @@ impl Field for Configuration {
         put(cluster, out);
         put(cluster_version, out);
         if has_keys {
-            // The first builds of 0.2 wrote no keys. An empty list of members, which they never wrote, announces them.
+            // The first builds of 0.2 wrote no keys. An empty list of members, which they never
+            // wrote, announces them.
             out.u32(0);
         }
         if secret.is_some() {
@@ -316,13 +341,15 @@ impl Field for Configuration {
         }
     }
 
-    /// Decodes a configuration. Fails if its cluster version is too new for this build, because the remaining
-    /// fields may have an unknown format.
+    /// Decodes a configuration. Fails if its cluster version is too new for this build, because the
+    /// remaining fields may have an unknown format.
     fn take(bytes: &mut Reader, _: &'static str) -> Result<Self, DecodeError> {
         let cluster = take(bytes, "cluster")?;
         let cluster_version = bytes.u32()?;
         if cluster_version > VersionRange::SUPPORTED.highest {
-            return Err(ClusterVersionError { cluster_version, versions: VersionRange::SUPPORTED }.into());
+            return Err(
+                ClusterVersionError { cluster_version, versions: VersionRange::SUPPORTED }.into()
+            );
         }
         let mut records: Vec<MemberRecord> = take(bytes, "members")?;
         let has_keys = records.is_empty();
@@ -336,8 +363,10 @@ impl Field for Configuration {
         if cluster_version >= MEMBER_METADATA {
             for record in &mut records {
                 record.next_address = take(bytes, "next address")?;
-                // A slice would keep the whole input buffer allocated for as long as the member exists.
-                record.metadata = Bytes::copy_from_slice(&bytes.byte_string("metadata", MAX_METADATA_BYTES)?);
+                // A slice would keep the whole input buffer allocated for as long as the member
+                // exists.
+                record.metadata =
+                    Bytes::copy_from_slice(&bytes.byte_string("metadata", MAX_METADATA_BYTES)?);
             }
         }
         if has_keys {
@@ -350,7 +379,8 @@ impl Field for Configuration {
         }
         let secret = if has_secret { Some(ClusterSecret(take(bytes, "secret")?)) } else { None };
         let is_ascending = records.windows(2).all(|pair| pair[0].id < pair[1].id);
-        let configuration = is_ascending.then(|| Self::new(cluster, cluster_version, records)).flatten();
+        let configuration =
+            is_ascending.then(|| Self::new(cluster, cluster_version, records)).flatten();
         Ok(Self { secret, ..configuration.ok_or(DecodeError::Invalid("configuration"))? })
     }
 }
@@ -365,7 +395,11 @@ impl Field<Configuration> for WithoutSecret {
 
     fn take(bytes: &mut Reader, name: &'static str) -> Result<Configuration, DecodeError> {
         let configuration: Configuration = take(bytes, name)?;
-        if configuration.secret.is_some() { Err(DecodeError::Invalid(name)) } else { Ok(configuration) }
+        if configuration.secret.is_some() {
+            Err(DecodeError::Invalid(name))
+        } else {
+            Ok(configuration)
+        }
     }
 }
 
@@ -374,11 +408,11 @@ impl Field<Configuration> for WithoutSecret {
 pub struct JoinRecord {
     /// The id of the cluster that the directory joined.
     pub cluster: ClusterId,
-    /// A log index at which this node was a member. A configuration before this index may omit the node,
-    /// which does not mean that the node was removed.
+    /// A log index at which this node was a member. A configuration before this index may omit the
+    /// node, which does not mean that the node was removed.
     pub index: LogIndex,
-    /// The index of the configuration entry that permanently removed this node, or `None` if it was not
-    /// removed.
+    /// The index of the configuration entry that permanently removed this node, or `None` if it was
+    /// not removed.
     pub removed: Option<LogIndex>,
 }
 
@@ -397,8 +431,8 @@ pub struct Snapshot {
     pub configuration: Configuration,
 }
 
-/// Identifies the exact contents of a snapshot file. Two nodes can have different files for the same index,
-/// so the id includes the size and checksum.
+/// Identifies the exact contents of a snapshot file. Two nodes can have different files for the
+/// same index, so the id includes the size and checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SnapshotId {
     /// The index of the last entry that the snapshot covers.
@@ -424,8 +458,8 @@ formats! { part SnapshotId }
 /// The contents of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// A new leader's first entry. Committing it also commits the entries of earlier terms. It names the
-    /// leader, so that the log records which node led each term.
+    /// A new leader's first entry. Committing it also commits the entries of earlier terms. It
+    /// names the leader, so that the log records which node led each term.
     NoOp {
         /// The leader of the entry's term.
         leader: NodeId,
@@ -438,8 +472,8 @@ pub enum Payload {
 
 /// One entry of the Raft log.
 ///
-/// Invariant: `encoded` is the encoding of the other fields. It is produced once, when the entry is proposed
-/// or received, and reused for the disk and for every peer.
+/// Invariant: `encoded` is the encoding of the other fields. It is produced once, when the entry is
+/// proposed or received, and reused for the disk and for every peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// The entry's position in the log, starting at 1.
@@ -456,7 +490,8 @@ pub struct Entry {
 impl Entry {
     /// Creates an entry and caches its encoding.
     pub fn new(index: LogIndex, term: Term, timestamp: ClusterTime, payload: Payload) -> Self {
-        let payload_bytes = if let Payload::Command(command) = &payload { command.len() } else { 64 };
+        let payload_bytes =
+            if let Payload::Command(command) = &payload { command.len() } else { 64 };
         let mut out = Writer::with_capacity(ENTRY_HEADER_BYTES + payload_bytes);
         out.u64(index.0);
         out.u64(term.0);
@@ -544,7 +579,9 @@ mod tests {
         let records = bootstrap.records().iter().cloned().chain([invited]).collect();
         let configuration = Configuration::new(ClusterId(9), 1, records).unwrap();
         let command = Payload::Command(Bytes::from_static(b"command"));
-        for payload in [Payload::NoOp { leader: NodeId(1) }, Payload::Configuration(configuration), command] {
+        for payload in
+            [Payload::NoOp { leader: NodeId(1) }, Payload::Configuration(configuration), command]
+        {
             let entry = Entry::new(LogIndex(3), Term(2), ClusterTime(1), payload);
             assert_eq!(Entry::decode(entry.encoded().clone()), Ok(entry));
         }
@@ -560,7 +597,10 @@ mod tests {
             records.iter_mut().for_each(change);
             Configuration::new(ClusterId(9), 1, records)
         };
-        assert!(with(|record| record.role = MemberRole::Reader).is_none(), "a configuration needs a voter");
+        assert!(
+            with(|record| record.role = MemberRole::Reader).is_none(),
+            "a configuration needs a voter"
+        );
         assert!(with(|record| record.directory = None).is_none(), "a voter needs a data directory");
     }
 

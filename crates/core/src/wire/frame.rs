@@ -10,9 +10,9 @@
 //!     12      n  payload
 //! ```
 //!
-//! All integers are little-endian. A frame is valid **if and only if** (1) its magic and version match, (2)
-//! its kind is known, (3) its length is within the limit, and (4) its checksum matches. The first three
-//! conditions are checked on the header alone, without waiting for the payload.
+//! All integers are little-endian. A frame is valid **if and only if** (1) its magic and version
+//! match, (2) its kind is known, (3) its length is within the limit, and (4) its checksum matches.
+//! The first three conditions are checked on the header alone, without waiting for the payload.
 
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::{Buf, Bytes, BytesMut};
@@ -20,7 +20,8 @@ use thiserror::Error;
 
 use super::codec::Writer;
 
-/// The first two bytes of every frame. They differ from the start of an HTTP, TLS or SSH connection.
+/// The first two bytes of every frame. They differ from the start of an HTTP, TLS or SSH
+/// connection.
 pub const MAGIC: [u8; 2] = *b"KV";
 /// The protocol version, which covers both frames and their payloads.
 pub const VERSION: u8 = 1;
@@ -90,12 +91,14 @@ pub struct Frame {
     pub payload: Bytes,
 }
 
-/// The reason why a frame is invalid. The connection must be closed, because the start of the next frame is
-/// unknown.
+/// The reason why a frame is invalid. The connection must be closed, because the start of the next
+/// frame is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum FrameError {
     /// The peer speaks another protocol. Contains the first byte that differs from the magic.
-    #[error("not the kvstore protocol: a frame must start with 4B 56, but byte {0:02X} was received")]
+    #[error(
+        "not the kvstore protocol: a frame must start with 4B 56, but byte {0:02X} was received"
+    )]
     Magic(u8),
     /// The frame has an unsupported protocol version, which is given here.
     #[error("the frame has protocol version {0}, but this program supports only version {VERSION}")]
@@ -139,14 +142,16 @@ pub fn encode(kind: FrameKind, out: &mut Writer, write: impl FnOnce(&mut Writer)
     out.u64(0); // length and checksum, filled in below
     write(out);
     let frame = &mut out.as_mut_slice()[start..];
-    let length = u32::try_from(frame.len() - HEADER_BYTES).expect("limits keep payloads below 4 GiB");
+    let length =
+        u32::try_from(frame.len() - HEADER_BYTES).expect("limits keep payloads below 4 GiB");
     LittleEndian::write_u32(&mut frame[4..8], length);
     let checksum = checksum(frame);
     LittleEndian::write_u32(&mut frame[8..12], checksum);
 }
 
-/// Computes a frame's checksum. The first 8 header bytes are temporarily moved next to the payload, so that
-/// one CRC call covers both. For typical small frames, two CRC calls would take twice as long.
+/// Computes a frame's checksum. The first 8 header bytes are temporarily moved next to the payload,
+/// so that one CRC call covers both. For typical small frames, two CRC calls would take twice as
+/// long.
 fn checksum(frame: &mut [u8]) -> u32 {
     let header: [u8; HEADER_BYTES] = *frame.first_chunk().expect("a frame begins with a header");
     frame.copy_within(..8, HEADER_BYTES - 8);
@@ -155,8 +160,9 @@ fn checksum(frame: &mut [u8]) -> u32 {
     checksum
 }
 
-/// Removes and returns the first frame in `received`, or returns `None` if it is incomplete. The result does
-/// not depend on how the bytes were split into reads, and nothing is allocated for a claimed length.
+/// Removes and returns the first frame in `received`, or returns `None` if it is incomplete. The
+/// result does not depend on how the bytes were split into reads, and nothing is allocated for a
+/// claimed length.
 ///
 /// # Errors
 /// Fails if the frame is invalid. Nothing is consumed, so every later call returns the same error.
@@ -170,8 +176,8 @@ pub fn cut(received: &mut BytesMut, limit: u32) -> Result<Option<Frame>, FrameEr
     Ok(Some(Frame { kind, payload: received.split_to(length).freeze() }))
 }
 
-/// Validates a possibly incomplete header, so that another protocol is rejected at its first wrong byte.
-/// Returns the kind and payload length once the header is complete.
+/// Validates a possibly incomplete header, so that another protocol is rejected at its first wrong
+/// byte. Returns the kind and payload length once the header is complete.
 fn header(bytes: &[u8], limit: u32) -> Result<Option<(FrameKind, usize)>, FrameError> {
     if let Some((wrong, _)) = bytes.iter().zip(MAGIC).find(|(byte, magic)| *byte != magic) {
         return Err(FrameError::Magic(*wrong));
@@ -265,7 +271,9 @@ mod tests {
         let mut damaged = two_frames().to_vec();
         damaged[HEADER_BYTES] ^= 1;
         let greeting = b"GET / HTTP/1.1".to_vec();
-        for (stream, error) in [(greeting, FrameError::Magic(b'G')), (damaged, FrameError::Checksum)] {
+        for (stream, error) in
+            [(greeting, FrameError::Magic(b'G')), (damaged, FrameError::Checksum)]
+        {
             let mut received = BytesMut::from(&stream[..]);
             assert_eq!(cut(&mut received, 16), Err(error));
             received.extend_from_slice(&two_frames());

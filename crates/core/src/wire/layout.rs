@@ -1,5 +1,5 @@
-//! Declarative binary layouts. [`layout!`] generates both the encoder and the decoder from one list of
-//! fields, so the two cannot disagree.
+//! Declarative binary layouts. [`layout!`] generates both the encoder and the decoder from one list
+//! of fields, so the two cannot disagree.
 //!
 //! ```text
 //! struct VersionRange { lowest, highest }     the fields, in this order
@@ -20,11 +20,12 @@ use super::codec::{DecodeError, Reader, Writer};
 use super::entry::PublicKey;
 use crate::types::account::{Account, Caller};
 use crate::types::{
-    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LeaseId, LogIndex, NodeId,
-    Revision, Sequence, Term,
+    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LeaseId, LogIndex,
+    NodeId, Revision, Sequence, Term,
 };
 
-/// A codec for values of type `T`. Most types are their own codec; marker types such as `Key` add validation.
+/// A codec for values of type `T`. Most types are their own codec; marker types such as `Key` add
+/// validation.
 pub trait Field<T = Self> {
     /// Appends the encoding of `value` to `out`.
     fn put(value: &T, out: &mut Writer);
@@ -33,7 +34,8 @@ pub trait Field<T = Self> {
     fn take(bytes: &mut Reader, name: &'static str) -> Result<T, DecodeError>;
 }
 
-/// Implements `Field` for a struct or enum. See [the module documentation](crate::wire::layout) for the syntax.
+/// Implements `Field` for a struct or enum. See [the module documentation](crate::wire::layout) for
+/// the syntax.
 #[macro_export]
 macro_rules! layout {
     (struct $type:ident { $($field:ident $(: $as:ty)?),* $(,)? } $(if $is_sound:expr, $what:literal)?) => {
@@ -101,8 +103,8 @@ macro_rules! layout {
 
 pub use layout;
 
-/// Adds public `encode` and `decode` methods to types. A `whole` type fills an entire payload; a `part` may
-/// be followed by other values.
+/// Adds public `encode` and `decode` methods to types. A `whole` type fills an entire payload; a
+/// `part` may be followed by other values.
 #[macro_export]
 macro_rules! formats {
     ($kind:ident $type:ident) => {
@@ -335,7 +337,8 @@ impl<T: Field, const MOST: usize> Field<Vec<T>> for UpTo<MOST> {
 
     #[inline]
     fn take(bytes: &mut Reader, name: &'static str) -> Result<Vec<T>, DecodeError> {
-        // An element can be much larger in memory than on the wire, so stop at the first one beyond the limit.
+        // An element can be much larger in memory than on the wire, so stop at the first one beyond
+        // the limit.
         let mut count = 0;
         bytes.list(|bytes| {
             count += 1;

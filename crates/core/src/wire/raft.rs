@@ -1,8 +1,9 @@
 //! Raft's messages and the names of its roles, with their encodings. [`crate::raft`] exports them.
 //!
-//! Names and fields follow Figure 2 of the Raft paper, with two differences. There are no `candidateId` and
-//! `leaderId` fields: the connection identifies the sender, so a message cannot claim another one. And
-//! responses identify their request by a round or an index, because late responses are common.
+//! Names and fields follow Figure 2 of the Raft paper, with two differences. There are no
+//! `candidateId` and `leaderId` fields: the connection identifies the sender, so a message cannot
+//! claim another one. And responses identify their request by a round or an index, because late
+//! responses are common.
 //!
 //! | message | from | to | response |
 //! |---|---|---|---|
@@ -25,8 +26,8 @@ use crate::types::{LogIndex, Term};
 /// A message from one Raft node to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// Asks whether the receiver would grant a vote (Raft thesis, section 9.6). It does not change the
-    /// receiver's state.
+    /// Asks whether the receiver would grant a vote (Raft thesis, section 9.6). It does not change
+    /// the receiver's state.
     PreVote(PreVote),
     /// The response to a pre-vote.
     PreVoteResponse(PreVoteResponse),
@@ -38,16 +39,19 @@ pub enum Message {
     AppendEntries(AppendEntries),
     /// Reports whether the follower's log matched and the entries were stored.
     AppendEntriesResponse(AppendEntriesResponse),
-    /// A heartbeat. It carries the commit index and confirms leadership for reads (Raft thesis, section 6.4).
-    Heartbeat(Heartbeat),
-    /// Confirms that the sender follows this leader in this term. It says nothing about the sender's log.
-    HeartbeatResponse(HeartbeatResponse),
-    /// Asks the leader for its commit index, so that a follower can serve linearizable reads (Raft thesis,
+    /// A heartbeat. It carries the commit index and confirms leadership for reads (Raft thesis,
     /// section 6.4).
+    Heartbeat(Heartbeat),
+    /// Confirms that the sender follows this leader in this term. It says nothing about the
+    /// sender's log.
+    HeartbeatResponse(HeartbeatResponse),
+    /// Asks the leader for its commit index, so that a follower can serve linearizable reads (Raft
+    /// thesis, section 6.4).
     ReadIndex(ReadIndex),
     /// The leader's response to a read index request.
     ReadIndexResponse(ReadIndexResponse),
-    /// Asks the target of a leadership transfer to start an election immediately (Raft thesis, section 3.10).
+    /// Asks the target of a leadership transfer to start an election immediately (Raft thesis,
+    /// section 3.10).
     TimeoutNow(TimeoutNow),
     /// "Invoked by leader to send chunks of a snapshot to a follower" (the paper's Figure 13).
     InstallSnapshot(InstallSnapshot),
@@ -64,18 +68,19 @@ pub struct PreVote {
     pub last_log_index: LogIndex,
     /// The term of the sender's last log entry.
     pub last_log_term: Term,
-    /// A number that increases with each of the sender's pre-vote attempts. Responses repeat it, so that the
-    /// sender can ignore responses to earlier attempts.
+    /// A number that increases with each of the sender's pre-vote attempts. Responses repeat it, so
+    /// that the sender can ignore responses to earlier attempts.
     pub round: u64,
 }
 
 /// The response to a pre-vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PreVoteResponse {
-    /// The requested term if the vote is granted. Otherwise the responder's term, which the pre-candidate
-    /// adopts if it is higher.
+    /// The requested term if the vote is granted. Otherwise the responder's term, which the
+    /// pre-candidate adopts if it is higher.
     pub term: Term,
-    /// The `round` number of the pre-vote request, which identifies the attempt that this responds to.
+    /// The `round` number of the pre-vote request, which identifies the attempt that this responds
+    /// to.
     pub round: u64,
     /// Whether the responder would vote for the pre-candidate.
     pub vote_granted: bool,
@@ -90,8 +95,8 @@ pub struct RequestVote {
     pub last_log_index: LogIndex,
     /// The term of the candidate's last log entry.
     pub last_log_term: Term,
-    /// Whether the old leader requested this election with TimeoutNow. If so, a voter may grant its vote even
-    /// though it has recently heard from a leader.
+    /// Whether the old leader requested this election with TimeoutNow. If so, a voter may grant its
+    /// vote even though it has recently heard from a leader.
     pub leadership_transfer: bool,
 }
 
@@ -113,8 +118,8 @@ pub struct AppendEntries {
     pub prev_log_index: LogIndex,
     /// The term of the entry at `prev_log_index`.
     pub prev_log_term: Term,
-    /// The consecutive entries that follow `prev_log_index`. May be empty, for example when the leader only
-    /// checks whether earlier entries were lost.
+    /// The consecutive entries that follow `prev_log_index`. May be empty, for example when the
+    /// leader only checks whether earlier entries were lost.
     pub entries: Vec<Entry>,
     /// The leader's commit index.
     pub leader_commit: LogIndex,
@@ -129,22 +134,25 @@ pub struct AppendEntriesResponse {
     pub result: AppendResult,
 }
 
-/// The `success` flag of Figure 2 in the Raft paper, extended with the indexes that the leader needs next.
+/// The `success` flag of Figure 2 in the Raft paper, extended with the indexes that the leader
+/// needs next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendResult {
     /// The follower's durable log matches the leader's up to `match_index`.
     Match {
-        /// The request's `prev_log_index` plus its number of entries, even if the follower's log is longer.
+        /// The request's `prev_log_index` plus its number of entries, even if the follower's log is
+        /// longer.
         match_index: LogIndex,
     },
     /// The follower has no entry with `prev_log_index` and `prev_log_term`.
     Conflict {
         /// The `prev_log_index` of the rejected request.
         prev_log_index: LogIndex,
-        /// The index for the leader to try next. None of the follower's later entries can match (see the end
-        /// of section 5.3 of the Raft paper).
+        /// The index for the leader to try next. None of the follower's later entries can match
+        /// (see the end of section 5.3 of the Raft paper).
         hint_index: LogIndex,
-        /// The term of the follower's entry at `hint_index`. The leader skips its entries with higher terms.
+        /// The term of the follower's entry at `hint_index`. The leader skips its entries with
+        /// higher terms.
         hint_term: Term,
     },
 }
@@ -154,10 +162,11 @@ pub enum AppendResult {
 pub struct Heartbeat {
     /// The leader's current term.
     pub term: Term,
-    /// The leader's commit index, limited to the index up to which the follower's log is known to match.
+    /// The leader's commit index, limited to the index up to which the follower's log is known to
+    /// match.
     pub commit: LogIndex,
-    /// A number that counts the leader's heartbeat broadcasts within the term, starting at 1. The response
-    /// repeats it. Zero means that no response is wanted.
+    /// A number that counts the leader's heartbeat broadcasts within the term, starting at 1. The
+    /// response repeats it. Zero means that no response is wanted.
     pub round: u64,
 }
 
@@ -166,9 +175,10 @@ pub struct Heartbeat {
 pub struct HeartbeatResponse {
     /// The follower's current term.
     pub term: Term,
-    /// The `round` number of the heartbeat that this responds to, or 0 if that heartbeat was from an earlier
-    /// term. The numbers restart in each term, so a re-elected leader could mistake an old one for a response
-    /// to a new heartbeat. A follower also sends 0 unasked while a large message from its leader is arriving.
+    /// The `round` number of the heartbeat that this responds to, or 0 if that heartbeat was from
+    /// an earlier term. The numbers restart in each term, so a re-elected leader could mistake an
+    /// old one for a response to a new heartbeat. A follower also sends 0 unasked while a large
+    /// message from its leader is arriving.
     pub round: u64,
 }
 
@@ -188,7 +198,8 @@ pub struct ReadIndexResponse {
     pub term: Term,
     /// The id of the request that this responds to.
     pub request: u64,
-    /// The index that the follower must apply before it reads, or `None` if the responder is not the leader.
+    /// The index that the follower must apply before it reads, or `None` if the responder is not
+    /// the leader.
     pub read_index: Option<LogIndex>,
 }
 
@@ -199,8 +210,9 @@ pub struct TimeoutNow {
     pub term: Term,
 }
 
-/// One chunk of a snapshot (Figure 13 of the Raft paper). The snapshot id carries the last index and term,
-/// and the configuration is inside the file. There is no `done` flag, because the id includes the file size.
+/// One chunk of a snapshot (Figure 13 of the Raft paper). The snapshot id carries the last index
+/// and term, and the configuration is inside the file. There is no `done` flag, because the id
+/// includes the file size.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InstallSnapshot {
     /// The leader's current term.
@@ -209,8 +221,8 @@ pub struct InstallSnapshot {
     pub snapshot: SnapshotId,
     /// The byte offset of the chunk in the snapshot file.
     pub offset: u64,
-    /// At most [`MAX_SNAPSHOT_CHUNK_BYTES`] of the file. An empty chunk only asks for the follower's
-    /// progress.
+    /// At most [`MAX_SNAPSHOT_CHUNK_BYTES`] of the file. An empty chunk only asks for the
+    /// follower's progress.
     pub chunk: Bytes,
 }
 
@@ -228,11 +240,11 @@ pub struct InstallSnapshotResponse {
 /// A follower's progress in receiving a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InstallResult {
-    /// The follower has the snapshot's bytes before `offset` and is waiting for the rest. The bytes are not
-    /// necessarily durable, so a follower that loses them reports offset 0 again.
+    /// The follower has the snapshot's bytes before `offset` and is waiting for the rest. The bytes
+    /// are not necessarily durable, so a follower that loses them reports offset 0 again.
     Received {
-        /// The offset of the chunk that this responds to. If it is greater than `offset`, earlier bytes are
-        /// missing and the follower has discarded the chunk.
+        /// The offset of the chunk that this responds to. If it is greater than `offset`, earlier
+        /// bytes are missing and the follower has discarded the chunk.
         chunk: u64,
         /// The offset of the next byte that the follower needs.
         offset: u64,
@@ -242,9 +254,9 @@ pub enum InstallResult {
 }
 
 impl Message {
-    /// Returns the term that the receiver must compare with its current term ("Rules for Servers" in Figure 2
-    /// of the Raft paper). Returns `None` for pre-votes and granted pre-vote responses, whose term has not
-    /// started yet.
+    /// Returns the term that the receiver must compare with its current term ("Rules for Servers"
+    /// in Figure 2 of the Raft paper). Returns `None` for pre-votes and granted pre-vote responses,
+    /// whose term has not started yet.
     #[must_use]
     pub fn term(&self) -> Option<Term> {
         match self {
@@ -319,8 +331,8 @@ layout! {
 }
 
 impl AppendEntries {
-    /// Returns whether the entries follow `prev_log_index` without a gap, and their terms never decrease or
-    /// exceed the leader's term.
+    /// Returns whether the entries follow `prev_log_index` without a gap, and their terms never
+    /// decrease or exceed the leader's term.
     #[must_use]
     pub fn is_contiguous(&self) -> bool {
         let mut index = self.prev_log_index.0;

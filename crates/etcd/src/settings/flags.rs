@@ -1,5 +1,5 @@
-//! Every flag of etcd 3.5 and 3.6, and what `kv_etcd` does with it. The few flags that only older versions have are
-//! included, because they remain in old configuration files.
+//! Every flag of etcd 3.5 and 3.6, and what `kv_etcd` does with it. The few flags that only older
+//! versions have are included, because they remain in old configuration files.
 
 use self::Treatment::{Ignored, Rejected, Security, Used};
 use kv_gateway::api::API_VERSION;
@@ -27,8 +27,9 @@ pub(super) struct Flag {
     pub(super) treatment: Treatment,
 }
 
-/// The groups of flags, each with its heading in `--help`. A flag without `=` is a boolean. A leading `?` means that
-/// the flag is also accepted with the prefix `experimental-`, which etcd 3.6 has dropped.
+/// The groups of flags, each with its heading in `--help`. A flag without `=` is a boolean. A
+/// leading `?` means that the flag is also accepted with the prefix `experimental-`, which etcd 3.6
+/// has dropped.
 const TABLE: &[(&str, Treatment, &str)] = &[
     ("Member", Used, "config-file=FILE name=NAME data-dir=DIR wal-dir=DIR"),
     ("Log", Used, "log-level=LEVEL log-format=json|console log-outputs=LIST"),
@@ -124,8 +125,8 @@ const TABLE: &[(&str, Treatment, &str)] = &[
     (
         "The former access file",
         Rejected(
-            "the cluster now keeps its users. Set ETCD_ROOT_PASSWORD instead on all members, and then create the \
-             users with etcdctl. See docs/reference/users.md",
+            "the cluster now keeps its users. Set ETCD_ROOT_PASSWORD instead on all members, and \
+             then create the users with etcdctl. See docs/reference/users.md",
         ),
         "access=",
     ),
@@ -142,20 +143,27 @@ pub(super) fn find(given: &str) -> Option<Flag> {
     TABLE.iter().find_map(|&(_, treatment, entries)| {
         entries.split_whitespace().find_map(|entry| {
             let name = entry.trim_start_matches('?').split('=').next()?;
-            let is_alias = entry.starts_with('?') && given.strip_prefix("experimental-") == Some(name);
-            (given == name || is_alias).then_some(Flag { name, is_switch: !entry.contains('='), treatment })
+            let is_alias =
+                entry.starts_with('?') && given.strip_prefix("experimental-") == Some(name);
+            (given == name || is_alias).then_some(Flag {
+                name,
+                is_switch: !entry.contains('='),
+                treatment,
+            })
         })
     })
 }
 
-/// Returns the output of `--help`. Each flag starts a line, because envtest looks there for `--unsafe-no-fsync`.
+/// Returns the output of `--help`. Each flag starts a line, because envtest looks there for
+/// `--unsafe-no-fsync`.
 pub(super) fn help() -> String {
     let mut text =
         "Runs a member of a kvstore cluster with etcd's settings, by default on localhost:2379.\n\n\
-                    Usage: kv_etcd [FLAGS] [--check-conversion SNAPSHOT] | --version | --help\n\n\
-                    --check-conversion only reports whether these flags can convert etcd's data, and how fast.\n\n\
-                    The flags have etcd's meanings; docs/reference/kv-etcd.md lists the differences.\n\
-                    Each is also a variable, such as ETCD_DATA_DIR, and a key of the YAML in --config-file.\n"
+         Usage: kv_etcd [FLAGS] [--check-conversion SNAPSHOT] | --version | --help\n\n\
+         --check-conversion only reports whether these flags can convert etcd's data, and how \
+         fast.\n\n\
+         The flags have etcd's meanings; docs/reference/kv-etcd.md lists the differences.\n\
+         Each is also a variable, such as ETCD_DATA_DIR, and a key of the YAML in --config-file.\n"
             .to_owned();
     for (heading, treatment, entries) in TABLE {
         let note = match treatment {
@@ -175,6 +183,7 @@ pub(super) fn help() -> String {
 pub(super) fn version() -> String {
     let release = env!("CARGO_PKG_VERSION");
     format!(
-        "etcd Version: {API_VERSION}\nThis is not etcd, but kvstore {release}, which serves etcd's API.\n"
+        "etcd Version: {API_VERSION}\nThis is not etcd, but kvstore {release}, which serves etcd's \
+         API.\n"
     )
 }

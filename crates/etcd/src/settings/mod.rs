@@ -1,7 +1,8 @@
 //! Reads etcd's flags, `ETCD_*` variables and YAML file into validated [`Settings`].
 //!
-//! `flags` is the table of all flags. `values` collects their texts from the three sources, so that the rest of this
-//! module treats all sources alike. clap is not used, because it cannot parse Go's long flags with a single dash.
+//! `flags` is the table of all flags. `values` collects their texts from the three sources, so that
+//! the rest of this module treats all sources alike. clap is not used, because it cannot parse Go's
+//! long flags with a single dash.
 
 mod flags;
 mod security;
@@ -42,7 +43,8 @@ pub enum Invocation {
     Check(Box<Settings>, PathBuf),
 }
 
-/// The settings of a member, with all defaults filled in. The files that they name have not been read yet.
+/// The settings of a member, with all defaults filled in. The files that they name have not been
+/// read yet.
 pub struct Settings {
     /// The member's name.
     pub name: String,
@@ -70,7 +72,8 @@ pub struct Settings {
     pub is_existing: bool,
     /// Whether to continue with the stored data as the only member.
     pub force_new_cluster: bool,
-    /// Whether etcd served its v2 API with these settings, in which case a conversion must not drop its v2 keys.
+    /// Whether etcd served its v2 API with these settings, in which case a conversion must not drop
+    /// its v2 keys.
     pub enable_v2: bool,
     /// The files for `https` client and metrics URLs. Each option has the others that it requires.
     pub client_tls: ListenFlags,
@@ -84,7 +87,8 @@ pub struct Settings {
     pub cipher_suites: Vec<SupportedCipherSuite>,
     /// The settings for passwords and tokens.
     pub users: UserOptions,
-    /// The names that an HTTP/1.1 request may use besides loopback names, or `None` to accept any name.
+    /// The names that an HTTP/1.1 request may use besides loopback names, or `None` to accept any
+    /// name.
     pub hosts: Option<Vec<String>>,
     /// The heartbeat interval and election timeouts.
     pub timing: Timing,
@@ -112,7 +116,8 @@ pub struct Settings {
 
 /// The values of the `--peer-*` flags, which have not been checked against each other.
 pub struct PeerTlsSettings {
-    /// The member's certificate and key, the CAs of the peers' certificates, and the revocation list.
+    /// The member's certificate and key, the CAs of the peers' certificates, and the revocation
+    /// list.
     pub files: CredentialFiles,
     /// The certificate for outgoing connections, if it is not that in `files`.
     pub client_cert_file: Option<PathBuf>,
@@ -128,12 +133,12 @@ pub struct PeerTlsSettings {
     pub allowed_hostnames: Vec<String>,
 }
 
-/// Reads the `arguments` after the program's name, the environment and any configuration file, for a node that may
-/// use `memory_bytes`.
+/// Reads the `arguments` after the program's name, the environment and any configuration file, for
+/// a node that may use `memory_bytes`.
 ///
 /// # Errors
-/// Describes the first setting that is unknown, invalid or unsupported, or that restricts access but would not be
-/// enforced.
+/// Describes the first setting that is unknown, invalid or unsupported, or that restricts access
+/// but would not be enforced.
 pub fn read(
     arguments: impl Iterator<Item = OsString>,
     variables: impl Iterator<Item = (OsString, OsString)>,
@@ -158,14 +163,18 @@ impl Settings {
     fn new(mut values: Values, memory_bytes: u64) -> Result<Self> {
         let name = values.text("name").unwrap_or("default").to_owned();
         let listen_peer_urls = values.urls("listen-peer-urls", DEFAULT_PEER_URL)?;
-        let mut advertise_peer_urls = values.urls("initial-advertise-peer-urls", DEFAULT_PEER_URL)?;
+        let mut advertise_peer_urls =
+            values.urls("initial-advertise-peer-urls", DEFAULT_PEER_URL)?;
         let initial_cluster =
             values.parse("initial-cluster", "a list of NAME=http[s]://HOST:PORT", members)?;
         // etcd would replace a URL that the list has too, and then reject the list.
-        if initial_cluster.as_ref().and_then(|members| members.get(&name)) != Some(&advertise_peer_urls) {
+        if initial_cluster.as_ref().and_then(|members| members.get(&name))
+            != Some(&advertise_peer_urls)
+        {
             use_machine_address(&mut advertise_peer_urls, DEFAULT_PEER_URL, &listen_peer_urls[0]);
         }
-        let state = values.choice("initial-cluster-state", &[("new", false), ("existing", true)])?;
+        let state =
+            values.choice("initial-cluster-state", &[("new", false), ("existing", true)])?;
         let listen_client_urls = values.urls("listen-client-urls", DEFAULT_CLIENT_URL)?;
         let mut advertise_client_urls = values.urls("advertise-client-urls", DEFAULT_CLIENT_URL)?;
         use_machine_address(&mut advertise_client_urls, DEFAULT_CLIENT_URL, &listen_client_urls[0]);
@@ -175,7 +184,8 @@ impl Settings {
         if values.text("enable-grpc-gateway") == Some("false") {
             listen_metrics_urls.append(&mut listen_client_http_urls);
         }
-        // The default would send clients to the wrong address. etcd does not apply this rule to its file.
+        // The default would send clients to the wrong address. etcd does not apply this rule to its
+        // file.
         let must_advertise = values.text("listen-client-urls").is_some() && !values.is_from_file;
         ensure!(
             !must_advertise || values.text("advertise-client-urls").is_some(),
@@ -186,9 +196,11 @@ impl Settings {
         let has_https_metrics = listen_metrics_urls.iter().any(Url::is_https);
         let hosts = values.list("host-whitelist");
         // With TLS, a browser checks the name itself.
-        let allows_any_host =
-            hosts.is_empty() || hosts.iter().any(|host| host == "*") || client_urls().all(Url::is_https);
-        let log_format = values.choice("log-format", &[("json", Format::Json), ("console", Format::Text)])?;
+        let allows_any_host = hosts.is_empty()
+            || hosts.iter().any(|host| host == "*")
+            || client_urls().all(Url::is_https);
+        let log_format =
+            values.choice("log-format", &[("json", Format::Json), ("console", Format::Text)])?;
         Ok(Self {
             data_dir: values.path("data-dir").unwrap_or_else(|| format!("{name}.etcd").into()),
             wal_dir: values.path("wal-dir"),
@@ -201,7 +213,10 @@ impl Settings {
             name,
             advertise_peer_urls,
             advertise_client_urls,
-            initial_cluster_token: values.raw("initial-cluster-token").unwrap_or("etcd-cluster").to_owned(),
+            initial_cluster_token: values
+                .raw("initial-cluster-token")
+                .unwrap_or("etcd-cluster")
+                .to_owned(),
             is_existing: state.unwrap_or(false),
             force_new_cluster: values.is_on("force-new-cluster"),
             enable_v2: values.is_on("enable-v2"),
@@ -226,8 +241,8 @@ impl Settings {
         })
     }
 
-    /// Checks `--initial-cluster` for a member without data. On later starts the list is often outdated, and that is
-    /// no error. This can block on DNS.
+    /// Checks `--initial-cluster` for a member without data. On later starts the list is often
+    /// outdated, and that is no error. This can block on DNS.
     ///
     /// # Errors
     /// Fails if the list has an address twice, or does not have this member at its advertised URLs.
@@ -241,14 +256,17 @@ impl Settings {
         }
         let name = &self.name;
         let listed = self.initial_cluster.get(name);
-        let listed =
-            listed.with_context(|| format!("--initial-cluster lacks {name:?}: add it, or correct --name"))?;
-        for (urls, others) in [(listed, &self.advertise_peer_urls), (&self.advertise_peer_urls, listed)] {
+        let listed = listed.with_context(|| {
+            format!("--initial-cluster lacks {name:?}: add it, or correct --name")
+        })?;
+        for (urls, others) in
+            [(listed, &self.advertise_peer_urls), (&self.advertise_peer_urls, listed)]
+        {
             for url in urls {
                 ensure!(
                     others.iter().any(|other| is_same_listener(url, other)),
-                    "only one of --initial-cluster and --initial-advertise-peer-urls has {url} for {name:?}: \
-                     make them equal"
+                    "only one of --initial-cluster and --initial-advertise-peer-urls has {url} for \
+                     {name:?}: make them equal"
                 );
             }
         }
@@ -256,13 +274,15 @@ impl Settings {
     }
 }
 
-/// Replaces `advertised` with the machine's address if it is just the `default`, and the first `listener` is on 0.0.0.0.
+/// Replaces `advertised` with the machine's address if it is just the `default`, and the first
+/// `listener` is on 0.0.0.0.
 fn use_machine_address(advertised: &mut [Url], default: &str, listener: &Url) {
     if let [url] = advertised
         && url.to_string() == default
         && listener.host() == "0.0.0.0"
         && let Some(address) = machine_address()
-        && let Ok(replacement) = format!("http://{}", SocketAddr::new(address, listener.port())).parse()
+        && let Ok(replacement) =
+            format!("http://{}", SocketAddr::new(address, listener.port())).parse()
     {
         *url = replacement;
     }
@@ -292,9 +312,11 @@ fn members(text: &str) -> Option<BTreeMap<String, Vec<Url>>> {
     Some(members)
 }
 
-/// Returns whether two URLs lead to the same listener. etcd accepts a name in one flag and its address in the other.
+/// Returns whether two URLs lead to the same listener. etcd accepts a name in one flag and its
+/// address in the other.
 fn is_same_listener(one: &Url, other: &Url) -> bool {
-    let resolve = |url: &Url| BTreeSet::from_iter(kvstore_net::resolve(&url.address()).unwrap_or_default());
+    let resolve =
+        |url: &Url| BTreeSet::from_iter(kvstore_net::resolve(&url.address()).unwrap_or_default());
     one.is_https() == other.is_https()
         && (one.address() == other.address() || !resolve(one).is_disjoint(&resolve(other)))
 }

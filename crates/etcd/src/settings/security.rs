@@ -1,4 +1,5 @@
-//! The settings for TLS and users. A setting that would not be enforced is an error, where etcd only warns.
+//! The settings for TLS and users. A setting that would not be enforced is an error, where etcd
+//! only warns.
 
 use anyhow::{Result, ensure};
 use kvstore::replica::UserOptions;
@@ -10,8 +11,13 @@ use rustls::SupportedCipherSuite;
 use super::PeerTlsSettings;
 use super::values::Values;
 
-/// Returns the files for client TLS. The flags say whether any listener for clients, or for metrics, uses them.
-pub(super) fn client_tls(values: &Values, has_https: bool, has_https_metrics: bool) -> Result<ListenFlags> {
+/// Returns the files for client TLS. The flags say whether any listener for clients, or for
+/// metrics, uses them.
+pub(super) fn client_tls(
+    values: &Values,
+    has_https: bool,
+    has_https_metrics: bool,
+) -> Result<ListenFlags> {
     let tls = ListenFlags {
         cert_file: values.path("cert-file"),
         key_file: values.path("key-file"),
@@ -20,16 +26,20 @@ pub(super) fn client_tls(values: &Values, has_https: bool, has_https_metrics: bo
         client_crl_file: values.path("client-crl-file"),
     };
     let has_certificate = tls.check().map_err(anyhow::Error::msg)? || values.is_on("auto-tls");
-    ensure!(has_certificate || !has_https, "an https URL requires --cert-file and --key-file, or --auto-tls");
-    // etcd exports this error as `ErrMissingClientTLSInfoForMetricsURL`, so programs can look for its text.
+    ensure!(
+        has_certificate || !has_https,
+        "an https URL requires --cert-file and --key-file, or --auto-tls"
+    );
+    // etcd exports this error as `ErrMissingClientTLSInfoForMetricsURL`, so programs can look for
+    // its text.
     ensure!(
         has_certificate || !has_https_metrics,
         "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url"
     );
     ensure!(
         has_https || has_https_metrics || !has_certificate,
-        "client TLS would not be enforced, because --listen-client-urls has no https URL: change the URLs, \
-         or remove the TLS settings"
+        "client TLS would not be enforced, because --listen-client-urls has no https URL: change \
+         the URLs, or remove the TLS settings"
     );
     ensure!(
         values.text("client-cert-allowed-hostname").is_none() || tls.trusted_ca_file.is_some(),
@@ -55,15 +65,22 @@ pub(super) fn peer_tls(values: &Values) -> PeerTlsSettings {
     }
 }
 
-/// Returns the suites that the TLS versions and `--cipher-suites` allow. As in Go, that list restricts only TLS 1.2.
+/// Returns the suites that the TLS versions and `--cipher-suites` allow. As in Go, that list
+/// restricts only TLS 1.2.
 pub(super) fn cipher_suites(values: &Values) -> Result<Vec<SupportedCipherSuite>> {
     let allows_tls12 =
         values.choice("tls-min-version", &[("TLS1.2", true), ("TLS1.3", false)])?.unwrap_or(true);
     let allows_tls13 =
         values.choice("tls-max-version", &[("TLS1.2", false), ("TLS1.3", true)])?.unwrap_or(true);
     let names = values.list("cipher-suites");
-    ensure!(allows_tls12 || allows_tls13, "--tls-min-version is above --tls-max-version: change one of them");
-    ensure!(allows_tls12 || names.is_empty(), "--cipher-suites does not apply to TLS 1.3: remove it");
+    ensure!(
+        allows_tls12 || allows_tls13,
+        "--tls-min-version is above --tls-max-version: change one of them"
+    );
+    ensure!(
+        allows_tls12 || names.is_empty(),
+        "--cipher-suites does not apply to TLS 1.3: remove it"
+    );
     let mut suites = kvstore_tls::provider().cipher_suites.clone();
     for name in &names {
         // rustls omits these suites as insecure. A list may still allow them.
@@ -73,9 +90,14 @@ pub(super) fn cipher_suites(values: &Values) -> Result<Vec<SupportedCipherSuite>
     }
     suites.retain(|suite| match suite.tls13() {
         Some(_) => allows_tls13,
-        None => allows_tls12 && (names.is_empty() || names.iter().any(|name| has_name(*suite, name))),
+        None => {
+            allows_tls12 && (names.is_empty() || names.iter().any(|name| has_name(*suite, name)))
+        }
     });
-    ensure!(!suites.is_empty(), "--cipher-suites has no supported suite: add one with ECDHE and AES-GCM");
+    ensure!(
+        !suites.is_empty(),
+        "--cipher-suites has no supported suite: add one with ECDHE and AES-GCM"
+    );
     Ok(suites)
 }
 
@@ -88,12 +110,14 @@ fn has_name(suite: SupportedCipherSuite, name: &str) -> bool {
 /// Returns the settings for passwords and tokens.
 pub(super) fn users(values: &mut Values) -> Result<UserOptions> {
     if values.text("auth-token").is_some_and(|kind| kind != "simple") {
-        values.warn("--auth-token: kvstore issues its own tokens, and rejects every JWT".to_owned());
+        values
+            .warn("--auth-token: kvstore issues its own tokens, and rejects every JWT".to_owned());
     }
     let given = ["root-password", "root-password-file"].map(|name| values.raw(name));
     ensure!(
         given == [None; 2] || given.iter().flatten().any(|text| !text.is_empty()),
-        "the root password or its file is set, but empty. Give it a value, or unset it to start without authentication"
+        "the root password or its file is set, but empty. Give it a value, or unset it to start \
+         without authentication"
     );
     let flags = UserFlags {
         root_password_file: values.path("root-password-file"),

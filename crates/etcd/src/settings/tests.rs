@@ -39,10 +39,14 @@ fn joined(urls: &[Url]) -> String {
 fn the_settings_of_launchers_are_accepted() -> Result<()> {
     for paragraph in include_str!("launchers.txt").split("\n\n").skip(1) {
         let (launcher, text) = paragraph.split_once('\n').unwrap();
-        let settings =
-            if text.contains(": ") { parse_file(text, "") } else { parse(text) }.context(launcher)?;
+        let settings = if text.contains(": ") { parse_file(text, "") } else { parse(text) }
+            .context(launcher)?;
         settings.check_initial_cluster().context(launcher)?;
-        assert!(!settings.warnings.concat().contains("unknown"), "{launcher}: {:?}", settings.warnings);
+        assert!(
+            !settings.warnings.concat().contains("unknown"),
+            "{launcher}: {:?}",
+            settings.warnings
+        );
     }
     Ok(())
 }
@@ -56,7 +60,8 @@ fn names_and_urls_default_as_in_etcd() -> Result<()> {
     assert_eq!(settings.initial_cluster_token, "etcd-cluster");
     assert!(settings.fsync && !settings.is_existing && settings.warnings.is_empty());
 
-    let settings = parse("--name a --initial-advertise-peer-urls http://b:1,http://a:1,http://b:1")?;
+    let settings =
+        parse("--name a --initial-advertise-peer-urls http://b:1,http://a:1,http://b:1")?;
     assert_eq!(joined(&settings.initial_cluster["a"]), "http://a:1,http://b:1");
     assert_eq!(joined(&parse("--listen-peer-urls=,")?.listen_peer_urls), "http://localhost:2380");
     Ok(())
@@ -74,9 +79,13 @@ fn listener_on_every_address_advertises_that_of_the_machine_instead_of_the_defau
     assert_eq!(joined(&settings.advertise_client_urls), expected(2, DEFAULT_CLIENT_URL));
     for (line, kept) in [
         ("--listen-peer-urls http://[::]:1", DEFAULT_PEER_URL),
-        ("--listen-peer-urls http://0.0.0.0:1 --initial-advertise-peer-urls http://a:1", "http://a:1"),
         (
-            "--listen-peer-urls http://0.0.0.0:2380 --initial-cluster default=http://localhost:2380",
+            "--listen-peer-urls http://0.0.0.0:1 --initial-advertise-peer-urls http://a:1",
+            "http://a:1",
+        ),
+        (
+            "--listen-peer-urls http://0.0.0.0:2380 --initial-cluster \
+             default=http://localhost:2380",
             DEFAULT_PEER_URL,
         ),
     ] {
@@ -95,8 +104,9 @@ fn old_key_for_peer_certificates_is_enforced_but_cannot_contradict_the_new_one()
 
 #[test]
 fn flags_have_the_syntax_of_go() -> Result<()> {
-    let settings =
-        parse("-name a -unsafe-no-fsync --name --help --force-new-cluster=F --initial-cluster-token=")?;
+    let settings = parse(
+        "-name a -unsafe-no-fsync --name --help --force-new-cluster=F --initial-cluster-token=",
+    )?;
     assert_eq!((&*settings.name, &*settings.initial_cluster_token), ("--help", ""));
     assert!(!settings.fsync && !settings.force_new_cluster);
     assert_eq!(parse("--name a ETCD_NAME=a")?.name, "a");
@@ -106,9 +116,13 @@ fn flags_have_the_syntax_of_go() -> Result<()> {
 
 #[test]
 fn one_line_names_what_is_ignored_without_its_values() -> Result<()> {
-    let settings = parse("--pre-vote ETCD_DISCOVERY_PASSWORD=secret ETCD_PORT=tcp://10.0.0.1:2379")?;
+    let settings =
+        parse("--pre-vote ETCD_DISCOVERY_PASSWORD=secret ETCD_PORT=tcp://10.0.0.1:2379")?;
     let list = "--discovery-password, --pre-vote, ETCD_PORT (unknown)";
-    assert_eq!(settings.warnings, [format!("ignoring settings that have no effect in kvstore: {list}")]);
+    assert_eq!(
+        settings.warnings,
+        [format!("ignoring settings that have no effect in kvstore: {list}")]
+    );
     Ok(())
 }
 
@@ -145,10 +159,16 @@ fn security_that_would_not_be_enforced_stops_the_start() {
     for (line, expected) in [
         ("--cert-file c --key-file k", "would not be enforced"),
         ("ETCD_AUTO_TLS=1", "would not be enforced"),
-        ("--listen-metrics-urls https://a:1", "(--cert-file, --key-file) must be provided for metrics"),
+        (
+            "--listen-metrics-urls https://a:1",
+            "(--cert-file, --key-file) must be provided for metrics",
+        ),
         ("--client-cert-auth", "requires --trusted-ca-file"),
         ("--client-cert-allowed-hostname a", "requires --trusted-ca-file"),
-        ("--auto-tls --listen-metrics-urls https://a:1 --trusted-ca-file ca", "requires --cert-file"),
+        (
+            "--auto-tls --listen-metrics-urls https://a:1 --trusted-ca-file ca",
+            "requires --cert-file",
+        ),
         ("ETCD_ACCESS=users", "ETCD_ACCESS is not supported: the cluster now keeps its users"),
         ("--root-password-file /missing", "cannot read --root-password-file /missing"),
         ("--root-password-file /dev/null", "must have 1 to 72 bytes"),
@@ -161,7 +181,10 @@ fn security_that_would_not_be_enforced_stops_the_start() {
         ("--tls-min-version TLS1.3 --tls-max-version TLS1.2", "is above"),
         ("--tls-min-version TLS1.3 --cipher-suites TLS_AES_128_GCM_SHA256", "does not apply"),
         ("--cipher-suites AES", "unknown suite"),
-        ("--tls-max-version TLS1.2 --cipher-suites TLS_RSA_WITH_AES_128_CBC_SHA", "no supported suite"),
+        (
+            "--tls-max-version TLS1.2 --cipher-suites TLS_RSA_WITH_AES_128_CBC_SHA",
+            "no supported suite",
+        ),
     ] {
         assert_fails(parse(line), expected);
     }
@@ -175,7 +198,13 @@ fn security_that_would_not_be_enforced_stops_the_start() {
     }
     assert_fails(parse_file("client-transport-security: {allowed-cn: [a]}", ""), "unknown key");
     assert!(parse_file("name: default", "ETCD_ROOT_PASSWORD=").is_err());
-    assert!(parse_file("root-password: secret", "--root-password secret").unwrap().users.root_hash.is_some());
+    assert!(
+        parse_file("root-password: secret", "--root-password secret")
+            .unwrap()
+            .users
+            .root_hash
+            .is_some()
+    );
 }
 
 #[test]
@@ -187,8 +216,7 @@ fn cipher_suites_restrict_only_tls_1_2() -> Result<()> {
     };
     assert_eq!(count("--tls-min-version TLS1.3")?, (0, 3));
     assert_eq!(count("--tls-max-version TLS1.2")?, (6, 0));
-    let list =
-        "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305,TLS_AES_128_GCM_SHA256,TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA";
+    let list = "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305,TLS_AES_128_GCM_SHA256,TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA";
     assert_eq!(count(&format!("--cipher-suites {list}"))?, (1, 3));
     Ok(())
 }
@@ -257,18 +285,26 @@ fn the_quota_is_lowered_to_fit_the_memory() -> Result<()> {
 
 #[test]
 fn retention_is_in_hours_unless_it_has_a_unit() -> Result<()> {
-    for (text, minutes) in
-        [("2", 120), ("1h30m", 90), ("0.5h", 30), ("0", 10), ("9 -auto-compaction-mode revision", 10)]
-    {
-        assert_eq!(parse(&format!("--auto-compaction-retention {text}"))?.history_age_ms, minutes * 60_000);
+    for (text, minutes) in [
+        ("2", 120),
+        ("1h30m", 90),
+        ("0.5h", 30),
+        ("0", 10),
+        ("9 -auto-compaction-mode revision", 10),
+    ] {
+        assert_eq!(
+            parse(&format!("--auto-compaction-retention {text}"))?.history_age_ms,
+            minutes * 60_000
+        );
     }
     Ok(())
 }
 
 #[test]
 fn the_initial_cluster_must_list_the_member_at_its_urls() -> Result<()> {
-    let check =
-        |list: &str| parse(&format!("--name a --initial-cluster {list}")).unwrap().check_initial_cluster();
+    let check = |list: &str| {
+        parse(&format!("--name a --initial-cluster {list}")).unwrap().check_initial_cluster()
+    };
     assert_fails(check("b=http://localhost:2380"), "lacks \"a\"");
     assert_fails(check("a=http://localhost:2381"), "make them equal");
     assert_fails(check("a=https://localhost:2380"), "make them equal");

@@ -22,12 +22,15 @@ const MAX_ELECTION_MS: u64 = 50_000;
 /// The unit of a duration that a Go program has written to the YAML file as a number.
 const NANOSECOND: Duration = Duration::from_nanos(1);
 
-/// Returns kvstore's timeouts if neither flag is set. Otherwise etcd's rules apply, with its default for the other.
+/// Returns kvstore's timeouts if neither flag is set. Otherwise etcd's rules apply, with its
+/// default for the other.
 pub(super) fn timing(values: &Values) -> Result<Timing> {
     let (heartbeat, election) =
         match (values.number("heartbeat-interval")?, values.number("election-timeout")?) {
             (None, None) => return Ok(Timing::default()),
-            (heartbeat, election) => (heartbeat.unwrap_or(HEARTBEAT_MS), election.unwrap_or(ELECTION_MS)),
+            (heartbeat, election) => {
+                (heartbeat.unwrap_or(HEARTBEAT_MS), election.unwrap_or(ELECTION_MS))
+            }
         };
     ensure!(
         election <= MAX_ELECTION_MS,
@@ -35,22 +38,31 @@ pub(super) fn timing(values: &Values) -> Result<Timing> {
     );
     ensure!(
         (1..=election / 5).contains(&heartbeat),
-        "invalid --heartbeat-interval {heartbeat}: it must be from 1 to a fifth of --election-timeout ({election})"
+        "invalid --heartbeat-interval {heartbeat}: it must be from 1 to a fifth of \
+         --election-timeout ({election})"
     );
     let election_min = Duration::from_millis(election);
-    Ok(Timing { heartbeat: Duration::from_millis(heartbeat), election_min, election_max: 2 * election_min })
+    Ok(Timing {
+        heartbeat: Duration::from_millis(heartbeat),
+        election_min,
+        election_max: 2 * election_min,
+    })
 }
 
-/// Returns the quota in bytes. etcd's quota limits a file, so launchers often set it far above the machine's memory.
+/// Returns the quota in bytes. etcd's quota limits a file, so launchers often set it far above the
+/// machine's memory.
 pub(super) fn quota(values: &mut Values, memory_bytes: u64) -> Result<u64> {
     let max = default_max_data_bytes(memory_bytes);
-    Ok(values.limit("quota-backend-bytes", max, "because kvstore keeps all data in memory")?.unwrap_or(max))
+    Ok(values
+        .limit("quota-backend-bytes", max, "because kvstore keeps all data in memory")?
+        .unwrap_or(max))
 }
 
 /// Returns the gateway's limits and intervals, moved into the ranges that `kv_gateway` accepts.
 pub(super) fn gateway(values: &mut Values) -> Result<Tuning> {
     let default = Tuning::default();
-    let max_txn_ops = values.limit("max-txn-ops", MAX_TXN_ITEMS as u64 / 3, "which is kvstore's limit")?;
+    let max_txn_ops =
+        values.limit("max-txn-ops", MAX_TXN_ITEMS as u64 / 3, "which is kvstore's limit")?;
     let max_write_bytes =
         values.limit("max-request-bytes", MAX_REQUEST_BYTES as u64, "which is kvstore's limit")?;
     let progress = values.duration("watch-progress-notify-interval", NANOSECOND)?;
@@ -65,11 +77,16 @@ pub(super) fn gateway(values: &mut Values) -> Result<Tuning> {
     })
 }
 
-/// Returns how long to keep the history, in milliseconds. It is in memory, so there is always a limit.
+/// Returns how long to keep the history, in milliseconds. It is in memory, so there is always a
+/// limit.
 pub(super) fn history_age_ms(values: &mut Values) -> Result<u64> {
-    if values.choice("auto-compaction-mode", &[("periodic", false), ("revision", true)])? == Some(true) {
+    if values.choice("auto-compaction-mode", &[("periodic", false), ("revision", true)])?
+        == Some(true)
+    {
         let minutes = DEFAULT_HISTORY_AGE_MS / 60_000;
-        values.warn(format!("kvstore cannot compact by revision, so it keeps {minutes} minutes of history"));
+        values.warn(format!(
+            "kvstore cannot compact by revision, so it keeps {minutes} minutes of history"
+        ));
         return Ok(DEFAULT_HISTORY_AGE_MS);
     }
     let age = values.duration("auto-compaction-retention", Duration::from_hours(1))?;
@@ -77,10 +94,15 @@ pub(super) fn history_age_ms(values: &mut Values) -> Result<u64> {
 }
 
 pub(super) fn log_level(values: &Values) -> Result<LevelFilter> {
-    let level = values.parse("log-level", "debug, info, warn, error, panic or fatal", |text| match text {
-        "dpanic" | "panic" | "fatal" => Some(LevelFilter::Error),
-        _ => text.parse().ok(),
-    })?;
+    let level =
+        values.parse(
+            "log-level",
+            "debug, info, warn, error, panic or fatal",
+            |text| match text {
+                "dpanic" | "panic" | "fatal" => Some(LevelFilter::Error),
+                _ => text.parse().ok(),
+            },
+        )?;
     Ok(level.unwrap_or(LevelFilter::Info))
 }
 

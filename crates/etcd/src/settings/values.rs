@@ -27,23 +27,27 @@ struct Value {
 #[derive(Default)]
 pub(super) struct Values {
     given: BTreeMap<&'static str, Value>,
-    /// The sources of the values that have no effect. The values are never logged, because some are passwords.
+    /// The sources of the values that have no effect. The values are never logged, because some are
+    /// passwords.
     ignored: BTreeSet<String>,
     warnings: Vec<String>,
     /// Whether the values are from `--config-file`.
     pub(super) is_from_file: bool,
-    /// The value of `--check-conversion`. It is not in `given`, because a file that replaced it would start a member.
+    /// The value of `--check-conversion`. It is not in `given`, because a file that replaced it
+    /// would start a member.
     pub(super) snapshot_to_check: Option<String>,
 }
 
 impl Values {
-    /// Adds arguments in Go's syntax. Returns the text to print if they ask for the help or the version.
+    /// Adds arguments in Go's syntax. Returns the text to print if they ask for the help or the
+    /// version.
     pub(super) fn add_arguments(
         &mut self,
         arguments: impl Iterator<Item = OsString>,
     ) -> Result<Option<String>> {
-        let mut arguments = arguments
-            .map(|word| word.into_string().map_err(|word| anyhow!("{} is not UTF-8", word.display())));
+        let mut arguments = arguments.map(|word| {
+            word.into_string().map_err(|word| anyhow!("{} is not UTF-8", word.display()))
+        });
         while let Some(word) = arguments.next().transpose()? {
             let Some(setting) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else {
                 ensure!(
@@ -59,7 +63,8 @@ impl Values {
                 "version" => return Ok(Some(flags::version())),
                 "check-conversion" => {
                     let path = text.map(|text| Ok(text.to_owned())).or_else(|| arguments.next());
-                    self.snapshot_to_check = Some(path.context("--check-conversion needs a snapshot file")??);
+                    self.snapshot_to_check =
+                        Some(path.context("--check-conversion needs a snapshot file")??);
                     continue;
                 }
                 _ => flags::find(name)
@@ -75,8 +80,8 @@ impl Values {
         Ok(None)
     }
 
-    /// Adds the `ETCD_*` variables that are not empty. Unknown ones are ignored, because Kubernetes sets several for
-    /// a Service named `etcd`.
+    /// Adds the `ETCD_*` variables that are not empty. Unknown ones are ignored, because Kubernetes
+    /// sets several for a Service named `etcd`.
     pub(super) fn add_variables(
         &mut self,
         variables: impl Iterator<Item = (OsString, OsString)>,
@@ -92,7 +97,8 @@ impl Values {
                 self.ignored.insert(format!("{variable} (unknown)"));
                 continue;
             };
-            // As in etcd, the command line wins if it names a file. Every other conflict is an error.
+            // As in etcd, the command line wins if it names a file. Every other conflict is an
+            // error.
             if self.text("config-file").is_some() && self.given.contains_key(flag.name) {
                 continue;
             }
@@ -113,13 +119,18 @@ impl Values {
         self.given.remove("config-file");
         let replaced = std::mem::take(&mut self.given);
         self.is_from_file = true;
-        let text = fs::read_to_string(&path).with_context(|| format!("cannot read --config-file {path}"))?;
-        for (key, text) in yaml::flatten(&text).with_context(|| format!("invalid --config-file {path}"))? {
+        let text = fs::read_to_string(&path)
+            .with_context(|| format!("cannot read --config-file {path}"))?;
+        for (key, text) in
+            yaml::flatten(&text).with_context(|| format!("invalid --config-file {path}"))?
+        {
             let flag = flags::find(&yaml::flag_name(&key));
-            let flag = flag.with_context(|| format!("unknown key {key} in {path}: correct or remove it"))?;
+            let flag =
+                flag.with_context(|| format!("unknown key {key} in {path}: correct or remove it"))?;
             if let Some(earlier) = self.set(flag, text, format!("{key} in {path}"))? {
                 ensure!(
-                    flag.treatment != Treatment::Security || self.raw(flag.name) == Some(&earlier.text),
+                    flag.treatment != Treatment::Security
+                        || self.raw(flag.name) == Some(&earlier.text),
                     "{key} contradicts {}: remove one of them",
                     earlier.source
                 );
@@ -132,7 +143,8 @@ impl Values {
             } else if self.text(flag.name).unwrap_or_default() != text {
                 ensure!(
                     flag.treatment != Treatment::Security && flag.name != "access",
-                    "{source} would not be enforced, because --config-file replaces it: move it into {path}, as `{}`",
+                    "{source} would not be enforced, because --config-file replaces it: move it \
+                     into {path}, as `{}`",
                     flag.name
                 );
                 self.ignored.insert(format!("{source} (replaced by --config-file)"));
@@ -155,7 +167,9 @@ impl Values {
 
     /// Notes the flags that the table ignores, and fails if one that it rejects is set.
     pub(super) fn check_support(&mut self) -> Result<()> {
-        for Value { flag, text, source } in self.given.values().filter(|value| !value.text.is_empty()) {
+        for Value { flag, text, source } in
+            self.given.values().filter(|value| !value.text.is_empty())
+        {
             if let Treatment::Rejected(advice) = flag.treatment {
                 ensure!(text == "off", "{source} is not supported: {advice}");
             } else if flag.treatment == Treatment::Ignored {
@@ -226,7 +240,8 @@ impl Values {
         self.parse(name, "a whole number", |text| text.parse().ok())
     }
 
-    /// Returns a positive number, lowered to `max` with a warning. etcd takes 0 to mean the default.
+    /// Returns a positive number, lowered to `max` with a warning. etcd takes 0 to mean the
+    /// default.
     pub(super) fn limit(&mut self, name: &str, max: u64, reason: &str) -> Result<Option<u64>> {
         let number = self.number::<i64>(name)?.filter(|number| *number > 0).map(i64::unsigned_abs);
         if let Some(number) = number.filter(|number| *number > max) {
@@ -237,15 +252,19 @@ impl Values {
 
     /// Returns a duration such as `1h30m`, unless it is zero. A bare number counts `unit`s.
     pub(super) fn duration(&self, name: &str, unit: Duration) -> Result<Option<Duration>> {
-        let duration =
-            self.parse(name, "a duration, such as 5s or 1h30m", |text| match text.parse::<u64>() {
-                Ok(count) => (unit.as_nanos() * u128::from(count)).try_into().ok().map(Duration::from_nanos),
+        let duration = self.parse(name, "a duration, such as 5s or 1h30m", |text| {
+            match text.parse::<u64>() {
+                Ok(count) => {
+                    (unit.as_nanos() * u128::from(count)).try_into().ok().map(Duration::from_nanos)
+                }
                 Err(_) => text.parse::<SignedDuration>().ok()?.try_into().ok(),
-            })?;
+            }
+        })?;
         Ok(duration.filter(|duration| !duration.is_zero()))
     }
 
-    /// Returns the sorted, distinct URLs of a flag, or those in `default` if it has none. Only peers need TCP.
+    /// Returns the sorted, distinct URLs of a flag, or those in `default` if it has none. Only
+    /// peers need TCP.
     pub(super) fn urls(&self, name: &str, default: &str) -> Result<Vec<Url>> {
         let (parse_one, expected): (fn(&str) -> Option<Url>, _) = match name.contains("peer") {
             true => (|url| url.parse().ok(), "a list of http://HOST:PORT or https://HOST:PORT"),
@@ -253,11 +272,17 @@ impl Values {
         };
         let parse = |text: &str| items(text).map(parse_one).collect::<Option<BTreeSet<Url>>>();
         let urls = self.parse(name, expected, parse)?;
-        Ok(urls.filter(|urls| !urls.is_empty()).or_else(|| parse(default)).into_iter().flatten().collect())
+        Ok(urls
+            .filter(|urls| !urls.is_empty())
+            .or_else(|| parse(default))
+            .into_iter()
+            .flatten()
+            .collect())
     }
 }
 
-/// Splits a list at its commas. Spaces do not separate items, because a common name can contain them.
+/// Splits a list at its commas. Spaces do not separate items, because a common name can contain
+/// them.
 pub(super) fn items(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim).filter(|item| !item.is_empty())
 }

@@ -1,14 +1,17 @@
 //! Translates etcd's YAML file into flags.
 //!
-//! The parser's events are used instead of a document tree, so that a scalar such as the name `007` keeps its text.
+//! The parser's events are used instead of a document tree, so that a scalar such as the name `007`
+//! keeps its text.
 
 use anyhow::{Result, bail, ensure};
 use saphyr_parser::{Event, Parser, ScalarStyle};
 
-/// Returns each key that is not null with its value. A nested key is `SECTION.KEY`, and a list is joined with commas.
+/// Returns each key that is not null with its value. A nested key is `SECTION.KEY`, and a list is
+/// joined with commas.
 pub(super) fn flatten(text: &str) -> Result<Vec<(String, String)>> {
     let mut pairs = Vec::new();
-    // The keys that lead to the current position. The next scalar is a key if there are fewer than open mappings.
+    // The keys that lead to the current position. The next scalar is a key if there are fewer than
+    // open mappings.
     let mut keys: Vec<String> = Vec::new();
     let mut open_mappings = 0;
     let mut list: Option<Vec<String>> = None;
@@ -18,7 +21,13 @@ pub(super) fn flatten(text: &str) -> Result<Vec<(String, String)>> {
         let expects_key = keys.len() < open_mappings;
         // Every event that does not continue the loop completes the value of the last key.
         let value = match (event, &mut list) {
-            (Event::StreamStart | Event::StreamEnd | Event::DocumentStart(_) | Event::DocumentEnd, _) => {
+            (
+                Event::StreamStart
+                | Event::StreamEnd
+                | Event::DocumentStart(_)
+                | Event::DocumentEnd,
+                _,
+            ) => {
                 continue;
             }
             (Event::Scalar(item, ..), Some(list)) => {
@@ -42,7 +51,11 @@ pub(super) fn flatten(text: &str) -> Result<Vec<(String, String)>> {
                 None
             }
             (Event::SequenceEnd, _) => list.take().map(|items| items.join(",")),
-            (Event::Scalar(text, ScalarStyle::Plain, ..), _) if ["", "~", "null"].contains(&&*text) => None,
+            (Event::Scalar(text, ScalarStyle::Plain, ..), _)
+                if ["", "~", "null"].contains(&&*text) =>
+            {
+                None
+            }
             (Event::Scalar(text, ..), _) => Some(text.into_owned()),
             _ => bail!("line {line} has an alias or a nested list: write the value out"),
         };
@@ -60,7 +73,9 @@ pub(super) fn flag_name(key: &str) -> String {
             format!("client-cert-{key}")
         }
         Some(("client-transport-security", key)) => key.to_owned(),
-        Some(("peer-transport-security", key)) if key.starts_with("allowed-") => format!("peer-cert-{key}"),
+        Some(("peer-transport-security", key)) if key.starts_with("allowed-") => {
+            format!("peer-cert-{key}")
+        }
         // The sample file of etcd 3.3 has this spelling.
         Some(("peer-transport-security", key @ "peer-client-cert-auth")) => key.to_owned(),
         Some(("peer-transport-security", key)) => format!("peer-{key}"),

@@ -1,8 +1,9 @@
 //! The messages of a member that cannot start.
 //!
-//! Each message says what is wrong, and then what to do. Commands are in backticks, complete, and in the order in which
-//! to run them. Text in backticks that starts with `--` is flags for the member's next start. A second way begins with
-//! "Alternatively". The test of a careless operator runs these commands, so none may need a quorum that is missing.
+//! Each message says what is wrong, and then what to do. Commands are in backticks, complete, and
+//! in the order in which to run them. Text in backticks that starts with `--` is flags for the
+//! member's next start. A second way begins with "Alternatively". The test of a careless operator
+//! runs these commands, so none may need a quorum that is missing.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -38,16 +39,19 @@ impl Advice {
         }
     }
 
-    /// Explains a stop in favour of the member at `address`, whose cluster is `None` if it no longer responds.
+    /// Explains a stop in favour of the member at `address`, whose cluster is `None` if it no
+    /// longer responds.
     pub(super) fn yielded(&self, local: &Local, address: &str, cluster: Option<Cluster>) -> String {
-        let unreachable = "That cluster is not running now: start it, and then this member, to get the commands for joining it";
+        let unreachable = "That cluster is not running now: start it, and then this member, to get \
+             the commands for joining it";
         let condition = match local.is_empty() {
             true => "only if that cluster is lost and this member should start without any data,",
             false => "to keep this member's data, stop that cluster permanently and",
         };
         format!(
-            "this member would serve other data than the cluster at {address}, because one of the two was wiped, \
-             restored or forced without the other. {}. Alternatively, {condition} run {}",
+            "this member would serve other data than the cluster at {address}, because one of the \
+             two was wiped, restored or forced without the other. {}. Alternatively, {condition} \
+             run {}",
             cluster.map_or(unreachable.to_owned(), |cluster| self.rejoin(&cluster)),
             self.delete(Marker::Yielded)
         )
@@ -55,9 +59,9 @@ impl Advice {
 
     pub(super) fn stalemate(&self, rival: &Cluster) -> String {
         format!(
-            "this member has no quorum, and the member at {} has other data, which may be older or unrelated, so \
-             check it first. {}. Alternatively, \
-             to keep this member's data, stop that cluster, and start the other members or force a new cluster here",
+            "this member has no quorum, and the member at {} has other data, which may be older or \
+             unrelated, so check it first. {}. Alternatively, to keep this member's data, stop \
+             that cluster, and start the other members or force a new cluster here",
             rival.newest.address,
             self.rejoin(rival)
         )
@@ -73,19 +77,24 @@ impl Advice {
             (Some(cluster), _) => return format!("{defect}. {}", self.rejoin(&cluster)),
             (None, Some(_)) => {
                 format!(
-                    "{consent}start it once with `--force-new-cluster` to serve the data that is left, which \
-                 may be none. Alternatively, restore a snapshot with etcdutl, if that has more of the data"
+                    "{consent}start it once with `--force-new-cluster` to serve the data that is \
+                     left, which may be none. Alternatively, restore a snapshot with etcdutl, if \
+                     that has more of the data"
                 )
             }
             (None, None) => "restore a snapshot into a new data directory with etcdutl".to_owned(),
         };
-        format!("{defect}. If this member's cluster has other members, start them first. Otherwise, {hint}")
+        format!(
+            "{defect}. If this member's cluster has other members, start them first. Otherwise, \
+             {hint}"
+        )
     }
 
     pub(super) fn not_added(&self, cluster: &Cluster) -> String {
         format!(
-            "a cluster is already running at {}, but this member has none of its data and has not been added to it. \
-             Check that --data-dir is mounted. {}. To restore a snapshot, stop all members first",
+            "a cluster is already running at {}, but this member has none of its data and has not \
+             been added to it. Check that --data-dir is mounted. {}. To restore a snapshot, stop \
+             all members first",
             cluster.newest.address,
             self.rejoin(cluster)
         )
@@ -93,32 +102,41 @@ impl Advice {
 
     pub(super) fn wiped_before_conversion(&self, address: &str) -> String {
         format!(
-            "the member at {address} is converting etcd's data, but this member has none of it. Check that --data-dir \
-             is mounted. If the files are lost, follow the advice in the log of that member"
+            "the member at {address} is converting etcd's data, but this member has none of it. \
+             Check that --data-dir is mounted. If the files are lost, follow the advice in the log \
+             of that member"
         )
     }
 
     pub(super) fn old_copy(&self, cluster: &Cluster) -> String {
         format!(
-            "the data directory is an old copy, and its cluster serves without it. {}. Alternatively, put the current directory back, or restore the \
-             directories of all members",
+            "the data directory is an old copy, and its cluster serves without it. {}. \
+             Alternatively, put the current directory back, or restore the directories of all \
+             members",
             self.rejoin(cluster)
         )
     }
 
-    pub(super) fn unverified(&self, cluster: &Cluster, survey: &Survey, is_outdated: bool) -> String {
+    pub(super) fn unverified(
+        &self,
+        cluster: &Cluster,
+        survey: &Survey,
+        is_outdated: bool,
+    ) -> String {
         let hint = match cluster.has_leader() {
             true => self.rejoin(cluster),
             false => force_advice(cluster),
         };
         let mut message = format!(
-            "the data directory is a copy; waiting until the other voters show that no write depends on it{}. {hint}",
+            "the data directory is a copy; waiting until the other voters show that no write \
+             depends on it{}. {hint}",
             missing(survey)
         );
         if !is_outdated {
             let delete = self.delete(Marker::Unverified);
             message += &format!(
-                ". Alternatively, if this member has not run since the copy was made, run {delete} and restart it"
+                ". Alternatively, if this member has not run since the copy was made, run {delete} \
+                 and restart it"
             );
         }
         message
@@ -126,33 +144,37 @@ impl Advice {
 
     pub(super) fn no_cluster_found(&self, survey: &Survey) -> String {
         format!(
-            "waiting for a member of the existing cluster that has its data{}. If that cluster is gone, start again \
-             with a restored or empty data directory and --initial-cluster-state=new",
+            "waiting for a member of the existing cluster that has its data{}. If that cluster is \
+             gone, start again with a restored or empty data directory and \
+             --initial-cluster-state=new",
             missing(survey)
         )
     }
 
     pub(super) fn etcd_is_running(&self, address: &str) -> String {
         format!(
-            "etcd or another HTTP server is running at the peer address {address}. A cluster cannot be converted one \
-             member at a time: stop etcd on all members, then start kvstore on all"
+            "etcd or another HTTP server is running at the peer address {address}. A cluster \
+             cannot be converted one member at a time: stop etcd on all members, then start \
+             kvstore on all"
         )
     }
 
     pub(super) fn repeated_force(&self, wait: Duration) -> String {
         format!(
-            "--force-new-cluster was also set at the last start. Unless a majority responds within {wait:?}, this \
-             member discards the others again, but yields if they return with a quorum and later writes, so wipe them. If the flag was only \
-             left set, stop this member now and remove the flag. Never start a spare copy of a data directory without the \
-             flag, because it would take the original's place"
+            "--force-new-cluster was also set at the last start. Unless a majority responds within \
+             {wait:?}, this member discards the others again, but yields if they return with a \
+             quorum and later writes, so wipe them. If the flag was only left set, stop this \
+             member now and remove the flag. Never start a spare copy of a data directory without \
+             the flag, because it would take the original's place"
         )
     }
 
     pub(super) fn force_would_split(&self, other: &Report) -> String {
         format!(
-            "--force-new-cluster would create a second cluster, because the member at {} {}. Start this member with \
-             `--force-new-cluster=false`, unless it runs on a spare copy of a data directory, which would then take the \
-             original's place. Alternatively, stop the other members first",
+            "--force-new-cluster would create a second cluster, because the member at {} {}. Start \
+             this member with `--force-new-cluster=false`, unless it runs on a spare copy of a \
+             data directory, which would then take the original's place. Alternatively, stop the \
+             other members first",
             other.address,
             if other.note.is_forcing { "has that flag too" } else { "still has a quorum" }
         )
@@ -168,14 +190,18 @@ impl Advice {
         let mut commands = vec![self.move_aside.clone()];
         let record = self.peer_urls.iter().find_map(|url| cluster.newest.record_at(&url.address()));
         commands.extend(record.map(|record| format!("etcdctl member remove {:x}", record.id.0)));
-        commands.push(format!("etcdctl member add {} --peer-urls={}", quoted(name), quoted(urls.join(","))));
+        commands.push(format!(
+            "etcdctl member add {} --peer-urls={}",
+            quoted(name),
+            quoted(urls.join(","))
+        ));
         let scheme = if self.peer_urls.iter().any(Url::is_https) { "https" } else { "http" };
         let mut list = Vec::from_iter(urls.iter().map(|url| format!("{name}={url}")));
         let others = cluster.newest.records().iter().filter(|other| Some(*other) != record);
         list.extend(others.map(|other| format!("{:x}={scheme}://{}", other.id.0, other.address)));
         format!(
-            "To join that cluster, stop this member, run `{}`, and start it with `--initial-cluster-state=existing \
-             --initial-cluster={}`",
+            "To join that cluster, stop this member, run `{}`, and start it with \
+             `--initial-cluster-state=existing --initial-cluster={}`",
             commands.join("`, `"),
             list.join(",")
         )
@@ -189,8 +215,9 @@ impl Advice {
 /// Returns the advice for a cluster whose members cannot be changed, because it has no quorum.
 fn force_advice(cluster: &Cluster) -> String {
     format!(
-        "That cluster has no quorum, so start its other members. If their data is lost, restart the member at {}, \
-         which has the newest log, once with --force-new-cluster. If its last start had that flag, first restart it without",
+        "That cluster has no quorum, so start its other members. If their data is lost, restart \
+         the member at {}, which has the newest log, once with --force-new-cluster. If its last \
+         start had that flag, first restart it without",
         cluster.newest.address
     )
 }
@@ -198,7 +225,10 @@ fn force_advice(cluster: &Cluster) -> String {
 /// Returns a clause that lists the members that have not responded, or an empty text if all have.
 fn missing(survey: &Survey) -> String {
     String::from_iter(
-        survey.failures.iter().map(|(address, cause)| format!("; no response from {address} ({cause})")),
+        survey
+            .failures
+            .iter()
+            .map(|(address, cause)| format!("; no response from {address} ({cause})")),
     )
 }
 

@@ -1,6 +1,7 @@
 //! `--check-conversion`: runs the checks of a conversion on a snapshot, while etcd still serves.
 //!
-//! It writes no file and opens no port. The checks that need all members' stopped files are left to the conversion.
+//! It writes no file and opens no port. The checks that need all members' stopped files are left to
+//! the conversion.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -21,12 +22,14 @@ const WRITTEN_BYTES_PER_SECOND: u64 = 200 << 20;
 /// The time that the members need to start, to find each other and to elect a leader.
 const ELECTION_TIME: Duration = Duration::from_millis(300);
 
-/// Prints a table that says whether a member with `settings` could convert the data in `snapshot`, and how fast.
+/// Prints a table that says whether a member with `settings` could convert the data in `snapshot`,
+/// and how fast.
 ///
 /// # Errors
 /// Fails if any row is an obstacle.
 pub fn check_conversion(settings: &Settings, snapshot: &Path) -> Result<()> {
-    let progress = ProgressReporter::begin("kv_etcd", || "reading the snapshot and etcd's log".to_owned());
+    let progress =
+        ProgressReporter::begin("kv_etcd", || "reading the snapshot and etcd's log".to_owned());
     let mut checks = vec![("settings", check_files(settings))];
     let mut warnings = settings.warnings.clone();
     let began = Instant::now();
@@ -37,7 +40,10 @@ pub fn check_conversion(settings: &Settings, snapshot: &Path) -> Result<()> {
             let keys = state.key_count();
             let leases = state.leases().len();
             let revision = state.revision();
-            checks.push(("snapshot", Ok(format!("{keys} keys and {leases} leases at revision {revision}"))));
+            checks.push((
+                "snapshot",
+                Ok(format!("{keys} keys and {leases} leases at revision {revision}")),
+            ));
             checks.extend(etcd_files::check_data(
                 settings,
                 &database,
@@ -45,16 +51,19 @@ pub fn check_conversion(settings: &Settings, snapshot: &Path) -> Result<()> {
             ));
             match etcd_files::has_log(settings)? {
                 true => checks.push(("members", check_members(settings, &database))),
-                false => {
-                    warnings.push("--data-dir has no log of etcd, so the members are not checked".to_owned())
-                }
+                false => warnings.push(
+                    "--data-dir has no log of etcd, so the members are not checked".to_owned(),
+                ),
             }
-            let writing = Duration::from_millis(1000 * state.snapshot_bytes() / WRITTEN_BYTES_PER_SECOND);
+            let writing =
+                Duration::from_millis(1000 * state.snapshot_bytes() / WRITTEN_BYTES_PER_SECOND);
             let seconds = (began.elapsed() + writing + ELECTION_TIME).as_secs_f64();
             let speed = mebibytes(WRITTEN_BYTES_PER_SECOND);
             checks.push((
                 "time",
-                Ok(format!("about {seconds:.1} s after etcd has stopped, if the disk writes {speed}/s")),
+                Ok(format!(
+                    "about {seconds:.1} s after etcd has stopped, if the disk writes {speed}/s"
+                )),
             ));
             warnings.extend(database.warnings);
         }

@@ -1,4 +1,5 @@
-//! Our files in etcd's data directory. They are inside `member`, which is what launchers delete to wipe a member.
+//! Our files in etcd's data directory. They are inside `member`, which is what launchers delete to
+//! wipe a member.
 //!
 //! ```text
 //! member/snap, member/wal          etcd's files, until they are imported. Afterwards `snap` is a text file
@@ -43,10 +44,13 @@ const ID: &str = "id";
 const ORIGIN: &str = "origin";
 
 /// The text of the file that takes the place of etcd's directory `snap`.
-const SNAP_TEXT: &str = "This data directory belongs to kvstore, whose files etcd cannot read. This file keeps etcd from\n\
-    starting here with outdated or no data. To back up or to return to etcd, use `etcdctl snapshot save`.\n";
+const SNAP_TEXT: &str = "This data directory belongs to kvstore, whose files etcd cannot read. \
+     This file keeps etcd from\n\
+     starting here with outdated or no data. To back up or to return to etcd, use `etcdctl \
+     snapshot save`.\n";
 
-/// A small file in the store. Each is separate, so that the operator can overrule it by deleting it.
+/// A small file in the store. Each is separate, so that the operator can overrule it by deleting
+/// it.
 #[derive(Clone, Copy)]
 pub(super) enum Marker {
     /// The [`Lineage`] of the cluster.
@@ -119,7 +123,11 @@ fn describe_log(snapshot: Option<&RecoveredSnapshot>, entries: &[Entry]) -> Repo
     let base = snapshot.map(|snapshot| (snapshot.term, snapshot.index));
     Report {
         configuration: logged.or(snapshot.map(|snapshot| &snapshot.configuration)).cloned(),
-        last_entry: entries.last().map(|entry| (entry.term, entry.index)).or(base).unwrap_or_default(),
+        last_entry: entries
+            .last()
+            .map(|entry| (entry.term, entry.index))
+            .or(base)
+            .unwrap_or_default(),
         ..Report::default()
     }
 }
@@ -136,7 +144,8 @@ pub(super) struct Contents {
 
 /// The directory `member`, locked against other starts.
 ///
-/// Invariant: a store appears only by a rename, so it is always complete. A store with a log is never deleted.
+/// Invariant: a store appears only by a rename, so it is always complete. A store with a log is
+/// never deleted.
 pub(super) struct Directory {
     pub(super) path: PathBuf,
     options: StorageOptions,
@@ -146,7 +155,8 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    /// Creates the directory if necessary, locks it, and finishes an interrupted replacement of the store.
+    /// Creates the directory if necessary, locks it, and finishes an interrupted replacement of the
+    /// store.
     pub(super) fn lock(data_dir: &Path, options: StorageOptions) -> Result<Self> {
         let path = data_dir.join("member");
         check_layout(data_dir, &path)?;
@@ -164,32 +174,35 @@ impl Directory {
         self.store_path().join(ORIGIN)
     }
 
-    /// Opens the store, if there is one. Fails if it is unclear whether our files or etcd's have the current data.
+    /// Opens the store, if there is one. Fails if it is unclear whether our files or etcd's have
+    /// the current data.
     pub(super) fn open(&self) -> Result<Contents> {
         let store_path = self.store_path();
         if !store_path.try_exists()? {
-            // Earlier releases left etcd's files in place after a conversion, so they may be outdated.
+            // Earlier releases left etcd's files in place after a conversion, so they may be
+            // outdated.
             ensure!(
                 self.fingerprint.is_none() || self.has_new_etcd_files(),
-                "{} is missing. If this member has never served as kv_etcd, run `rm {}` to convert etcd's files. \
-                 Otherwise they lack every later write, so put that directory back or replace the member",
+                "{} is missing. If this member has never served as kv_etcd, run `rm {}` to convert \
+                 etcd's files. Otherwise they lack every later write, so put that directory back \
+                 or replace the member",
                 store_path.display(),
                 quoted(self.path.join(IMPORTED))
             );
-            let defect = self
-                .path
-                .join(SNAP)
-                .is_file()
-                .then(|| format!("{} is missing, and with it this member's data", store_path.display()));
+            let defect = self.path.join(SNAP).is_file().then(|| {
+                format!("{} is missing, and with it this member's data", store_path.display())
+            });
             return Ok(Contents { defect, ..Contents::default() });
         }
-        // Segments and snapshots have numbers as names. Opening a store without any would create an empty log.
+        // Segments and snapshots have numbers as names. Opening a store without any would create an
+        // empty log.
         let is_log_file = |file: fs::DirEntry| {
             file.file_name()
                 .to_str()
                 .is_some_and(|name| name.starts_with(char::is_numeric) && is_node_file_name(name))
         };
-        if self.path.join(SNAP).is_file() && !fs::read_dir(&store_path)?.flatten().any(is_log_file) {
+        if self.path.join(SNAP).is_file() && !fs::read_dir(&store_path)?.flatten().any(is_log_file)
+        {
             let defect = Some(format!(
                 "the log is missing from {}, and with it this member's data",
                 store_path.display()
@@ -201,7 +214,10 @@ impl Directory {
             Err(OpenError::Damaged { path, offset, what }) => {
                 let Salvaged { snapshot, entries, loss } = self.read_whole_log()?;
                 let mut report = describe_log(snapshot.as_ref(), &entries);
-                let member = report.configuration.as_ref().and_then(|configuration| configuration.member(id));
+                let member = report
+                    .configuration
+                    .as_ref()
+                    .and_then(|configuration| configuration.member(id));
                 report.note.sender = member.unwrap_or(Member { id, ..Member::default() });
                 let lost = loss.map_or("no write is lost".to_owned(), |loss| {
                     format!(
@@ -218,14 +234,16 @@ impl Directory {
             opened => opened?,
         };
         if !store.has_log() && (self.is_copy() || self.has_new_etcd_files()) {
-            // A cluster may already list this store. The member must not take that place if the original of a copy
-            // may have received entries, or if etcd may have acknowledged writes that the cluster has not imported.
+            // A cluster may already list this store. The member must not take that place if the
+            // original of a copy may have received entries, or if etcd may have acknowledged writes
+            // that the cluster has not imported.
             return Ok(Contents::default());
         }
         ensure!(
             !self.has_new_etcd_files(),
-            "{} has two versions of the data, because etcd or etcdutl wrote to it after kvstore did. To keep kvstore's, \
-             run `{}`. Alternatively, to import etcd's, run `{}`, and do the same on all members",
+            "{} has two versions of the data, because etcd or etcdutl wrote to it after kvstore \
+             did. To keep kvstore's, run `{}`. Alternatively, to import etcd's, run `{}`, and do \
+             the same on all members",
             self.path.display(),
             move_aside(&self.path.join(SNAP)),
             move_aside(&store_path)
@@ -240,7 +258,8 @@ impl Directory {
 
     /// Returns whether etcd has a database here that the store does not supersede.
     fn has_new_etcd_files(&self) -> bool {
-        self.fingerprint.is_some() && self.fingerprint != fs::read_to_string(self.path.join(IMPORTED)).ok()
+        self.fingerprint.is_some()
+            && self.fingerprint != fs::read_to_string(self.path.join(IMPORTED)).ok()
     }
 
     /// Returns the id in the store's id file, or the lowest id if that is unreadable.
@@ -251,7 +270,8 @@ impl Directory {
 
     fn open_store(&self, id: NodeId) -> Result<Store, OpenError> {
         let disk = FileDisk::open(&self.store_path())?;
-        let (storage, recovered) = Storage::open(disk, id, self.options, Incarnation(rand::random()))?;
+        let (storage, recovered) =
+            Storage::open(disk, id, self.options, Incarnation(rand::random()))?;
         Ok(Store { storage, recovered, restored_state: None })
     }
 
@@ -260,17 +280,21 @@ impl Directory {
         let mut disk = FileDisk::read_only(&self.store_path())?;
         let inspection = inspect(&mut disk);
         match inspection.recovered.filter(|_| inspection.verdict.is_ok()) {
-            Some(Recovered { snapshot, entries, .. }) => Ok(Salvaged { snapshot, entries, loss: None }),
+            Some(Recovered { snapshot, entries, .. }) => {
+                Ok(Salvaged { snapshot, entries, loss: None })
+            }
             None => Ok(salvage(&mut disk)?),
         }
     }
 
-    /// Returns the addresses of the cluster that an empty store has joined, unless etcd has run here since.
+    /// Returns the addresses of the cluster that an empty store has joined, unless etcd has run
+    /// here since.
     pub(super) fn joined_peers(&self) -> Result<Option<Vec<String>>> {
         Ok(self.read(Marker::Joined)?.filter(|_| !self.has_new_etcd_files()))
     }
 
-    /// Returns an empty store for the member `id`. Prefers `current`, which a configuration may already list.
+    /// Returns an empty store for the member `id`. Prefers `current`, which a configuration may
+    /// already list.
     pub(super) fn empty_store(&self, current: Option<Store>, id: NodeId) -> Result<Store> {
         match current {
             Some(store) if store.recovered.node == id => Ok(store),
@@ -278,7 +302,8 @@ impl Directory {
         }
     }
 
-    /// Returns an empty store that fits `record`, in the cluster that has `lineage` and further members at `peers`.
+    /// Returns an empty store that fits `record`, in the cluster that has `lineage` and further
+    /// members at `peers`.
     pub(super) fn joining_store(
         &self,
         current: Option<Store>,
@@ -296,12 +321,15 @@ impl Directory {
         // A replacement must not pass for the lost directory, whose votes and entries it lacks.
         let incarnation = record.directory.filter(|_| !record.is_awaited());
         match current.filter(|store| !store.has_log()) {
-            Some(store) if store.recovered.node == record.id => mark(&self.store_path()).map(|()| store),
+            Some(store) if store.recovered.node == record.id => {
+                mark(&self.store_path()).map(|()| store)
+            }
             empty => self.replace(empty, record.id, incarnation, mark),
         }
     }
 
-    /// Creates a store whose log starts with `state`. `empty` is the current store if that has no log.
+    /// Creates a store whose log starts with `state`. `empty` is the current store if that has no
+    /// log.
     pub(super) fn restored_store(
         &self,
         empty: Option<Store>,
@@ -321,13 +349,17 @@ impl Directory {
         )?;
         self.change(|_| Marker::Lineage.write_to(&partial, lineage))?;
         self.install_partial(empty, member.id)?;
-        let (storage, recovered) =
-            Storage::open_restored(FileDisk::open(&self.store_path())?, member, self.options, snapshot)?;
+        let (storage, recovered) = Storage::open_restored(
+            FileDisk::open(&self.store_path())?,
+            member,
+            self.options,
+            snapshot,
+        )?;
         Ok(Store { storage, recovered, restored_state: Some(state) })
     }
 
-    /// Replaces the store atomically by one without entries, to which `mark` may add files. Its incarnation is random
-    /// by default. Keeps the old store, unless it is passed as `empty`.
+    /// Replaces the store atomically by one without entries, to which `mark` may add files. Its
+    /// incarnation is random by default. Keeps the old store, unless it is passed as `empty`.
     fn replace(
         &self,
         empty: Option<Store>,
@@ -358,7 +390,8 @@ impl Directory {
         })
     }
 
-    /// Deletes a partial store, and makes a complete one current. A crash in between only repeats the remaining steps.
+    /// Deletes a partial store, and makes a complete one current. A crash in between only repeats
+    /// the remaining steps.
     fn install_next(&self) -> io::Result<()> {
         if self.path.join(PARTIAL).try_exists()? {
             fs::remove_dir_all(self.path.join(PARTIAL))?;
@@ -377,7 +410,8 @@ impl Directory {
         sync(&self.path)
     }
 
-    /// Records that etcd's database, if there is one, is outdated. Call this before other members learn of the store.
+    /// Records that etcd's database, if there is one, is outdated. Call this before other members
+    /// learn of the store.
     pub(super) fn supersede_etcd(&self) -> Result<()> {
         self.change(|_| {
             self.fingerprint.iter().try_for_each(|text| write_durably(&self.path, IMPORTED, text))
@@ -386,7 +420,8 @@ impl Directory {
 
     /// Returns whether the store's files were copied.
     fn is_copy(&self) -> bool {
-        fs::metadata(self.origin_path()).is_ok_and(|file| file.modified().ok() != Some(original_time(&file)))
+        fs::metadata(self.origin_path())
+            .is_ok_and(|file| file.modified().ok() != Some(original_time(&file)))
     }
 
     pub(super) fn has(&self, marker: Marker) -> bool {
@@ -410,26 +445,34 @@ impl Directory {
         self.change(|_| marker.write_to(&self.store_path(), value))
     }
 
-    /// Records that this member has stopped in favour of the one at `address`. It must stop even if that fails.
+    /// Records that this member has stopped in favour of the one at `address`. It must stop even if
+    /// that fails.
     pub(super) fn record_yield(&self, address: &str) {
-        _ = self.write(Marker::Yielded, &address.to_owned()).inspect_err(|error| log::warn!("{error:#}"));
+        _ = self
+            .write(Marker::Yielded, &address.to_owned())
+            .inspect_err(|error| log::warn!("{error:#}"));
     }
 
-    /// Marks the store as unverified, and returns the incarnation with which the member would join a successor.
+    /// Marks the store as unverified, and returns the incarnation with which the member would join
+    /// a successor.
     ///
-    /// That incarnation survives a restart, because a successor may already list it. Each copy gets a new one, because
-    /// the original may already have voted with it.
+    /// That incarnation survives a restart, because a successor may already list it. Each copy gets
+    /// a new one, because the original may already have voted with it.
     pub(super) fn suspend(&self, reason: &str) -> Result<Incarnation> {
-        log::warn!("{reason}, so this member checks its log against the others before it takes part");
+        log::warn!(
+            "{reason}, so this member checks its log against the others before it takes part"
+        );
         let incarnation = Incarnation(rand::random());
         self.write(Marker::Unverified, &incarnation)?;
         self.change(|_| mark_as_original(&self.origin_path()))?;
         Ok(incarnation)
     }
 
-    /// Records that the store has passed all checks. An ordinary restart succeeds even on a full disk.
+    /// Records that the store has passed all checks. An ordinary restart succeeds even on a full
+    /// disk.
     pub(super) fn finish_start(&self, is_forced: bool) -> Result<()> {
-        // Each start gets a new file, so that an earlier one is noticed even if it is copied over the current one.
+        // Each start gets a new file, so that an earlier one is noticed even if it is copied over
+        // the current one.
         if let Err(error) = mark_as_original(&self.origin_path()) {
             log::warn!("cannot renew {}: {error}", self.origin_path().display());
         }
@@ -445,11 +488,14 @@ impl Directory {
         if !self.has(marker) {
             return Ok(());
         }
-        self.change(|_| fs::remove_file(marker.path(&self.path)).and_then(|()| sync(&self.store_path())))
+        self.change(|_| {
+            fs::remove_file(marker.path(&self.path)).and_then(|()| sync(&self.store_path()))
+        })
     }
 
-    /// Moves etcd's files aside, and puts a file where etcd needs a directory. etcd then fails to start here, and a
-    /// backup job fails to copy `snap/db`. Both would otherwise succeed with outdated data.
+    /// Moves etcd's files aside, and puts a file where etcd needs a directory. etcd then fails to
+    /// start here, and a backup job fails to copy `snap/db`. Both would otherwise succeed with
+    /// outdated data.
     fn shut_out_etcd(&self) -> io::Result<()> {
         let [snap, wal, converted] = [SNAP, WAL, CONVERTED].map(|name| self.path.join(name));
         if snap.is_dir() {
@@ -459,13 +505,17 @@ impl Directory {
             fs::create_dir_all(&converted)?;
             fs::rename(&snap, converted.join(SNAP))?;
             sync(&converted)?;
-            log::info!("etcd's files are now in {}, and lack all later writes", converted.display());
+            log::info!(
+                "etcd's files are now in {}, and lack all later writes",
+                converted.display()
+            );
         }
         if !snap.exists() {
             write_durably(&self.path, SNAP, SNAP_TEXT)?;
         }
         if fs::read_dir(&wal).is_ok_and(|mut files| files.next().is_some()) {
-            // This fails if the log is on a disk of its own. It is harmless there, because etcd cannot start.
+            // This fails if the log is on a disk of its own. It is harmless there, because etcd
+            // cannot start.
             _ = fs::rename(&wal, converted.join(WAL));
         }
         // RKE2 takes this directory as the sign that the member has joined.
@@ -478,24 +528,28 @@ impl Directory {
     }
 }
 
-/// Fails if `data_dir` has data where a member does not look for it, because the member would then start empty.
+/// Fails if `data_dir` has data where a member does not look for it, because the member would then
+/// start empty.
 fn check_layout(data_dir: &Path, member: &Path) -> Result<()> {
     let store = member.join(STORE);
     for folder in [data_dir, member] {
         let mut files = fs::read_dir(folder).into_iter().flatten().flatten();
         if files.any(|file| is_node_file_name(&file.file_name().to_string_lossy())) {
-            let make_way = if store.exists() { format!("`{}`, ", move_aside(&store)) } else { String::new() };
+            let make_way =
+                if store.exists() { format!("`{}`, ", move_aside(&store)) } else { String::new() };
             let folder = quoted(folder);
             let store = quoted(store);
             bail!(
-                "{folder} has the files of a kvstore node, but kv_etcd keeps those in {store}. To serve them, run \
-                 {make_way}`mkdir -p {store}` and `find {folder} -maxdepth 1 -type f -exec mv {{}} {store} ';'`"
+                "{folder} has the files of a kvstore node, but kv_etcd keeps those in {store}. To \
+                 serve them, run {make_way}`mkdir -p {store}` and `find {folder} -maxdepth 1 -type \
+                 f -exec mv {{}} {store} ';'`"
             );
         }
     }
     ensure!(
         member.exists() || !data_dir.join(SNAP).exists(),
-        "{0} has the contents of the directory \"member\". Pass its parent as --data-dir, or move them to {0}/member",
+        "{0} has the contents of the directory \"member\". Pass its parent as --data-dir, or move \
+         them to {0}/member",
         data_dir.display()
     );
     Ok(())
@@ -514,13 +568,14 @@ pub(super) fn move_aside(path: &Path) -> String {
 
 /// Returns the modification time that marks `file` as the original.
 ///
-/// No program can set a file's creation time. A copy therefore fails the comparison, whether or not it preserves the
-/// modification time. Renames and changes of owner affect neither time.
+/// No program can set a file's creation time. A copy therefore fails the comparison, whether or not
+/// it preserves the modification time. Renames and changes of owner affect neither time.
 fn original_time(file: &Metadata) -> SystemTime {
     file.created().unwrap_or(SystemTime::UNIX_EPOCH) + Duration::from_secs(2)
 }
 
-/// Replaces the origin file at `path` atomically, so that a crash cannot make the store look like a copy.
+/// Replaces the origin file at `path` atomically, so that a crash cannot make the store look like a
+/// copy.
 fn mark_as_original(path: &Path) -> io::Result<()> {
     let next = path.with_extension("new");
     let file = File::create(&next)?;

@@ -1,4 +1,5 @@
-//! Starts a member: reads its data directory, surveys the other members, and does what the rules decide.
+//! Starts a member: reads its data directory, surveys the other members, and does what the rules
+//! decide.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -47,13 +48,15 @@ pub(super) use self::watchdog::{Restart, Watchdog};
 use super::settings::Settings;
 use kv_gateway::url::Url;
 
-/// How long an ordinary restart waits for responses. The watchdog deals with the members that are slower.
+/// How long an ordinary restart waits for responses. The watchdog deals with the members that are
+/// slower.
 const RESTART_SURVEY_TIMEOUT: Duration = Duration::from_millis(200);
 /// The pause between two surveys grows from the first value to the second.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
 /// How long a member waits before it first logs why, and before it logs that again.
 const LOG_PERIODS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
-/// How long a member that has rejected another's proposal keeps responding, so that the other reports the conflict too.
+/// How long a member that has rejected another's proposal keeps responding, so that the other
+/// reports the conflict too.
 const CONFLICT_LINGER: Duration = Duration::from_millis(200);
 
 /// The inputs of a start, and the node's settings as far as they are decided.
@@ -66,12 +69,13 @@ struct Start<'a> {
     config: ServerConfig,
 }
 
-/// Binds the peer ports, prepares the data directory and creates the node. Blocks for as long as that needs other
-/// members, and logs which. Overwrites the node's id, advertised address, peers and directory in `config`. The caller
-/// must run the watchdog for as long as the node.
+/// Binds the peer ports, prepares the data directory and creates the node. Blocks for as long as
+/// that needs other members, and logs which. Overwrites the node's id, advertised address, peers
+/// and directory in `config`. The caller must run the watchdog for as long as the node.
 ///
 /// # Errors
-/// Fails if a port or the directory is unusable, or if starting could lose data or create a second cluster.
+/// Fails if a port or the directory is unusable, or if starting could lose data or create a second
+/// cluster.
 pub(super) fn open(settings: &Settings, config: ServerConfig) -> Result<(Server, Watchdog)> {
     let ports = take_ports(&config).context("--listen-peer-urls")?;
     let directory = Directory::lock(&settings.data_dir, config.storage_options())?;
@@ -80,7 +84,8 @@ pub(super) fn open(settings: &Settings, config: ServerConfig) -> Result<(Server,
     let local = start.read_directory()?;
     let local = start.prepare(local)?;
     let Start { directory, store, surveyor, config, .. } = start;
-    let Store { storage, recovered, restored_state } = store.expect("a member that may run has a store");
+    let Store { storage, recovered, restored_state } =
+        store.expect("a member that may run has a store");
     let config = ServerConfig {
         node: recovered.node,
         advertise: local.report.address.clone(),
@@ -109,8 +114,9 @@ impl Start<'_> {
             }
             ensure!(
                 plan.is_some() || !peers.is_empty(),
-                "the data directory is empty, and --initial-cluster lists no other member to join. Check that \
-                 --data-dir is mounted, or use the list that etcdctl printed when it added this member"
+                "the data directory is empty, and --initial-cluster lists no other member to join. \
+                 Check that --data-dir is mounted, or use the list that etcdctl printed when it \
+                 added this member"
             );
         }
         if let Some(plan) = &plan {
@@ -121,7 +127,8 @@ impl Start<'_> {
         }
         let mut local = Local { peers, defect, ..self.describe(report)? };
         if let Some(plan) = &plan {
-            (local.report.address, local.report.note.lineage) = (plan.address(), plan.lineage.clone());
+            (local.report.address, local.report.note.lineage) =
+                (plan.address(), plan.lineage.clone());
         }
         let is_forceable = local.report.records().len() > 1 || local.defect.is_some();
         local.report.note.is_forcing =
@@ -133,9 +140,11 @@ impl Start<'_> {
     fn describe(&self, mut report: Report) -> Result<Local> {
         let Self { settings, directory, .. } = self;
         let record = report.records().iter().find(|record| record.id == report.note.sender.id);
-        let known =
-            record.and_then(|record| record.addresses().filter(|address| self.advertises(address)).last());
-        report.address = known.map_or_else(|| main_address(&settings.advertise_peer_urls), str::to_owned);
+        let known = record.and_then(|record| {
+            record.addresses().filter(|address| self.advertises(address)).last()
+        });
+        report.address =
+            known.map_or_else(|| main_address(&settings.advertise_peer_urls), str::to_owned);
         report.note.process = self.surveyor.process;
         report.note.lineage = directory.read(Marker::Lineage)?.unwrap_or_default();
         report.note.unverified = directory.read(Marker::Unverified)?;
@@ -149,7 +158,8 @@ impl Start<'_> {
         })
     }
 
-    /// Carries out the decisions of the rules until the node may run. Returns the member's state at that point.
+    /// Carries out the decisions of the rules until the node may run. Returns the member's state at
+    /// that point.
     fn prepare(&mut self, mut local: Local) -> Result<Local> {
         let began = Instant::now();
         let mut log_at = began + LOG_PERIODS.0;
@@ -172,7 +182,8 @@ impl Start<'_> {
                 }
                 Decision::Run | Decision::Warn(_) => break,
                 Decision::Form(proposals) => {
-                    break self.form(local.plan.take().expect("only a plan is formed"), &proposals)?;
+                    break self
+                        .form(local.plan.take().expect("only a plan is formed"), &proposals)?;
                 }
                 Decision::Force => break self.force(report)?,
                 Decision::Recover(records) => break self.recover(report, records)?,
@@ -194,7 +205,10 @@ impl Start<'_> {
                     local.report.note.unverified = Some(self.directory.suspend(reason)?)
                 }
                 Decision::IgnoreForce => {
-                    log::warn!("ignoring --force-new-cluster, because a majority responds. Remove the flag");
+                    log::warn!(
+                        "ignoring --force-new-cluster, because a majority responds. Remove the \
+                         flag"
+                    );
                     local.report.note.is_forcing = false;
                 }
                 Decision::Wait(reason) if log_at <= Instant::now() => {
@@ -210,8 +224,8 @@ impl Start<'_> {
             local.earlier = survey.reports;
         }
         self.directory.finish_start(self.settings.force_new_cluster)?;
-        let mut running =
-            self.describe(self.store.as_ref().expect("a member that may run has a store").report())?;
+        let mut running = self
+            .describe(self.store.as_ref().expect("a member that may run has a store").report())?;
         running.peers = self.directory.joined_peers()?.unwrap_or_default();
         running.report.address = local.report.address;
         // A slower member of a new cluster still has to compare its proposal with this one.
@@ -226,7 +240,8 @@ impl Start<'_> {
         let peers = Vec::from_iter(others.map(str::to_owned));
         if self.store.as_ref().is_some_and(Store::has_log) {
             log::warn!(
-                "the cluster continues from the copy of the member at {}. Any later writes are gone",
+                "the cluster continues from the copy of the member at {}. Any later writes are \
+                 gone",
                 cluster.address
             );
         }
@@ -248,13 +263,18 @@ impl Start<'_> {
 
     /// Returns the addresses of the other members in `--initial-cluster`.
     fn listed_peers(&self) -> Vec<String> {
-        let others = self.settings.initial_cluster.iter().filter(|(name, _)| **name != self.settings.name);
-        others.map(|(_, urls)| main_address(urls)).filter(|address| !self.advertises(address)).collect()
+        let others =
+            self.settings.initial_cluster.iter().filter(|(name, _)| **name != self.settings.name);
+        others
+            .map(|(_, urls)| main_address(urls))
+            .filter(|address| !self.advertises(address))
+            .collect()
     }
 
     /// Sets the addresses that the node dials in addition to those in its log.
     fn set_peers(&mut self, peers: Vec<String>) {
-        self.config.peers = peers.into_iter().map(|address| PeerEntry { node: None, address }).collect();
+        self.config.peers =
+            peers.into_iter().map(|address| PeerEntry { node: None, address }).collect();
     }
 }
 
@@ -265,13 +285,15 @@ fn main_address(urls: &[Url]) -> String {
 
 /// Returns a new cluster id that response headers show as `short_id`.
 ///
-/// etcd derives its cluster id from the settings, so a restored cluster has the id of the old one. Our nodes compare
-/// 64 more bits, which are random, so that members of the two never exchange entries.
+/// etcd derives its cluster id from the settings, so a restored cluster has the id of the old one.
+/// Our nodes compare 64 more bits, which are random, so that members of the two never exchange
+/// entries.
 fn new_cluster_id(short_id: u64) -> ClusterId {
     cluster_id(short_id, rand::random())
 }
 
-/// Returns the cluster id that response headers show as `short_id`, and whose other 64 bits are `random`.
+/// Returns the cluster id that response headers show as `short_id`, and whose other 64 bits are
+/// `random`.
 fn cluster_id(short_id: u64, random: u64) -> ClusterId {
     ClusterId(u128::from(random ^ short_id) << 64 | u128::from(random))
 }

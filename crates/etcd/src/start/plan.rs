@@ -1,9 +1,10 @@
 //! The new cluster that a member without a log wants to form.
 //!
-//! A cluster forms only once **all** of its members have reported the same [`Plan`], and none has a log. Without
-//! data, their nodes then bootstrap as usual. With etcd's data, the members [compare](super::comparison) their copies.
-//! Those that have the chosen one each write the same first log, which starts with this data and lists all members. The
-//! others start empty and receive it. So the first write already needs a majority.
+//! A cluster forms only once **all** of its members have reported the same [`Plan`], and none has a
+//! log. Without data, their nodes then bootstrap as usual. With etcd's data, the members
+//! [compare](super::comparison) their copies. Those that have the chosen one each write the same
+//! first log, which starts with this data and lists all members. The others start empty and receive
+//! it. So the first write already needs a majority.
 
 use std::collections::BTreeMap;
 
@@ -69,7 +70,8 @@ pub(super) struct Proposal {
 layout! { struct Proposal { sender, ids, addresses, source, term, created_ms, summary } }
 
 impl Proposal {
-    /// Returns whether the sender has the data of an etcd cluster that has run with a member at `address`.
+    /// Returns whether the sender has the data of an etcd cluster that has run with a member at
+    /// `address`.
     pub(super) fn converts(&self, address: &String) -> bool {
         // A restore writes term 1, and etcd's first election raises it.
         self.term > Term(1) && self.addresses.contains(address)
@@ -86,11 +88,12 @@ impl Start<'_> {
         }
     }
 
-    /// Plans a cluster without data. Its ids are those that etcd would derive from the same settings.
+    /// Plans a cluster without data. Its ids are those that etcd would derive from the same
+    /// settings.
     fn plan_bootstrap(&self) -> Result<Plan> {
         let record = |urls: &Vec<Url>| {
-            let text =
-                String::from_iter(urls.iter().map(Url::to_string)) + &self.settings.initial_cluster_token;
+            let text = String::from_iter(urls.iter().map(Url::to_string))
+                + &self.settings.initial_cluster_token;
             let id = etcd_hash(text.as_bytes());
             MemberRecord::invited(NodeId(id), MemberRole::Voter, main_address(urls))
         };
@@ -98,7 +101,8 @@ impl Start<'_> {
         let local = record(&self.settings.initial_cluster[&self.settings.name]).id;
         let mut members = Vec::from_iter(self.settings.initial_cluster.values().map(record));
         members.sort_by_key(|record| record.id);
-        let cluster = etcd_hash(&Vec::from_iter(members.iter().flat_map(|record| record.id.0.to_be_bytes())));
+        let cluster =
+            etcd_hash(&Vec::from_iter(members.iter().flat_map(|record| record.id.0.to_be_bytes())));
         Ok(Plan {
             cluster,
             local,
@@ -110,7 +114,8 @@ impl Start<'_> {
         })
     }
 
-    /// Plans a cluster with etcd's data, ids and members. `--initial-cluster` often lacks members that were added later.
+    /// Plans a cluster with etcd's data, ids and members. `--initial-cluster` often lacks members
+    /// that were added later.
     fn plan_import(&self, EtcdFiles { log, database, needed_bytes }: EtcdFiles) -> Plan {
         let is_restored = log.is_restored();
         let state = database.state;
@@ -122,7 +127,8 @@ impl Start<'_> {
         };
         let mut lineage = Lineage::new(Source::Imported, Vec::new());
         if is_restored && members.len() == 1 {
-            // By default, `etcdutl` restores a cluster of one, even if the operator runs it on three members.
+            // By default, `etcdutl` restores a cluster of one, even if the operator runs it on
+            // three members.
             lineage.left_out = self.listed_peers();
         }
         if self.settings.force_new_cluster {
@@ -148,7 +154,8 @@ impl Start<'_> {
             log: positions,
             revision: state.revision(),
             key_digests: BTreeMap::new(),
-            // Each member of etcd 3.4 hashes a password with its own salt, so the hashes cannot be compared.
+            // Each member of etcd 3.4 hashes a password with its own salt, so the hashes cannot be
+            // compared.
             table_digest: state.leases().digest().wrapping_add(state.users().permissions_digest()),
             digest: etcd_hash(&to_bytes(&(state.digest(), members.clone()))),
             needed_bytes,
@@ -158,7 +165,8 @@ impl Start<'_> {
         Plan { cluster, local: local.id, members, source, lineage, term, data }
     }
 
-    /// Prepares the node to bootstrap with the others or, if `plan` has data, writes the first log of the cluster.
+    /// Prepares the node to bootstrap with the others or, if `plan` has data, writes the first log
+    /// of the cluster.
     pub(super) fn form(&mut self, plan: Plan, proposals: &[Proposal]) -> Result<()> {
         self.set_peers(plan.peers());
         let first_log = plan.first_log(proposals);
@@ -169,12 +177,18 @@ impl Start<'_> {
             let lineage = if proposals.len() > 1 { lineage.established() } else { lineage };
             return self.directory.write(Marker::Lineage, &lineage);
         };
-        let Verdict { importers, unconfirmed } = compare_data(proposals)?.expect("the comparison has ended");
+        let Verdict { importers, unconfirmed } =
+            compare_data(proposals)?.expect("the comparison has ended");
         log::info!("this member imports {}", plan.source);
         for address in unconfirmed {
-            log::warn!("ignoring etcd's data at {address}, which differs from that of the majority");
+            log::warn!(
+                "ignoring etcd's data at {address}, which differs from that of the majority"
+            );
         }
-        lineage.left_out.iter().for_each(|peer| log::warn!("the new cluster does not include {peer}"));
+        lineage
+            .left_out
+            .iter()
+            .for_each(|peer| log::warn!("the new cluster does not include {peer}"));
         let (configuration, term) = first_log.context("etcd had too many members")?;
         let member = configuration.member(local).expect("a plan lists the local member");
         let step = format!("import 3/3: storing {}", mebibytes(state.snapshot_bytes()));
@@ -185,9 +199,10 @@ impl Start<'_> {
         if importers[0] == local {
             // A node that has voted for itself campaigns without waiting for the election timeout.
             store.recovered.hard_state.voted_for = Some(member);
-            store
-                .storage
-                .persist(&Batch { hard_state: Some(store.recovered.hard_state), ..Batch::default() })?;
+            store.storage.persist(&Batch {
+                hard_state: Some(store.recovered.hard_state),
+                ..Batch::default()
+            })?;
         }
         self.store = Some(store);
         Ok(())
@@ -195,8 +210,8 @@ impl Start<'_> {
 }
 
 impl Plan {
-    /// Returns whether the plan has only one or two members. That is typical of the flags of a cluster that has grown
-    /// since, and whose other members the survey has not reached.
+    /// Returns whether the plan has only one or two members. That is typical of the flags of a
+    /// cluster that has grown since, and whose other members the survey has not reached.
     pub(super) fn may_have_grown(&self) -> bool {
         self.members.len() < 3
     }
@@ -217,63 +232,92 @@ impl Plan {
     }
 
     pub(super) fn proposal(&self, sender: Member) -> Proposal {
-        let (ids, addresses) = self.members.iter().map(|record| (record.id, record.address.clone())).unzip();
+        let (ids, addresses) =
+            self.members.iter().map(|record| (record.id, record.address.clone())).unzip();
         let created_ms = self.lineage.created_ms;
         let summary = self.data.as_ref().map(|data| data.summary.clone());
-        Proposal { sender, ids, addresses, source: self.source.clone(), term: self.term, created_ms, summary }
+        Proposal {
+            sender,
+            ids,
+            addresses,
+            source: self.source.clone(),
+            term: self.term,
+            created_ms,
+            summary,
+        }
     }
 
-    /// Makes later proposals include the digest of the local pairs at the revision of each member in `reports`.
+    /// Makes later proposals include the digest of the local pairs at the revision of each member
+    /// in `reports`.
     pub(super) fn update_digests(&mut self, reports: &[Report]) {
         let Some(Import { key_digests, summary, .. }) = &mut self.data else { return };
-        let others =
-            reports.iter().filter_map(|other| Some(other.note.proposal.as_ref()?.summary.as_ref()?.revision));
+        let others = reports
+            .iter()
+            .filter_map(|other| Some(other.note.proposal.as_ref()?.summary.as_ref()?.revision));
         let digest_at = |revision| (revision, key_digests.get(&revision).copied());
         summary.key_digests = others.chain([summary.revision]).map(digest_at).collect();
     }
 
-    /// Returns the configuration and the term with which this member would import its data, if they are valid.
+    /// Returns the configuration and the term with which this member would import its data, if they
+    /// are valid.
     fn first_log(&self, proposals: &[Proposal]) -> Option<(Configuration, Term)> {
         let data = self.data.as_ref()?;
         let mut members = self.members.clone();
         let version = VersionRange::SUPPORTED.highest;
         for (record, proposal) in members.iter_mut().zip(proposals) {
-            (record.directory, record.cluster_version) = (Some(proposal.sender.incarnation), version);
-            // Only an importer can be the first leader, even in the rare case that a learner was ahead of all voters.
+            (record.directory, record.cluster_version) =
+                (Some(proposal.sender.incarnation), version);
+            // Only an importer can be the first leader, even in the rare case that a learner was
+            // ahead of all voters.
             if record.id == self.local {
                 record.role = MemberRole::Voter;
             }
         }
-        // Clients such as Patroni reject a term below one that they have seen on any member of the same cluster.
+        // Clients such as Patroni reject a term below one that they have seen on any member of the
+        // same cluster.
         let term = proposals.iter().map(|proposal| proposal.term).fold(Term(1), Term::max);
-        // The id is a hash of the first log, so importers get the same id exactly if they write the same log. It is
-        // unique, because `members` has the random incarnations of the stores, each of which imports only once.
+        // The id is a hash of the first log, so importers get the same id exactly if they write the
+        // same log. It is unique, because `members` has the random incarnations of the stores, each
+        // of which imports only once.
         let first_log = to_bytes(&((data.summary.digest, data.revision), (term, members.clone())));
         let cluster = cluster_id(self.cluster, etcd_hash(&first_log));
         Some((Configuration::new(cluster, version, members)?, term))
     }
 
-    /// Returns the decision to import, if that gives this member the log with which the faster member `other` has begun.
-    pub(super) fn import_like(&self, other: &Report, local: &Local, survey: &Survey) -> Option<Decision> {
+    /// Returns the decision to import, if that gives this member the log with which the faster
+    /// member `other` has begun.
+    pub(super) fn import_like(
+        &self,
+        other: &Report,
+        local: &Local,
+        survey: &Survey,
+    ) -> Option<Decision> {
         let Decision::Form(proposals) = self.compare(local, survey) else { return None };
-        (self.first_log(&proposals)?.0.cluster == other.cluster()?).then_some(Decision::Form(proposals))
+        (self.first_log(&proposals)?.0.cluster == other.cluster()?)
+            .then_some(Decision::Form(proposals))
     }
 
-    /// Decides whether all members agree with this plan of the member `local`, and whether that member acts on it.
+    /// Decides whether all members agree with this plan of the member `local`, and whether that
+    /// member acts on it.
     pub(super) fn compare(&self, local: &Local, survey: &Survey) -> Decision {
-        self.try_compare(local, survey).unwrap_or_else(|conflict| Decision::Fail(format!("{conflict:#}")))
+        self.try_compare(local, survey)
+            .unwrap_or_else(|conflict| Decision::Fail(format!("{conflict:#}")))
     }
 
     fn try_compare(&self, local: &Local, survey: &Survey) -> Result<Decision> {
-        for other in survey.reports.iter().filter(|other| self.lineage.left_out.contains(&other.address)) {
+        for other in
+            survey.reports.iter().filter(|other| self.lineage.left_out.contains(&other.address))
+        {
             let is_forming = other.configuration.is_none() && other.note.proposal.is_some();
             let cluster = survey.cluster_of(other);
             // A cluster that has added this member counts even while it has no quorum.
-            let is_added = other.record_at(&local.report.address).is_some_and(MemberRecord::is_awaited);
+            let is_added =
+                other.record_at(&local.report.address).is_some_and(MemberRecord::is_awaited);
             ensure!(
                 !is_forming && !is_added && !cluster.may_serve(),
-                "this member was forced or restored for a cluster of one, but the member at {} is running too. {} all \
-                 other members. To restore several, pass --name, --initial-cluster and --initial-advertise-peer-urls to etcdutl",
+                "this member was forced or restored for a cluster of one, but the member at {} is \
+                 running too. {} all other members. To restore several, pass --name, \
+                 --initial-cluster and --initial-advertise-peer-urls to etcdutl",
                 other.address,
                 if is_forming {
                     "Stop".to_owned()
@@ -289,7 +333,8 @@ impl Plan {
             let report = survey.reports.iter().find(|other| other.address == address);
             let Some(theirs) = report.and_then(|other| other.note.proposal.clone()) else {
                 let failure = survey.failures.iter().find(|(failed, _)| *failed == address);
-                let cause = failure.map_or("it has no data, and waits to join a cluster", |(_, cause)| cause);
+                let cause = failure
+                    .map_or("it has no data, and waits to join a cluster", |(_, cause)| cause);
                 missing.push(format!("{address} ({cause})"));
                 continue;
             };
@@ -300,40 +345,45 @@ impl Plan {
             }
             ensure!(
                 ours.source == theirs.source,
-                "this member has {}, but the member at {address} has {}. Check that --data-dir is mounted. For a \
-                 restore, use the same snapshot on all members. For a conversion, follow the advice of the members that \
-                 have etcd's data",
+                "this member has {}, but the member at {address} has {}. Check that --data-dir is \
+                 mounted. For a restore, use the same snapshot on all members. For a conversion, \
+                 follow the advice of the members that have etcd's data",
                 ours.source,
                 theirs.source
             );
             ensure!(
                 ours.ids == theirs.ids,
-                "the member at {address} has another cluster token or member list. Use the same --initial-cluster-token \
-                 and --initial-cluster on all members, also for a restore. Before a conversion, let all \
-                 of etcd's members catch up"
+                "the member at {address} has another cluster token or member list. Use the same \
+                 --initial-cluster-token and --initial-cluster on all members, also for a restore. \
+                 Before a conversion, let all of etcd's members catch up"
             );
             proposals.push(theirs);
         }
         if !missing.is_empty() {
             let advice = advice_for_lost_member(&ours, &proposals);
             return Ok(Decision::Wait(format!(
-                "a first start needs all members; waiting for {}. If a member or its data is gone permanently, {advice}",
+                "a first start needs all members; waiting for {}. If a member or its data is gone \
+                 permanently, {advice}",
                 missing.join(", ")
             )));
         }
         proposals.sort_by_key(|proposal| proposal.sender);
         ensure!(
             proposals.iter().map(|proposal| &proposal.sender.id).eq(&ours.ids),
-            "two peer URLs lead to members with the same id. Give each member its own --name and peer URL, also for \
-             a restore"
+            "two peer URLs lead to members with the same id. Give each member its own --name and \
+             peer URL, also for a restore"
         );
         if self.data.is_none() {
             return Ok(Decision::Form(proposals));
         }
         Ok(match compare_data(&proposals)? {
-            None => Decision::Wait("waiting for the other members to compare their data".to_owned()),
+            None => {
+                Decision::Wait("waiting for the other members to compare their data".to_owned())
+            }
             Some(verdict) if verdict.importers.contains(&self.local) => Decision::Form(proposals),
-            Some(_) => Decision::Wait(format!("waiting until another member has imported {}", self.source)),
+            Some(_) => {
+                Decision::Wait(format!("waiting until another member has imported {}", self.source))
+            }
         })
     }
 }
@@ -344,16 +394,18 @@ fn advice_for_lost_member(ours: &Proposal, proposals: &[Proposal]) -> String {
     match summaries.max_by_key(|summary| (summary.log.last_entry, summary.id)) {
         None => "remove it from --initial-cluster on all members".to_owned(),
         Some(Summary { address, .. }) if ours.converts(address) => format!(
-            "go back to etcd and remove it there. Alternatively, if etcd has no quorum and all members that \
-             still have data respond, stop all members, restart the member at {address} once with \
-             --force-new-cluster, and then start the others. Writes that only the lost members had are gone"
+            "go back to etcd and remove it there. Alternatively, if etcd has no quorum and all \
+             members that still have data respond, stop all members, restart the member at \
+             {address} once with --force-new-cluster, and then start the others. Writes that only \
+             the lost members had are gone"
         ),
         Some(_) => "restore the snapshot without it".to_owned(),
     }
 }
 
 fn compare_data(proposals: &[Proposal]) -> Result<Option<Verdict>> {
-    let summaries: Option<Vec<_>> = proposals.iter().map(|proposal| proposal.summary.as_ref()).collect();
+    let summaries: Option<Vec<_>> =
+        proposals.iter().map(|proposal| proposal.summary.as_ref()).collect();
     comparison::compare(&summaries.context("a member has no data to import")?)
 }
 

@@ -8,7 +8,8 @@ use kvstore_process::resources::transferred_bytes;
 
 const LOG_PERIOD: Duration = Duration::from_secs(1);
 
-/// Runs `work` and returns its result. Logs `step` at the start, and then once per second with the I/O done so far.
+/// Runs `work` and returns its result. Logs `step` at the start, and then once per second with the
+/// I/O done so far.
 pub(super) fn with_progress<T>(step: &str, work: impl FnOnce() -> T) -> T {
     log::info!("{step}");
     let began = Instant::now();
@@ -20,7 +21,10 @@ pub(super) fn with_progress<T>(step: &str, work: impl FnOnce() -> T) -> T {
             while done.recv_timeout(LOG_PERIOD) == Err(RecvTimeoutError::Timeout) {
                 let [read, written] =
                     [0, 1].map(|at| transferred_bytes()[at].saturating_sub(before[at]) >> 20);
-                log::info!("{step}: {read} MiB read and {written} MiB written in {:.0?}", began.elapsed());
+                log::info!(
+                    "{step}: {read} MiB read and {written} MiB written in {:.0?}",
+                    began.elapsed()
+                );
             }
         });
         work()

@@ -1,4 +1,5 @@
-//! What members report about themselves in a survey, and what follows from the reports of one cluster.
+//! What members report about themselves in a survey, and what follows from the reports of one
+//! cluster.
 
 use std::time::SystemTime;
 
@@ -15,29 +16,33 @@ use super::plan::Proposal;
 pub(super) enum Source {
     /// The cluster started without data, and may be the result of one wiped disk.
     Empty,
-    /// The data came from etcd, from a snapshot, or from a `--force-new-cluster` that may have been a mistake. This is
-    /// also assumed for a store of an earlier release, which has no lineage.
+    /// The data came from etcd, from a snapshot, or from a `--force-new-cluster` that may have been
+    /// a mistake. This is also assumed for a store of an earlier release, which has no lineage.
     #[default]
     Imported,
     /// The cluster took the data and the place of an earlier one.
     Succession,
-    /// The cluster started without data, but has had several members, which only an operator can bring about.
+    /// The cluster started without data, but has had several members, which only an operator can
+    /// bring about.
     Established,
 }
 
 layout! { enum Source "source" { 1 => Empty, 2 => Imported, 3 => Succession, 4 => Established } }
 
-/// How and when a cluster was created. Each member stores this, and a new member takes it from the others.
+/// How and when a cluster was created. Each member stores this, and a new member takes it from the
+/// others.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Lineage {
     pub(super) source: Source,
     /// The full id of the cluster from whose log this one was formed, if any.
     pub(super) predecessor: Option<ClusterId>,
-    /// The end of the predecessor's log, if a repeated `--force-new-cluster` formed this cluster at the member's address.
+    /// The end of the predecessor's log, if a repeated `--force-new-cluster` formed this cluster at
+    /// the member's address.
     pub(super) forced_again_at: Option<(Term, LogIndex)>,
     /// The Unix time in milliseconds, or 0 if it is unknown. It is above that of the predecessor.
     pub(super) created_ms: u64,
-    /// The addresses of the members that were left out when the cluster was created. They may still have its data.
+    /// The addresses of the members that were left out when the cluster was created. They may still
+    /// have its data.
     pub(super) left_out: Vec<String>,
 }
 
@@ -57,7 +62,8 @@ impl Lineage {
     }
 }
 
-/// The part of a report that comes from `kv_etcd` instead of its node. Only its lineage changes while the node runs.
+/// The part of a report that comes from `kv_etcd` instead of its node. Only its lineage changes
+/// while the node runs.
 #[derive(Clone, Default)]
 pub(super) struct Note {
     pub(super) sender: Member,
@@ -66,8 +72,8 @@ pub(super) struct Note {
     /// The boot number and the last log index when the store was opened.
     pub(super) opened: (BootNumber, LogIndex),
     pub(super) lineage: Lineage,
-    /// Set while the member is *unverified*: its store may have been rolled back, so its node does not run. Holds the
-    /// incarnation with which the member would join a successor of its cluster.
+    /// Set while the member is *unverified*: its store may have been rolled back, so its node does
+    /// not run. Holds the incarnation with which the member would join a successor of its cluster.
     pub(super) unverified: Option<Incarnation>,
     /// Whether the member has yet to act on `--force-new-cluster`.
     pub(super) is_forcing: bool,
@@ -89,16 +95,25 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// Decodes the response from `address`. A note in the format of another release counts as empty.
+    /// Decodes the response from `address`. A note in the format of another release counts as
+    /// empty.
     pub(super) fn new(address: String, response: SurveyResponse) -> Self {
-        let SurveyResponse { configuration, last_entry, is_leader, high_water_marks, note } = response;
+        let SurveyResponse { configuration, last_entry, is_leader, high_water_marks, note } =
+            response;
         let note = take_whole(note).unwrap_or_default();
         Self { address, configuration, last_entry, is_leader, high_water_marks, note }
     }
 
     pub(super) fn to_response(&self) -> SurveyResponse {
-        let Self { configuration, last_entry, is_leader, high_water_marks, note, .. } = self.clone();
-        SurveyResponse { configuration, last_entry, is_leader, high_water_marks, note: to_bytes(&note) }
+        let Self { configuration, last_entry, is_leader, high_water_marks, note, .. } =
+            self.clone();
+        SurveyResponse {
+            configuration,
+            last_entry,
+            is_leader,
+            high_water_marks,
+            note: to_bytes(&note),
+        }
     }
 
     /// Returns the full id of the sender's cluster, or `None` if the sender has no log.
@@ -114,7 +129,8 @@ impl Report {
         self.configuration.iter().flat_map(Configuration::voters).collect()
     }
 
-    /// Returns whether the sender is its cluster's only voter, and can therefore serve without any other member.
+    /// Returns whether the sender is its cluster's only voter, and can therefore serve without any
+    /// other member.
     pub(super) fn is_only_voter(&self) -> bool {
         self.voters() == [self.note.sender]
     }
@@ -131,13 +147,14 @@ impl Report {
         self.records().iter().find(|record| record.addresses().any(|listed| listed == address))
     }
 
-    /// Returns the member at the address of `other`. One that has never started does not count, because a mistyped
-    /// `member add` must not affect whatever runs at that address.
+    /// Returns the member at the address of `other`. One that has never started does not count,
+    /// because a mistyped `member add` must not affect whatever runs at that address.
     pub(super) fn member_at(&self, other: &Self) -> Option<Member> {
         self.record_at(&other.address)?.member()
     }
 
-    /// Returns whether `other` is a member, and has responded at that member's address. A copy elsewhere is not.
+    /// Returns whether `other` is a member, and has responded at that member's address. A copy
+    /// elsewhere is not.
     pub(super) fn has_member(&self, other: &Self) -> bool {
         self.member_at(other) == Some(other.note.sender)
     }
@@ -150,7 +167,8 @@ impl Report {
     /// Returns whether the sender has seen `other` with more data than `other` found in its store.
     pub(super) fn proves_outdated(&self, other: &Self) -> bool {
         let (boot, last_index) = other.note.opened;
-        let mut marks = self.high_water_marks.iter().filter(|(member, _)| *member == other.note.sender);
+        let mut marks =
+            self.high_water_marks.iter().filter(|(member, _)| *member == other.note.sender);
         marks.any(|(_, mark)| mark.forgotten_by(boot, last_index).is_some())
     }
 }
@@ -163,9 +181,11 @@ pub(super) struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    /// Selects the `reports` from the cluster of `member`. If there are none, `member` counts as the newest.
+    /// Selects the `reports` from the cluster of `member`. If there are none, `member` counts as
+    /// the newest.
     pub(super) fn of(member: &'a Report, reports: impl IntoIterator<Item = &'a Report>) -> Self {
-        let reports = Vec::from_iter(reports.into_iter().filter(|other| other.cluster() == member.cluster()));
+        let reports =
+            Vec::from_iter(reports.into_iter().filter(|other| other.cluster() == member.cluster()));
         let newest = reports.iter().max_by_key(|report| (report.last_entry, report.is_leader));
         Self { newest: newest.unwrap_or(&member), reports }
     }
@@ -187,7 +207,8 @@ impl<'a> Cluster<'a> {
     /// Returns whether a majority of the voters have responded and are verified.
     fn has_quorum(&self) -> bool {
         let voters = self.newest.voters();
-        2 * self.reports_of(&voters).iter().filter(|report| report.is_verified()).count() > voters.len()
+        2 * self.reports_of(&voters).iter().filter(|report| report.is_verified()).count()
+            > voters.len()
     }
 
     pub(super) fn has_leader(&self) -> bool {
@@ -199,7 +220,8 @@ impl<'a> Cluster<'a> {
         self.has_leader() || self.has_quorum()
     }
 
-    /// Returns whether the cluster certainly serves. A leader alone is no proof, because it may have been deposed.
+    /// Returns whether the cluster certainly serves. A leader alone is no proof, because it may
+    /// have been deposed.
     pub(super) fn serves(&self) -> bool {
         self.has_leader() && self.has_quorum()
     }

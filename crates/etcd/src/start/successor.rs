@@ -1,7 +1,9 @@
-//! Turns the local store into that of a *successor*: a new cluster with the same data and the same visible id.
+//! Turns the local store into that of a *successor*: a new cluster with the same data and the same
+//! visible id.
 //!
-//! The old cluster may have committed entries that the local log lacks. Continuing that log would put other entries at
-//! the same terms and indexes, which Raft cannot detect. A successor's full id differs, so the two logs never mix.
+//! The old cluster may have committed entries that the local log lacks. Continuing that log would
+//! put other entries at the same terms and indexes, which Raft cannot detect. A successor's full id
+//! differs, so the two logs never mix.
 
 use std::time::SystemTime;
 
@@ -29,30 +31,37 @@ impl Start<'_> {
         let record = MemberRecord {
             directory: Some(Incarnation(rand::random())),
             cluster_version: VersionRange::SUPPORTED.highest,
-            ..MemberRecord::invited(report.note.sender.id, MemberRole::Voter, report.address.clone())
+            ..MemberRecord::invited(
+                report.note.sender.id,
+                MemberRole::Voter,
+                report.address.clone(),
+            )
         };
-        // Neither a copy at another address nor a flag that was only left set may replace a cluster that still serves.
+        // Neither a copy at another address nor a flag that was only left set may replace a cluster
+        // that still serves.
         let is_in_place = report.has_member(report);
         let is_repeated = self.directory.has(Marker::Forced);
-        let source = if is_in_place && !is_repeated { Source::Succession } else { Source::Imported };
+        let source =
+            if is_in_place && !is_repeated { Source::Succession } else { Source::Imported };
         let others = report.member_addresses().filter(|address| *address != report.address);
         let mut lineage = Lineage::new(source, others.map(str::to_owned).collect());
         lineage.forced_again_at = (is_in_place && is_repeated).then_some(report.last_entry);
         let revision = self.form_successor(report, vec![record], lineage)?;
         log::warn!(
-            "--force-new-cluster: this member forms a new cluster alone, at revision {revision}. Restart it \
-             without the flag before you add members"
+            "--force-new-cluster: this member forms a new cluster alone, at revision {revision}. \
+             Restart it without the flag before you add members"
         );
         Ok(())
     }
 
-    /// Forms a successor with the members in `records`. All except the member of `report` start empty.
+    /// Forms a successor with the members in `records`. All except the member of `report` start
+    /// empty.
     pub(super) fn recover(&mut self, report: &Report, records: Vec<MemberRecord>) -> Result<()> {
         let lineage = Lineage::new(Source::Succession, report.note.lineage.left_out.clone());
         let revision = self.form_successor(report, records, lineage)?;
         log::warn!(
-            "the cluster was started from copies of its data directories. It continues from the newest log, which is \
-             this member's, at revision {revision}. Any later writes are gone"
+            "the cluster was started from copies of its data directories. It continues from the \
+             newest log, which is this member's, at revision {revision}. Any later writes are gone"
         );
         Ok(())
     }
@@ -65,28 +74,38 @@ impl Start<'_> {
         mut lineage: Lineage,
     ) -> Result<Revision> {
         // This closes the store, which has only the end of its log in memory.
-        let voted_term = self.store.take().map(|store| store.recovered.hard_state.term).unwrap_or_default();
+        let voted_term =
+            self.store.take().map(|store| store.recovered.hard_state.term).unwrap_or_default();
         let log = self.directory.read_whole_log()?;
-        let (old, state) =
-            whole_state(log.snapshot, log.entries, SessionLimits::STANDARD)?.context("the log is empty")?;
+        let (old, state) = whole_state(log.snapshot, log.entries, SessionLimits::STANDARD)?
+            .context("the log is empty")?;
         let cluster = new_cluster_id(short_id(old.configuration.cluster));
         let configuration = Configuration::new(cluster, old.configuration.cluster_version, records);
-        let configuration = configuration.context("the members have reported an invalid configuration")?;
-        let member = configuration.member(report.note.sender.id).expect("the local member is a voter");
+        let configuration =
+            configuration.context("the members have reported an invalid configuration")?;
+        let member =
+            configuration.member(report.note.sender.id).expect("the local member is a voter");
         let (term, revision) = skip_ahead(old.term.max(voted_term), state.revision());
         lineage.predecessor = report.cluster();
-        lineage.created_ms = lineage.created_ms.max(report.note.lineage.created_ms.saturating_add(1));
+        lineage.created_ms =
+            lineage.created_ms.max(report.note.lineage.created_ms.saturating_add(1));
         let data = (term, state.into_restored(cluster, revision));
-        self.store = Some(self.directory.restored_store(None, member, configuration, &lineage, data)?);
+        self.store =
+            Some(self.directory.restored_store(None, member, configuration, &lineage, data)?);
         Ok(revision)
     }
 }
 
-/// Returns a term and a revision above those that the other members can have reached, given the local ones.
+/// Returns a term and a revision above those that the other members can have reached, given the
+/// local ones.
 ///
-/// Clients must not see a revision again with other data, and Patroni rejects a cluster whose term has fallen. Both
-/// numbers follow the clock. The term rises by one per second, which no cluster's elections keep up with.
+/// Clients must not see a revision again with other data, and Patroni rejects a cluster whose term
+/// has fallen. Both numbers follow the clock. The term rises by one per second, which no cluster's
+/// elections keep up with.
 pub(super) fn skip_ahead(term: Term, revision: Revision) -> (Term, Revision) {
     let now = revision_at(SystemTime::now());
-    (Term(term.0.saturating_add(MIN_TERM_JUMP).max(now.0 / REVISIONS_PER_SECOND)), revision.max(now))
+    (
+        Term(term.0.saturating_add(MIN_TERM_JUMP).max(now.0 / REVISIONS_PER_SECOND)),
+        revision.max(now),
+    )
 }

@@ -1,7 +1,7 @@
 //! Asks other members about their logs, through their peer ports.
 //!
-//! The rules depend only on responses from addresses that this member has dialled, with the peers' TLS. An incoming
-//! survey or hello can only suggest a further address to ask.
+//! The rules depend only on responses from addresses that this member has dialled, with the peers'
+//! TLS. An incoming survey or hello can only suggest a further address to ask.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -27,7 +27,8 @@ use super::rules::Local;
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The most addresses that are asked at a time, each on a thread of its own.
 const MAX_ADDRESSES: usize = 4 * MAX_MEMBERS;
-/// Follows each request. etcd's peer port waits for the end of a line, and then responds with an HTTP error.
+/// Follows each request. etcd's peer port waits for the end of a line, and then responds with an
+/// HTTP error.
 const LINE_END: &[u8] = b"\r\n";
 
 /// The result of asking each of some members once.
@@ -70,52 +71,74 @@ impl Surveyor {
     /// Sets the response to surveys. A running node does that itself.
     pub(super) fn prepare(&self, local: &Local) {
         // The others must not count on a log that the node cannot use.
-        let response =
-            (local.defect.is_none() && local.yielded_to.is_none()).then(|| local.report.to_response());
+        let response = (local.defect.is_none() && local.yielded_to.is_none())
+            .then(|| local.report.to_response());
         self.node.set_survey_response(response.unwrap_or_default());
     }
 
-    /// Asks all addresses that concern `local` except those in `linked`, and then the members that the responses list.
-    /// Each of the two rounds ends after `timeout`, or once every attempt has ended.
+    /// Asks all addresses that concern `local` except those in `linked`, and then the members that
+    /// the responses list. Each of the two rounds ends after `timeout`, or once every attempt has
+    /// ended.
     pub(super) fn survey(&self, local: &Local, linked: &[String], timeout: Duration) -> Survey {
         let Local { report, peers, yielded_to, earlier, .. } = local;
         let mut addresses = BTreeSet::from_iter(report.member_addresses().map(str::to_owned));
         addresses.extend(report.note.lineage.left_out.iter().chain(yielded_to).cloned());
-        // A verified member of a larger cluster follows only its log, so that no other process can stop it.
+        // A verified member of a larger cluster follows only its log, so that no other process can
+        // stop it.
         if report.voters().len() <= 1
             || !report.is_verified()
             || report.note.is_forcing
             || yielded_to.is_some()
         {
             addresses.extend(self.node.take_callers());
-            addresses.extend(peers.iter().chain(earlier.iter().map(|other| &other.address)).cloned());
+            addresses
+                .extend(peers.iter().chain(earlier.iter().map(|other| &other.address)).cloned());
         }
         addresses.retain(|address| !linked.contains(address));
         let mut survey = Survey::default();
         self.ask_all(&report.address, &addresses, timeout, &mut survey);
         // The linked members matter once there is any response to judge.
         let local_list = survey.reports.first().map(|_| report);
-        let listed =
-            survey.reports.iter().chain(local_list).flat_map(Report::member_addresses).map(str::to_owned);
+        let listed = survey
+            .reports
+            .iter()
+            .chain(local_list)
+            .flat_map(Report::member_addresses)
+            .map(str::to_owned);
         let further = listed.filter(|address| !addresses.contains(address)).collect();
         self.ask_all(&report.address, &further, timeout, &mut survey);
         survey
     }
 
-    /// Asks `addresses` in parallel, in the name of the member at `from`, and adds the results to `survey`.
-    fn ask_all(&self, from: &str, addresses: &BTreeSet<String>, timeout: Duration, survey: &mut Survey) {
+    /// Asks `addresses` in parallel, in the name of the member at `from`, and adds the results to
+    /// `survey`.
+    fn ask_all(
+        &self,
+        from: &str,
+        addresses: &BTreeSet<String>,
+        timeout: Duration,
+        survey: &mut Survey,
+    ) {
         let ((sender, results), began) = (mpsc::channel(), Instant::now());
-        for address in addresses.iter().filter(|address| *address != from).take(MAX_ADDRESSES).cloned() {
+        for address in
+            addresses.iter().filter(|address| *address != from).take(MAX_ADDRESSES).cloned()
+        {
             let (sender, tls, request) =
                 (sender.clone(), self.tls.clone(), SurveyRequest { sender: from.to_owned() });
             // Sending fails if the survey has timed out.
-            thread::spawn(move || _ = sender.send((ask(&address, &request, tls.as_ref()), address)));
+            thread::spawn(move || {
+                _ = sender.send((ask(&address, &request, tls.as_ref()), address))
+            });
         }
         drop(sender);
-        while let Ok((result, address)) = results.recv_timeout(timeout.saturating_sub(began.elapsed())) {
+        while let Ok((result, address)) =
+            results.recv_timeout(timeout.saturating_sub(began.elapsed()))
+        {
             match result.map(|response| Report::new(address.clone(), response)) {
                 Ok(report) if report.note.process != self.process => survey.reports.push(report),
-                Ok(_) => survey.failures.push((address, "it leads to this member itself".to_owned())),
+                Ok(_) => {
+                    survey.failures.push((address, "it leads to this member itself".to_owned()))
+                }
                 Err(error) => {
                     if is_http(&error) {
                         survey.http = Some(address.clone());

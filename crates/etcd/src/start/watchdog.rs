@@ -1,6 +1,7 @@
 //! Keeps applying the rules for starting while the node runs.
 //!
-//! A start can only consider the members that run at that moment. The others may boot at any later time.
+//! A start can only consider the members that run at that moment. The others may boot at any later
+//! time.
 
 use std::time::{Duration, Instant};
 use std::{mem, thread};
@@ -16,12 +17,14 @@ use super::survey::Surveyor;
 /// The pause between two surveys.
 const PERIOD: Duration = Duration::from_millis(500);
 
-/// The error of a member that must go through its start again, which is possible only before its node runs.
+/// The error of a member that must go through its start again, which is possible only before its
+/// node runs.
 #[derive(Debug, thiserror::Error)]
 #[error("this member must restart to rejoin its cluster")]
 pub(crate) struct Restart;
 
-/// Surveys the members to which the node has no link. If it has links to all, the watchdog sends nothing.
+/// Surveys the members to which the node has no link. If it has links to all, the watchdog sends
+/// nothing.
 pub(crate) struct Watchdog {
     pub(super) directory: Directory,
     pub(super) surveyor: Surveyor,
@@ -29,7 +32,8 @@ pub(crate) struct Watchdog {
 }
 
 impl Watchdog {
-    /// Blocks until the member must stop serving, and returns the reason, which may be a [`Restart`].
+    /// Blocks until the member must stop serving, and returns the reason, which may be a
+    /// [`Restart`].
     pub(crate) fn run(mut self) -> Error {
         let mut log_at = Instant::now();
         loop {
@@ -51,7 +55,8 @@ impl Watchdog {
         }
     }
 
-    /// Marks the store as unverified, so that the next start waits for the other members' responses.
+    /// Marks the store as unverified, so that the next start waits for the other members'
+    /// responses.
     fn restart(&self, reason: &str) -> Error {
         self.directory.suspend(reason).err().unwrap_or(Restart.into())
     }
@@ -61,7 +66,8 @@ impl Watchdog {
         let report = &mut self.local.report;
         *report = Report::new(report.address.clone(), response);
         if report.configuration.is_none() {
-            // The cluster may have discarded this member while it was joining. It serves nothing, so it need not exit.
+            // The cluster may have discarded this member while it was joining. It serves nothing,
+            // so it need not exit.
             let survey = self.surveyor.survey(&self.local, &[], Duration::MAX);
             return match rules::decide(&self.local, &survey) {
                 Decision::Fail(message) => Decision::Warn(message),
@@ -80,8 +86,10 @@ impl Watchdog {
         if survey.reports.is_empty() {
             return Decision::Run;
         }
-        // A survey can take seconds, in which the local cluster may have elected a leader or changed its members.
-        let current = Report::new(self.local.report.address.clone(), self.surveyor.node.observe().0);
+        // A survey can take seconds, in which the local cluster may have elected a leader or
+        // changed its members.
+        let current =
+            Report::new(self.local.report.address.clone(), self.surveyor.node.observe().0);
         let earlier = mem::replace(&mut self.local.report, current);
         match earlier.configuration == self.local.report.configuration {
             true => rules::decide(&self.local, &survey),

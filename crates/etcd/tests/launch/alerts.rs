@@ -1,4 +1,5 @@
-//! Tests that etcd's standard alerts fire in a real Prometheus, and that its series have etcd's shape.
+//! Tests that etcd's standard alerts fire in a real Prometheus, and that its series have etcd's
+//! shape.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -18,13 +19,15 @@ use testkit::slow_disks::SlowDisks;
 
 use crate::harness::{KV_ETCD, Member, READY, leader, new_cluster, start_all};
 
-/// The conditions of etcd's standard alerts. Each has etcd's threshold, or the higher of two, but a shorter window.
+/// The conditions of etcd's standard alerts. Each has etcd's threshold, or the higher of two, but a
+/// shorter window.
 const ALERTS: [(&str, &str); 13] = [
     ("MembersDown", "sum without (instance) (up == bool 0) > 0"),
     // This is the second half of etcd's alert for members that are down.
     (
         "MemberUnreachable",
-        "count without (To) (sum without (instance) (rate(etcd_network_peer_sent_failures_total[6s])) > 0.01) > 0",
+        "count without (To) (sum without (instance) \
+         (rate(etcd_network_peer_sent_failures_total[6s])) > 0.01) > 0",
     ),
     (
         "InsufficientMembers",
@@ -49,7 +52,8 @@ const ALERTS: [(&str, &str); 13] = [
     ),
     (
         "MemberCommunicationSlow",
-        "histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket[6s])) > 0.15",
+        "histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket[6s])) > \
+         0.15",
     ),
     ("HighNumberOfFailedProposals", "rate(etcd_server_proposals_failed_total[6s]) > 5"),
     (
@@ -58,7 +62,8 @@ const ALERTS: [(&str, &str); 13] = [
     ),
     (
         "HighCommitDurations",
-        "histogram_quantile(0.99, rate(etcd_disk_backend_commit_duration_seconds_bucket[6s])) > 0.25",
+        "histogram_quantile(0.99, rate(etcd_disk_backend_commit_duration_seconds_bucket[6s])) > \
+         0.25",
     ),
     (
         "DatabaseQuotaLowSpace",
@@ -67,7 +72,8 @@ const ALERTS: [(&str, &str); 13] = [
     ),
     (
         "ExcessiveDatabaseGrowth",
-        "predict_linear(etcd_mvcc_db_total_size_in_bytes[6s], 4 * 3600) > etcd_server_quota_backend_bytes",
+        "predict_linear(etcd_mvcc_db_total_size_in_bytes[6s], 4 * 3600) > \
+         etcd_server_quota_backend_bytes",
     ),
 ];
 
@@ -83,7 +89,8 @@ impl Prometheus {
         let directory = TempDir::new()?;
         let port = free_ports(1)?.remove(0);
         let targets = Vec::from_iter(members.iter().map(instance));
-        let rules = ALERTS.map(|(name, condition)| json!({ "alert": name, "expr": condition, "for": "1s" }));
+        let rules = ALERTS
+            .map(|(name, condition)| json!({ "alert": name, "expr": condition, "for": "1s" }));
         // JSON is also YAML.
         let config = json!({
             "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
@@ -126,7 +133,8 @@ impl Prometheus {
         self.act_until(query, || Ok(()))
     }
 
-    /// Waits until none of `alerts` is pending or firing, so that only a later fault can make them fire.
+    /// Waits until none of `alerts` is pending or firing, so that only a later fault can make them
+    /// fire.
     fn wait_for_silence(&self, alerts: &[&str]) -> Result<()> {
         self.wait_for(&format!(r#"absent(ALERTS{{alertname=~"{}"}})"#, alerts.join("|")))
     }
@@ -135,7 +143,10 @@ impl Prometheus {
     fn expect(&self, alerts: &[&str], mut fault: impl FnMut() -> Result<()>) -> Result<()> {
         self.wait_for_silence(alerts)?;
         for alert in alerts {
-            self.act_until(&format!(r#"ALERTS{{alertname="{alert}", alertstate="firing"}}"#), &mut fault)?;
+            self.act_until(
+                &format!(r#"ALERTS{{alertname="{alert}", alertstate="firing"}}"#),
+                &mut fault,
+            )?;
         }
         Ok(())
     }
@@ -159,17 +170,25 @@ fn check_gauges(prometheus: &Prometheus, members: &[Member]) -> Result<()> {
     members[0].put("key", "value")?;
     let index = members[0].client()?.call(&StatusRequest {})?.raft_index;
     for name in ["committed", "applied"] {
-        prometheus.wait_for(&format!("count(etcd_server_proposals_{name}_total >= {index}) == 3"))?;
+        prometheus
+            .wait_for(&format!("count(etcd_server_proposals_{name}_total >= {index}) == 3"))?;
     }
-    prometheus.wait_for("sum(etcd_server_is_leader) == 1 and sum(etcd_server_proposals_pending) == 0")?;
+    prometheus
+        .wait_for("sum(etcd_server_is_leader) == 1 and sum(etcd_server_proposals_pending) == 0")?;
     eventually("the leader's gauge", || {
         let leader = instance(&members[leader(members).ok()?]);
-        prometheus.finds(&format!(r#"etcd_server_is_leader{{instance="{leader}"}} == 1"#)).ok()?.then_some(())
+        prometheus
+            .finds(&format!(r#"etcd_server_is_leader{{instance="{leader}"}} == 1"#))
+            .ok()?
+            .then_some(())
     })?;
     let id = members[0].id()?;
-    prometheus.wait_for(&format!(r#"count(etcd_network_peer_sent_bytes_total{{To="{id:x}"}} > 0) == 2"#))?;
-    prometheus
-        .wait_for(&format!(r#"count(etcd_network_peer_received_bytes_total{{From="{id:x}"}} > 0) == 2"#))
+    prometheus.wait_for(&format!(
+        r#"count(etcd_network_peer_sent_bytes_total{{To="{id:x}"}} > 0) == 2"#
+    ))?;
+    prometheus.wait_for(&format!(
+        r#"count(etcd_network_peer_received_bytes_total{{From="{id:x}"}} > 0) == 2"#
+    ))
 }
 
 fn stall_a_follower(members: &[Member]) -> Result<()> {
@@ -186,11 +205,16 @@ fn fill_the_quota(prometheus: &Prometheus, member: &Member) -> Result<()> {
         _ = member.put(&format!("large/{:?}", keys.next()), &"v".repeat(4_000));
         Ok(())
     })?;
-    let all = DeleteRangeRequest { key: "large/".into(), range_end: "large0".into(), ..Default::default() };
+    let all = DeleteRangeRequest {
+        key: "large/".into(),
+        range_end: "large0".into(),
+        ..Default::default()
+    };
     member.client()?.call(&all)?;
     // A delete frees its space immediately, so etcd's alert on fragmentation has no reason to fire.
     prometheus.wait_for(
-        "count(etcd_mvcc_db_total_size_in_use_in_bytes == etcd_mvcc_db_total_size_in_bytes < 4000) == 3",
+        "count(etcd_mvcc_db_total_size_in_use_in_bytes == etcd_mvcc_db_total_size_in_bytes < 4000) \
+         == 3",
     )
 }
 
@@ -206,8 +230,9 @@ fn move_the_leadership(members: &[Member]) -> Result<()> {
 fn fail_writes(member: &Member) -> Result<()> {
     let mut client = member.client()?;
     let put = PutRequest { key: "key".into(), ..Default::default() };
-    let calls =
-        (0..20).map(|_| client.start(&put, &[("grpc-timeout", "200m")])).collect::<Result<Vec<_>, _>>()?;
+    let calls = (0..20)
+        .map(|_| client.start(&put, &[("grpc-timeout", "200m")]))
+        .collect::<Result<Vec<_>, _>>()?;
     for call in calls {
         ensure!(client.finish(call).is_err(), "a minority has confirmed a write");
     }
@@ -236,29 +261,38 @@ fn each_standard_alert_fires_under_its_fault() -> Result<()> {
 
     let set_delay =
         |millis| (0..3).try_for_each(|index| disks.set_delay(index, Duration::from_millis(millis)));
-    prometheus.expect(&["HighFsyncDurations", "HighCommitDurations", "GRPCRequestsSlow"], || {
-        set_delay(1_100)?;
-        members[0].put("key", "value").map(drop)
-    })?;
+    prometheus.expect(
+        &["HighFsyncDurations", "HighCommitDurations", "GRPCRequestsSlow"],
+        || {
+            set_delay(1_100)?;
+            members[0].put("key", "value").map(drop)
+        },
+    )?;
     set_delay(0)?;
 
     let stop = |member: &mut Member| if member.is_running() { member.kill() } else { Ok(()) };
     prometheus.expect(&["MembersDown", "MemberUnreachable"], || stop(&mut members[2]))?;
-    let outage =
-        ["InsufficientMembers", "NoLeader", "HighNumberOfFailedGRPCRequests", "HighNumberOfFailedProposals"];
+    let outage = [
+        "InsufficientMembers",
+        "NoLeader",
+        "HighNumberOfFailedGRPCRequests",
+        "HighNumberOfFailedProposals",
+    ];
     prometheus.expect(&outage, || stop(&mut members[1]).and_then(|()| fail_writes(&members[0])))?;
 
     prometheus.act_until("etcd_server_proposals_pending > 0", || fail_writes(&members[0]))
 }
 
-/// Returns the type and the labels of each family on a member's page whose name starts with `etcd_`. The label `le`
-/// appears once with each of its values.
+/// Returns the type and the labels of each family on a member's page whose name starts with
+/// `etcd_`. The label `le` appears once with each of its values.
 fn shapes(member: &Member) -> Result<BTreeMap<String, BTreeSet<String>>> {
     let page = get(&member.client_port, "/metrics")?;
     let mut shapes = BTreeMap::<_, BTreeSet<_>>::new();
     let mut family = "";
     for line in page.lines() {
-        if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' ')) {
+        if let Some((name, kind)) =
+            line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' '))
+        {
             family = name;
             shapes.entry(name.to_owned()).or_default().insert(kind.to_owned());
         } else if let Some((_, labels)) = line.split_once('{')
@@ -288,7 +322,8 @@ fn series_have_the_types_labels_and_buckets_of_etcd() -> Result<()> {
         })?;
         start_all(&mut members)?;
         members[0].put("key", "value")?;
-        // etcd creates these series with their first samples, and measures a round trip only every 5 seconds.
+        // etcd creates these series with their first samples, and measures a round trip only every
+        // 5 seconds.
         let has = |name: &str| {
             shapes(&members[0])
                 .ok()

@@ -9,7 +9,9 @@ use kv_gateway::api::{AlarmRequest, LeaseGrantRequest, RangeRequest, StatusReque
 use testkit::setup::eventually;
 
 use crate::harness::{KV_ETCD, Member, initial_cluster, leader, new_cluster, output_of, start_all};
-use crate::start::{all_have, conflict, fails_with, file, running_etcd, save, start_etcd, stop_etcd};
+use crate::start::{
+    all_have, conflict, fails_with, file, running_etcd, save, start_etcd, stop_etcd,
+};
 
 const VALUE: &str = "the value that was acknowledged";
 pub(crate) const INCOMPLETE: &str = "may lack acknowledged writes";
@@ -19,7 +21,9 @@ pub(crate) const RARE_FLUSHES: &str = "--backend-batch-interval=1h";
 /// Starts a cluster of etcd with `options` and short timeouts, and writes `key`.
 pub(crate) fn etcd_with(size: usize, options: &[&str]) -> Result<Vec<Member>> {
     let mut members = new_cluster(size, |member| {
-        member.add_options(&["--heartbeat-interval=50", "--election-timeout=500"]).add_options(options);
+        member
+            .add_options(&["--heartbeat-interval=50", "--election-timeout=500"])
+            .add_options(options);
         Ok(())
     })?;
     start_etcd(&mut members)?;
@@ -54,7 +58,8 @@ fn raise_corrupt_alarm(member: &Member) -> Result<()> {
     Ok(())
 }
 
-/// Runs `--check-conversion` with the flags of `member` and `options`. Returns whether it passed, and its table.
+/// Runs `--check-conversion` with the flags of `member` and `options`. Returns whether it passed,
+/// and its table.
 fn check(member: &Member, snapshot: &str, options: &[&str]) -> Result<(bool, String)> {
     let mut command = Command::new(KV_ETCD);
     let output = command
@@ -68,11 +73,16 @@ fn check(member: &Member, snapshot: &str, options: &[&str]) -> Result<(bool, Str
 #[test]
 fn term_exceeds_the_highest_of_all_members_of_etcd() -> Result<()> {
     let mut members = new_cluster(2, |member| {
-        member.add_options(&["--pre-vote=false", "--heartbeat-interval=20", "--election-timeout=200"]);
+        member.add_options(&[
+            "--pre-vote=false",
+            "--heartbeat-interval=20",
+            "--election-timeout=200",
+        ]);
         Ok(())
     })?;
     start_etcd(&mut members)?;
-    // The first member wins a tie between equal logs. The second raises its term in elections that fail.
+    // The first member wins a tie between equal logs. The second raises its term in elections that
+    // fail.
     members.sort_by_cached_key(|member| member.id().ok());
     let term = members[0].client()?.call(&StatusRequest {})?.raft_term + 5;
     stop_etcd(&mut members[..1])?;
@@ -99,8 +109,10 @@ fn majority_overrules_a_damaged_value_even_under_the_corrupt_alarm() -> Result<(
     stop_etcd(&mut members[..2])?;
     damage(&members[0])?;
     start_all(&mut members)?;
-    members[1]
-        .wait_for_log(&format!("ignoring etcd's data at 127.0.0.1:{}", members[0].peer_port.number()))?;
+    members[1].wait_for_log(&format!(
+        "ignoring etcd's data at 127.0.0.1:{}",
+        members[0].peer_port.number()
+    ))?;
     all_have(&members, "later", "yes")?;
     all_have(&members, "key", VALUE)
 }
@@ -193,13 +205,20 @@ fn forced_member_does_not_apply_a_write_that_an_alarm_has_rejected() -> Result<(
     for is_alarm_in_database in [false, true] {
         let mut members = etcd_with(1, &[RARE_FLUSHES])?;
         flush(&members[0])?;
-        members[0].client()?.call(&AlarmRequest { action: 1, member_id: members[0].id()?, alarm: 1 })?;
+        members[0].client()?.call(&AlarmRequest {
+            action: 1,
+            member_id: members[0].id()?,
+            alarm: 1,
+        })?;
         if is_alarm_in_database {
             flush(&members[0])?;
         }
         assert!(members[0].etcdctl(&["put", "key", "rejected"]).is_err());
         kill_all(&mut members)?;
-        fails_with(members[0].add_options(&["--force-new-cluster"]), "only etcd can tell their effects")?;
+        fails_with(
+            members[0].add_options(&["--force-new-cluster"]),
+            "only etcd can tell their effects",
+        )?;
     }
     Ok(())
 }
@@ -214,7 +233,8 @@ fn members_that_wait_for_a_lost_one_advise_forcing_the_newest_log() -> Result<()
     kill_all(&mut members)?;
     members[..2].iter_mut().try_for_each(Member::spawn)?;
     let newest = members[0].peer_url().replace("http://", "");
-    members[1].wait_for_log(&format!("restart the member at {newest} once with --force-new-cluster"))?;
+    members[1]
+        .wait_for_log(&format!("restart the member at {newest} once with --force-new-cluster"))?;
     kill_all(&mut members)?;
     members[0].add_options(&["--force-new-cluster"]).start()?;
     fails_with(&mut members[1], "etcdctl member add")?;
@@ -226,10 +246,12 @@ fn killed_lone_member_converts_if_its_last_entries_have_changed_nothing() -> Res
     let mut members = etcd_with(1, &[RARE_FLUSHES])?;
     flush(&members[0])?;
     members[0].etcdctl(&["del", "absent"])?;
-    let failing =
-        r#"{"compare": [{"key": "a2V5", "version": "7"}], "success": [{"request_put": {"key": "a2V5"}}]}"#;
+    let failing = r#"{"compare": [{"key": "a2V5", "version": "7"}], "success": [{"request_put": {"key": "a2V5"}}]}"#;
     assert!(
-        !members[0].client()?.call(&serde_json::from_str::<kv_gateway::api::TxnRequest>(failing)?)?.succeeded
+        !members[0]
+            .client()?
+            .call(&serde_json::from_str::<kv_gateway::api::TxnRequest>(failing)?)?
+            .succeeded
     );
     members[0].etcdctl(&["alarm", "list"])?;
     kill_all(&mut members)?;
@@ -327,12 +349,16 @@ fn check_finds_the_obstacles_while_etcd_serves_and_changes_nothing() -> Result<(
     let snapshot = save(&members[0], "snapshot")?;
     let (is_passed, table) = check(member, &snapshot, &[])?;
     let other = members[1].peer_port.number().to_string();
-    assert!(is_passed && table.contains(&other) && table.contains("s after etcd has stopped"), "{table}");
+    assert!(
+        is_passed && table.contains(&other) && table.contains("s after etcd has stopped"),
+        "{table}"
+    );
     for (option, expected) in [
         ("--quota-backend-bytes=10", "MiB of memory"),
         ("--initial-advertise-peer-urls=http://192.0.2.1:2380", "if the member has moved"),
         (
-            "--listen-client-urls=https://127.0.0.1:1 --cert-file=missing.pem --key-file=missing.pem",
+            "--listen-client-urls=https://127.0.0.1:1 --cert-file=missing.pem \
+             --key-file=missing.pem",
             "missing.pem",
         ),
     ] {
@@ -345,7 +371,8 @@ fn check_finds_the_obstacles_while_etcd_serves_and_changes_nothing() -> Result<(
     // A file replaces all other flags, but must not turn the check into a start.
     let [config, data] = ["config", "unused"].map(|name| member.directory.path().join(name));
     fs::write(&config, format!("data-dir: {}", data.display()))?;
-    let (is_passed, table) = check(member, &snapshot, &[&format!("--config-file={}", config.display())])?;
+    let (is_passed, table) =
+        check(member, &snapshot, &[&format!("--config-file={}", config.display())])?;
     assert!(is_passed && table.contains("members are not checked") && !data.exists(), "{table}");
     Ok(())
 }

@@ -23,8 +23,8 @@ pub(crate) const KV_ETCD: &str = env!("CARGO_BIN_EXE_kv_etcd");
 /// The text that both `kv_etcd` and etcd log once they serve.
 pub(crate) const READY: &str = "ready to serve client requests";
 
-/// The peer ports of the most recently dropped members. Their clusters may still dial them, and would take a member of
-/// another test at the same port for one of their own that has been wiped.
+/// The peer ports of the most recently dropped members. Their clusters may still dial them, and
+/// would take a member of another test at the same port for one of their own that has been wiped.
 static RETIRED_PORTS: Mutex<VecDeque<Arc<Port>>> = Mutex::new(VecDeque::new());
 const MAX_RETIRED_PORTS: usize = 256;
 
@@ -35,7 +35,8 @@ pub(crate) struct Member {
     pub(crate) name: String,
     /// The program to run, which may also be `etcd`.
     pub(crate) program: PathBuf,
-    /// Options that follow those for the name, the data directory and the URLs. The last value of an option wins.
+    /// Options that follow those for the name, the data directory and the URLs. The last value of
+    /// an option wins.
     pub(crate) options: Vec<String>,
     /// How to connect. With `Some`, the client URL is `https`.
     pub(crate) tls: Option<TlsFiles>,
@@ -56,8 +57,8 @@ impl Member {
         let mut ports = free_ports(2)?;
         // A sync costs nothing in memory.
         let prefix = "kvstore-launch-";
-        let directory =
-            TempDir::with_prefix_in(prefix, "/dev/shm").or_else(|_| TempDir::with_prefix(prefix))?;
+        let directory = TempDir::with_prefix_in(prefix, "/dev/shm")
+            .or_else(|_| TempDir::with_prefix(prefix))?;
         Ok(Self {
             name: name.to_owned(),
             program: KV_ETCD.into(),
@@ -91,7 +92,8 @@ impl Member {
         format!("{}://127.0.0.1:{}", self.peer_scheme, self.peer_port.number())
     }
 
-    /// Gives the member another peer port. Returns the old one, which refuses connections and stays reserved.
+    /// Gives the member another peer port. Returns the old one, which refuses connections and stays
+    /// reserved.
     pub(crate) fn change_peer_port(&mut self) -> Result<Arc<Port>> {
         let old_url = self.peer_url();
         let old = std::mem::replace(&mut self.peer_port, free_ports(1)?.remove(0).into());
@@ -124,8 +126,13 @@ impl Member {
     pub(crate) fn spawn_command(&mut self, command: &mut Command) -> Result<()> {
         ensure!(self.process.is_none(), "{} is already running", self.name);
         let log = File::create(self.directory.path().join("log"))?;
-        command.current_dir(&self.directory).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        self.process = Some(ChildGuard(command.spawn().with_context(|| format!("cannot run {command:?}"))?));
+        command
+            .current_dir(&self.directory)
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log);
+        self.process =
+            Some(ChildGuard(command.spawn().with_context(|| format!("cannot run {command:?}"))?));
         Ok(())
     }
 
@@ -145,7 +152,8 @@ impl Member {
 
     /// Returns both output streams since the last start.
     pub(crate) fn log(&self) -> String {
-        String::from_utf8_lossy(&fs::read(self.directory.path().join("log")).unwrap_or_default()).into_owned()
+        String::from_utf8_lossy(&fs::read(self.directory.path().join("log")).unwrap_or_default())
+            .into_owned()
     }
 
     /// Returns the error with which the last start has ended, if the log is in JSON.
@@ -156,7 +164,8 @@ impl Member {
         })
     }
 
-    /// Waits for a line of the log that contains `text`, and returns it. Fails early if the process exits.
+    /// Waits for a line of the log that contains `text`, and returns it. Fails early if the process
+    /// exits.
     pub(crate) fn wait_for_log(&self, text: &str) -> Result<String> {
         let line = eventually(&format!("{} logs {text:?}", self.name), || {
             let is_running = self.is_running();
@@ -171,8 +180,9 @@ impl Member {
     }
 
     pub(crate) fn is_running(&self) -> bool {
-        self.pid()
-            .is_ok_and(|pid| has_ended(pid, std::time::Duration::ZERO).is_ok_and(|has_ended| !has_ended))
+        self.pid().is_ok_and(|pid| {
+            has_ended(pid, std::time::Duration::ZERO).is_ok_and(|has_ended| !has_ended)
+        })
     }
 
     /// Sends a signal. For SIGSTOP, also waits until the member has stopped.
@@ -184,7 +194,11 @@ impl Member {
     }
 
     pub(crate) fn wait_for_exit(&mut self) -> Result<ExitStatus> {
-        ensure!(has_ended(self.pid()?, TIMEOUT)?, "{} is still running after {TIMEOUT:?}", self.name);
+        ensure!(
+            has_ended(self.pid()?, TIMEOUT)?,
+            "{} is still running after {TIMEOUT:?}",
+            self.name
+        );
         Ok(self.process.take().context("the member is not running")?.0.wait()?)
     }
 
@@ -194,11 +208,16 @@ impl Member {
         self.wait_for_exit().map(drop)
     }
 
-    /// Sends SIGTERM, and waits for a clean exit. etcd raises the signal again, so its status is not checked.
+    /// Sends SIGTERM, and waits for a clean exit. etcd raises the signal again, so its status is
+    /// not checked.
     pub(crate) fn terminate(&mut self) -> Result<()> {
         self.signal(Signal::TERM)?;
         let status = self.wait_for_exit()?;
-        ensure!(status.success() || self.program.as_os_str() == "etcd", "{} exited with {status}", self.name);
+        ensure!(
+            status.success() || self.program.as_os_str() == "etcd",
+            "{} exited with {status}",
+            self.name
+        );
         Ok(())
     }
 
@@ -209,15 +228,19 @@ impl Member {
 
     /// Writes a key, and returns the new revision.
     pub(crate) fn put(&self, key: &str, value: &str) -> Result<i64> {
-        let put =
-            PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
+        let put = PutRequest {
+            key: key.to_owned().into(),
+            value: value.to_owned().into(),
+            ..Default::default()
+        };
         Ok(self.client()?.call(&put)?.header.context("no header")?.revision)
     }
 
     /// Reads a key linearizably.
     pub(crate) fn get(&self, key: &str) -> Result<Option<String>> {
-        let range =
-            self.client()?.call(&RangeRequest { key: key.to_owned().into(), ..Default::default() })?;
+        let range = self
+            .client()?
+            .call(&RangeRequest { key: key.to_owned().into(), ..Default::default() })?;
         Ok(range.kvs.first().map(|pair| String::from_utf8_lossy(&pair.value).into_owned()))
     }
 
@@ -226,14 +249,21 @@ impl Member {
         Ok(self.client()?.call(&StatusRequest {})?.header.context("no header")?.member_id)
     }
 
-    /// Runs etcdctl against this member, and returns its standard output. An error has its standard error.
+    /// Runs etcdctl against this member, and returns its standard output. An error has its standard
+    /// error.
     pub(crate) fn etcdctl(&self, arguments: &[&str]) -> Result<String> {
         testkit::require_etcd();
         let mut command = Command::new("etcdctl");
-        command.args(["--endpoints", &self.client_url(), "--dial-timeout=30s", "--command-timeout=30s"]);
+        command.args([
+            "--endpoints",
+            &self.client_url(),
+            "--dial-timeout=30s",
+            "--command-timeout=30s",
+        ]);
         command.args(self.user.iter().flat_map(|user| ["--user", user]));
         if let Some(TlsFiles { ca, certificate, key }) = self.tls.clone() {
-            let files = [("ETCDCTL_CACERT", Some(ca)), ("ETCDCTL_CERT", certificate), ("ETCDCTL_KEY", key)];
+            let files =
+                [("ETCDCTL_CACERT", Some(ca)), ("ETCDCTL_CERT", certificate), ("ETCDCTL_KEY", key)];
             command.envs(files.into_iter().filter_map(|(name, file)| Some((name, file?))));
         }
         output_of(command.args(arguments))
@@ -255,22 +285,30 @@ impl Drop for Member {
 /// Runs `command`, and returns its standard output. If it fails, the error has its standard error.
 pub(crate) fn output_of(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
-    ensure!(output.status.success(), "{}: {}", output.status, String::from_utf8_lossy(&output.stderr));
+    ensure!(
+        output.status.success(),
+        "{}: {}",
+        output.status,
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Returns the value of `--initial-cluster` that lists `members`.
 pub(crate) fn initial_cluster<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
-    let entries = members.into_iter().map(|member| format!("{}={}", member.name, member.peer_url()));
+    let entries =
+        members.into_iter().map(|member| format!("{}={}", member.name, member.peer_url()));
     Vec::from_iter(entries).join(",")
 }
 
-/// Creates the members `m0`, `m1` and so on of a new cluster, lets `prepare` change each, and starts none.
+/// Creates the members `m0`, `m1` and so on of a new cluster, lets `prepare` change each, and
+/// starts none.
 pub(crate) fn new_cluster(
     size: usize,
     mut prepare: impl FnMut(&mut Member) -> Result<()>,
 ) -> Result<Vec<Member>> {
-    let mut members = (0..size).map(|index| Member::new(&format!("m{index}"))).collect::<Result<Vec<_>>>()?;
+    let mut members =
+        (0..size).map(|index| Member::new(&format!("m{index}"))).collect::<Result<Vec<_>>>()?;
     members.iter_mut().try_for_each(&mut prepare)?;
     let list = initial_cluster(&members);
     for member in &mut members {
@@ -335,7 +373,8 @@ impl Ca {
         self.directory.path().join("ca.pem").display().to_string()
     }
 
-    /// Issues a certificate for servers and clients, and returns the path of a file with it and its key.
+    /// Issues a certificate for servers and clients, and returns the path of a file with it and its
+    /// key.
     pub(crate) fn issue(&self, common_name: &str, hosts: &[&str]) -> Result<String> {
         let mut parameters =
             CertificateParams::new(Vec::from_iter(hosts.iter().map(|host| (*host).to_owned())))?;
@@ -361,7 +400,8 @@ impl Ca {
         Ok(())
     }
 
-    /// Makes `member` require a certificate from its peers, and present one with the common name `peer`.
+    /// Makes `member` require a certificate from its peers, and present one with the common name
+    /// `peer`.
     pub(crate) fn secure_peers(&self, member: &mut Member) -> Result<()> {
         let file = self.issue("peer", &["127.0.0.1", "localhost"])?;
         member.add_options(&["--peer-cert-file", &file, "--peer-key-file", &file]);

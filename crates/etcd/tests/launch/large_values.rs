@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use kv_gateway::api::{
-    Code, PutRequest, RangeRequest, RequestOp, Status, StatusRequest, TxnRequest, WatchCreateRequest,
-    WatchRequest,
+    Code, PutRequest, RangeRequest, RequestOp, Status, StatusRequest, TxnRequest,
+    WatchCreateRequest, WatchRequest,
 };
 use kvstore_local_cluster::{Port, free_ports};
 
@@ -26,7 +26,8 @@ fn put(key: &'static str, byte: u8) -> PutRequest {
     PutRequest { key: key.into(), value: vec![byte; VALUE_BYTES].into(), ..Default::default() }
 }
 
-/// Returns the byte of which a value from [`put`] consists, so that a failed assertion does not print the value.
+/// Returns the byte of which a value from [`put`] consists, so that a failed assertion does not
+/// print the value.
 fn byte_of(value: &Bytes) -> Option<u8> {
     value.first().copied().filter(|byte| *value == vec![*byte; VALUE_BYTES])
 }
@@ -45,7 +46,8 @@ fn write_and_watch(member: &Member) -> Result<()> {
     let mut client = member.client()?;
     let mut watch = client.open::<WatchRequest>()?;
     let create = WatchCreateRequest { key: "large/a".into(), prev_kv: true, ..Default::default() };
-    client.send(&mut watch, &WatchRequest { create_request: Some(create), ..Default::default() })?;
+    client
+        .send(&mut watch, &WatchRequest { create_request: Some(create), ..Default::default() })?;
     assert!(client.receive(&mut watch)?.context("no watch")?.created);
     let mut next_event = || -> Result<_> {
         let event = client.receive(&mut watch)?.and_then(|mut response| response.events.pop());
@@ -64,12 +66,16 @@ fn write_and_watch(member: &Member) -> Result<()> {
         RequestOp { request_range: Some(large_keys().into()), ..Default::default() },
     ];
     let mut responses = writer.call(&TxnRequest { success, ..Default::default() })?.responses;
-    let pairs = responses.pop().and_then(|response| response.response_range).context("no range")?.kvs;
+    let pairs =
+        responses.pop().and_then(|response| response.response_range).context("no range")?.kvs;
     assert_eq!(Vec::from_iter(pairs.iter().map(|pair| byte_of(&pair.value))), [Some(2), Some(3)]);
 
     let with = |bytes| PutRequest { value: vec![0; bytes].into(), ..put("large/c", 0) };
     assert_eq!(writer.call(&with(10 << 20)).err(), Some(Status::REQUEST_TOO_LARGE));
-    assert_eq!(writer.call(&with(11 << 20)).err().map(|status| status.code), Some(Code::RESOURCE_EXHAUSTED));
+    assert_eq!(
+        writer.call(&with(11 << 20)).err().map(|status| status.code),
+        Some(Code::RESOURCE_EXHAUSTED)
+    );
     Ok(())
 }
 
@@ -142,8 +148,8 @@ fn forward_slowly(port: &Port, target: u16) -> io::Result<()> {
     Ok(())
 }
 
-/// The follower relays the put, so its heartbeat responses wait behind the value. Then the leader's heartbeats do.
-/// Each way takes more than twice the longest election timeout.
+/// The follower relays the put, so its heartbeat responses wait behind the value. Then the leader's
+/// heartbeats do. Each way takes more than twice the longest election timeout.
 #[test]
 fn large_value_on_a_slow_link_causes_no_election() -> Result<()> {
     let mut members = [Member::new("m0")?, Member::new("m1")?];

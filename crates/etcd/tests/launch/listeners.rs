@@ -39,14 +39,22 @@ fn each_port_serves_exactly_the_schemes_of_its_urls() -> Result<()> {
     ]);
     member.start()?;
     let anonymous = TlsFiles { ca: ca.path().into(), certificate: None, key: None };
-    for (address, has_plain, has_tls) in [(&secure, false, true), (&plain, true, false), (&both, true, true)]
+    for (address, has_plain, has_tls) in
+        [(&secure, false, true), (&plain, true, false), (&both, true, true)]
     {
         assert_eq!(is_served(&format!("http://{address}"), None), has_plain, "{address}");
-        assert_eq!(is_served(&format!("https://{address}"), member.tls.as_ref()), has_tls, "{address}");
+        assert_eq!(
+            is_served(&format!("https://{address}"), member.tls.as_ref()),
+            has_tls,
+            "{address}"
+        );
         assert!(!is_served(&format!("https://{address}"), Some(&anonymous)), "{address}");
         assert_eq!(member.log().contains(&format!("{address} needs no certificate")), has_plain);
     }
-    assert!(curl(&format!("http://{json}/v3/kv/put"), &["-d", r#"{"key":"YQ=="}"#])?.contains("revision"));
+    assert!(
+        curl(&format!("http://{json}/v3/kv/put"), &["-d", r#"{"key":"YQ=="}"#])?
+            .contains("revision")
+    );
     Ok(())
 }
 
@@ -59,20 +67,30 @@ fn https_metrics_url_requires_a_certificate_and_serves_no_calls() -> Result<()> 
     let certificate = ca.issue("prometheus", &[])?;
     ca.secure_clients(&mut member)?;
     member.add_options(&["--listen-metrics-urls", &url]).start()?;
-    assert!(curl(&format!("{url}/metrics"), &["--cert", &certificate])?.contains("etcd_server_has_leader 1"));
+    assert!(
+        curl(&format!("{url}/metrics"), &["--cert", &certificate])?
+            .contains("etcd_server_has_leader 1")
+    );
     assert!(curl(&format!("{url}/metrics"), &[]).is_err());
     assert!(http_get(port.number(), "/metrics").is_err());
-    assert!(curl(&format!("{url}/v3/kv/put"), &["--cert", &certificate, "-d", r#"{"key":"YQ=="}"#]).is_err());
+    assert!(
+        curl(&format!("{url}/v3/kv/put"), &["--cert", &certificate, "-d", r#"{"key":"YQ=="}"#])
+            .is_err()
+    );
     Ok(())
 }
 
 #[test]
 fn port_0_is_replaced_by_a_free_port_that_the_log_reports() -> Result<()> {
     let mut member = Member::new("m")?;
-    member.add_options(&["--listen-client-urls=http://127.0.0.1:0", "--listen-peer-urls=http://127.0.0.1:0"]);
+    member.add_options(&[
+        "--listen-client-urls=http://127.0.0.1:0",
+        "--listen-peer-urls=http://127.0.0.1:0",
+    ]);
     member.start()?;
     let line = member.wait_for_log("--listen-client-urls: listening on ")?;
-    let address = line.split([' ', '"']).find(|word| word.starts_with("127.0.0.1:")).context("no address")?;
+    let address =
+        line.split([' ', '"']).find(|word| word.starts_with("127.0.0.1:")).context("no address")?;
     assert!(is_served(&format!("http://{address}"), None));
     Ok(())
 }
@@ -96,7 +114,14 @@ fn unix_sockets_serve_clients_and_metrics_as_in_etcd() -> Result<()> {
             "--advertise-client-urls=unix://plain:0",
             "--listen-metrics-urls=unix://metrics:0",
         ]);
-        member.add_options(&["--cert-file", &file, "--key-file", &file, "--trusted-ca-file", &ca.path()]);
+        member.add_options(&[
+            "--cert-file",
+            &file,
+            "--key-file",
+            &file,
+            "--trusted-ca-file",
+            &ca.path(),
+        ]);
         // The second start finds the sockets that the first has left.
         member.start()?;
         member.kill()?;
@@ -112,8 +137,13 @@ fn unix_sockets_serve_clients_and_metrics_as_in_etcd() -> Result<()> {
         };
         assert!(list_members("unix://plain:0", &[])?.contains("unix://plain:0"));
         list_members(&absolute, &[])?;
-        list_members("unixs://localhost:1", &["--cacert", &ca.path(), "--cert", &file, "--key", &file])?;
-        assert!(curl("https://localhost/version", &["--unix-socket", &path("localhost:1")]).is_err());
+        list_members(
+            "unixs://localhost:1",
+            &["--cacert", &ca.path(), "--cert", &file, "--key", &file],
+        )?;
+        assert!(
+            curl("https://localhost/version", &["--unix-socket", &path("localhost:1")]).is_err()
+        );
         let metrics = curl("http://localhost/metrics", &["--unix-socket", &path("metrics:0")])?;
         assert!(metrics.contains("etcd_server_has_leader 1"));
         member.terminate()?;
@@ -131,7 +161,9 @@ fn unix_socket_replaces_neither_a_file_nor_a_socket_in_use() -> Result<()> {
     fs::write(&file, "kept")?;
     for path in [&socket, &file] {
         let mut second = Member::new("second")?;
-        let log = second.add_options(&["--listen-client-urls", &format!("unix://{path}")]).fail_to_start()?;
+        let log = second
+            .add_options(&["--listen-client-urls", &format!("unix://{path}")])
+            .fail_to_start()?;
         assert!(log.contains(&format!("cannot listen on {path}")));
     }
     assert_eq!(fs::read_to_string(&file)?, "kept");
@@ -210,7 +242,10 @@ fn tls_options_that_cannot_take_effect_stop_the_start() -> Result<()> {
     for (options, hint) in cases {
         let mut member = Member::new("m")?;
         let url = member.client_url().replace("http:", "https:");
-        let log = member.add_options(&["--listen-client-urls", &url]).add_options(options).fail_to_start()?;
+        let log = member
+            .add_options(&["--listen-client-urls", &url])
+            .add_options(options)
+            .fail_to_start()?;
         assert!(log.contains(hint) && !member.data_dir().exists(), "{options:?}");
     }
     Ok(())
@@ -226,7 +261,9 @@ fn watches_without_credentials_do_not_use_up_the_limit_on_json_calls() -> Result
         let mut watch = TcpStream::connect(("127.0.0.1", member.client_port.number()))?;
         watch.set_read_timeout(Some(TIMEOUT))?;
         // The body is never completed, so the call stays open after its request is rejected.
-        watch.write_all(b"POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: 99\r\n\r\n")?;
+        watch.write_all(
+            b"POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: 99\r\n\r\n",
+        )?;
         watch.write_all(br#"{"create_request":{"key":"YQ=="}}"#)?;
         watch.read_exact(&mut [0]).context("the call waits for a slot")?;
         watches.push(watch);

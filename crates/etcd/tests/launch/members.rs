@@ -7,8 +7,9 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result};
 use kv_gateway::api::{
-    self, DefragmentRequest, HashKvRequest, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
-    MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, Rpc, Status, StatusRequest,
+    self, DefragmentRequest, HashKvRequest, MemberAddRequest, MemberListRequest,
+    MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, Rpc, Status,
+    StatusRequest,
 };
 use kvstore_core::types::NodeId;
 use kvstore_local_cluster::{Port, free_ports};
@@ -91,7 +92,10 @@ fn each_member_reports_itself_and_lists_all_even_without_a_leader() -> Result<()
             listed(&members[0], id)?,
             api::Member { id, name, peer_urls, client_urls, is_learner: false }
         );
-        assert_eq!(call(member, &HashKvRequest::default())?.header.context("no header")?.member_id, id);
+        assert_eq!(
+            call(member, &HashKvRequest::default())?.header.context("no header")?.member_id,
+            id
+        );
     }
     let all = list(&members[0])?;
     let first = leader(&members)?;
@@ -135,15 +139,24 @@ fn learner_is_added_started_and_promoted() -> Result<()> {
 fn invalid_changes_get_the_errors_of_etcd() -> Result<()> {
     let member = &running(1)?[0];
     let long = format!("http://{}:1", "a".repeat(600));
-    for url in ["", "db:2380", "ftp://db:2380", "http://db", "http://db:2380/path", "http://0.0.0.0:1", &long]
-    {
+    for url in [
+        "",
+        "db:2380",
+        "ftp://db:2380",
+        "http://db",
+        "http://db:2380/path",
+        "http://0.0.0.0:1",
+        &long,
+    ] {
         assert_eq!(add(member, url, false), Err(Status::MEMBER_BAD_URLS), "{url}");
     }
     assert_eq!(call(member, &MemberAddRequest::default()), Err(Status::MEMBER_BAD_URLS));
     for result in [promote(member, 7), update(member, 7, UNUSED_URL), remove(member, 7)] {
         assert_eq!(result, Err(Status::MEMBER_NOT_FOUND));
     }
-    assert!(add(member, "https://db:1", false).is_err_and(|error| error.message.contains("peer TLS")));
+    assert!(
+        add(member, "https://db:1", false).is_err_and(|error| error.message.contains("peer TLS"))
+    );
     let unstarted = add(member, "http://[::1]:1", false)?;
     assert_eq!(add(member, "https://[0:0::1]:01", false), Err(Status::PEER_URL_EXISTS));
     assert_eq!(update(member, unstarted, &member.peer_url()), Err(Status::PEER_URL_EXISTS));
@@ -158,12 +171,16 @@ fn invalid_changes_get_the_errors_of_etcd() -> Result<()> {
 fn concurrent_calls_add_each_url_once() -> Result<()> {
     let members = running(3)?;
     let results: Vec<_> = thread::scope(|scope| {
-        let start =
-            |(index, at)| scope.spawn(move || add(at, &format!("http://127.0.0.1:{}", 1 + index % 2), false));
+        let start = |(index, at)| {
+            scope.spawn(move || add(at, &format!("http://127.0.0.1:{}", 1 + index % 2), false))
+        };
         let calls: Vec<_> = (0..6).zip(members.iter().cycle()).map(start).collect();
         calls.into_iter().map(|call| call.join().expect("the call does not panic")).collect()
     });
-    assert_eq!(Vec::from_iter(results.into_iter().filter_map(Result::err)), [Status::PEER_URL_EXISTS; 4]);
+    assert_eq!(
+        Vec::from_iter(results.into_iter().filter_map(Result::err)),
+        [Status::PEER_URL_EXISTS; 4]
+    );
     assert_eq!(list(&members[0])?.len(), 5);
     Ok(())
 }
@@ -180,7 +197,8 @@ fn leader_and_follower_remove_themselves_and_exit() -> Result<()> {
     members[0].put("key", "value").map(drop)
 }
 
-/// Some launchers set an election timeout that is as long as etcdctl's deadline. Here it exceeds the call's.
+/// Some launchers set an election timeout that is as long as etcdctl's deadline. Here it exceeds
+/// the call's.
 #[test]
 fn removal_of_the_leader_does_not_wait_for_an_election_timeout() -> Result<()> {
     let members = running(1)?;
@@ -203,7 +221,8 @@ fn dead_member_is_replaced_at_the_same_url_with_etcdctl() -> Result<()> {
     assert_eq!(remove(&members[0], members[1].id()?), Err(Status::UNHEALTHY));
 
     members[0].etcdctl(&["member", "remove", &format!("{old_id:x}")])?;
-    let advice = members[1].etcdctl(&["member", "add", &dead.name, "--peer-urls", &dead.peer_url()])?;
+    let advice =
+        members[1].etcdctl(&["member", "add", &dead.name, "--peer-urls", &dead.peer_url()])?;
     assert!(
         members.iter().chain([&dead]).all(|member| advice.contains(&initial_cluster([member]))),
         "{advice}"
@@ -226,7 +245,8 @@ fn removal_that_timed_out_does_not_complete_when_a_dead_member_is_removed() -> R
     members.swap(0, first);
     let healthy = members[1].id()?;
     let dead = members[2].id()?;
-    // The leader counts a frozen member as responsive for one election timeout, and so accepts the removal.
+    // The leader counts a frozen member as responsive for one election timeout, and so accepts the
+    // removal.
     members[2].signal(Signal::STOP)?;
     members[0]
         .client()?
@@ -261,7 +281,9 @@ fn new_member_serves_and_votes_before_a_dead_one_is_removed() -> Result<()> {
 fn only_member_corrects_its_url_and_grows_without_a_restart() -> Result<()> {
     let mut members = [Member::new("first")?];
     let mut new = Member::new("new")?;
-    members[0].add_options(&["--initial-advertise-peer-urls", UNUSED_URL, "--initial-cluster="]).start()?;
+    members[0]
+        .add_options(&["--initial-advertise-peer-urls", UNUSED_URL, "--initial-cluster="])
+        .start()?;
     update(&members[0], members[0].id()?, &members[0].peer_url())?;
     add(&members[0], &new.peer_url(), false)?;
     joining(&mut new, &members).start()?;
@@ -303,7 +325,8 @@ fn updated_url_of_a_dead_member_serves_only_its_own_directory() -> Result<()> {
     change_peer_port(&mut moved, free_ports(1)?.remove(0));
     update(&members[0], id, &moved.peer_url())?;
 
-    let log = joining(&mut moved, &members).add_options(&["--data-dir", "empty"]).fail_to_start()?;
+    let log =
+        joining(&mut moved, &members).add_options(&["--data-dir", "empty"]).fail_to_start()?;
     assert!(log.contains("member remove"), "{log}");
     moved.options.clear();
     moved.start()?;
@@ -319,11 +342,17 @@ fn kv_client_adds_replaces_and_removes_members() -> Result<()> {
     let old = NodeId(members[2].id()?);
     for words in ["add 4", &format!("replace {old} 4")] {
         let rejected = kv_client_member(&members[0], words)?;
-        assert!(rejected.status == 2 && rejected.stderr.contains("member add 4 --address"), "{rejected:?}");
+        assert!(
+            rejected.status == 2 && rejected.stderr.contains("member add 4 --address"),
+            "{rejected:?}"
+        );
     }
     let ambiguous = kv_client_member(&members[0], "add 16 --address 127.0.0.1:1")?;
     assert!(ambiguous.status == 2 && ambiguous.stderr.contains("the id 16 as 10"), "{ambiguous:?}");
-    change(&members[0], &format!("add 4 --address 127.0.0.1:{} --read-only", new.peer_port.number()))?;
+    change(
+        &members[0],
+        &format!("add 4 --address 127.0.0.1:{} --read-only", new.peer_port.number()),
+    )?;
     assert_eq!(listed(&members[0], 4)?.peer_urls, [new.peer_url()]);
     let advice = change(&members[0], &format!("replace {old} 4"))?;
     assert!(advice.contains("--initial-cluster-state=existing"), "{advice}");
@@ -341,7 +370,8 @@ fn kv_client_adds_replaces_and_removes_members() -> Result<()> {
 }
 
 #[test]
-fn wiped_member_rejoins_under_its_id_with_a_new_directory_once_kv_client_replaces_it() -> Result<()> {
+fn wiped_member_rejoins_under_its_id_with_a_new_directory_once_kv_client_replaces_it() -> Result<()>
+{
     let mut members = running(3)?;
     members[0].put("key", "value")?;
     let mut wiped = members.remove((leader(&members)? + 1) % 3);
@@ -386,7 +416,9 @@ fn every_member_logs_each_change_once_even_across_a_restart() -> Result<()> {
         format!("removed {member}"),
     ];
     let changes = |log: &str| -> Vec<String> {
-        let lines = log.lines().filter_map(|line| line.split_once("\"msg\":\"member ")?.1.split('"').next());
+        let lines = log
+            .lines()
+            .filter_map(|line| line.split_once("\"msg\":\"member ")?.1.split('"').next());
         lines.filter(|line| line.contains(" address=")).map(str::to_owned).collect()
     };
     for member in &members {
@@ -437,10 +469,13 @@ fn members_are_changed_with_json() -> Result<()> {
             "POST /v3/cluster/member/{method} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
         )?;
-        Ok(serde_json::from_str(io::read_to_string(socket)?.split_once("\r\n\r\n").context("no body")?.1)?)
+        Ok(serde_json::from_str(
+            io::read_to_string(socket)?.split_once("\r\n\r\n").context("no body")?.1,
+        )?)
     };
     let added = post("add", r#"{"peerURLs": ["http://127.0.0.1:2"], "isLearner": true}"#)?;
-    let body = serde_json::json!({"ID": added["member"]["ID"], "peerURLs": [UNUSED_URL]}).to_string();
+    let body =
+        serde_json::json!({"ID": added["member"]["ID"], "peerURLs": [UNUSED_URL]}).to_string();
     assert!(post("update", &body)?["members"].to_string().contains(&format!("{UNUSED_URL:?}")));
     assert_eq!(post("promote", &body)?["message"], *Status::LEARNER_NOT_READY.message);
     assert_eq!(post("remove", &body)?["members"].as_array().map(Vec::len), Some(1));

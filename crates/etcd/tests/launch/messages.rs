@@ -22,7 +22,9 @@ fn check_advice(text: &str) -> Result<()> {
         assert!(known.contains(flag), "kv_etcd has no flag {flag}: {text}");
     }
     assert!(
-        !["kv_client", "kv_gateway ", "kv_gateway: ", "`kvstore"].iter().any(|name| text.contains(name)),
+        !["kv_client", "kv_gateway ", "kv_gateway: ", "`kvstore"]
+            .iter()
+            .any(|name| text.contains(name)),
         "{text}"
     );
     Ok(())
@@ -63,8 +65,10 @@ fn removed_member_is_advised_to_use_etcdctl() -> Result<()> {
 fn ids_in_the_log_the_metrics_and_commands_are_those_of_etcdctl() -> Result<()> {
     let members = running(2)?;
     let list = members[0].etcdctl(&["member", "list"])?;
-    let (other, _) =
-        list.lines().find_map(|line| line.split_once(", started, m1,")).context("m1 is not listed")?;
+    let (other, _) = list
+        .lines()
+        .find_map(|line| line.split_once(", started, m1,"))
+        .context("m1 is not listed")?;
     let label = format!("kvstore_link_up{{member=\"{other}\"}} 1");
     eventually(&label, || {
         let (_, page) = http_get(members[0].client_port.number(), "/metrics").ok()?;
@@ -74,19 +78,24 @@ fn ids_in_the_log_the_metrics_and_commands_are_those_of_etcdctl() -> Result<()> 
     assert!(!members[0].log().contains(&members[1].id()?.to_string()));
 
     let port = members[0].client_port.number().to_string();
-    output_of(Command::new(testkit::binary("kv_client")).args(["--port", &port, "transfer", other]))?;
+    output_of(
+        Command::new(testkit::binary("kv_client")).args(["--port", &port, "transfer", other]),
+    )?;
     Ok(())
 }
 
 #[test]
 fn reason_for_a_failure_reaches_the_log_file_and_stderr_once() -> Result<()> {
-    for (outputs, format, start) in
-        [("file.log", "json", "{"), ("stderr,file.log", "json", "{"), ("stderr,file.log", "console", "[")]
-    {
+    for (outputs, format, start) in [
+        ("file.log", "json", "{"),
+        ("stderr,file.log", "json", "{"),
+        ("stderr,file.log", "console", "["),
+    ] {
         let mut member = Member::new("m")?;
         let _other = TcpListener::bind(("127.0.0.1", member.peer_port.number()))?;
-        let printed =
-            member.add_options(&["--log-outputs", outputs, "--log-format", format]).fail_to_start()?;
+        let printed = member
+            .add_options(&["--log-outputs", outputs, "--log-format", format])
+            .fail_to_start()?;
         assert_eq!(printed.matches("port taken").count(), 1, "{printed}");
         let logged = fs::read_to_string(member.directory.path().join("file.log"))?;
         let last = logged.lines().last().unwrap_or_default();

@@ -21,7 +21,11 @@ fn update(through: &Member, id: u64, url: String) -> Result<()> {
 fn wait_until_recorded(observer: &Member, moved: &Member) -> Result<()> {
     eventually("the new address is in the log", || {
         let configuration = survey(observer).ok()?.configuration?;
-        configuration.records().iter().any(|record| moved.peer_url().ends_with(&record.address)).then_some(())
+        configuration
+            .records()
+            .iter()
+            .any(|record| moved.peer_url().ends_with(&record.address))
+            .then_some(())
     })
 }
 
@@ -35,7 +39,8 @@ fn majority_serves_although_one_of_it_has_missed_the_move_of_the_other() -> Resu
         let old = members[0].change_peer_port()?;
         update(&members[1], id, members[0].peer_url())?;
         members[0].terminate()?;
-        let _silence = is_silent.then(|| TcpListener::bind(("127.0.0.1", old.number()))).transpose()?;
+        let _silence =
+            is_silent.then(|| TcpListener::bind(("127.0.0.1", old.number()))).transpose()?;
         members[0].start()?;
         members[0].put("key", "before")?;
 

@@ -43,7 +43,8 @@ fn kv_client(port: u16, arguments: &[&str]) -> Result<String> {
     output_of(command.args(["--port", &port.to_string(), "--timeout-ms", "30000"]).args(arguments))
 }
 
-/// Opens a connection to the local `port`, sends an empty frame, and returns the connection and the response.
+/// Opens a connection to the local `port`, sends an empty frame, and returns the connection and the
+/// response.
 fn greet(port: u16, kind: FrameKind) -> Result<(TcpStream, Frame)> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     send(&mut stream, kind, |_| {})?;
@@ -124,7 +125,8 @@ fn client_outlives_the_member_that_it_was_given() -> Result<()> {
 #[test]
 fn follower_relays_for_a_client_that_cannot_use_the_advertised_urls() -> Result<()> {
     let closed = free_ports(3)?;
-    // The first leads nowhere, as behind a port forward. The second is no address. The third needs TLS.
+    // The first leads nowhere, as behind a port forward. The second is no address. The third needs
+    // TLS.
     for scheme_and_host in ["http://127.0.0.1", "http://0.0.0.0", "https://127.0.0.1"] {
         let mut ports = closed.iter();
         let mut members = new_cluster(3, |member| {
@@ -157,7 +159,8 @@ fn standalone_gateway_has_the_ids_of_the_members_and_passes_logins_on() -> Resul
     add_user(&members[0], "app")?;
     let gateway = Gateway::start(&["--port", &members[0].client_port.number().to_string()])?;
     let mut client = gateway.client()?;
-    let token = client.call(&AuthenticateRequest { name: "app".into(), password: PASSWORD.into() })?.token;
+    let token =
+        client.call(&AuthenticateRequest { name: "app".into(), password: PASSWORD.into() })?.token;
     let metadata = [("token", token.as_str())];
     let put = |key: &'static str| PutRequest { key: key.into(), ..Default::default() };
     client.call_with(&put("app/key"), &metadata)?;
@@ -272,7 +275,8 @@ fn member_that_is_starting_sends_native_clients_elsewhere() -> Result<()> {
 
 #[test]
 fn native_clients_get_at_most_half_of_the_connections() -> Result<()> {
-    // With 1,024 descriptors, the gateway allows 512 connections. One caller gets 15/16 of half of them.
+    // With 1,024 descriptors, the gateway allows 512 connections. One caller gets 15/16 of half of
+    // them.
     const ALLOWED: usize = 240;
     kvstore_net::raise_descriptor_limit();
     let mut member = Member::new("m")?;
@@ -285,7 +289,8 @@ fn native_clients_get_at_most_half_of_the_connections() -> Result<()> {
     member.spawn_command(&mut limited)?;
     member.wait_for_log(READY)?;
     let port = member.client_port.number();
-    let mut open = (0..ALLOWED).map(|_| greet(port, FrameKind::ClientHello)).collect::<Result<Vec<_>>>()?;
+    let mut open =
+        (0..ALLOWED).map(|_| greet(port, FrameKind::ClientHello)).collect::<Result<Vec<_>>>()?;
     assert!(open.iter().all(|(_, response)| response.kind == FrameKind::ServerHello));
     assert_eq!(rejection(greet(port, FrameKind::ClientHello)?.1)?.reason, RejectReason::Busy);
     member.client()?.call(&StatusRequest {})?;

@@ -1,4 +1,5 @@
-//! Tests the certificates of native clients and browsers, and tries to get in through each listener.
+//! Tests the certificates of native clients and browsers, and tries to get in through each
+//! listener.
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
@@ -37,7 +38,8 @@ fn dial(port: u16, credential: &Credential) -> Result<BlockingTls<TcpStream>> {
     Ok(BlockingTls::new(connect(port)?, credential.dial(&format!("127.0.0.1:{port}"))?)?)
 }
 
-/// Sends `request`, and returns the first 12 bytes of the response: a frame's header, or an HTTP version and status.
+/// Sends `request`, and returns the first 12 bytes of the response: a frame's header, or an HTTP
+/// version and status.
 fn exchange(stream: &mut (impl Read + Write), request: &[u8]) -> Result<[u8; 12]> {
     stream.write_all(request)?;
     let mut start = [0; 12];
@@ -78,7 +80,8 @@ fn each_listener_serves_only_its_role_and_its_ca() -> Result<()> {
         .start()?;
     let of_clients = clients.issue("root", &["127.0.0.1"])?;
     let of_peers = peers.issue("root", &["127.0.0.1"])?;
-    // For each port: its CA, the one certificate that it accepts, and whether it then serves clients, pages and peers.
+    // For each port: its CA, the one certificate that it accepts, and whether it then serves
+    // clients, pages and peers.
     for (port, ca, accepted, roles) in [
         (member.client_port.number(), &clients, &of_clients, [true, true, false]),
         (member.peer_port.number(), &peers, &of_peers, [false, false, true]),
@@ -88,7 +91,11 @@ fn each_listener_serves_only_its_role_and_its_ca() -> Result<()> {
             let credential = credential(ca, file.map(String::as_str))?;
             let served = [serves_client, serves_view, serves_peer]
                 .map(|serves| dial(port, &credential).is_ok_and(|mut stream| serves(&mut stream)));
-            assert_eq!(served, if file == Some(accepted) { roles } else { [false; 3] }, "{port} {file:?}");
+            assert_eq!(
+                served,
+                if file == Some(accepted) { roles } else { [false; 3] },
+                "{port} {file:?}"
+            );
         }
         for serves in [serves_client, serves_view, serves_peer] {
             assert!(!serves(&mut connect(port)?), "{port} in plain text");
@@ -131,12 +138,21 @@ fn certificates_and_logins_give_the_same_permissions_as_in_etcds_api() -> Result
         assert_eq!(&exchange(&mut browser, VIEW)?, status);
     }
 
-    let gateway =
-        Gateway::start(&["--endpoints", &url, "--cacert", &ca_file, "--cert", &app, "--key", &app])?;
+    let gateway = Gateway::start(&[
+        "--endpoints",
+        &url,
+        "--cacert",
+        &ca_file,
+        "--cert",
+        &app,
+        "--key",
+        &app,
+    ])?;
     let mut client = gateway.client()?;
     let put = PutRequest { key: "app/key".into(), ..Default::default() };
     assert!(client.call(&put).is_err(), "a caller must not get the permissions of its gateway");
-    let token = client.call(&AuthenticateRequest { name: "app".into(), password: PASSWORD.into() })?.token;
+    let token =
+        client.call(&AuthenticateRequest { name: "app".into(), password: PASSWORD.into() })?.token;
     client.call_with(&put, &[("token", &token)])?;
     Ok(())
 }
@@ -149,9 +165,14 @@ fn certificate_names_no_user_without_client_cert_auth() -> Result<()> {
     member.options.retain(|option| option != "--client-cert-auth");
     set_root_password(&mut member)?;
     member.start()?;
-    let options = Options::new([format!("127.0.0.1:{}", member.client_port.number())]).with_timeout(TIMEOUT);
-    let client = Client::connect(options.with_tls(credential(&ca, Some(&ca.issue("root", &[])?))?))?;
-    assert_eq!(client.put("key", "value").err(), Some(Error::Store(StoreError::Auth(AuthError::Denied))));
+    let options =
+        Options::new([format!("127.0.0.1:{}", member.client_port.number())]).with_timeout(TIMEOUT);
+    let client =
+        Client::connect(options.with_tls(credential(&ca, Some(&ca.issue("root", &[])?))?))?;
+    assert_eq!(
+        client.put("key", "value").err(),
+        Some(Error::Store(StoreError::Auth(AuthError::Denied)))
+    );
     Ok(())
 }
 
@@ -180,10 +201,14 @@ fn revocation_and_the_removal_of_a_ca_close_open_connections() -> Result<()> {
         let status = exchange(&mut browser, b"GET /events HTTP/1.1\r\nHost: localhost\r\n\r\n")?;
         assert_eq!(&status, b"HTTP/1.1 200");
         fs::write(path, contents)?;
-        // The client goes first, because its read times out if it stays open. The browser keeps receiving events.
+        // The client goes first, because its read times out if it stays open. The browser keeps
+        // receiving events.
         for mut stream in [client, browser] {
             let end = stream.read_to_end(&mut Vec::new());
-            assert!(!end.is_err_and(|error| error.kind() == ErrorKind::WouldBlock), "it is still open");
+            assert!(
+                !end.is_err_and(|error| error.kind() == ErrorKind::WouldBlock),
+                "it is still open"
+            );
         }
         assert!(!dial(port, &credential).is_ok_and(|mut stream| serves_client(&mut stream)));
     }

@@ -12,7 +12,11 @@ use kvstore_protocol::survey::SurveyResponse;
 
 use crate::harness::Member;
 
-pub(crate) fn send(stream: &mut TcpStream, kind: FrameKind, payload: impl FnOnce(&mut Writer)) -> Result<()> {
+pub(crate) fn send(
+    stream: &mut TcpStream,
+    kind: FrameKind,
+    payload: impl FnOnce(&mut Writer),
+) -> Result<()> {
     let mut out = Writer::default();
     frame::encode(kind, &mut out, payload);
     Ok(stream.write_all(out.as_slice())?)
@@ -32,8 +36,13 @@ pub(crate) fn receive(stream: &mut TcpStream) -> Result<Frame> {
     }
 }
 
-/// Sends one frame in plain text to the peer port of `member`, and returns the first frame of the response.
-pub(crate) fn ask(member: &Member, kind: FrameKind, payload: impl FnOnce(&mut Writer)) -> Result<Frame> {
+/// Sends one frame in plain text to the peer port of `member`, and returns the first frame of the
+/// response.
+pub(crate) fn ask(
+    member: &Member,
+    kind: FrameKind,
+    payload: impl FnOnce(&mut Writer),
+) -> Result<Frame> {
     let mut stream = TcpStream::connect(("127.0.0.1", member.peer_port.number()))?;
     send(&mut stream, kind, payload)?;
     receive(&mut stream)

@@ -16,7 +16,8 @@ use kvstore_core::wire::frame::{Frame, FrameKind};
 use kvstore_protocol::hello::{Confirmation, DialBack, DialNumber, PeerHello, Proof};
 use kvstore_tls::RELOAD_PERIOD;
 use rcgen::{
-    CertificateParams, CertificateRevocationListParams, Issuer, KeyIdMethod, KeyPair, RevokedCertParams,
+    CertificateParams, CertificateRevocationListParams, Issuer, KeyIdMethod, KeyPair,
+    RevokedCertParams,
 };
 use testkit::setup::eventually;
 
@@ -55,7 +56,8 @@ impl Impostor {
             cluster: None,
             node,
             incarnation,
-            // Each opening of a store raises its boot number by up to 2^24, and the impostor must not look older.
+            // Each opening of a store raises its boot number by up to 2^24, and the impostor must
+            // not look older.
             boot: BootNumber(1 << 40),
             last_index: LogIndex(1000),
             dial: DialNumber(7),
@@ -84,7 +86,8 @@ impl Impostor {
         })
     }
 
-    /// Responds to the next dial of a member, and returns whether that member accepts the connection as a link.
+    /// Responds to the next dial of a member, and returns whether that member accepts the
+    /// connection as a link.
     fn is_accepted_when_dialled(&mut self) -> Result<bool> {
         let (mut stream, frame) = eventually("a dial", || {
             let (mut stream, _) = self.listener.accept().ok()?;
@@ -92,7 +95,8 @@ impl Impostor {
             (frame.kind == FrameKind::PeerHello).then_some((stream, frame))
         })?;
         let theirs = PeerHello::decode(&mut Reader::new(frame.payload))?;
-        let hello = PeerHello { cluster: theirs.cluster, dial: DialNumber::NONE, ..self.hello.clone() };
+        let hello =
+            PeerHello { cluster: theirs.cluster, dial: DialNumber::NONE, ..self.hello.clone() };
         let challenge = self.key.challenge(&theirs, hello.process(), 1, None);
         send(&mut stream, FrameKind::Proof, |out| challenge.encode(out))?;
         receive(&mut stream)?;
@@ -153,13 +157,16 @@ fn impostor_cannot_replace_a_dead_member_from_any_address() -> Result<()> {
     assert!(!impostor.gets_link(&members[0])?);
     assert!(!impostor.was_dialled);
 
-    let mut control = Impostor::listen(members[2].peer_port.number(), victim.node, victim.incarnation)?;
+    let mut control =
+        Impostor::listen(members[2].peer_port.number(), victim.node, victim.incarnation)?;
     assert!(!control.gets_link(&members[0])?);
 
     // The same attack succeeds with the member's key, so nothing else has stopped it.
     let key = fs::read(members[2].data_dir().join("member/kvstore/key"))?;
     control.key = NodeKey::new(key.as_slice().try_into()?);
-    eventually("a link from the member's address", || control.gets_link(&members[0]).ok()?.then_some(()))
+    eventually("a link from the member's address", || {
+        control.gets_link(&members[0]).ok()?.then_some(())
+    })
 }
 
 #[test]
@@ -169,7 +176,8 @@ fn impostor_at_a_members_address_cannot_pose_as_a_newer_member_in_a_cold_start()
         member.kill()?;
     }
     members[0].spawn()?;
-    let mut impostor = Impostor::listen(members[2].peer_port.number(), NodeId(9), Incarnation(666))?;
+    let mut impostor =
+        Impostor::listen(members[2].peer_port.number(), NodeId(9), Incarnation(666))?;
     impostor.hello.joined = LogIndex(999);
     // The first dials may come before the member has found that the other voter is down too.
     eventually("a rejection for the missing endorsement", || {
@@ -210,7 +218,10 @@ fn forged_hellos_do_not_stop_a_member() -> Result<()> {
                 joined: LogIndex(999),
                 ..own.clone()
             };
-            assert_eq!(receive(&mut introduce(&members[0], &hello, &key)?)?.kind, FrameKind::Reject);
+            assert_eq!(
+                receive(&mut introduce(&members[0], &hello, &key)?)?.kind,
+                FrameKind::Reject
+            );
         }
     }
     assert_replicates(&members)
@@ -227,7 +238,12 @@ fn lagging_member_catches_up_from_leaders_that_it_has_never_met() -> Result<()> 
     eventually("it votes and leads", || {
         // A transfer can take effect although its call fails, and every later call then fails too.
         _ = members[0].client().ok()?.call(&MoveLeaderRequest { target_id });
-        second.client().ok()?.call(&StatusRequest {}).ok().filter(|status| status.leader == target_id)
+        second
+            .client()
+            .ok()?
+            .call(&StatusRequest {})
+            .ok()
+            .filter(|status| status.leader == target_id)
     })?;
     second.put("key", "1")?;
     lagging.start()?;
@@ -337,7 +353,11 @@ fn member_with_a_wrong_certificate_gets_no_link_in_either_direction() -> Result<
             "does not have an allowed common name",
             "does not accept this certificate",
         ),
-        (ca.issue("peer", &["192.0.2.1"])?, "is not valid for 127.0.0.1", "cannot verify a connection"),
+        (
+            ca.issue("peer", &["192.0.2.1"])?,
+            "is not valid for 127.0.0.1",
+            "cannot verify a connection",
+        ),
         (other_ca.issue("peer", &["127.0.0.1"])?, "untrusted CA", "does not trust the CA"),
     ] {
         present(&mut members[2], &file);
@@ -355,7 +375,8 @@ fn member_with_a_wrong_certificate_gets_no_link_in_either_direction() -> Result<
     Ok(())
 }
 
-/// Returns a revocation list for the certificate in `file`, or an empty one. Members do not check its signature.
+/// Returns a revocation list for the certificate in `file`, or an empty one. Members do not check
+/// its signature.
 pub(crate) fn revocation_list(file: Option<&str>) -> Result<String> {
     let this_update = rcgen::date_time_ymd(2020, 1, 1);
     let next_update = rcgen::date_time_ymd(2090, 1, 1);
@@ -397,7 +418,10 @@ fn revocation_closes_links_and_a_renewed_certificate_restores_them() -> Result<(
     fs::write(&list, revocation_list(Some(&stolen))?)?;
     let revoked_at = Instant::now();
     members[..2].iter().try_for_each(|member| member.wait_for_log("was revoked").map(drop))?;
-    assert!(revoked_at.elapsed() < 6 * RELOAD_PERIOD, "an idle member needs only two reads of the file");
+    assert!(
+        revoked_at.elapsed() < 6 * RELOAD_PERIOD,
+        "an idle member needs only two reads of the file"
+    );
     assert_replicates(&members[..2])?;
     assert!(!has_locally(&members[2], "key")?);
 
@@ -424,8 +448,16 @@ fn peer_options_that_would_not_protect_the_port_stop_the_start() -> Result<()> {
             "requires https",
         ),
         ("https", format!("--peer-auto-tls {cas}"), "requires --peer-cert-file"),
-        ("https", format!("{certificate} --peer-client-cert-auth"), "requires --peer-trusted-ca-file"),
-        ("https", "--peer-auto-tls --peer-cert-allowed-cn=a".to_owned(), "requires --peer-trusted-ca-file"),
+        (
+            "https",
+            format!("{certificate} --peer-client-cert-auth"),
+            "requires --peer-trusted-ca-file",
+        ),
+        (
+            "https",
+            "--peer-auto-tls --peer-cert-allowed-cn=a".to_owned(),
+            "requires --peer-trusted-ca-file",
+        ),
         ("http", "--peer-cert-allowed-hostname=a".to_owned(), "requires --peer-trusted-ca-file"),
         ("http", format!("--peer-crl-file={file}"), "requires --peer-trusted-ca-file"),
     ] {

@@ -37,7 +37,10 @@ fn rolling_restart_fails_no_call_and_a_kill_fails_only_calls_in_flight() -> Resu
 
     let mut members = running(3)?;
     let mut command = Command::new(program);
-    command.args(members.iter().map(Member::client_url)).stdin(Stdio::piped()).stdout(Stdio::piped());
+    command
+        .args(members.iter().map(Member::client_url))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped());
     let mut callers = ChildGuard(command.spawn()?);
     let mut input = callers.0.stdin.take().context("no stdin")?;
     let mut output = BufReader::new(callers.0.stdout.take().context("no stdout")?).lines();
@@ -76,7 +79,8 @@ fn serves_on_the_default_port_as_pid_1_under_the_name_etcd_without_arguments() -
     }
     let mut member = Member::new("default")?;
     symlink(KV_ETCD, member.directory.path().join("etcd"))?;
-    let script = "ip link set lo up; (etcdctl --command-timeout=30s put key value; kill 1) & exec ./etcd";
+    let script =
+        "ip link set lo up; (etcdctl --command-timeout=30s put key value; kill 1) & exec ./etcd";
     member.spawn_command(unshare().arg(script))?;
     assert!(member.wait_for_exit()?.success());
     assert!(member.log().lines().any(|line| line == "OK"));
@@ -91,7 +95,8 @@ fn waiting_member_serves_probes_but_holds_grpc_and_systemd_until_it_is_ready() -
     let first = &mut members[0];
     let socket = first.directory.path().join("notify");
     let systemd = UnixDatagram::bind(&socket)?;
-    first.add_options(&["--listen-metrics-urls", &format!("http://127.0.0.1:{}", metrics.number())]);
+    first
+        .add_options(&["--listen-metrics-urls", &format!("http://127.0.0.1:{}", metrics.number())]);
     first.spawn_command(first.command().env("NOTIFY_SOCKET", socket))?;
 
     let ports = [first.client_port.number(), metrics.number()];
@@ -151,7 +156,8 @@ fn signal_while_waiting_for_the_other_members_exits_cleanly() -> Result<()> {
 fn second_signal_does_not_wait_for_a_call_in_flight() -> Result<()> {
     let mut member = running(1)?.remove(0);
     let mut caller = TcpStream::connect(("127.0.0.1", member.client_port.number()))?;
-    caller.write_all(b"POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{")?;
+    caller
+        .write_all(b"POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{")?;
     // This takes several turns, so the member has read the incomplete request.
     member.put("key", "value")?;
     member.signal(Signal::TERM)?;
@@ -193,7 +199,10 @@ fn metrics_include_the_node_and_declare_each_name_once() -> Result<()> {
     for name in page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()) {
         assert!(names.insert(name), "{name} is declared twice");
     }
-    assert!(names.contains("etcd_server_has_leader") && names.contains("kvstore_term"), "{names:?}");
+    assert!(
+        names.contains("etcd_server_has_leader") && names.contains("kvstore_term"),
+        "{names:?}"
+    );
     Ok(())
 }
 
@@ -204,7 +213,10 @@ fn every_line_of_a_normal_run_is_json_and_none_is_an_error() -> Result<()> {
     member.terminate()?;
     for line in member.log().lines() {
         let entry: Value = serde_json::from_str(line)?;
-        assert!(["level", "ts", "caller", "msg"].iter().all(|key| entry[key].is_string()), "{line}");
+        assert!(
+            ["level", "ts", "caller", "msg"].iter().all(|key| entry[key].is_string()),
+            "{line}"
+        );
         assert_ne!(entry["level"], "error", "{line}");
     }
     Ok(())
@@ -236,8 +248,9 @@ fn lone_member_with_a_flipped_bit_fails_its_liveness_probe_until_it_is_restarted
     testkit::bit_flips::flip_in_process(pid, &value.as_bytes()[..16], 16)?;
     member.signal(Signal::CONT)?;
     let port = member.client_port.number();
-    let (_, body) =
-        eventually("a failed probe", || http_get(port, "/livez").ok().filter(|page| page.0 == 503))?;
+    let (_, body) = eventually("a failed probe", || {
+        http_get(port, "/livez").ok().filter(|page| page.0 == 503)
+    })?;
     assert!(body.contains("quarantined"), "{body}");
     member.terminate()?;
     member.start()?;

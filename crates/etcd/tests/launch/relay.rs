@@ -5,8 +5,8 @@ use std::net::{Shutdown, TcpStream};
 
 use anyhow::{Context, Result};
 use kv_gateway::api::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest,
-    RangeRequest, Status,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+    PutRequest, RangeRequest, Status,
 };
 use kvstore_core::wire::Writer;
 use kvstore_core::wire::frame::{self, FrameKind};
@@ -27,7 +27,12 @@ fn leader_first() -> Result<Vec<Member>> {
 }
 
 fn put(bytes: usize) -> PutRequest {
-    PutRequest { key: KEY.into(), value: vec![b'x'; bytes].into(), prev_kv: true, ..Default::default() }
+    PutRequest {
+        key: KEY.into(),
+        value: vec![b'x'; bytes].into(),
+        prev_kv: true,
+        ..Default::default()
+    }
 }
 
 /// Returns how often [`KEY`] has been written, according to a serializable read.
@@ -36,11 +41,18 @@ fn local_version(member: &Member) -> Result<i64> {
     Ok(member.client()?.call(&range)?.kvs.first().map_or(0, |pair| pair.version))
 }
 
-/// Starts `count` concurrent puts, runs `fault` once the first has finished, and checks that all succeed.
-fn put_many(member: &Member, count: usize, bytes: usize, fault: impl FnOnce() -> Result<()>) -> Result<()> {
+/// Starts `count` concurrent puts, runs `fault` once the first has finished, and checks that all
+/// succeed.
+fn put_many(
+    member: &Member,
+    count: usize,
+    bytes: usize,
+    fault: impl FnOnce() -> Result<()>,
+) -> Result<()> {
     let mut client = member.client()?;
     let first = client.start(&put(bytes), &[])?;
-    let others = (1..count).map(|_| client.start(&put(bytes), &[])).collect::<Result<Vec<_>, _>>()?;
+    let others =
+        (1..count).map(|_| client.start(&put(bytes), &[])).collect::<Result<Vec<_>, _>>()?;
     client.finish(first)?;
     fault()?;
     Ok(others.into_iter().try_for_each(|call| client.finish(call).map(drop))?)
@@ -95,13 +107,19 @@ fn tokens_leases_and_permissions_apply_on_every_member() -> Result<()> {
     for member in &members {
         let mut client = member.client()?;
         client.call_with(&PutRequest { lease: id, ..put(1) }, owner)?;
-        assert_eq!(client.call_with(&LeaseTimeToLiveRequest { id, keys: true }, owner)?.keys, [KEY]);
+        assert_eq!(
+            client.call_with(&LeaseTimeToLiveRequest { id, keys: true }, owner)?.keys,
+            [KEY]
+        );
         let mut renewals = client.open_with(owner)?;
         client.send(&mut renewals, &LeaseKeepAliveRequest { id })?;
         assert_eq!(client.receive(&mut renewals)?.context("the stream has ended")?.ttl, 600);
         assert_eq!(client.call_with(&put(1), other), Err(Status::PERMISSION_DENIED));
         // This check depends on the lease's keys, so it needs the caller's identity in the log.
-        assert_eq!(client.call_with(&LeaseRevokeRequest { id }, other), Err(Status::PERMISSION_DENIED));
+        assert_eq!(
+            client.call_with(&LeaseRevokeRequest { id }, other),
+            Err(Status::PERMISSION_DENIED)
+        );
     }
     Ok(())
 }

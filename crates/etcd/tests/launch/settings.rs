@@ -17,7 +17,8 @@ fn json_status(port: u16, host: &str) -> Result<u16> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     let body = r#"{"key":"YQ=="}"#;
-    let head = format!("POST /v3/kv/range HTTP/1.1\r\nHost: {host}\r\nContent-Length: {}", body.len());
+    let head =
+        format!("POST /v3/kv/range HTTP/1.1\r\nHost: {host}\r\nContent-Length: {}", body.len());
     stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes())?;
     let mut start = [0; "HTTP/1.1 200".len()];
     stream.read_exact(&mut start)?;
@@ -66,7 +67,8 @@ fn a_file_configures_the_member_and_its_log() -> Result<()> {
     let client = member.client_url();
     let peer = format!("http://0.0.0.0:{}", member.peer_port.number());
     let yaml = format!(
-        "listen-client-urls: {client}\nlisten-peer-urls: {peer}\ninitial-advertise-peer-urls: {peer}\n\
+        "listen-client-urls: {client}\nlisten-peer-urls: {peer}\ninitial-advertise-peer-urls: \
+         {peer}\n\
          max-wals: 5\nlog-format: console\nlog-outputs: [stdout, member.log]"
     );
     fs::write(member.directory.path().join("etcd.yaml"), yaml)?;
@@ -108,7 +110,8 @@ fn json_is_served_only_at_the_allowed_hosts_and_urls() -> Result<()> {
 fn retention_applies_until_its_flag_is_removed() -> Result<()> {
     let mut member = Member::new("m")?;
     member.add_options(&["--auto-compaction-retention=100ms"]).start()?;
-    let old = RangeRequest { key: "a".into(), revision: member.put("a", "1")?, ..Default::default() };
+    let old =
+        RangeRequest { key: "a".into(), revision: member.put("a", "1")?, ..Default::default() };
     let error = eventually("a compaction", || {
         member.put("a", "2").unwrap();
         member.client().unwrap().call(&old).err()

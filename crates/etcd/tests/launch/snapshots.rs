@@ -67,7 +67,10 @@ fn survivor_saves_its_data_without_a_leader_even_after_a_restart() -> Result<()>
 
     let mut restored = Member::new("restored")?;
     start_from(&mut restored, &snapshot, &[])?;
-    assert_eq!((restored.get("key")?.as_deref(), revision(&restored)?), (Some("saved"), written + 1));
+    assert_eq!(
+        (restored.get("key")?.as_deref(), revision(&restored)?),
+        (Some("saved"), written + 1)
+    );
     Ok(())
 }
 
@@ -80,7 +83,14 @@ fn directory_that_kvstore_restores_from_a_snapshot_starts_and_grows() -> Result<
     restored.kill()?;
     fs::remove_dir_all(restored.data_dir())?;
     let mut restore = Command::new(program());
-    restore.args(["restore", &snapshot, "--id", "1", "--port", &restored.peer_port.number().to_string()]);
+    restore.args([
+        "restore",
+        &snapshot,
+        "--id",
+        "1",
+        "--port",
+        &restored.peer_port.number().to_string(),
+    ]);
     output_of(restore.arg("--data-dir").arg(restored.data_dir().join("member/kvstore")))?;
     restored.start()?;
     assert!(revision(restored)? > written + (1 << 30), "the revision comes from the clock");

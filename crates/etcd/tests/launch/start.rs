@@ -1,4 +1,5 @@
-//! First starts, imports of etcd's data, `--force-new-cluster`, and the directories that a member must reject.
+//! First starts, imports of etcd's data, `--force-new-cluster`, and the directories that a member
+//! must reject.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,7 +27,8 @@ pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
     output_of(Command::new("cp").arg("-a").args([from, to])).map(drop)
 }
 
-/// Copies the data directory of a stopped or idle member, and returns a function that replaces the directory by the copy.
+/// Copies the data directory of a stopped or idle member, and returns a function that replaces the
+/// directory by the copy.
 pub(crate) fn back_up(member: &Member) -> Result<impl FnOnce() -> Result<()> + use<>> {
     let data = member.data_dir();
     let backup = member.directory.path().join("backup");
@@ -48,10 +50,13 @@ fn yields(member: &mut Member) -> Result<()> {
     member.wait_for_log(YIELDED).map(drop)
 }
 
-/// Runs the commands with which the member at `failed` has exited, against the one at `serving`, and sets the flags.
+/// Runs the commands with which the member at `failed` has exited, against the one at `serving`,
+/// and sets the flags.
 pub(crate) fn follow_advice(members: &mut [Member], failed: usize, serving: usize) -> Result<()> {
     let message = eventually("the reason for the exit", || members[failed].exit_reason())?;
-    for command in message.split("Alternatively").next().unwrap_or_default().split('`').skip(1).step_by(2) {
+    for command in
+        message.split("Alternatively").next().unwrap_or_default().split('`').skip(1).step_by(2)
+    {
         match &Vec::from_iter(command.split(' '))[..] {
             ["etcdctl", arguments @ ..] => _ = members[serving].etcdctl(arguments)?,
             flags if command.starts_with("--") => _ = members[failed].add_options(flags),
@@ -64,7 +69,9 @@ pub(crate) fn follow_advice(members: &mut [Member], failed: usize, serving: usiz
 fn put_back_files_of_etcd(member: &Member) -> Result<()> {
     fs::remove_file(file(member, "snap"))?;
     let aside = file(member, "etcd-before-conversion");
-    Ok(["snap", "wal"].iter().try_for_each(|name| fs::rename(aside.join(name), file(member, name)))?)
+    Ok(["snap", "wal"]
+        .iter()
+        .try_for_each(|name| fs::rename(aside.join(name), file(member, name)))?)
 }
 
 /// Starts two members whose plans conflict, and checks that the first to notice exits with `text`.
@@ -121,7 +128,12 @@ pub(crate) fn save(member: &Member, name: &str) -> Result<String> {
 }
 
 /// Replaces the data directory of `member`, which is one of `all`, by a restored one.
-pub(crate) fn restore(member: &Member, all: &[Member], snapshot: &str, options: &[&str]) -> Result<()> {
+pub(crate) fn restore(
+    member: &Member,
+    all: &[Member],
+    snapshot: &str,
+    options: &[&str],
+) -> Result<()> {
     _ = fs::remove_dir_all(member.data_dir());
     let mut command = Command::new("etcdutl");
     command
@@ -153,10 +165,18 @@ fn import_distinguishes_a_learner_from_one_that_etcd_has_promoted() -> Result<()
     start_etcd(&mut members)?;
     for name in ["promoted", "learner"] {
         let mut new = Member::new(name)?;
-        members[0].etcdctl(&["member", "add", name, "--learner", "--peer-urls", &new.peer_url()])?;
+        members[0].etcdctl(&[
+            "member",
+            "add",
+            name,
+            "--learner",
+            "--peer-urls",
+            &new.peer_url(),
+        ])?;
         let list = initial_cluster(members.iter().chain([&new]));
         new.program = "etcd".into();
-        new.add_options(&["--initial-cluster", &list, "--initial-cluster-state=existing"]).start()?;
+        new.add_options(&["--initial-cluster", &list, "--initial-cluster-state=existing"])
+            .start()?;
         if name == "promoted" {
             let id = format!("{:x}", new.id()?);
             eventually("a promotion", || members[0].etcdctl(&["member", "promote", &id]).ok())?;
@@ -176,7 +196,14 @@ fn import_distinguishes_a_learner_from_one_that_etcd_has_promoted() -> Result<()
 fn first_member_that_was_wiped_before_a_conversion_yields_to_the_data_of_etcd() -> Result<()> {
     let mut members = running_etcd(1)?;
     let mut new = Member::new("second")?;
-    members[0].etcdctl(&["member", "add", "second", "--learner", "--peer-urls", &new.peer_url()])?;
+    members[0].etcdctl(&[
+        "member",
+        "add",
+        "second",
+        "--learner",
+        "--peer-urls",
+        &new.peer_url(),
+    ])?;
     let list = initial_cluster([&members[0], &new]);
     new.program = "etcd".into();
     new.add_options(&["--initial-cluster", &list, "--initial-cluster-state=existing"]).start()?;
@@ -199,7 +226,9 @@ fn new_cluster_names_the_missing_member_and_gets_the_ids_of_etcd() -> Result<()>
     stop_etcd(&mut members)?;
     members.iter().try_for_each(|member| fs::remove_dir_all(member.data_dir()))?;
     members[..2].iter_mut().try_for_each(Member::spawn)?;
-    assert!(members[0].wait_for_log(WAITING)?.contains(&format!(":{}", members[2].peer_port.number())));
+    assert!(
+        members[0].wait_for_log(WAITING)?.contains(&format!(":{}", members[2].peer_port.number()))
+    );
     members[2].start()?;
     members[1].wait_for_log(READY)?;
     assert_eq!(header(&members[1])?, (cluster, id, 1));
@@ -224,7 +253,10 @@ fn wiped_member_is_rejected_until_it_is_added_again() -> Result<()> {
     members[2].terminate()?;
     fs::remove_dir_all(file(&members[2], ""))?;
     fails_with(&mut members[2], "has none of its data")?;
-    fails_with(members[2].add_options(&["--initial-cluster-state=existing"]), "has none of its data")?;
+    fails_with(
+        members[2].add_options(&["--initial-cluster-state=existing"]),
+        "has none of its data",
+    )?;
     members[0].etcdctl(&["member", "remove", &format!("{id:x}")])?;
     add_last(&mut members)?;
     all_have(&members, "key", "kept")
@@ -383,7 +415,8 @@ fn conversion_says_what_to_do_about_a_dead_or_moved_member() -> Result<()> {
 #[test]
 fn live_etcd_peers_are_detected_with_and_without_tls() -> Result<()> {
     for ca in [None, Some(Ca::new()?)] {
-        let mut members = new_cluster(2, |member| ca.iter().try_for_each(|ca| ca.secure_peers(member)))?;
+        let mut members =
+            new_cluster(2, |member| ca.iter().try_for_each(|ca| ca.secure_peers(member)))?;
         start_etcd(&mut members)?;
         stop_etcd(&mut members[..1])?;
         fails_with(&mut members[0], "one member at a time")?;
@@ -521,7 +554,8 @@ fn newest_of_the_restored_volumes_leads() -> Result<()> {
         members.iter_mut().try_for_each(Member::kill)?;
         backups.into_iter().try_for_each(|copy_back| copy_back())?;
         if !leaves_trace {
-            // Without this file, the newest copy still looks like the original, as after the rollback of a disk.
+            // Without this file, the newest copy still looks like the original, as after the
+            // rollback of a disk.
             fs::remove_file(file(&members[2], "kvstore/origin"))?;
         }
         members[2].spawn()?;
@@ -545,7 +579,9 @@ fn damaged_log_is_salvaged_or_replaced_as_advised() -> Result<()> {
         for entry in fs::read_dir(file(&members[0], "kvstore"))? {
             let path = entry?.path();
             let mut bytes = fs::read(&path)?;
-            if let Some(offset) = bytes.windows(13).take(1 << 20).position(|text| text == b"to be damaged") {
+            if let Some(offset) =
+                bytes.windows(13).take(1 << 20).position(|text| text == b"to be damaged")
+            {
                 bytes[offset] ^= 1;
                 fs::write(path, bytes)?;
             }
@@ -625,8 +661,8 @@ fn directory_can_move_to_another_disk_but_an_old_copy_is_rejected() -> Result<()
     all_have(&members, "key", "meanwhile")?;
     members[2].terminate()?;
     members[0].put("key", "later")?;
-    // A follower learns how much the leader has stored up to one heartbeat later. Without that proof, the copy
-    // would catch up instead of exiting.
+    // A follower learns how much the leader has stored up to one heartbeat later. Without that
+    // proof, the copy would catch up instead of exiting.
     let (id, (_, stored)) = (members[0].id()?, survey(&members[0])?.last_entry);
     eventually("the second member knows how much the first has stored", || {
         let marks = survey(&members[1]).ok()?.high_water_marks;
@@ -719,8 +755,9 @@ fn member_that_ran_etcd_again_gives_up_its_place_in_an_earlier_import() -> Resul
 /// The system calls that separate the steps in which a store is written and installed.
 const STEPS: [&str; 2] = ["fsync", "/^rename"];
 
-/// Starts `members` under `strace`, which kills each at its `count`th use of `call`, and restarts the killed ones.
-/// Once all have served, restarts them without `strace`. Returns whether `strace` killed any before it served.
+/// Starts `members` under `strace`, which kills each at its `count`th use of `call`, and restarts
+/// the killed ones. Once all have served, restarts them without `strace`. Returns whether `strace`
+/// killed any before it served.
 fn start_with_kill(members: &mut [Member], call: &str, count: u32) -> Result<bool> {
     if output_of(Command::new("strace").arg("true")).is_err() {
         testkit::skip("strace is missing, or is not permitted to trace processes");
@@ -740,7 +777,8 @@ fn start_with_kill(members: &mut [Member], call: &str, count: u32) -> Result<boo
     let mut was_killed = false;
     while let Some(index) = eventually("a kill or a cluster", || {
         let killed = members.iter().position(|member| !member.is_running());
-        (killed.is_some() || members.iter().all(|member| member.log().contains(READY))).then_some(killed)
+        (killed.is_some() || members.iter().all(|member| member.log().contains(READY)))
+            .then_some(killed)
     })? {
         assert_eq!(members[index].wait_for_exit()?.code(), None, "after {call} number {count}");
         members[index].spawn()?;
@@ -751,7 +789,8 @@ fn start_with_kill(members: &mut [Member], call: &str, count: u32) -> Result<boo
     start_all(members).map(|()| was_killed)
 }
 
-/// Kills `members` at each step of their start, each time from the current directories, and checks that `key` survives.
+/// Kills `members` at each step of their start, each time from the current directories, and checks
+/// that `key` survives.
 fn kill_at_each_step(members: &mut [Member]) -> Result<()> {
     for call in STEPS {
         for count in 1.. {

@@ -1,4 +1,5 @@
-//! Tests the root password, and that users and tokens last through restarts, changes of members and conversions.
+//! Tests the root password, and that users and tokens last through restarts, changes of members and
+//! conversions.
 
 use std::process::Command;
 use std::time::Instant;
@@ -6,8 +7,8 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{
-    AuthenticateRequest, HashKvRequest, LeaseGrantRequest, PutRequest, RangeRequest, SnapshotRequest, Status,
-    StatusRequest,
+    AuthenticateRequest, HashKvRequest, LeaseGrantRequest, PutRequest, RangeRequest,
+    SnapshotRequest, Status, StatusRequest,
 };
 use kvstore_local_cluster::TIMEOUT;
 use rustix::process::Signal;
@@ -46,7 +47,10 @@ pub(crate) fn add_user(member: &Member, name: &str) -> Result<()> {
 
 /// Returns a new token of the user `name`.
 pub(crate) fn log_in(member: &Member, name: &str) -> Result<String> {
-    Ok(member.client()?.call(&AuthenticateRequest { name: name.into(), password: PASSWORD.into() })?.token)
+    Ok(member
+        .client()?
+        .call(&AuthenticateRequest { name: name.into(), password: PASSWORD.into() })?
+        .token)
 }
 
 /// Adds the users `root` and [`APP`] to a running cluster, and turns authentication on.
@@ -57,7 +61,8 @@ fn close(members: &mut [Member]) -> Result<()> {
     Ok(())
 }
 
-/// Starts a cluster and closes it. Its members have no root password, so only their data can keep them closed.
+/// Starts a cluster and closes it. Its members have no root password, so only their data can keep
+/// them closed.
 fn closed_cluster(size: usize) -> Result<Vec<Member>> {
     let mut members = new_cluster(size, |member| {
         member.add_options(&[FAST_HASHES]);
@@ -81,7 +86,8 @@ fn serializable_read() -> RangeRequest {
     RangeRequest { key: APP.into(), serializable: true, ..Default::default() }
 }
 
-/// Checks that each of `members` gives `token` the permissions of [`APP`], and rejects a caller without a user.
+/// Checks that each of `members` gives `token` the permissions of [`APP`], and rejects a caller
+/// without a user.
 fn assert_enforced(members: &[Member], token: &str) -> Result<()> {
     for member in members {
         assert_eq!(put(member, token, APP), Ok(()), "on {}", member.name);
@@ -91,7 +97,8 @@ fn assert_enforced(members: &[Member], token: &str) -> Result<()> {
     Ok(())
 }
 
-/// Calls `member` without a user, from before it listens until it asks for one. Fails if any call succeeds.
+/// Calls `member` without a user, from before it listens until it asks for one. Fails if any call
+/// succeeds.
 fn call_until_rejected(member: &Member) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     let mut client = eventually("a connection", || member.client().ok())?;
@@ -109,16 +116,21 @@ fn call_until_rejected(member: &Member) -> Result<()> {
 
 #[test]
 fn new_cluster_with_a_root_password_is_closed_from_its_first_call() -> Result<()> {
-    for (variable, value) in [("ETCD_ROOT_PASSWORD", PASSWORD), ("ETCD_ROOT_PASSWORD_FILE", "password")] {
+    for (variable, value) in
+        [("ETCD_ROOT_PASSWORD", PASSWORD), ("ETCD_ROOT_PASSWORD_FILE", "password")]
+    {
         let mut members = new_cluster(3, |_| Ok(()))?;
         for member in &mut members {
             fs::write(member.directory.path().join("password"), PASSWORD)?;
             member.spawn_command(member.command().arg(FAST_HASHES).env(variable, value))?;
         }
         thread::scope(|scope| {
-            let callers =
-                Vec::from_iter(members.iter().map(|member| scope.spawn(|| call_until_rejected(member))));
-            callers.into_iter().try_for_each(|caller| caller.join().expect("the caller does not panic"))
+            let callers = Vec::from_iter(
+                members.iter().map(|member| scope.spawn(|| call_until_rejected(member))),
+            );
+            callers
+                .into_iter()
+                .try_for_each(|caller| caller.join().expect("the caller does not panic"))
         })?;
         for member in &mut members {
             member.wait_for_log(READY)?;
@@ -126,7 +138,11 @@ fn new_cluster_with_a_root_password_is_closed_from_its_first_call() -> Result<()
             assert_eq!(member.etcdctl(&["get", APP])?, "");
             let mut search = Command::new("grep");
             search.args(["-r", PASSWORD, "data", "log"]).current_dir(&member.directory);
-            assert_eq!(search.status()?.code(), Some(1), "the password is on the disk or in the log");
+            assert_eq!(
+                search.status()?.code(),
+                Some(1),
+                "the password is on the disk or in the log"
+            );
         }
     }
     Ok(())
@@ -157,10 +173,12 @@ fn token_works_on_every_member_after_a_failover_and_a_restart_of_all() -> Result
     let token = log_in(&members[0], APP)?;
     assert_enforced(&members, &token)?;
     let leads = |member: &Member| {
-        let status = member.client().ok()?.call_with(&StatusRequest {}, &[("token", &token)]).ok()?;
+        let status =
+            member.client().ok()?.call_with(&StatusRequest {}, &[("token", &token)]).ok()?;
         Some(status.header?.member_id == status.leader)
     };
-    let leader = eventually("a leader", || members.iter().position(|member| leads(member) == Some(true)))?;
+    let leader =
+        eventually("a leader", || members.iter().position(|member| leads(member) == Some(true)))?;
     members.swap(0, leader);
     members[0].kill()?;
     assert_enforced(&members[1..], &token)?;
@@ -204,7 +222,8 @@ fn forced_member_keeps_the_users_but_not_their_tokens() -> Result<()> {
 
 #[test]
 fn member_that_restarts_without_a_quorum_stays_closed() -> Result<()> {
-    // The conversion leaves a snapshot of an open store with a key. Only the log after it closes the store.
+    // The conversion leaves a snapshot of an open store with a key. Only the log after it closes
+    // the store.
     let mut members = etcd_with(2, &[FAST_HASHES])?;
     stop_etcd(&mut members)?;
     start_all(&mut members)?;
@@ -236,9 +255,10 @@ fn former_access_file_stops_the_start_and_the_advice_closes_the_existing_data() 
     member.add_options(&[FAST_HASHES]).start()?;
     member.put("key", "kept")?;
     member.terminate()?;
-    for command in
-        [member.command().arg("--access=users.toml"), member.command().env("ETCD_ACCESS", "users.toml")]
-    {
+    for command in [
+        member.command().arg("--access=users.toml"),
+        member.command().env("ETCD_ACCESS", "users.toml"),
+    ] {
         member.spawn_command(command)?;
         assert!(!member.wait_for_exit()?.success());
         member.wait_for_log("Set ETCD_ROOT_PASSWORD instead")?;
@@ -254,7 +274,8 @@ fn former_access_file_stops_the_start_and_the_advice_closes_the_existing_data() 
 
 /// Returns what etcdctl prints about the users and roles.
 fn describe_users(member: &Member) -> Result<String> {
-    let commands: [&[&str]; 3] = [&["user", "list"], &["role", "list"], &["user", "get", APP, "--detail"]];
+    let commands: [&[&str]; 3] =
+        [&["user", "list"], &["role", "list"], &["user", "get", APP, "--detail"]];
     commands.iter().map(|command| member.etcdctl(command)).collect()
 }
 
@@ -292,7 +313,9 @@ fn users_of_etcd_3_5_and_3_4_are_converted_and_etcd_serves_them_from_our_snapsho
             let mut restored = [Member::new("restored")?];
             restore(&restored[0], &restored, &snapshot, &[])?;
             restored[0].program = program.into();
-            restored[0].add_options(&["--heartbeat-interval=10", "--election-timeout=50"]).start()?;
+            restored[0]
+                .add_options(&["--heartbeat-interval=10", "--election-timeout=50"])
+                .start()?;
             act_as_root(&mut restored[0]);
             assert_eq!(describe_users(&restored[0])?, expected, "in {program}");
             assert_enforced(&restored, &log_in(&restored[0], APP)?)?;
@@ -314,14 +337,18 @@ fn change_of_users_that_is_only_in_the_log_of_a_killed_etcd_is_never_lost() -> R
         act_as_root(&mut members[0]);
         members[0].etcdctl(stored)?;
         save(&members[0], "snapshot")?;
-        // etcd writes its database right after some of these changes. The old file stands for a kill before that.
+        // etcd writes its database right after some of these changes. The old file stands for a
+        // kill before that.
         let database = fs::read(file(&members[0], "snap/db"))?;
         members[0].etcdctl(logged)?;
         kill_all(&mut members)?;
         let member = &mut members[0];
         fs::write(file(member, "snap/db"), database)?;
         fails_with(member, INCOMPLETE)?;
-        fails_with(member.add_options(&["--force-new-cluster"]), "only etcd can tell their effects")?;
+        fails_with(
+            member.add_options(&["--force-new-cluster"]),
+            "only etcd can tell their effects",
+        )?;
 
         member.options.pop();
         member.program = "etcd".into();
@@ -329,12 +356,16 @@ fn change_of_users_that_is_only_in_the_log_of_a_killed_etcd_is_never_lost() -> R
         member.etcdctl(&["put", "any", "key"])?;
         stop_etcd(&mut members)?;
         members[0].start()?;
-        assert_eq!(put(&members[0], &log_in(&members[0], APP)?, APP), Err(Status::PERMISSION_DENIED));
+        assert_eq!(
+            put(&members[0], &log_in(&members[0], APP)?, APP),
+            Err(Status::PERMISSION_DENIED)
+        );
     }
     Ok(())
 }
 
-/// Starts a closed etcd whose further writes stay only in its log. Returns it with a token of [`APP`].
+/// Starts a closed etcd whose further writes stay only in its log. Returns it with a token of
+/// [`APP`].
 fn closed_etcd() -> Result<(Vec<Member>, String)> {
     let mut members = etcd_with(1, &[FAST_HASHES, RARE_FLUSHES])?;
     close(&mut members)?;
@@ -364,7 +395,10 @@ fn forced_conversion_does_not_apply_a_write_that_etcd_has_denied() -> Result<()>
         let metadata = Vec::from_iter(has_user.then_some(("token", token.as_str())));
         assert!(members[0].client()?.call_with(&put_request("other"), &metadata).is_err());
         kill_all(&mut members)?;
-        fails_with(members[0].add_options(&["--force-new-cluster"]), "only etcd can tell their effects")?;
+        fails_with(
+            members[0].add_options(&["--force-new-cluster"]),
+            "only etcd can tell their effects",
+        )?;
     }
     Ok(())
 }

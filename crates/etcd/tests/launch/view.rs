@@ -73,8 +73,10 @@ fn view_shows_names_and_client_addresses_but_no_keys() -> Result<()> {
     assert!(!state.to_string().contains("secret"));
     let listed = state["members"].as_array().context("no members")?;
     for member in &members {
-        let entry =
-            listed.iter().find(|entry| entry["name"] == member.name.as_str()).context("no such name")?;
+        let entry = listed
+            .iter()
+            .find(|entry| entry["name"] == member.name.as_str())
+            .context("no such name")?;
         assert_eq!(entry["address"], format!("127.0.0.1:{}", member.client_port.number()));
     }
     Ok(())
@@ -126,7 +128,9 @@ fn view_needs_a_login_that_lasts_without_a_leader_and_ends_with_the_password() -
     let ticket = ticket_from(&members[0], PASSWORD)?;
     let (_, tag) = ticket.split_once('.').context("no tag")?;
     // `cm9vdA` is `root`.
-    for path in ["/events".to_owned(), "/events?ticket=".to_owned(), format!("/events?ticket=cm9vdA.{tag}")] {
+    for path in
+        ["/events".to_owned(), "/events?ticket=".to_owned(), format!("/events?ticket=cm9vdA.{tag}")]
+    {
         assert_eq!(status(&members[0], &path, &[LOCAL])?, 403, "{path}");
     }
 

@@ -47,10 +47,14 @@ impl Watcher {
         let mut has_event = vec![false; self.watches];
         let mut missing = self.watches;
         while missing > 0 {
-            let response = self.client.receive(&mut self.stream)?.context("the stream has ended")?;
+            let response =
+                self.client.receive(&mut self.stream)?.context("the stream has ended")?;
             assert!(!response.canceled, "{}", response.cancel_reason);
             for _ in &response.events {
-                assert!(!std::mem::replace(&mut has_event[usize::try_from(response.watch_id)?], true));
+                assert!(!std::mem::replace(
+                    &mut has_event[usize::try_from(response.watch_id)?],
+                    true
+                ));
                 missing -= 1;
             }
         }
@@ -58,12 +62,14 @@ impl Watcher {
     }
 }
 
-/// Where no cgroup can be created, the member allows more watches, and the same must hold for those.
+/// Where no cgroup can be created, the member allows more watches, and the same must hold for
+/// those.
 #[test]
 fn one_client_gets_10_000_watches_but_neither_locks_out_nor_delays_another() -> Result<()> {
     let cgroup = Cgroup::create(0, MEMORY_BYTES);
     let mut member = Member::new("m")?;
-    let mut command = cgroup.as_ref().map_or(member.command(), |cgroup| cgroup.wrap(&member.command()));
+    let mut command =
+        cgroup.as_ref().map_or(member.command(), |cgroup| cgroup.wrap(&member.command()));
     member.spawn_command(&mut command)?;
     member.wait_for_log(READY)?;
 
@@ -81,7 +87,10 @@ fn one_client_gets_10_000_watches_but_neither_locks_out_nor_delays_another() -> 
     newcomer.catch_up()?;
     greedy.catch_up()?;
     let peak = Footprint::of_process(member.pid()?)?.peak_mib();
-    println!("{} and {} watches: {before} MiB, and at most {peak} MiB", greedy.watches, newcomer.watches);
+    println!(
+        "{} and {} watches: {before} MiB, and at most {peak} MiB",
+        greedy.watches, newcomer.watches
+    );
     // The events add up to more than 160 MiB.
     assert!(peak < before + 96, "the memory rose from {before} to {peak} MiB");
     Ok(())

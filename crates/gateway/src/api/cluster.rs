@@ -23,7 +23,8 @@ enumeration! {
         None = 0 as "NONE",
         /// The data has reached the quota, or a voter is nearly out of memory.
         NoSpace = 1 as "NOSPACE",
-        /// A member's data is damaged or differs from that of the others. etcd then rejects all writes.
+        /// A member's data is damaged or differs from that of the others. etcd then rejects all
+        /// writes.
         Corrupt = 2 as "CORRUPT",
     }
 }
@@ -258,7 +259,8 @@ messages! {
 
     /// The next part of a snapshot.
     pub struct SnapshotResponse {
-        /// The number of bytes of the database that follow this part. The checksum after it does not count.
+        /// The number of bytes of the database that follow this part. The checksum after it does
+        /// not count.
         #[prost(uint64, tag = 2)]
         pub remaining_bytes: u64,
         /// The bytes of this part.

@@ -5,7 +5,8 @@ use super::json;
 messages! {
     /// Asks for the current health of a service.
     pub struct HealthCheckRequest {
-        /// The name of the service. The gateway knows only the empty name, which means the whole server.
+        /// The name of the service. The gateway knows only the empty name, which means the whole
+        /// server.
         #[prost(string, tag = 1)]
         pub service: String,
     }

@@ -1,7 +1,8 @@
 //! The JSON form of protobuf fields, as etcd reads and writes it.
 //!
-//! Output has bytes in padded base64, 64-bit numbers as strings and enums by name, and omits every default. Input
-//! also accepts plain numbers, enums by number, either base64 alphabet, and `null` for the default.
+//! Output has bytes in padded base64, 64-bit numbers as strings and enums by name, and omits every
+//! default. Input also accepts plain numbers, enums by number, either base64 alphabet, and `null`
+//! for the default.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -12,8 +13,8 @@ use bytes::Bytes;
 use serde::de::{self, DeserializeOwned, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Declares messages, with the derives and attributes that they all share. A field's type selects its JSON form,
-/// unless the field names one after `as`.
+/// Declares messages, with the derives and attributes that they all share. A field's type selects
+/// its JSON form, unless the field names one after `as`.
 macro_rules! messages {
     ($($(#[$meta:meta])* pub struct $name:ident { $($fields:tt)* })*) => {
         $(messages!(@fields [$(#[$meta])*] $name [] $($fields)*);)*
@@ -67,11 +68,16 @@ pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-pub(super) fn serialize<T: Field, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
+pub(super) fn serialize<T: Field, S: Serializer>(
+    value: &T,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     value.write(serializer)
 }
 
-pub(super) fn deserialize<'de, T: Field + Default, D: Deserializer<'de>>(input: D) -> Result<T, D::Error> {
+pub(super) fn deserialize<'de, T: Field + Default, D: Deserializer<'de>>(
+    input: D,
+) -> Result<T, D::Error> {
     Ok(Option::<Owned<T>>::deserialize(input)?.map(|field| field.0).unwrap_or_default())
 }
 
@@ -105,7 +111,10 @@ impl Field for i64 {
     }
 
     fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
-        input.deserialize_any(Scalar { expected: "a 64-bit integer", parse: |text| text.parse().ok() })
+        input.deserialize_any(Scalar {
+            expected: "a 64-bit integer",
+            parse: |text| text.parse().ok(),
+        })
     }
 }
 
@@ -130,7 +139,11 @@ impl Field for Bytes {
     fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         let parse = |text: &str| {
             let text = text.trim_end_matches('=');
-            STANDARD_NO_PAD.decode(text).or_else(|_| URL_SAFE_NO_PAD.decode(text)).ok().map(Bytes::from)
+            STANDARD_NO_PAD
+                .decode(text)
+                .or_else(|_| URL_SAFE_NO_PAD.decode(text))
+                .ok()
+                .map(Bytes::from)
         };
         input.deserialize_str(Scalar { expected: "base64", parse })
     }
@@ -242,8 +255,15 @@ impl<E: Enumeration> Names<E> {
 pub(super) struct NameLists<E>(PhantomData<E>);
 
 impl<E: Enumeration> NameLists<E> {
-    pub(super) fn serialize<S: Serializer>(numbers: &[i32], serializer: S) -> Result<S::Ok, S::Error> {
-        numbers.iter().map(|number| Named::<E>(*number, PhantomData)).collect::<Vec<_>>().write(serializer)
+    pub(super) fn serialize<S: Serializer>(
+        numbers: &[i32],
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        numbers
+            .iter()
+            .map(|number| Named::<E>(*number, PhantomData))
+            .collect::<Vec<_>>()
+            .write(serializer)
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<i32>, D::Error> {

@@ -351,13 +351,17 @@ messages! {
 impl RangeRequest {
     /// Returns whether the request selects keys by their create or mod revision.
     pub(crate) fn has_filters(&self) -> bool {
-        [self.min_mod_revision, self.max_mod_revision, self.min_create_revision, self.max_create_revision]
-            != [0; 4]
+        [
+            self.min_mod_revision,
+            self.max_mod_revision,
+            self.min_create_revision,
+            self.max_create_revision,
+        ] != [0; 4]
     }
 }
 
-/// Reads the keys in a range as several responses. etcd uses the same message as for `Range`, but here a request's type
-/// determines its method.
+/// Reads the keys in a range as several responses. etcd uses the same message as for `Range`, but
+/// here a request's type determines its method.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct RangeStreamRequest(pub RangeRequest);
 
@@ -388,7 +392,8 @@ impl prost::Message for RangeStreamRequest {
 messages! {
     /// One part of a streamed range.
     pub struct RangeStreamResponse {
-        /// The next pairs. Only the last part of a stream that succeeds has `header`, `more` and `count`.
+        /// The next pairs. Only the last part of a stream that succeeds has `header`, `more` and
+        /// `count`.
         #[prost(message, optional, tag = 1)]
         pub range_response: Option<RangeResponse>,
     }

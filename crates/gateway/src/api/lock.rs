@@ -20,7 +20,8 @@ messages! {
         /// The state of the cluster when the caller was found to hold the lock.
         #[prost(message, optional, tag = 1)]
         pub header: Option<ResponseHeader>,
-        /// The key that exists while the caller holds the lock. Its `create_revision` is the fencing token.
+        /// The key that exists while the caller holds the lock. Its `create_revision` is the
+        /// fencing token.
         #[prost(bytes = "bytes", tag = 2)]
         pub key: Bytes,
     }
@@ -98,8 +99,8 @@ messages! {
         pub kv: Option<KeyValue>,
     }
 
-    /// Requests the current leader and all later ones. etcd uses [`LeaderRequest`] for this too, but here a request's
-    /// type determines its method.
+    /// Requests the current leader and all later ones. etcd uses [`LeaderRequest`] for this too,
+    /// but here a request's type determines its method.
     pub struct ObserveRequest {
         /// The name of the election.
         #[prost(bytes = "bytes", tag = 1)]

@@ -19,12 +19,14 @@ pub trait Rpc: Message + Default + Into<Request> {
     type Response: Message + Default;
 }
 
-/// Declares [`Method`] and [`Request`] with one variant for each method, and [`Response`] with one for each type.
+/// Declares [`Method`] and [`Request`] with one variant for each method, and [`Response`] with one
+/// for each type.
 macro_rules! methods {
     ($($name:ident $request:tt -> $response:ident, $grpc:literal, $json:tt;)* --- $($others:tt)*) => {
         methods!(@all $($name $request -> $response, $grpc, $json;)* $($others)*);
 
-        /// A response from any method. Each variant is named after the first method that has its type.
+        /// A response from any method. Each variant is named after the first method that has its
+        /// type.
         #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
         #[serde(untagged)]
         pub enum Response {$(
@@ -192,7 +194,8 @@ methods! {
 }
 
 impl Method {
-    /// Returns whether a call of this method is a *waiter*, which waits for other callers' locks for any length of time.
+    /// Returns whether a call of this method is a *waiter*, which waits for other callers' locks
+    /// for any length of time.
     #[must_use]
     pub fn is_waiter(self) -> bool {
         matches!(self, Self::Lock | Self::Campaign | Self::Observe)
@@ -201,11 +204,14 @@ impl Method {
     /// Returns whether this method changes the members.
     #[must_use]
     pub fn changes_members(self) -> bool {
-        matches!(self, Self::MemberAdd | Self::MemberPromote | Self::MemberUpdate | Self::MemberRemove)
+        matches!(
+            self,
+            Self::MemberAdd | Self::MemberPromote | Self::MemberUpdate | Self::MemberRemove
+        )
     }
 
-    /// Returns whether only a user with the role `root` may call this method, although some of its requests to the nodes
-    /// need less.
+    /// Returns whether only a user with the role `root` may call this method, although some of its
+    /// requests to the nodes need less.
     #[must_use]
     pub fn needs_root(self) -> bool {
         self.changes_members() || matches!(self, Self::Defragment | Self::MoveLeader)
@@ -217,7 +223,8 @@ impl Method {
         self.grpc_path().starts_with("/etcdserverpb.Auth/")
     }
 
-    /// Returns whether this method is a login or a health check, which a caller without a user can make.
+    /// Returns whether this method is a login or a health check, which a caller without a user can
+    /// make.
     #[must_use]
     pub fn is_public(self) -> bool {
         self == Self::Authenticate || self.is_probe()
@@ -229,8 +236,9 @@ impl Method {
         matches!(self, Self::HealthCheck | Self::HealthWatch)
     }
 
-    /// Returns whether a call of this method carries any number of requests and responses, rather than one of each.
-    /// `RangeStream` counts as unary, because it is scheduled and limited like a `Range` of several pages.
+    /// Returns whether a call of this method carries any number of requests and responses, rather
+    /// than one of each. `RangeStream` counts as unary, because it is scheduled and limited like a
+    /// `Range` of several pages.
     #[must_use]
     pub fn is_streaming(self) -> bool {
         matches!(

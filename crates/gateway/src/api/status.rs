@@ -1,6 +1,7 @@
 //! The errors of etcd's API.
 //!
-//! The Go client and Patroni recognise an error by its whole text, so the constants here must match etcd exactly.
+//! The Go client and Patroni recognise an error by its whole text, so the constants here must match
+//! etcd exactly.
 
 use std::borrow::Cow;
 

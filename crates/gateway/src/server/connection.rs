@@ -29,8 +29,9 @@ enum Phase {
     Open(Box<dyn Protocol>),
     /// The connection goes to the node in this turn.
     ForNode,
-    /// The protocol has ended. The rest of the output is sent, and input is discarded until the caller closes.
-    /// Closing with unread input would reset the connection, and the caller could lose the last response.
+    /// The protocol has ended. The rest of the output is sent, and input is discarded until the
+    /// caller closes. Closing with unread input would reset the connection, and the caller could
+    /// lose the last response.
     Closing {
         until: Instant,
         /// The time of the last input after the output ended, or `None` while there is output.
@@ -53,19 +54,27 @@ pub(super) struct Connection {
     is_held: bool,
     /// Whether the last write stopped at `WRITE_BYTES_PER_TURN`.
     has_more_output: bool,
-    /// The time until which the caller counts as reading, and the bytes that it has taken since that was set.
+    /// The time until which the caller counts as reading, and the bytes that it has taken since
+    /// that was set.
     reading: (Instant, usize),
     /// Whether the caller has shown a certificate that was accepted.
     pub(super) is_authenticated: bool,
-    /// Whether the listener has accepted the caller, with a certificate or because it requires none.
+    /// Whether the listener has accepted the caller, with a certificate or because it requires
+    /// none.
     pub(super) is_accepted: bool,
     /// The traffic since the last call of `report_traffic`.
     traffic: Traffic,
 }
 
 impl Connection {
-    /// Wraps an accepted stream. With `may_start_tls`, it switches to TLS if the caller begins with a handshake.
-    pub(super) fn new(now: Instant, id: u64, stream: Stream<TcpSocket>, may_start_tls: bool) -> Self {
+    /// Wraps an accepted stream. With `may_start_tls`, it switches to TLS if the caller begins with
+    /// a handshake.
+    pub(super) fn new(
+        now: Instant,
+        id: u64,
+        stream: Stream<TcpSocket>,
+        may_start_tls: bool,
+    ) -> Self {
         let phase = Phase::Detecting { until: now + FIRST_BYTES_TIMEOUT };
         Self {
             id,
@@ -96,7 +105,9 @@ impl Connection {
 
     /// Returns whether the next `read` is an expensive step of the TLS handshake.
     pub(super) fn awaits_handshake_step(&self) -> bool {
-        self.stream.tls().is_some_and(|tls| tls.is_greeted() || tls.is_costly() && self.stream.is_readable())
+        self.stream
+            .tls()
+            .is_some_and(|tls| tls.is_greeted() || tls.is_costly() && self.stream.is_readable())
     }
 
     pub(super) fn on_event(&mut self, readiness: Readiness) {
@@ -111,8 +122,14 @@ impl Connection {
     }
 
     /// Reads from the socket at most once, so that no caller can occupy a turn.
-    pub(super) fn read(&mut self, now: Instant, buffer: &mut [u8], shared: &Rc<Shared>) -> io::Result<()> {
-        // The last step of a TLS handshake may have read the hello earlier in this turn. All input is then for the node.
+    pub(super) fn read(
+        &mut self,
+        now: Instant,
+        buffer: &mut [u8],
+        shared: &Rc<Shared>,
+    ) -> io::Result<()> {
+        // The last step of a TLS handshake may have read the hello earlier in this turn. All input
+        // is then for the node.
         if let Phase::ForNode = self.phase {
             return Ok(());
         }
@@ -123,7 +140,8 @@ impl Connection {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         let is_released = !shared.is_starting.get() && std::mem::take(&mut self.is_held);
-        let has_read = self.wants_input() && self.stream.is_readable() && self.stream.read(buffer)? > 0;
+        let has_read =
+            self.wants_input() && self.stream.is_readable() && self.stream.read(buffer)? > 0;
         if !has_read && !is_released {
             return Ok(());
         }
@@ -142,7 +160,8 @@ impl Connection {
             if self.is_held {
                 return Ok(());
             }
-            // The handshake has verified the certificate, so this fails only after a revocation since then.
+            // The handshake has verified the certificate, so this fails only after a revocation
+            // since then.
             let certified = self.stream.tls().map_or(Ok(Certified::default()), Tls::identify);
             let certified = certified.map_err(io::Error::other)?;
             self.is_accepted = true;
@@ -155,7 +174,9 @@ impl Connection {
             {
                 return self.on_native_input(now, node_connections);
             }
-            let Some(protocol) = protocol::detect(&self.stream.input, shared, self.caller, certified) else {
+            let Some(protocol) =
+                protocol::detect(&self.stream.input, shared, self.caller, certified)
+            else {
                 return Ok(());
             };
             self.phase = Phase::Open(protocol);
@@ -171,7 +192,11 @@ impl Connection {
     }
 
     /// Once a native client's hello is complete, marks the connection for the node or rejects it.
-    fn on_native_input(&mut self, now: Instant, node_connections: &NodeConnections) -> io::Result<()> {
+    fn on_native_input(
+        &mut self,
+        now: Instant,
+        node_connections: &NodeConnections,
+    ) -> io::Result<()> {
         if !node_connections::has_hello(&self.stream.input).map_err(io::Error::other)? {
             return Ok(());
         }
@@ -185,7 +210,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns whether the node must serve the connection from now on, starting with its buffered input.
+    /// Returns whether the node must serve the connection from now on, starting with its buffered
+    /// input.
     pub(super) fn is_for_node(&mut self) -> bool {
         if let Some(input) = self.protocol().and_then(Protocol::take_input_for_node) {
             self.stream.input = input;
@@ -194,7 +220,8 @@ impl Connection {
         matches!(self.phase, Phase::ForNode)
     }
 
-    /// Returns the account of the caller's certificate or else of its machine, which may have many addresses.
+    /// Returns the account of the caller's certificate or else of its machine, which may have many
+    /// addresses.
     pub(super) fn account(&self) -> Account {
         match self.peer {
             Some(address) if !self.is_authenticated => Account::of_machine(address),
@@ -210,8 +237,8 @@ impl Connection {
         !self.is_held && !matches!(&self.phase, Phase::Open(protocol) if !protocol.wants_input())
     }
 
-    /// Writes output until the socket blocks or the turn's share is used. If the protocol has ended, adds the
-    /// numbers of the calls that this cancels to `cancelled`.
+    /// Writes output until the socket blocks or the turn's share is used. If the protocol has
+    /// ended, adds the numbers of the calls that this cancels to `cancelled`.
     pub(super) fn write(&mut self, now: Instant, cancelled: &mut Vec<u64>) -> io::Result<()> {
         let unsent_before = self.stream.unsent();
         self.stream.flush()?;
@@ -244,7 +271,8 @@ impl Connection {
             && !self.stream.has_output()
         {
             *quiet_since = Some(now);
-            TcpStream::from(self.stream.socket().as_fd().try_clone_to_owned()?).shutdown(Shutdown::Write)?;
+            TcpStream::from(self.stream.socket().as_fd().try_clone_to_owned()?)
+                .shutdown(Shutdown::Write)?;
         }
         Ok(())
     }
@@ -272,7 +300,9 @@ impl Connection {
             Phase::Open(protocol) => protocol.deadline(),
             Phase::ForNode => Instant::MAX,
             Phase::Detecting { until } | Phase::Closing { until, quiet_since: None } => *until,
-            Phase::Closing { until, quiet_since: Some(since) } => (*until).min(*since + LINGER_TIMEOUT),
+            Phase::Closing { until, quiet_since: Some(since) } => {
+                (*until).min(*since + LINGER_TIMEOUT)
+            }
         }
     }
 
@@ -295,8 +325,8 @@ impl Connection {
         now < self.reading.0
     }
 
-    /// Returns [`Protocol::large_progress`] without the bytes that the socket has not taken. One piece of a response
-    /// can have more bytes than a slow caller reads in a minute.
+    /// Returns [`Protocol::large_progress`] without the bytes that the socket has not taken. One
+    /// piece of a response can have more bytes than a slow caller reads in a minute.
     pub(super) fn large_progress(&self) -> Option<usize> {
         let Phase::Open(protocol) = &self.phase else { return None };
         Some(protocol.large_progress()?.saturating_sub(self.stream.unsent()))
@@ -304,11 +334,13 @@ impl Connection {
 
     /// Returns whether closing the connection would interrupt no call.
     pub(super) fn is_idle(&self) -> bool {
-        self.stream.unsent() == 0 && !matches!(&self.phase, Phase::Open(protocol) if !protocol.is_idle())
+        self.stream.unsent() == 0
+            && !matches!(&self.phase, Phase::Open(protocol) if !protocol.is_idle())
     }
 
     pub(super) fn held_bytes(&self) -> usize {
-        let protocol = if let Phase::Open(protocol) = &self.phase { protocol.held_bytes() } else { 0 };
+        let protocol =
+            if let Phase::Open(protocol) = &self.phase { protocol.held_bytes() } else { 0 };
         protocol + self.stream.arriving() + self.stream.unsent()
     }
 }

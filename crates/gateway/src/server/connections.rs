@@ -35,16 +35,18 @@ struct Entry {
     is_queued: bool,
     /// The connection's share of the table's `held_bytes`.
     held_bytes: usize,
-    /// The size of a response that counts against its permit instead of the budget. It alone exceeds the connection's
-    /// limit on unsent bytes, so there is at most one.
+    /// The size of a response that counts against its permit instead of the budget. It alone
+    /// exceeds the connection's limit on unsent bytes, so there is at most one.
     exempt: Option<(usize, Permit)>,
-    /// A value of [`Connection::large_progress`], and the time by which that must have grown by [`READING_BYTES`].
+    /// A value of [`Connection::large_progress`], and the time by which that must have grown by
+    /// [`READING_BYTES`].
     large_progress: Option<(usize, Instant)>,
-    /// The connection's share of `quota`, from the start of an authorized call until it is idle again. Without one, it
-    /// is in `idle`.
+    /// The connection's share of `quota`, from the start of an authorized call until it is idle
+    /// again. Without one, it is in `idle`.
     permit: Option<Permit>,
-    /// Whether the connection has ever had a permit. Until then, activity does not improve its place in `idle`, so
-    /// unauthenticated callers cannot make a new connection the first to be closed while it logs in.
+    /// Whether the connection has ever had a permit. Until then, activity does not improve its
+    /// place in `idle`, so unauthenticated callers cannot make a new connection the first to be
+    /// closed while it logs in.
     has_been_busy: bool,
     /// The time under which the connection is in `idle`.
     idle_since: Option<Instant>,
@@ -55,16 +57,18 @@ struct Entry {
 impl Entry {
     /// Brings the connection's share of `total` up to date.
     fn recount(&mut self, total: &mut usize) {
-        let share =
-            self.connection.held_bytes().saturating_sub(self.exempt.as_ref().map_or(0, |(bytes, _)| *bytes));
+        let share = self
+            .connection
+            .held_bytes()
+            .saturating_sub(self.exempt.as_ref().map_or(0, |(bytes, _)| *bytes));
         *total = *total - std::mem::replace(&mut self.held_bytes, share) + share;
     }
 }
 
 /// All connections, by an id that is never reused. The id is also the connection's poll token.
 ///
-/// Invariants: `held_bytes` is the sum of the entries' shares. A connection with anything to do is in `scheduled`,
-/// so a turn costs nothing for the others.
+/// Invariants: `held_bytes` is the sum of the entries' shares. A connection with anything to do is
+/// in `scheduled`, so a turn costs nothing for the others.
 pub(super) struct Connections {
     shared: Rc<Shared>,
     entries: BTreeMap<u64, Box<Entry>>,
@@ -75,8 +79,8 @@ pub(super) struct Connections {
     scheduled: Vec<u64>,
     /// The connections without a permit, longest idle first.
     idle: BTreeSet<(Instant, u64)>,
-    /// The connections that wait for an expensive step of their TLS handshake, in order of arrival. It may name
-    /// closed ones.
+    /// The connections that wait for an expensive step of their TLS handshake, in order of arrival.
+    /// It may name closed ones.
     handshakes: VecDeque<u64>,
     /// The TLS connections that the listener has not accepted, oldest first.
     unauthenticated: BTreeSet<u64>,
@@ -85,7 +89,8 @@ pub(super) struct Connections {
     over_budget_since: Option<Instant>,
     /// The clients that keep the table above its budget with connections that are reading.
     spared: BTreeSet<Account>,
-    /// The time since which every eviction has left 1.5 times the budget in use, at which all clients wait.
+    /// The time since which every eviction has left 1.5 times the budget in use, at which all
+    /// clients wait.
     all_waiting_since: Option<Instant>,
     /// The calls that wait for `held_bytes` to fall below the budget.
     starved: BTreeSet<CallKey>,
@@ -98,7 +103,12 @@ pub(super) struct Connections {
 }
 
 impl Connections {
-    pub(super) fn new(now: Instant, shared: Rc<Shared>, max_connections: usize, budget_bytes: usize) -> Self {
+    pub(super) fn new(
+        now: Instant,
+        shared: Rc<Shared>,
+        max_connections: usize,
+        budget_bytes: usize,
+    ) -> Self {
         Self {
             shared,
             entries: BTreeMap::new(),
@@ -122,12 +132,23 @@ impl Connections {
         }
     }
 
-    /// Adds a connection. At the limit, closes the one that has been idle longest, or else the new one.
-    pub(super) fn add(&mut self, now: Instant, id: u64, stream: Stream<TcpSocket>, security: Security) {
+    /// Adds a connection. At the limit, closes the one that has been idle longest, or else the new
+    /// one.
+    pub(super) fn add(
+        &mut self,
+        now: Instant,
+        id: u64,
+        stream: Stream<TcpSocket>,
+        security: Security,
+    ) {
         if self.unauthenticated.len() >= MAX_UNAUTHENTICATED.min(self.quota.max() / 2)
             && let Some(&oldest) = self.unauthenticated.first()
         {
-            self.log_rejection(now, oldest, "too many connections have not shown an accepted certificate");
+            self.log_rejection(
+                now,
+                oldest,
+                "too many connections have not shown an accepted certificate",
+            );
             self.evict(now, oldest);
         }
         let passed = self.shared.node_connections.as_ref().map_or(0, NodeConnections::open);
@@ -137,13 +158,15 @@ impl Connections {
             self.log.warn(
                 now,
                 format!(
-                    "at the limit connections={limit} or the limit on open files: closing an idle or a new one"
+                    "at the limit connections={limit} or the limit on open files: closing an idle \
+                     or a new one"
                 ),
             );
             let Some(&(_, oldest)) = self.idle.first() else { return };
             self.remove(now, oldest);
         }
-        // Otherwise a slow caller would drain several MiB from the kernel unseen, and appear to read nothing.
+        // Otherwise a slow caller would drain several MiB from the kernel unseen, and appear to
+        // read nothing.
         if let Err(error) = stream.socket().limit_unsent() {
             log::debug!("cannot limit the unsent bytes of connection {id}: {error}");
         }
@@ -204,7 +227,8 @@ impl Connections {
         self.handshakes.len() < MAX_WAITING_HANDSHAKES
     }
 
-    /// Runs a few of the waiting handshake steps. Anyone who can connect can cause them, so they must not fill a turn.
+    /// Runs a few of the waiting handshake steps. Anyone who can connect can cause them, so they
+    /// must not fill a turn.
     pub(super) fn continue_handshakes(&mut self, now: Instant) {
         for _ in 0..HANDSHAKE_STEPS_PER_TURN {
             let Some(id) = self.handshakes.pop_front() else { return };
@@ -220,7 +244,10 @@ impl Connections {
         let untrusted = self.entries.iter().filter(|(_, entry)| entry.connection.is_untrusted());
         let untrusted: Vec<u64> = untrusted.map(|(id, _)| *id).collect();
         if !untrusted.is_empty() {
-            log::info!("closing {} connections after a revocation or the removal of a CA", untrusted.len());
+            log::info!(
+                "closing {} connections after a revocation or the removal of a CA",
+                untrusted.len()
+            );
         }
         for id in untrusted {
             self.remove(now, id);
@@ -254,7 +281,8 @@ impl Connections {
         Some(result)
     }
 
-    /// Counts a connection towards the share of `caller`, because an authorized call has begun on it.
+    /// Counts a connection towards the share of `caller`, because an authorized call has begun on
+    /// it.
     ///
     /// # Errors
     /// Fails if the caller has used its share. The call must then end with that error.
@@ -282,7 +310,11 @@ impl Connections {
 
     /// Returns the bytes that the table may hold before the large responses of every client wait.
     fn max_held_bytes(&self) -> usize {
-        self.budget_bytes.saturating_add(if self.spared.is_empty() { 0 } else { self.budget_bytes / 2 })
+        self.budget_bytes.saturating_add(if self.spared.is_empty() {
+            0
+        } else {
+            self.budget_bytes / 2
+        })
     }
 
     /// Returns whether the large responses of a connection must wait for memory.
@@ -302,7 +334,8 @@ impl Connections {
         self.protocol(call.connection)?.method(call.number)
     }
 
-    /// Returns a connection's protocol. Use [`with_protocol`](Self::with_protocol) for anything that creates output.
+    /// Returns a connection's protocol. Use [`with_protocol`](Self::with_protocol) for anything
+    /// that creates output.
     fn protocol(&mut self, id: u64) -> Option<&mut (dyn Protocol + 'static)> {
         self.entries.get_mut(&id)?.connection.protocol()
     }
@@ -343,7 +376,10 @@ impl Connections {
         entry.recount(&mut self.held_bytes);
 
         let progress = entry.connection.large_progress();
-        if progress.zip(entry.large_progress).is_none_or(|(bytes, (last, _))| bytes >= last + READING_BYTES) {
+        if progress
+            .zip(entry.large_progress)
+            .is_none_or(|(bytes, (last, _))| bytes >= last + READING_BYTES)
+        {
             entry.large_progress = progress.map(|bytes| (bytes, now + STALL_TIMEOUT));
         }
         let stalled_at = entry.large_progress.map_or(Instant::MAX, |(_, at)| at);
@@ -371,13 +407,16 @@ impl Connections {
         if entry.connection.is_accepted {
             self.unauthenticated.remove(&id);
         }
-        if entry.connection.awaits_handshake_step() && !std::mem::replace(&mut entry.is_queued, true) {
+        if entry.connection.awaits_handshake_step()
+            && !std::mem::replace(&mut entry.is_queued, true)
+        {
             self.handshakes.push_back(id);
         }
 
         let deadline = entry.connection.deadline().min(stalled_at);
         if deadline < entry.timer.map_or(Instant::MAX, |(at, _)| at)
-            && let Some((_, replaced)) = entry.timer.replace((deadline, self.timers.insert(deadline, id)))
+            && let Some((_, replaced)) =
+                entry.timer.replace((deadline, self.timers.insert(deadline, id)))
         {
             self.timers.cancel(replaced);
         }
@@ -390,15 +429,18 @@ impl Connections {
         self.held_bytes / 2 >= self.budget_bytes
     }
 
-    /// Closes the largest connection of the client that holds the most, until a quarter of the budget is free. Freeing
-    /// less would let their callers fill it again immediately.
+    /// Closes the largest connection of the client that holds the most, until a quarter of the
+    /// budget is free. Freeing less would let their callers fill it again immediately.
     ///
-    /// A connection that is reading will free its memory, so it is spared unless the table is far over its budget, or
-    /// all clients have waited for [`READING_TIME`]. Fast readers free their memory well before that.
+    /// A connection that is reading will free its memory, so it is spared unless the table is far
+    /// over its budget, or all clients have waited for [`READING_TIME`]. Fast readers free their
+    /// memory well before that.
     fn evict_largest(&mut self, now: Instant) {
-        let mut holders: Vec<_> = self.entries.iter().map(|(id, entry)| (entry.held_bytes, *id)).collect();
+        let mut holders: Vec<_> =
+            self.entries.iter().map(|(id, entry)| (entry.held_bytes, *id)).collect();
         holders.sort_unstable();
-        // Rank each connection by what its client holds once all of that client's larger connections are closed.
+        // Rank each connection by what its client holds once all of that client's larger
+        // connections are closed.
         let mut totals = BTreeMap::new();
         for (bytes, id) in &mut holders {
             let total = totals.entry(self.entries[id].connection.caller.client).or_insert(0);
@@ -421,8 +463,8 @@ impl Connections {
             }
         }
         self.spared = readers.iter().map(|id| self.entries[id].connection.caller.client).collect();
-        self.all_waiting_since =
-            (self.held_bytes >= self.max_held_bytes()).then(|| self.all_waiting_since.unwrap_or(now));
+        self.all_waiting_since = (self.held_bytes >= self.max_held_bytes())
+            .then(|| self.all_waiting_since.unwrap_or(now));
         let max_bytes = match self.all_waiting_since {
             Some(since) if now >= since + READING_TIME => self.budget_bytes,
             _ if self.is_far_over_budget() => self.max_held_bytes(),
@@ -440,8 +482,8 @@ impl Connections {
         let count = self.evicted - evicted;
         let mebibytes = (before - self.held_bytes) >> 20;
         log::warn!(
-            "closed {count} connections that held {mebibytes} MiB of requests and unread responses, to stay within \
-             the limit {}={}",
+            "closed {count} connections that held {mebibytes} MiB of requests and unread \
+             responses, to stay within the limit {}={}",
             Limit::BufferBytes,
             self.budget_bytes
         );
@@ -451,8 +493,10 @@ impl Connections {
         if let Err(error) = result {
             match error.get_ref().and_then(|cause| cause.downcast_ref()) {
                 Some(error) => {
-                    // Operators search their logs for the phrase with which etcd reports a failed handshake.
-                    let reason = format!("{} (rejected connection on client endpoint)", tls::explain(error));
+                    // Operators search their logs for the phrase with which etcd reports a failed
+                    // handshake.
+                    let reason =
+                        format!("{} (rejected connection on client endpoint)", tls::explain(error));
                     self.log_rejection(now, id, &reason);
                 }
                 None => log::debug!("closing connection {id}: {error}"),
@@ -461,14 +505,15 @@ impl Connections {
         }
     }
 
-    /// Logs why a connection or one of its requests was rejected. The line omits the caller's port, so that the rate
-    /// limit recognises a caller that reconnects.
+    /// Logs why a connection or one of its requests was rejected. The line omits the caller's port,
+    /// so that the rate limit recognises a caller that reconnects.
     fn log_rejection(&mut self, now: Instant, id: u64, reason: &str) {
         let Some(Entry { connection, .. }) = self.entries.get(&id).map(Box::as_ref) else { return };
         let caller = connection
             .peer
             .map_or("an unknown address".to_owned(), |peer| peer.ip().to_canonical().to_string());
-        let line = format!("rejected a caller at {caller}: {}", reason.replace(char::is_control, " "));
+        let line =
+            format!("rejected a caller at {caller}: {}", reason.replace(char::is_control, " "));
         match connection.is_authenticated {
             true => self.log.warn(now, line),
             false => self.log.warn_of_unauthenticated(now, line),
@@ -483,7 +528,11 @@ impl Connections {
 
     /// Removes and returns a connection if the node must serve it from now on.
     pub(super) fn take_for_node(&mut self, now: Instant, id: u64) -> Option<Connection> {
-        if self.entries.get_mut(&id)?.connection.is_for_node() { self.remove(now, id) } else { None }
+        if self.entries.get_mut(&id)?.connection.is_for_node() {
+            self.remove(now, id)
+        } else {
+            None
+        }
     }
 
     fn remove(&mut self, now: Instant, id: u64) -> Option<Connection> {
@@ -513,11 +562,15 @@ impl Connections {
     /// Returns the time at which the next turn is due if no event arrives.
     pub(super) fn next_turn(&self) -> Instant {
         let may_feed = self.next_to_resume().is_some();
-        if may_feed || !self.scheduled.is_empty() || !self.cancelled.is_empty() || !self.handshakes.is_empty()
+        if may_feed
+            || !self.scheduled.is_empty()
+            || !self.cancelled.is_empty()
+            || !self.handshakes.is_empty()
         {
             return Instant::ZERO;
         }
-        let eviction = self.over_budget_since.map_or(Instant::MAX, |since| since + OVER_BUDGET_GRACE);
+        let eviction =
+            self.over_budget_since.map_or(Instant::MAX, |since| since + OVER_BUDGET_GRACE);
         self.timers.next_wake().unwrap_or(Instant::MAX).min(eviction)
     }
 
@@ -527,7 +580,11 @@ impl Connections {
 
     pub(super) fn write_metrics(&self, out: &mut Exposition) {
         out.gauge("kv_gateway_connections", "Open connections from callers.", self.entries.len());
-        out.gauge("kv_gateway_held_bytes", "Memory held by requests and unsent responses.", self.held_bytes);
+        out.gauge(
+            "kv_gateway_held_bytes",
+            "Memory held by requests and unsent responses.",
+            self.held_bytes,
+        );
         let help = "Connections closed to stay within a limit.";
         out.counter("kv_gateway_evicted_connections_total", help, self.evicted);
         let Traffic { received, sent } = self.traffic;
@@ -552,7 +609,8 @@ impl TurnOutput<'_> {
         Some(&self.connections.entries.get(&call.connection)?.connection)
     }
 
-    /// One turn can produce any number of responses, so the limit on memory cannot wait for its end.
+    /// One turn can produce any number of responses, so the limit on memory cannot wait for its
+    /// end.
     fn enforce_budget(&mut self) {
         if self.connections.is_far_over_budget() {
             self.connections.evict_largest(self.now);
@@ -562,13 +620,15 @@ impl TurnOutput<'_> {
 
 impl Output for TurnOutput<'_> {
     fn send(&mut self, call: CallKey, response: Response) {
-        self.connections.with_protocol(call.connection, |protocol| protocol.send(call.number, response));
+        self.connections
+            .with_protocol(call.connection, |protocol| protocol.send(call.number, response));
         self.enforce_budget();
     }
 
     fn send_shared(&mut self, call: CallKey, responses: Vec<SharedResponse>) {
-        self.connections
-            .with_protocol(call.connection, |protocol| protocol.send_shared(call.number, responses));
+        self.connections.with_protocol(call.connection, |protocol| {
+            protocol.send_shared(call.number, responses)
+        });
         self.enforce_budget();
     }
 
@@ -594,7 +654,8 @@ impl Output for TurnOutput<'_> {
         {
             self.connections.log_rejection(self.now, call.connection, &status.message);
         }
-        self.connections.with_protocol(call.connection, |protocol| protocol.finish(call.number, result));
+        self.connections
+            .with_protocol(call.connection, |protocol| protocol.finish(call.number, result));
     }
 
     fn has_capacity(&mut self, call: CallKey) -> bool {
@@ -603,7 +664,13 @@ impl Output for TurnOutput<'_> {
         if connections.must_wait(call.connection)
             && matches!(
                 connections.method(call),
-                Some(Method::Watch | Method::Range | Method::RangeStream | Method::Leader | Method::Observe)
+                Some(
+                    Method::Watch
+                        | Method::Range
+                        | Method::RangeStream
+                        | Method::Leader
+                        | Method::Observe
+                )
             )
         {
             connections.starved.insert(call);
@@ -614,11 +681,15 @@ impl Output for TurnOutput<'_> {
 
     fn has_own_capacity(&mut self, call: CallKey) -> bool {
         // This does not schedule the connection, because it creates no output.
-        self.connections.protocol(call.connection).is_some_and(|protocol| protocol.has_capacity(call.number))
+        self.connections
+            .protocol(call.connection)
+            .is_some_and(|protocol| protocol.has_capacity(call.number))
     }
 
     fn is_full(&mut self, call: CallKey) -> bool {
-        self.connections.protocol(call.connection).is_some_and(|protocol| protocol.is_full(call.number))
+        self.connections
+            .protocol(call.connection)
+            .is_some_and(|protocol| protocol.is_full(call.number))
     }
 
     fn is_reading(&mut self, call: CallKey) -> bool {
@@ -626,7 +697,8 @@ impl Output for TurnOutput<'_> {
     }
 
     fn pause_requests(&mut self, call: CallKey, is_paused: bool) {
-        self.connections
-            .with_protocol(call.connection, |protocol| protocol.pause_requests(call.number, is_paused));
+        self.connections.with_protocol(call.connection, |protocol| {
+            protocol.pause_requests(call.number, is_paused)
+        });
     }
 }

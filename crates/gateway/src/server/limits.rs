@@ -1,16 +1,18 @@
-//! The fixed limits on what a caller can make grow. [`shares`](crate::shares) has those that all callers share.
+//! The fixed limits on what a caller can make grow. [`shares`](crate::shares) has those that all
+//! callers share.
 //!
-//! A caller that reaches a limit of its call or connection waits. The gateway's total, the *memory budget*, is
-//! [`Limit::BufferBytes`](crate::shares::Limit::BufferBytes). Above it, large watch events and large ranges wait. It is
-//! enforced by closing connections of the clients that hold the most, so that other callers do not wait for them. A
-//! connection that is reading stays open, and only the calls of its client wait, until such connections hold half as
-//! much again.
+//! A caller that reaches a limit of its call or connection waits. The gateway's total, the *memory
+//! budget*, is [`Limit::BufferBytes`](crate::shares::Limit::BufferBytes). Above it, large watch
+//! events and large ranges wait. It is enforced by closing connections of the clients that hold the
+//! most, so that other callers do not wait for them. A connection that is reading stays open, and
+//! only the calls of its client wait, until such connections hold half as much again.
 
 use std::time::Duration;
 
 use kvstore_core::wire::USUAL_REQUEST_BYTES;
 
-/// The limit on the request of a unary call. It follows from this limit on the keys and values of a write, in bytes.
+/// The limit on the request of a unary call. It follows from this limit on the keys and values of a
+/// write, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestLimit(pub usize);
 
@@ -20,7 +22,8 @@ impl RequestLimit {
         self.0 + (512 << 10)
     }
 
-    /// Returns the largest JSON request, in bytes. It can hold the largest protobuf request in base64.
+    /// Returns the largest JSON request, in bytes. It can hold the largest protobuf request in
+    /// base64.
     pub fn json_bytes(self) -> usize {
         self.protobuf_bytes() / 2 * 3
     }
@@ -32,15 +35,17 @@ impl Default for RequestLimit {
     }
 }
 
-/// The most connections on a TLS listener that have not sent their first bytes, or lack a required certificate.
-/// Beyond it, or beyond half of all connections, the oldest of them is closed.
+/// The most connections on a TLS listener that have not sent their first bytes, or lack a required
+/// certificate. Beyond it, or beyond half of all connections, the oldest of them is closed.
 pub const MAX_UNAUTHENTICATED: usize = 1_024;
-/// The most steps of TLS handshakes in one turn. A handshake has two, and each takes a fraction of a millisecond,
-/// or a few with a large RSA key.
+/// The most steps of TLS handshakes in one turn. A handshake has two, and each takes a fraction of
+/// a millisecond, or a few with a large RSA key.
 pub const HANDSHAKE_STEPS_PER_TURN: usize = 4;
-/// The number of handshakes that wait for a step, at which new connections are left in the listener's backlog.
+/// The number of handshakes that wait for a step, at which new connections are left in the
+/// listener's backlog.
 pub const MAX_WAITING_HANDSHAKES: usize = 64;
-/// The most open connections to the `--http` listener. They do not count against the limit on connections.
+/// The most open connections to the `--http` listener. They do not count against the limit on
+/// connections.
 pub const MAX_PROBE_CONNECTIONS: usize = 32;
 /// The most concurrent calls on one HTTP/2 connection.
 pub const MAX_STREAMS: u32 = 2_048;
@@ -49,23 +54,25 @@ pub const MAX_RESETS_PER_SECOND: u32 = 10_000;
 
 /// The largest header section of a request, in bytes. It is the same for HTTP/2 and HTTP/1.1.
 pub const MAX_HEAD_BYTES: usize = kvstore_http::MAX_HEAD_BYTES;
-/// The largest size of the HTTP/2 frames that carry one header section, in bytes. Above it, the connection is closed.
+/// The largest size of the HTTP/2 frames that carry one header section, in bytes. Above it, the
+/// connection is closed.
 pub const MAX_HEADER_BLOCK_BYTES: usize = 4 * MAX_HEAD_BYTES;
-/// The largest request of a streaming call or a health check, in bytes. It can hold two keys in base64.
+/// The largest request of a streaming call or a health check, in bytes. It can hold two keys in
+/// base64.
 pub const MAX_STREAM_MESSAGE_BYTES: usize = 16 << 10;
-/// The most comparisons and operations that are decoded for one transaction, including nested ones. An empty
-/// one takes 2 bytes on the wire, and about 100 in memory.
+/// The most comparisons and operations that are decoded for one transaction, including nested ones.
+/// An empty one takes 2 bytes on the wire, and about 100 in memory.
 pub const MAX_TXN_ELEMENTS: usize = kvstore_protocol::client::MAX_TXN_ITEMS;
 /// The most fields and array elements in one JSON request, for the same reason.
 pub const MAX_JSON_ELEMENTS: usize = 8 * MAX_TXN_ELEMENTS;
 
 /// The unsent bytes at which a call stops taking requests and events.
 pub const CALL_UNSENT_BYTES: usize = 256 << 10;
-/// The unsent bytes at which a connection stops taking requests, events and large results. Keep-alive streams
-/// are exempt.
+/// The unsent bytes at which a connection stops taking requests, events and large results.
+/// Keep-alive streams are exempt.
 pub const CONNECTION_UNSENT_BYTES: usize = 8 << 20;
-/// The unsent bytes of a connection at which its streamed ranges wait. A caller may leave those unread for any time, so
-/// they must leave space for its other calls.
+/// The unsent bytes of a connection at which its streamed ranges wait. A caller may leave those
+/// unread for any time, so they must leave space for its other calls.
 pub const STREAMED_UNSENT_BYTES: usize = CONNECTION_UNSENT_BYTES / 2;
 /// The total size of the large requests that one connection receives at the same time, in bytes.
 pub const CONNECTION_UPLOAD_BYTES: usize = 8 << 20;
@@ -73,25 +80,31 @@ pub const CONNECTION_UPLOAD_BYTES: usize = 8 << 20;
 /// [waiters](crate::api::Method::is_waiter).
 pub const MAX_CALLS_IN_FLIGHT: usize = 256;
 
-/// The time for which callers may drain a burst that exceeds the memory budget. At twice the budget, they get none.
+/// The time for which callers may drain a burst that exceeds the memory budget. At twice the
+/// budget, they get none.
 pub const OVER_BUDGET_GRACE: Duration = Duration::from_secs(1);
-/// A connection is *reading* for [`READING_TIME`] after each time that it has taken this many more bytes.
+/// A connection is *reading* for [`READING_TIME`] after each time that it has taken this many more
+/// bytes.
 pub const READING_BYTES: usize = 64 << 10;
 /// See [`READING_BYTES`].
 pub const READING_TIME: Duration = Duration::from_secs(5);
-/// The time in which a connection must take [`READING_BYTES`] of its large responses, or be closed. These do not count
-/// against the memory budget, but against limits that only their end can free.
+/// The time in which a connection must take [`READING_BYTES`] of its large responses, or be closed.
+/// These do not count against the memory budget, but against limits that only their end can free.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// The bytes that an open call counts against the budget, which also limits the total number of calls.
+/// The bytes that an open call counts against the budget, which also limits the total number of
+/// calls.
 pub const CALL_OVERHEAD_BYTES: usize = 2 << 10;
 
-/// The time in which a new connection must finish any TLS handshake, and send enough bytes to show its protocol.
+/// The time in which a new connection must finish any TLS handshake, and send enough bytes to show
+/// its protocol.
 pub const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time in which a request that has begun must arrive completely.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time in which a connection to the `--http` listener must send its request and read the response.
+/// The time in which a connection to the `--http` listener must send its request and read the
+/// response.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time that calls in flight get to finish after SIGTERM.
 pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time in which a removed member sends its last responses. Its node has stopped, so no further call can finish.
+/// The time in which a removed member sends its last responses. Its node has stopped, so no further
+/// call can finish.
 pub const REMOVAL_TIMEOUT: Duration = Duration::from_secs(1);

@@ -17,7 +17,8 @@ use super::limits::MAX_PROBE_CONNECTIONS;
 
 /// The most connections of callers that are accepted on one endpoint in one turn.
 const ACCEPTS_PER_TURN: usize = 64;
-/// The same for `--http`. During a flood, a connection therefore has eight turns before newer ones evict it.
+/// The same for `--http`. During a flood, a connection therefore has eight turns before newer ones
+/// evict it.
 const PROBE_ACCEPTS_PER_TURN: usize = MAX_PROBE_CONNECTIONS / 8;
 /// The pause after the process has run out of file descriptors or memory for a new connection.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -116,7 +117,8 @@ impl Source {
 /// Returns whether `path` is a socket on which no process listens, as after a crash.
 fn is_stale_socket(path: &Path) -> bool {
     fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
-        && UnixStream::connect(path).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+        && UnixStream::connect(path)
+            .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Accepts connections on one endpoint. All listeners share the poll token [`net::LISTENER`].
@@ -140,7 +142,8 @@ impl Listener {
         Ok(Self { endpoint, source, due: Instant::MAX })
     }
 
-    /// Accepts one turn's share of the waiting connections, and passes each to `add` with an id from `ids`.
+    /// Accepts one turn's share of the waiting connections, and passes each to `add` with an id
+    /// from `ids`.
     pub(super) fn accept(
         &mut self,
         now: Instant,
@@ -170,7 +173,8 @@ impl Listener {
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        // A launcher may already have replaced the file with the socket of this process's successor.
+        // A launcher may already have replaced the file with the socket of this process's
+        // successor.
         if let ListenAddress::Unix(path) = &self.endpoint.address
             && let Source::Unix { inode, .. } = self.source
             && fs::symlink_metadata(path).is_ok_and(|metadata| metadata.ino() == inode)

@@ -1,6 +1,7 @@
 //! The metrics of calls.
 //!
-//! A fact that etcd also reports has etcd's name, labels and buckets, so that alerts written for etcd apply.
+//! A fact that etcd also reports has etcd's name, labels and buckets, so that alerts written for
+//! etcd apply.
 
 use std::cell::{Cell, RefCell};
 
@@ -61,9 +62,9 @@ struct MethodMetrics {
 
 /// The numbers and durations of all calls, over gRPC and JSON.
 ///
-/// Every series exists from the start, because Prometheus's `rate` misses the increment that creates one. A call
-/// lasts from the start of the turn in which it began to the start of the turn in which it ended, so timing it
-/// reads no clock.
+/// Every series exists from the start, because Prometheus's `rate` misses the increment that
+/// creates one. A call lasts from the start of the turn in which it began to the start of the turn
+/// in which it ended, so timing it reads no clock.
 #[derive(Debug)]
 pub struct CallMetrics {
     /// The metrics of each of [`Method::ALL`].
@@ -82,8 +83,11 @@ pub(super) struct CallTimer {
 
 impl Default for CallMetrics {
     fn default() -> Self {
-        let unused =
-            MethodMetrics { started: 0, handled: [0; _], latency: Histogram::with_bounds(&LATENCY_BOUNDS) };
+        let unused = MethodMetrics {
+            started: 0,
+            handled: [0; _],
+            latency: Histogram::with_bounds(&LATENCY_BOUNDS),
+        };
         Self { methods: RefCell::new(vec![unused; Method::ALL.len()]), now: Cell::default() }
     }
 }
@@ -97,10 +101,12 @@ impl CallMetrics {
     pub(super) fn begin(&self, method: Method, deadline: Option<Instant>) -> CallTimer {
         self.methods.borrow_mut()[method as usize].started += 1;
         let began = self.now.get();
-        // A client cancels a call when its deadline passes, which is slightly earlier than it does here. If that
-        // counted as a cancellation, an outage would cause no failures. Streams and waiters time out in normal use.
+        // A client cancels a call when its deadline passes, which is slightly earlier than it does
+        // here. If that counted as a cancellation, an outage would cause no failures. Streams and
+        // waiters time out in normal use.
         let deadline = deadline.filter(|_| !method.is_streaming() && !method.is_waiter());
-        let overdue_at = deadline.map_or(Instant::MAX, |deadline| began + deadline.since(began) / 10 * 9);
+        let overdue_at =
+            deadline.map_or(Instant::MAX, |deadline| began + deadline.since(began) / 10 * 9);
         CallTimer { method, began, overdue_at }
     }
 
@@ -115,13 +121,15 @@ impl CallMetrics {
             Some(_) => Code::UNKNOWN.0,
         };
         metrics.handled[code as usize] += 1;
-        // The wait for a lock is no latency of the store, and would fire etcd's alert on slow requests.
+        // The wait for a lock is no latency of the store, and would fire etcd's alert on slow
+        // requests.
         if !call.method.is_waiter() {
             metrics.latency.record(now.since(call.began), 1);
         }
     }
 
-    /// Counts a call that was rejected for its headers. As in etcd, a call without a known method is not counted.
+    /// Counts a call that was rejected for its headers. As in etcd, a call without a known method
+    /// is not counted.
     pub(super) fn reject(&self, method: Option<Method>, error: Code) {
         if let Some(method) = method {
             self.end(self.begin(method, None), Some(error));
@@ -130,18 +138,27 @@ impl CallMetrics {
 
     pub(super) fn write(&self, out: &mut Exposition) {
         let methods = self.methods.borrow();
-        let labelled: Vec<_> = Method::ALL.iter().copied().map(labels).zip(methods.iter()).collect();
+        let labelled: Vec<_> =
+            Method::ALL.iter().copied().map(labels).zip(methods.iter()).collect();
         out.family("counter", "grpc_server_started_total", "Calls that have begun.");
         for (labels, method) in &labelled {
             out.sample(format_args!("{{{labels}}}"), method.started);
         }
-        out.family("counter", "grpc_server_handled_total", "Calls that have ended, by gRPC status.");
+        out.family(
+            "counter",
+            "grpc_server_handled_total",
+            "Calls that have ended, by gRPC status.",
+        );
         for (labels, method) in &labelled {
             for (code, count) in CODE_NAMES.iter().zip(method.handled) {
                 out.sample(format_args!("{{grpc_code=\"{code}\",{labels}}}"), count);
             }
         }
-        out.family("histogram", "grpc_server_handling_seconds", "Time from the start of a call to its end.");
+        out.family(
+            "histogram",
+            "grpc_server_handling_seconds",
+            "Time from the start of a call to its end.",
+        );
         for (labels, method) in &labelled {
             out.histogram(labels, &method.latency);
         }
@@ -175,8 +192,8 @@ mod tests {
         let metrics = CallMetrics::default();
         let at = Instant::from_millis;
         metrics.begin_turn(at(1_000));
-        let [early, late, watch] =
-            [Method::Put, Method::Put, Method::Watch].map(|method| metrics.begin(method, Some(at(6_000))));
+        let [early, late, watch] = [Method::Put, Method::Put, Method::Watch]
+            .map(|method| metrics.begin(method, Some(at(6_000))));
         for (call, now) in [(early, 1_020), (late, 5_999), (watch, 5_999)] {
             metrics.begin_turn(at(now));
             metrics.end(call, Some(CANCELLED));

@@ -1,8 +1,9 @@
 //! The gateway's event loop, and the protocols that callers speak.
 //!
-//! One iteration of the loop is a *turn*. It reads once from each connection that has input, passes the requests
-//! to the [`Service`], lets the service exchange messages with the cluster, and then writes to each connection
-//! that has output. Requests and responses that are ready in the same turn therefore share their system calls.
+//! One iteration of the loop is a *turn*. It reads once from each connection that has input, passes
+//! the requests to the [`Service`], lets the service exchange messages with the cluster, and then
+//! writes to each connection that has output. Requests and responses that are ready in the same
+//! turn therefore share their system calls.
 
 mod connection;
 mod connections;
@@ -56,15 +57,17 @@ const SERVICE_TOKENS: Token = Token(1 << 62);
 const SIGNALS: Token = Token(usize::MAX - 1);
 /// The token with which worker threads cause a turn.
 const WAKER: Token = Token(SERVICE_TOKENS.0 - 1);
-/// The file descriptors that callers may not use, so that the gateway can always reach the nodes and
-/// serve `--http`.
+/// The file descriptors that callers may not use, so that the gateway can always reach the nodes
+/// and serve `--http`.
 const RESERVED_DESCRIPTORS: u64 = 256;
-/// The further descriptors that are left to a node in the same process, for its files and unverified connections.
+/// The further descriptors that are left to a node in the same process, for its files and
+/// unverified connections.
 const NODE_DESCRIPTORS: u64 = 2_048;
 
 /// A node that runs in the gateway's process. No method may block.
 pub trait LocalNode {
-    /// Returns a network in which every connection leads to the node, and has its events in `registry`.
+    /// Returns a network in which every connection leads to the node, and has its events in
+    /// `registry`.
     fn network(&self, registry: Registry) -> Arc<dyn Network>;
 
     /// Returns whether the node's event loop has started.
@@ -104,7 +107,8 @@ pub struct Server {
     shared: Rc<Shared>,
     connections: Connections,
     probes: Probes,
-    /// The `/metrics` page of this turn. Callers need no login for it, so their requests share the work.
+    /// The `/metrics` page of this turn. Callers need no login for it, so their requests share the
+    /// work.
     metrics_page: OnceCell<Bytes>,
     service: Service,
     /// The time at which a shutdown stops waiting for calls.
@@ -132,7 +136,8 @@ impl Server {
         poll.registry().register(&mut signals, SIGNALS, Interest::READABLE)?;
         config.log_exposure();
 
-        let max_connections = config.service.limits.get(Limit::Connections).min(for_callers as usize);
+        let max_connections =
+            config.service.limits.get(Limit::Connections).min(for_callers as usize);
         let shared = Rc::new(Shared {
             tls: config.listen_tls,
             hosts: config.hosts,
@@ -156,7 +161,12 @@ impl Server {
             tls_generation: generation(),
             credential: config.service.tls.clone(),
             service: Service::new(config.service, registration, rand::random(), clock.now())?,
-            connections: Connections::new(clock.now(), Rc::clone(&shared), max_connections, budget_bytes),
+            connections: Connections::new(
+                clock.now(),
+                Rc::clone(&shared),
+                max_connections,
+                budget_bytes,
+            ),
             poll,
             clock,
             signals,
@@ -183,7 +193,8 @@ impl Server {
         Arc::clone(&self.wake)
     }
 
-    /// Returns whether calls can succeed, and the member list has the local member's current name and URLs.
+    /// Returns whether calls can succeed, and the member list has the local member's current name
+    /// and URLs.
     pub fn is_ready(&self) -> bool {
         !self.shared.is_starting.get()
             && self.service.is_ready(self.clock.now())
@@ -195,10 +206,12 @@ impl Server {
         self.shared.is_stopping.get()
     }
 
-    /// Begins a short shutdown, because the local node has been removed from the cluster and has stopped.
+    /// Begins a short shutdown, because the local node has been removed from the cluster and has
+    /// stopped.
     pub fn on_member_removed(&mut self) {
         let now = self.clock.now();
-        self.service.on_member_removed(now, &mut TurnOutput { connections: &mut self.connections, now });
+        self.service
+            .on_member_removed(now, &mut TurnOutput { connections: &mut self.connections, now });
         self.shut_down(now, now + REMOVAL_TIMEOUT);
     }
 
@@ -211,12 +224,14 @@ impl Server {
         Ok(())
     }
 
-    /// Waits for an event or a timer, and runs one turn. Returns `false` once the shutdown is complete.
+    /// Waits for an event or a timer, and runs one turn. Returns `false` once the shutdown is
+    /// complete.
     ///
     /// # Errors
     /// Fails if the operating system cannot poll the sockets.
     pub fn step(&mut self) -> io::Result<bool> {
-        let timeout = (self.next_turn < Instant::MAX).then(|| self.next_turn.since(self.clock.now()));
+        let timeout =
+            (self.next_turn < Instant::MAX).then(|| self.next_turn.since(self.clock.now()));
         match self.poll.poll(&mut self.events, timeout) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return Ok(true),
             result => result?,
@@ -224,10 +239,14 @@ impl Server {
         let mut has_signals = false;
         for event in &self.events {
             match event.token() {
-                LISTENER => self.listeners.iter_mut().for_each(|listener| listener.due = Instant::ZERO),
+                LISTENER => {
+                    self.listeners.iter_mut().for_each(|listener| listener.due = Instant::ZERO)
+                }
                 WAKER => {}
                 SIGNALS => has_signals = true,
-                token if token >= SERVICE_TOKENS => self.service.on_event(token, net::readiness(event)),
+                token if token >= SERVICE_TOKENS => {
+                    self.service.on_event(token, net::readiness(event))
+                }
                 Token(id) => {
                     self.connections.on_event(id as u64, net::readiness(event));
                     self.probes.on_event(id as u64, net::readiness(event));
@@ -239,7 +258,8 @@ impl Server {
             self.on_signals(now);
         }
         self.next_turn = self.turn(now);
-        let is_drained = self.listeners.is_empty() && self.connections.is_empty() && self.service.is_idle();
+        let is_drained =
+            self.listeners.is_empty() && self.connections.is_empty() && self.service.is_idle();
         if is_drained || now >= self.exit_at {
             self.service.close(now);
             return Ok(false);
@@ -267,7 +287,8 @@ impl Server {
         }
         let service_due = self.service.turn(now, out);
         for (connection, caller) in self.service.take_authenticated() {
-            // A connection beyond its user's share stays unprotected, and its next call is rejected.
+            // A connection beyond its user's share stays unprotected, and its next call is
+            // rejected.
             _ = self.connections.mark_busy(connection, caller);
         }
         self.connections.end_turn(now);
@@ -276,7 +297,11 @@ impl Server {
             self.connections.schedule_all();
         }
         let probes_due = self.serve_probes(now);
-        service_due.min(self.connections.next_turn()).min(probes_due).min(accept_due).min(self.exit_at)
+        service_due
+            .min(self.connections.next_turn())
+            .min(probes_due)
+            .min(accept_due)
+            .min(self.exit_at)
     }
 
     /// Applies changes to the listener's certificates, and continues handshakes.
@@ -288,7 +313,8 @@ impl Server {
         self.connections.continue_handshakes(now);
     }
 
-    /// Accepts waiting connections, and returns the time at which to do so again even without an event.
+    /// Accepts waiting connections, and returns the time at which to do so again even without an
+    /// event.
     fn accept(&mut self, now: Instant) -> Instant {
         for listener in &mut self.listeners {
             let Endpoint { kind, security, .. } = listener.endpoint;
@@ -298,8 +324,11 @@ impl Server {
             listener.accept(now, &mut self.ids, |id, socket| {
                 let mut stream = Stream::connected(socket);
                 if security == Security::Tls {
-                    let tls = self.shared.tls.as_ref().expect("an endpoint with TLS has a certificate");
-                    stream.secure(tls.accept()).expect("no input has been read that could be invalid");
+                    let tls =
+                        self.shared.tls.as_ref().expect("an endpoint with TLS has a certificate");
+                    stream
+                        .secure(tls.accept())
+                        .expect("no input has been read that could be invalid");
                 }
                 match kind {
                     ListenerKind::Main => self.connections.add(now, id, stream, security),
@@ -322,7 +351,8 @@ impl Server {
                 }
                 Event::Page(page) => {
                     let reply = self.render(page, now);
-                    self.connections.with_protocol(connection, |protocol| protocol.send_page(reply));
+                    self.connections
+                        .with_protocol(connection, |protocol| protocol.send_page(reply));
                 }
             }
         }
@@ -330,12 +360,14 @@ impl Server {
 
     /// Gives a connection to the node, if that must serve it.
     fn pass_to_node(&mut self, now: Instant, id: u64) {
-        let (Some(node), Some(node_connections)) = (&self.node, &self.shared.node_connections) else {
+        let (Some(node), Some(node_connections)) = (&self.node, &self.shared.node_connections)
+        else {
             return;
         };
         let Some(connection) = self.connections.take_for_node(now, id) else { return };
         let slot = Box::new(node_connections.take_slot(connection.account()));
-        match connection.into_stream().map_socket(|socket| socket.deregister(self.poll.registry())) {
+        match connection.into_stream().map_socket(|socket| socket.deregister(self.poll.registry()))
+        {
             Ok(stream) => node.adopt(PassedConnection { stream, slot }),
             Err(error) => log::debug!("cannot pass connection {id} to the node: {error}"),
         }
@@ -353,17 +385,26 @@ impl Server {
         if let Some(reason) =
             self.node.as_ref().and_then(|node| node.restart_reason()).filter(|_| page.is_probe())
         {
-            return kvstore_http::Response::json(503, format!(r#"{{"health":"false","reason":"{reason}"}}"#));
+            return kvstore_http::Response::json(
+                503,
+                format!(r#"{{"health":"false","reason":"{reason}"}}"#),
+            );
         }
         if page == Page::Health && self.service.is_corrupt(now) {
-            return kvstore_http::Response::json(503, r#"{"health":"false","reason":"ALARM CORRUPT"}"#);
+            return kvstore_http::Response::json(
+                503,
+                r#"{"health":"false","reason":"ALARM CORRUPT"}"#,
+            );
         }
-        page.render(self.is_ready(), || self.metrics_page.get_or_init(|| self.metrics(now).into()).clone())
+        page.render(self.is_ready(), || {
+            self.metrics_page.get_or_init(|| self.metrics(now).into()).clone()
+        })
     }
 
     /// Returns the `/metrics` page.
     fn metrics(&self, now: Instant) -> String {
-        let expiry = |credential: &Option<Credential>| Some(credential.as_ref()?.first_to_expire()?.expires);
+        let expiry =
+            |credential: &Option<Credential>| Some(credential.as_ref()?.first_to_expire()?.expires);
         let certificates = [
             ("client", expiry(&self.credential)),
             ("listener", expiry(&self.shared.tls)),
@@ -375,7 +416,11 @@ impl Server {
         let help = "When the first certificate of each kind expires, in seconds since 1970.";
         page.family("gauge", "kv_gateway_certificate_expiry_timestamp_seconds", help);
         for (kind, expiry) in certificates {
-            page.sample_of("certificate", kind, expiry.map_or("+Inf".to_owned(), |at| at.to_string()));
+            page.sample_of(
+                "certificate",
+                kind,
+                expiry.map_or("+Inf".to_owned(), |at| at.to_string()),
+            );
         }
         self.connections.write_metrics(&mut page);
         self.service.write_metrics(now, &mut page);
@@ -412,8 +457,8 @@ impl Server {
     }
 }
 
-/// Passes one input of a call to the service. Only the call of an authenticated caller protects its connection from
-/// being closed for a new one.
+/// Passes one input of a call to the service. Only the call of an authenticated caller protects its
+/// connection from being closed for a new one.
 fn pass_input(call: CallKey, mut input: Input, service: &mut Service, out: &mut TurnOutput) {
     if let Input::Opened(head) = &mut input {
         head.address = out.connection(call).and_then(|connection| connection.peer);

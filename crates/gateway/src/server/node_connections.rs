@@ -1,5 +1,6 @@
-//! Decides which connections go to the node in this process: those that speak its protocol, and those that request the
-//! live view. The gateway has checked their certificates by then, and the node takes over their TLS sessions.
+//! Decides which connections go to the node in this process: those that speak its protocol, and
+//! those that request the live view. The gateway has checked their certificates by then, and the
+//! node takes over their TLS sessions.
 
 use std::cell::Cell;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -45,8 +46,9 @@ impl Drop for Slot {
 }
 
 impl NodeConnections {
-    /// Allows the node up to `max_clients` connections, but at most half of the gateway's `max_connections`. The gateway
-    /// cannot close them to make space, so callers without a login could otherwise lock out all of etcd's clients.
+    /// Allows the node up to `max_clients` connections, but at most half of the gateway's
+    /// `max_connections`. The gateway cannot close them to make space, so callers without a login
+    /// could otherwise lock out all of etcd's clients.
     pub(super) fn new(max_connections: usize, max_clients: usize) -> Self {
         let max_open = max_clients.min(max_connections / 2);
         Self { is_node_running: Cell::new(false), open: OpenConnections::default(), max_open }
@@ -62,8 +64,10 @@ impl NodeConnections {
             return Err(Reject::new(RejectReason::Loading, "the member is starting"));
         }
         if !self.open.lock().allows(account, 1, self.max_open) {
-            let message =
-                format!("this caller's share of the member's {} native connections is in use", self.max_open);
+            let message = format!(
+                "this caller's share of the member's {} native connections is in use",
+                self.max_open
+            );
             return Err(Reject::new(RejectReason::Busy, message));
         }
         Ok(())
@@ -75,13 +79,14 @@ impl NodeConnections {
     }
 }
 
-/// Returns whether a connection that begins with `input` speaks the node's protocol. No HTTP method starts like that.
+/// Returns whether a connection that begins with `input` speaks the node's protocol. No HTTP method
+/// starts like that.
 pub(super) fn is_native(input: &[u8]) -> bool {
     input.starts_with(&frame::MAGIC[..1])
 }
 
-/// Returns whether the first frame has arrived completely. The node must not wait for the rest, because it reads
-/// unidentified connections ahead of all clients.
+/// Returns whether the first frame has arrived completely. The node must not wait for the rest,
+/// because it reads unidentified connections ahead of all clients.
 pub(super) fn has_hello(input: &[u8]) -> Result<bool, FrameError> {
     Ok(frame::cut(&mut BytesMut::from(input), MAX_HELLO_BYTES)?.is_some())
 }

@@ -10,9 +10,11 @@ use crate::api::{API_VERSION, CLUSTER_VERSION};
 pub enum Page {
     /// `/version`: the version of etcd's API.
     Version,
-    /// `/health`: whether the cluster serves requests and its leader has no `CORRUPT` alarm, as JSON.
+    /// `/health`: whether the cluster serves requests and its leader has no `CORRUPT` alarm, as
+    /// JSON.
     Health,
-    /// `/health?serializable=true`: whether the gateway runs, as JSON. kubeadm uses it as the liveness probe.
+    /// `/health?serializable=true`: whether the gateway runs, as JSON. kubeadm uses it as the
+    /// liveness probe.
     LocalHealth,
     /// `/livez`: whether the gateway runs.
     Live,
@@ -42,7 +44,8 @@ impl Page {
         matches!(self, Self::Health | Self::LocalHealth | Self::Live | Self::Ready)
     }
 
-    /// Returns the page. `is_ready` says whether the cluster serves requests, and `metrics` renders the metrics.
+    /// Returns the page. `is_ready` says whether the cluster serves requests, and `metrics` renders
+    /// the metrics.
     pub fn render(self, is_ready: bool, metrics: impl FnOnce() -> Bytes) -> Response {
         match (self, is_ready) {
             (Self::Version, _) => Response::json(
@@ -52,11 +55,14 @@ impl Page {
             (Self::LocalHealth, _) | (Self::Health, true) => {
                 Response::json(200, r#"{"health":"true","reason":""}"#)
             }
-            (Self::Health, false) => Response::json(503, r#"{"health":"false","reason":"RAFT NO LEADER"}"#),
-            (Self::Live, _) | (Self::Ready, true) => Response::line(200, "ok"),
-            (Self::Ready, false) => {
-                Response::line(503, "the cluster has no reachable leader, or the gateway is shutting down")
+            (Self::Health, false) => {
+                Response::json(503, r#"{"health":"false","reason":"RAFT NO LEADER"}"#)
             }
+            (Self::Live, _) | (Self::Ready, true) => Response::line(200, "ok"),
+            (Self::Ready, false) => Response::line(
+                503,
+                "the cluster has no reachable leader, or the gateway is shutting down",
+            ),
             (Self::Metrics, _) => Response {
                 status: 200,
                 content_type: "text/plain; version=0.0.4; charset=utf-8",

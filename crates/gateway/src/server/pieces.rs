@@ -1,5 +1,6 @@
-//! Encodes a response with many pairs or events piece by piece, as its caller reads. Encoding it in one turn would delay
-//! every other call, including lease renewals, and would make a copy of shared events.
+//! Encodes a response with many pairs or events piece by piece, as its caller reads. Encoding it in
+//! one turn would delay every other call, including lease renewals, and would make a copy of shared
+//! events.
 
 use std::collections::VecDeque;
 use std::mem::take;
@@ -9,7 +10,9 @@ use prost::encoding::{WireType, encode_key, encode_varint, message};
 use serde::Serialize;
 
 use super::limits::CALL_UNSENT_BYTES;
-use crate::api::{DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, Response, TxnResponse};
+use crate::api::{
+    DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, Response, TxnResponse,
+};
 use crate::call::{Encoding, SharedEvents};
 
 /// A response whose pairs hold up to this many bytes is encoded in one step.
@@ -42,7 +45,8 @@ impl Section {
     }
 }
 
-/// The rest of a large response. Its pieces are never empty, and together they equal the encoding of the whole.
+/// The rest of a large response. Its pieces are never empty, and together they equal the encoding
+/// of the whole.
 #[derive(Default)]
 pub(super) struct Pieces {
     sections: VecDeque<Section>,
@@ -55,7 +59,9 @@ impl Pieces {
     /// Takes the content of `response` if its pairs are large.
     pub(super) fn take(response: &mut Response, encoding: Encoding) -> Option<Self> {
         let mut held_bytes = 0;
-        for_each_list(response, &mut |pairs| held_bytes += pairs.iter().map(bytes_held_by).sum::<usize>());
+        for_each_list(response, &mut |pairs| {
+            held_bytes += pairs.iter().map(bytes_held_by).sum::<usize>()
+        });
         if held_bytes <= MAX_WHOLE_BYTES {
             return None;
         }
@@ -80,8 +86,9 @@ impl Pieces {
         &mut self.tail
     }
 
-    /// Appends `events`, as the protobuf field `field` or as JSON objects with commas between them. They count as just
-    /// enough bytes to leave their call without capacity, because the service limits their memory.
+    /// Appends `events`, as the protobuf field `field` or as JSON objects with commas between them.
+    /// They count as just enough bytes to leave their call without capacity, because the service
+    /// limits their memory.
     pub(super) fn add_events(&mut self, events: SharedEvents, field: Option<u32>) {
         self.held_bytes = self.held_bytes.max(CALL_UNSENT_BYTES);
         self.add_list(List::Events(events), field);
@@ -92,14 +99,21 @@ impl Pieces {
     }
 
     fn add_list(&mut self, list: List, field: Option<u32>) {
-        self.sections.push_back(Section { head: take(&mut self.tail), list, field, has_begun: false });
+        self.sections.push_back(Section {
+            head: take(&mut self.tail),
+            list,
+            field,
+            has_begun: false,
+        });
     }
 
     fn add_json(&mut self, response: &mut Response) {
         // A pair that cannot exist marks the place of each list.
         let marker = KeyValue { version: -1, ..KeyValue::default() };
         let mut lists = Vec::new();
-        for_each_list(response, &mut |pairs| lists.push(std::mem::replace(pairs, vec![marker.clone()])));
+        for_each_list(response, &mut |pairs| {
+            lists.push(std::mem::replace(pairs, vec![marker.clone()]))
+        });
         let text = serde_json::to_string(response).expect("a response always serializes");
         let marker = serde_json::to_string(&marker).expect("a pair always serializes");
         let mut lists = lists.into_iter();
@@ -111,12 +125,13 @@ impl Pieces {
         }
     }
 
-    // A protobuf message is the concatenation of its fields, so the methods below encode the fields before and
-    // after a list as messages of their own.
+    // A protobuf message is the concatenation of its fields, so the methods below encode the fields
+    // before and after a list as messages of their own.
 
     fn add_range(&mut self, range: &mut RangeResponse) {
         let pairs = take(&mut range.kvs);
-        RangeResponse { header: range.header.take(), ..RangeResponse::default() }.encode_raw(&mut self.tail);
+        RangeResponse { header: range.header.take(), ..RangeResponse::default() }
+            .encode_raw(&mut self.tail);
         self.add_pairs(pairs, Some(2));
         range.encode_raw(&mut self.tail);
     }
@@ -170,7 +185,9 @@ impl Iterator for Pieces {
             };
             piece.append(&mut section.head);
             let encoded = match &mut section.list {
-                List::Events(events) => events.next().map(|event| section.encode(&event, &mut piece)),
+                List::Events(events) => {
+                    events.next().map(|event| section.encode(&event, &mut piece))
+                }
                 List::Pairs(pairs) => pairs.pop_front().map(|pair| {
                     self.held_bytes -= bytes_held_by(&pair);
                     section.encode(&pair, &mut piece);
@@ -184,7 +201,8 @@ impl Iterator for Pieces {
     }
 }
 
-/// Calls `visit` with each list of pairs in `response` that is not empty, in the order of their encoding.
+/// Calls `visit` with each list of pairs in `response` that is not empty, in the order of their
+/// encoding.
 fn for_each_list(response: &mut Response, visit: &mut dyn FnMut(&mut Vec<KeyValue>)) {
     let visit = &mut |pairs: &mut Vec<KeyValue>| {
         if !pairs.is_empty() {
@@ -199,7 +217,8 @@ fn for_each_list(response: &mut Response, visit: &mut dyn FnMut(&mut Vec<KeyValu
     }
 }
 
-/// Calls `visit` with the pairs of each operation of `txn`. The previous pair of a put counts as a list.
+/// Calls `visit` with the pairs of each operation of `txn`. The previous pair of a put counts as a
+/// list.
 fn for_each_list_in(txn: &mut TxnResponse, visit: &mut dyn FnMut(&mut Vec<KeyValue>)) {
     for op in &mut txn.responses {
         if let Some(range) = &mut op.response_range {

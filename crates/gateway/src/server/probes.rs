@@ -1,7 +1,7 @@
 //! The connections to the `--http` listener, which serves probes and Prometheus without a login.
 //!
-//! They are kept apart from the callers' connections, so that neither kind can evict the other. Each serves one
-//! request, which limits a turn to one page per connection.
+//! They are kept apart from the callers' connections, so that neither kind can evict the other.
+//! Each serves one request, which limits a turn to one page per connection.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -32,7 +32,8 @@ impl Probe {
             self.stream.respond_to_hello()?;
             if let Some(head) = Head::take(&mut self.stream.input).transpose() {
                 let omits_body = head.as_ref().is_ok_and(|head| head.responder.omits_body);
-                let response = head.and_then(|head| self.route(&head)).map_or_else(|error| error, render);
+                let response =
+                    head.and_then(|head| self.route(&head)).map_or_else(|error| error, render);
                 let mut bytes = Vec::new();
                 Responder { omits_body, ..Responder::LAST }.respond(&response, &[], &mut bytes);
                 self.stream.output().put(&bytes);
@@ -59,13 +60,14 @@ impl Probe {
 
 /// The open connections, by an id that is also the poll token.
 ///
-/// Invariants: there are at most [`MAX_PROBE_CONNECTIONS`]. Ids increase, so the first connection is the oldest,
-/// and times out first.
+/// Invariants: there are at most [`MAX_PROBE_CONNECTIONS`]. Ids increase, so the first connection
+/// is the oldest, and times out first.
 #[derive(Default)]
 pub(super) struct Probes(BTreeMap<u64, Probe>);
 
 impl Probes {
-    /// Adds a connection. At the limit, closes the oldest one, because a real probe needs only a turn or two.
+    /// Adds a connection. At the limit, closes the oldest one, because a real probe needs only a
+    /// turn or two.
     pub(super) fn add(&mut self, now: Instant, id: u64, stream: Stream<TcpSocket>) {
         assert!(self.0.last_key_value().is_none_or(|(newest, _)| *newest < id), "ids increase");
         if self.0.len() == MAX_PROBE_CONNECTIONS {

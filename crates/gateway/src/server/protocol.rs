@@ -1,5 +1,5 @@
-//! The interface between a connection and its protocol. A protocol does no I/O and reads no clock, so tests and
-//! the fuzzer can run it on plain bytes.
+//! The interface between a connection and its protocol. A protocol does no I/O and reads no clock,
+//! so tests and the fuzzer can run it on plain bytes.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -26,7 +26,8 @@ pub const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub struct Shared {
     /// The listener's certificate, or `None` if it serves plain text.
     pub tls: Option<Credential>,
-    /// The names that the `Host` header may hold besides loopback names, or `None` to accept any name.
+    /// The names that the `Host` header may hold besides loopback names, or `None` to accept any
+    /// name.
     pub hosts: Option<Vec<String>>,
     /// Whether only the watches that ask for progress notifications get them.
     pub no_unrequested_progress: bool,
@@ -34,14 +35,17 @@ pub struct Shared {
     pub max_streams: Option<u32>,
     /// The limit on the request of a unary call.
     pub request_limit: RequestLimit,
-    /// Each JSON call that counts against `max_streams` holds a clone, so the reference count gives their number.
+    /// Each JSON call that counts against `max_streams` holds a clone, so the reference count gives
+    /// their number.
     pub json_slots: Rc<()>,
-    /// Whether the node in this process cannot serve yet. HTTP/2 connections then get no `SETTINGS` frame, without
-    /// which a gRPC client keeps using its other endpoints, or waits. Closing them would make it back off for a second.
+    /// Whether the node in this process cannot serve yet. HTTP/2 connections then get no `SETTINGS`
+    /// frame, without which a gRPC client keeps using its other endpoints, or waits. Closing them
+    /// would make it back off for a second.
     pub is_starting: Cell<bool>,
     /// Whether the gateway is shutting down, and so rejects new streaming calls.
     pub is_stopping: Cell<bool>,
-    /// The connections that have gone to the node in this process, or `None` if there is no such node.
+    /// The connections that have gone to the node in this process, or `None` if there is no such
+    /// node.
     pub node_connections: Option<NodeConnections>,
     /// The numbers and durations of calls.
     pub metrics: CallMetrics,
@@ -58,8 +62,8 @@ pub enum Event {
 
 /// The server side of gRPC or JSON on one connection.
 ///
-/// Calls are identified by their number on the connection. Methods ignore a call that has ended. After any call
-/// that takes `&mut self`, the owner must call [`take_output`](Self::take_output).
+/// Calls are identified by their number on the connection. Methods ignore a call that has ended.
+/// After any call that takes `&mut self`, the owner must call [`take_output`](Self::take_output).
 pub trait Protocol {
     /// Returns whether the protocol can take more bytes.
     fn wants_input(&self) -> bool;
@@ -67,7 +71,8 @@ pub trait Protocol {
     /// Takes bytes from the caller.
     fn receive(&mut self, now: Instant, bytes: BytesMut);
 
-    /// Returns the next event. Each is decoded only now, so a pause applies to the very next request.
+    /// Returns the next event. Each is decoded only now, so a pause applies to the very next
+    /// request.
     fn next_event(&mut self, now: Instant) -> Option<Event>;
 
     /// Returns whether [`next_event`](Self::next_event) has work that needs no further input.
@@ -94,10 +99,12 @@ pub trait Protocol {
     /// Stops or resumes the delivery of a call's requests.
     fn pause_requests(&mut self, call: u64, is_paused: bool);
 
-    /// Exempts a call from any limit that it shares with other connections, because its caller has no credentials.
+    /// Exempts a call from any limit that it shares with other connections, because its caller has
+    /// no credentials.
     fn exempt(&mut self, _call: u64) {}
 
-    /// Returns the unprocessed input if it begins with a request that the node must serve. The protocol has then ended.
+    /// Returns the unprocessed input if it begins with a request that the node must serve. The
+    /// protocol has then ended.
     fn take_input_for_node(&mut self) -> Option<BytesMut> {
         None
     }
@@ -114,8 +121,8 @@ pub trait Protocol {
     /// Tells the caller to go elsewhere, and closes once the open calls have ended.
     fn shut_down(&mut self, now: Instant);
 
-    /// Returns, for the log, why a request or the whole connection was rejected since the last call. If there were
-    /// several reasons, returns one of them.
+    /// Returns, for the log, why a request or the whole connection was rejected since the last
+    /// call. If there were several reasons, returns one of them.
     fn take_rejection(&mut self) -> Option<String>;
 
     /// Returns whether the connection must be closed once the remaining output has been sent.
@@ -130,16 +137,16 @@ pub trait Protocol {
     /// See [`Output::is_full`](crate::call::Output::is_full).
     fn is_full(&self, call: u64) -> bool;
 
-    /// Returns how many bytes of large responses have been taken so far, or `None` if no such response is unsent. A
-    /// response is large if it is encoded as its caller reads.
+    /// Returns how many bytes of large responses have been taken so far, or `None` if no such
+    /// response is unsent. A response is large if it is encoded as its caller reads.
     fn large_progress(&self) -> Option<usize>;
 
     /// Ends the protocol, and returns the calls that the service still regards as open.
     fn abort(self: Box<Self>) -> Vec<u64>;
 }
 
-/// Returns the protocol of a connection that begins with `first_bytes`, or `None` if they are too few to tell.
-/// The bytes must still be passed to [`Protocol::receive`].
+/// Returns the protocol of a connection that begins with `first_bytes`, or `None` if they are too
+/// few to tell. The bytes must still be passed to [`Protocol::receive`].
 pub fn detect(
     first_bytes: &[u8],
     shared: &Rc<Shared>,

@@ -24,7 +24,8 @@ pub(super) fn grpc_method(path: &str) -> Result<Method, Status> {
     Err(Status::new(Code::UNIMPLEMENTED, message))
 }
 
-/// Returns the method at a JSON path or the error for a call to it, or `None` if etcd has no such path either.
+/// Returns the method at a JSON path or the error for a call to it, or `None` if etcd has no such
+/// path either.
 pub(super) fn json_method(path: &str) -> Option<Result<Method, Status>> {
     let path = JSON_PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix))?;
     if let Some(method) = Method::ALL.iter().find(|method| method.json_paths().contains(&path)) {
@@ -54,10 +55,13 @@ pub(super) fn shorten(text: &str) -> &str {
     &text[..text.floor_char_boundary(200)]
 }
 
-/// Returns the error for a request with an `Origin` header. Browsers add it, and a web page must not be able to
-/// write through a gateway on the user's machine.
+/// Returns the error for a request with an `Origin` header. Browsers add it, and a web page must
+/// not be able to write through a gateway on the user's machine.
 pub(super) fn from_browser() -> Status {
-    Status::new(Code::PERMISSION_DENIED, "kvstore: requests that have an Origin header are rejected")
+    Status::new(
+        Code::PERMISSION_DENIED,
+        "kvstore: requests that have an Origin header are rejected",
+    )
 }
 
 /// Returns etcd's error for a request of `length` bytes where `limit` are allowed.
@@ -69,5 +73,8 @@ pub(super) fn too_large(length: u64, limit: usize) -> Status {
 /// Returns the error for a request that began but did not arrive completely in time.
 pub(super) fn incomplete() -> Status {
     let seconds = super::limits::REQUEST_TIMEOUT.as_secs();
-    Status::new(Code::DEADLINE_EXCEEDED, format!("the request did not arrive completely within {seconds} s"))
+    Status::new(
+        Code::DEADLINE_EXCEEDED,
+        format!("the request did not arrive completely within {seconds} s"),
+    )
 }

@@ -9,12 +9,16 @@ pub(super) fn explain(error: &TlsError) -> String {
         TlsError::Plain => "it does not use TLS: use an https:// URL".to_owned(),
         // Many clients withhold a certificate that the handshake shows to be unacceptable.
         TlsError::Protocol(rustls::Error::NoCertificatesPresented) => {
-            "it presented no certificate: give it one from a CA in --trusted-ca-file, with a P-256, P-384, Ed25519 \
-             or RSA key"
+            "it presented no certificate: give it one from a CA in --trusted-ca-file, with a \
+             P-256, P-384, Ed25519 or RSA key"
                 .to_owned()
         }
-        TlsError::Protocol(rustls::Error::PeerMisbehaved(PeerMisbehaved::ServerNameMustContainOneHostName)) => {
-            "its TLS server name (SNI) is not a host name or an IP address: configure the client with one".to_owned()
+        TlsError::Protocol(rustls::Error::PeerMisbehaved(
+            PeerMisbehaved::ServerNameMustContainOneHostName,
+        )) => {
+            "its TLS server name (SNI) is not a host name or an IP address: configure the client \
+             with one"
+                .to_owned()
         }
         TlsError::Incompatible(_) | TlsError::Protocol(_) => error.to_string(),
         TlsError::Certificate(_) | TlsError::Rejected(_) => format!("TLS failed: {error}"),

@@ -1,4 +1,5 @@
-//! Translates the calls of the Auth service. The nodes keep the users, check the passwords, and decide who may call.
+//! Translates the calls of the Auth service. The nodes keep the users, check the passwords, and
+//! decide who may call.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use kvstore_client::nonblocking::{Operation, Outcome, RequestBody, ResponseBody};
@@ -11,9 +12,9 @@ use kvstore_protocol::client::users::{
 use super::cluster::NodeRequest;
 use super::convert;
 use crate::api::{
-    AuthRoleAddRequest, AuthRoleGetResponse, AuthRoleListResponse, AuthStatusResponse, AuthUserAddRequest,
-    AuthUserListResponse, AuthenticateResponse, Code, Confirmation, Permission, Request, Response,
-    ResponseHeader, Status, UserAddOptions,
+    AuthRoleAddRequest, AuthRoleGetResponse, AuthRoleListResponse, AuthStatusResponse,
+    AuthUserAddRequest, AuthUserListResponse, AuthenticateResponse, Code, Confirmation, Permission,
+    Request, Response, ResponseHeader, Status, UserAddOptions,
 };
 
 /// The next step of a call of the Auth service.
@@ -24,8 +25,8 @@ pub(super) enum AuthCall {
         token: String,
         caller: Caller,
     },
-    /// Gets the hash for the change that `then` creates. Hashing first keeps the password out of the log, and gives
-    /// every attempt of the write the same content.
+    /// Gets the hash for the change that `then` creates. Hashing first keeps the password out of
+    /// the log, and gives every attempt of the write the same content.
     Hash {
         name: String,
         password: Secret,
@@ -38,7 +39,8 @@ pub(super) enum AuthCall {
 impl AuthCall {
     /// Checks and translates a request of the Auth service.
     pub(super) fn new(request: Request, caller: Caller) -> Result<Self, Status> {
-        let hash = |name, password, then| Self::Hash { name, password: Secret::new(password), then };
+        let hash =
+            |name, password, then| Self::Hash { name, password: Secret::new(password), then };
         Ok(match request {
             Request::Authenticate(request) => Self::LogIn {
                 // No user has the empty name, so the login fails like that of any unknown user.
@@ -52,7 +54,8 @@ impl AuthCall {
             Request::RoleList(_) => Self::Query(UserQuery::Roles),
             Request::UserGet(request) => Self::Query(UserQuery::RolesOf(request.name)),
             Request::RoleGet(request) => Self::Query(UserQuery::GrantsOf(request.role)),
-            // etcd's only error for a name says that it is empty, and makes Go's client log in again.
+            // etcd's only error for a name says that it is empty, and makes Go's client log in
+            // again.
             Request::UserAdd(AuthUserAddRequest { name, .. })
             | Request::RoleAdd(AuthRoleAddRequest { name })
                 if !name.is_empty() && !is_valid_name(&name) =>
@@ -68,7 +71,9 @@ impl AuthCall {
             Request::UserAdd(request)
                 if !request.password.is_empty() || request.hashed_password.is_empty() =>
             {
-                hash(request.name, request.password, |name, hash| UserChange::AddUser(name, Some(hash)))
+                hash(request.name, request.password, |name, hash| {
+                    UserChange::AddUser(name, Some(hash))
+                })
             }
             Request::UserChangePassword(request) if !request.password.is_empty() => {
                 hash(request.name, request.password, UserChange::SetPassword)
@@ -98,7 +103,8 @@ impl AuthCall {
         })
     }
 
-    /// Handles the result of [`request`](Self::request). Returns the response, or `None` if there is a further step.
+    /// Handles the result of [`request`](Self::request). Returns the response, or `None` if there
+    /// is a further step.
     pub(super) fn on_result(
         &mut self,
         header: Option<ResponseHeader>,
@@ -108,7 +114,9 @@ impl AuthCall {
             (_, ResponseBody::Written { outcome: Outcome::Failed(error), .. }) => {
                 return Err(convert::status(&Error::Store(error)));
             }
-            (Self::LogIn { token, .. }, _) => AuthenticateResponse { header, token: token.clone() }.into(),
+            (Self::LogIn { token, .. }, _) => {
+                AuthenticateResponse { header, token: token.clone() }.into()
+            }
             (Self::Change(_), _) => Confirmation { header }.into(),
             (Self::Hash { name, then, .. }, ResponseBody::Users(UserReport::Hash(hash))) => {
                 *self = Self::Change(then(name.clone(), hash));
@@ -116,15 +124,18 @@ impl AuthCall {
             }
             (Self::Query(query), ResponseBody::Users(report)) => match report {
                 UserReport::Switch { is_enabled, revision } => {
-                    AuthStatusResponse { header, enabled: is_enabled, auth_revision: revision }.into()
+                    AuthStatusResponse { header, enabled: is_enabled, auth_revision: revision }
+                        .into()
                 }
                 UserReport::Names(users) if *query == UserQuery::Users => {
                     AuthUserListResponse { header, users }.into()
                 }
                 UserReport::Names(roles) => AuthRoleListResponse { header, roles }.into(),
-                UserReport::Grants(grants) => {
-                    AuthRoleGetResponse { header, perm: grants.into_iter().map(permission).collect() }.into()
+                UserReport::Grants(grants) => AuthRoleGetResponse {
+                    header,
+                    perm: grants.into_iter().map(permission).collect(),
                 }
+                .into(),
                 UserReport::Hash(_) => return Err(convert::unexpected_response()),
             },
             _ => return Err(convert::unexpected_response()),
@@ -135,8 +146,9 @@ impl AuthCall {
 /// Translates a change that has no password to hash.
 fn change(request: Request) -> Result<UserChange, Status> {
     let invalid = |what| Status::new(Code::INVALID_ARGUMENT, format!("kvstore: invalid {what}"));
-    let decode =
-        |hash| BASE64_STANDARD.decode(hash).map(Secret::new).map_err(|_| invalid("base64 in the hash"));
+    let decode = |hash| {
+        BASE64_STANDARD.decode(hash).map(Secret::new).map_err(|_| invalid("base64 in the hash"))
+    };
     Ok(match request {
         Request::AuthEnable(_) => UserChange::Enable,
         Request::AuthDisable(_) => UserChange::Disable,
@@ -147,15 +159,24 @@ fn change(request: Request) -> Result<UserChange, Status> {
         Request::UserChangePassword(request) => {
             UserChange::SetPassword(request.name, decode(request.hashed_password)?)
         }
-        Request::UserGrantRole(request) => UserChange::GrantRole { user: request.user, role: request.role },
-        Request::UserRevokeRole(request) => UserChange::RevokeRole { user: request.name, role: request.role },
+        Request::UserGrantRole(request) => {
+            UserChange::GrantRole { user: request.user, role: request.role }
+        }
+        Request::UserRevokeRole(request) => {
+            UserChange::RevokeRole { user: request.name, role: request.role }
+        }
         Request::RoleAdd(request) => UserChange::AddRole(request.name),
         Request::RoleDelete(request) => UserChange::DeleteRole(request.role),
         Request::RoleGrantPermission(request) => {
             let Permission { perm_type, key, range_end } =
                 request.perm.ok_or(Status::PERMISSION_NOT_GIVEN)?;
-            let access = *Access::ALL.get(perm_type as usize).ok_or_else(|| invalid("type of permission"))?;
-            UserChange::Grant(request.name, Grant { keys: KeyRange::from_etcd(&key, &range_end), access })
+            let access = *Access::ALL
+                .get(perm_type as usize)
+                .ok_or_else(|| invalid("type of permission"))?;
+            UserChange::Grant(
+                request.name,
+                Grant { keys: KeyRange::from_etcd(&key, &range_end), access },
+            )
         }
         Request::RoleRevokePermission(request) => {
             UserChange::Revoke(request.role, KeyRange::from_etcd(&request.key, &request.range_end))

@@ -1,13 +1,15 @@
-//! Finds out which user a caller is, so that the gateway can share its limits among the users, and can close the
-//! connections of unauthenticated callers first.
+//! Finds out which user a caller is, so that the gateway can share its limits among the users, and
+//! can close the connections of unauthenticated callers first.
 //!
-//! No permission depends on this, and no call waits for it. Until the nodes have responded, a call uses the share of its
-//! host or certificate.
+//! No permission depends on this, and no call waits for it. Until the nodes have responded, a call
+//! uses the share of its host or certificate.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kvstore_client::nonblocking::{Completion, Instant, Proof, RequestBody, Requester, ResponseBody};
+use kvstore_client::nonblocking::{
+    Completion, Instant, Proof, RequestBody, Requester, ResponseBody,
+};
 use kvstore_client::{Error, Rejection, StoreError};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_protocol::client::users::{Secret, UserQuery, UserReport};
@@ -28,16 +30,19 @@ const REFRESH_AFTER: Duration = Duration::from_secs(10);
 pub(super) struct Callers {
     /// Whether authentication was on at the last response.
     is_enabled: bool,
-    /// For each accepted proof, the time of that verdict and the user's account. There is no account if authentication was off.
+    /// For each accepted proof, the time of that verdict and the user's account. There is no
+    /// account if authentication was off.
     known: BTreeMap<Proof, (Instant, Option<Account>)>,
-    /// The running request about each proof, and the connections that have presented it, by their ids.
+    /// The running request about each proof, and the connections that have presented it, by their
+    /// ids.
     questions: BTreeMap<Proof, (RequestId, BTreeMap<u64, Caller>)>,
     /// The connections that have turned out to be authenticated.
     pub(super) accepted: Vec<(u64, Caller)>,
 }
 
 impl Callers {
-    /// Charges a new call to its user, if that is known. Returns whether the caller counts as authenticated.
+    /// Charges a new call to its user, if that is known. Returns whether the caller counts as
+    /// authenticated.
     pub(super) fn identify(
         &mut self,
         now: Instant,
@@ -45,8 +50,11 @@ impl Callers {
         head: &mut CallHead,
         cluster: &mut Cluster,
     ) -> bool {
-        // One machine must not get more turns at guessing passwords by using several of its addresses.
-        if let (true, None, Some(address)) = (head.method.is_public(), &head.common_name, head.address) {
+        // One machine must not get more turns at guessing passwords by using several of its
+        // addresses.
+        if let (true, None, Some(address)) =
+            (head.method.is_public(), &head.common_name, head.address)
+        {
             head.caller = head.caller.with_client(Account::of_machine(address));
         }
         let proof = head.proof();
@@ -72,9 +80,12 @@ impl Callers {
             && !self.questions.contains_key(proof)
         {
             let request = NodeRequest::Other(RequestBody::Users(UserQuery::Caller));
-            let started = cluster.start(now, now + DEFAULT_TIMEOUT, Requester::user(proof.clone()), request);
-            self.questions
-                .insert(proof.clone(), (started.expect("the query has no payload").id, BTreeMap::new()));
+            let started =
+                cluster.start(now, now + DEFAULT_TIMEOUT, Requester::user(proof.clone()), request);
+            self.questions.insert(
+                proof.clone(),
+                (started.expect("the query has no payload").id, BTreeMap::new()),
+            );
         }
     }
 
@@ -109,8 +120,8 @@ impl Callers {
         true
     }
 
-    /// Takes note of a successful login, so that even the first call with its token uses its user's share. That call
-    /// may be a stream, which keeps its share until it ends.
+    /// Takes note of a successful login, so that even the first call with its token uses its user's
+    /// share. That call may be a stream, which keeps its share until it ends.
     pub(super) fn on_login(&mut self, now: Instant, name: &str, token: &str) {
         self.remember(now, Proof::Token(Secret::new(token)), Some(Account::of_user(name)));
     }

@@ -21,17 +21,18 @@ use crate::api::ResponseHeader;
 
 /// The pause between the end of one probe and the start of the next.
 const PROBE_PAUSE: Duration = Duration::from_millis(250);
-/// The pause between probes until the cluster id is known. It is short because all calls are waiting.
+/// The pause between probes until the cluster id is known. It is short because all calls are
+/// waiting.
 const FIRST_PROBE_PAUSE: Duration = Duration::from_millis(50);
 /// The pause between two requests for the warnings of a node.
 const WARNINGS_PAUSE: Duration = Duration::from_secs(1);
 /// How long a probe waits for its response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long no leader must be reachable before calls fail for it. Kubernetes lists everything again after that
-/// error, so an ordinary election must not cause it.
+/// How long no leader must be reachable before calls fail for it. Kubernetes lists everything again
+/// after that error, so an ordinary election must not cause it.
 const LEADERLESS_AFTER: Duration = Duration::from_secs(3);
-/// How long a local node may only lag behind its leader before that counts as an outage. It exceeds three syncs of
-/// the slowest supported disk.
+/// How long a local node may only lag behind its leader before that counts as an outage. It exceeds
+/// three syncs of the slowest supported disk.
 const MAX_LAG: Duration = Duration::from_secs(20);
 
 /// A request in the nodes' own protocol.
@@ -44,7 +45,8 @@ pub(super) enum NodeRequest {
 }
 
 impl NodeRequest {
-    /// Makes a read of keys or leases fail if its result exceeds `max_bytes`. Returns any other request as it is.
+    /// Makes a read of keys or leases fail if its result exceeds `max_bytes`. Returns any other
+    /// request as it is.
     pub(super) fn limited_to(self, max_bytes: u32) -> Self {
         match self {
             Self::Other(body) if body.can_be_limited() => {
@@ -59,7 +61,8 @@ impl NodeRequest {
         match self {
             Self::Other(body) if body.can_be_limited() => Route::Reader,
             Self::Other(RequestBody::Limited { .. } | RequestBody::Export(_)) => Route::Reader,
-            // The reader identifies the cluster. The other driver sends nothing before that, and then uses the same.
+            // The reader identifies the cluster. The other driver sends nothing before that, and
+            // then uses the same.
             Self::Other(RequestBody::Status | RequestBody::Warnings) => Route::Reader,
             Self::Other(_) | Self::Write(_) => Route::Main,
         }
@@ -81,7 +84,8 @@ pub(super) struct RequestId(Route, CallId);
 #[derive(Clone, Copy)]
 pub(super) struct Started {
     pub(super) id: RequestId,
-    /// Whether a success shows that requests reach the leader. A read does not, because a follower can serve it.
+    /// Whether a success shows that requests reach the leader. A read does not, because a follower
+    /// can serve it.
     is_for_leader: bool,
 }
 
@@ -93,18 +97,19 @@ enum Probe {
 
 /// The index in `Cluster::probes` of the probe that shows whether the cluster is available.
 const AVAILABILITY: usize = 0;
-/// The index of the probe for warnings. It runs separately, because they matter most while the other probe is stuck.
+/// The index of the probe for warnings. It runs separately, because they matter most while the
+/// other probe is stuck.
 const WARNINGS: usize = 1;
 
 /// One cluster, as seen through two drivers. After a restore, the service creates a new `Cluster`.
 ///
-/// Invariants: `id` is set once, and `term` and `revision` never fall. Patroni abandons an endpoint that reports
-/// a lower term under the same cluster id.
+/// Invariants: `id` is set once, and `term` and `revision` never fall. Patroni abandons an endpoint
+/// that reports a lower term under the same cluster id.
 pub(super) struct Cluster {
     /// The driver for writes, renewals, watches and probes.
     pub(super) driver: Driver,
-    /// The driver for reads. The size of a result is unknown until it arrives, so on shared connections a burst of
-    /// large ones would delay everything else.
+    /// The driver for reads. The size of a result is unknown until it arrives, so on shared
+    /// connections a burst of large ones would delay everything else.
     reader: Driver,
     id: Option<u64>,
     /// The member whose node runs in this process, if any. The drivers then use no other node.
@@ -121,7 +126,8 @@ pub(super) struct Cluster {
     leader_changes: u64,
     /// The writes that `driver` is working on.
     writes: BTreeSet<CallId>,
-    /// The number of writes that the cluster did not confirm before their deadline or their cancellation.
+    /// The number of writes that the cluster did not confirm before their deadline or their
+    /// cancellation.
     failed_writes: u64,
     probes: [Probe; 2],
     /// The URLs that a standalone gateway reports as those of the members.
@@ -135,8 +141,8 @@ pub(super) struct Cluster {
     failing_since: Option<Instant>,
     /// Whether a local node has not served a linearizable read yet.
     pub(super) is_catching_up: bool,
-    /// When callers stop waiting for such a node: [`LEADERLESS_AFTER`] after the last successful probe. They
-    /// therefore keep waiting while it reaches the leader.
+    /// When callers stop waiting for such a node: [`LEADERLESS_AFTER`] after the last successful
+    /// probe. They therefore keep waiting while it reaches the leader.
     pub(super) wait_until: Instant,
     /// The addresses of the voters or, until a leader has responded, of all members.
     voters: Vec<String>,
@@ -146,7 +152,11 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new([mut driver, reader]: [Driver; 2], config: &ServiceConfig, now: Instant) -> Self {
+    pub(super) fn new(
+        [mut driver, reader]: [Driver; 2],
+        config: &ServiceConfig,
+        now: Instant,
+    ) -> Self {
         // etcd's API has no way to retry a write under its id.
         driver.dispatcher.discard_unknown_writes();
         Self {
@@ -175,7 +185,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the header of a response at `revision`. It is always `Some`, which is the type of the field.
+    /// Returns the header of a response at `revision`. It is always `Some`, which is the type of
+    /// the field.
     pub(super) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
         Some(ResponseHeader {
             cluster_id: self.id.unwrap_or_default(),
@@ -190,22 +201,28 @@ impl Cluster {
         self.member
     }
 
-    /// Returns the highest revision that any response has reported, or 0, which means unknown, if the gateway has
-    /// started during the current outage. A node that has restarted too knows only the revision of its last snapshot.
+    /// Returns the highest revision that any response has reported, or 0, which means unknown, if
+    /// the gateway has started during the current outage. A node that has restarted too knows only
+    /// the revision of its last snapshot.
     pub(super) fn revision(&self) -> Revision {
         // The first probe takes a second to fail, so assume an outage until a leader has responded.
         let may_be_outage = self.is_failing() || self.leader_term == Term::ZERO;
         if self.last_success.is_none() && may_be_outage { Revision(0) } else { self.revision }
     }
 
-    /// Returns the size of the data and the quota at the last successful probe. Both are 0 before the first.
+    /// Returns the size of the data and the quota at the last successful probe. Both are 0 before
+    /// the first.
     pub(super) fn quota(&self) -> &QuotaStatus {
         &self.quota
     }
 
     /// Returns the members that have a warning of this `kind`.
     pub(super) fn members_with(&self, kind: WarningKind) -> BTreeSet<NodeId> {
-        self.warnings.iter().filter(|warning| warning.kind == kind).map(|warning| warning.member).collect()
+        self.warnings
+            .iter()
+            .filter(|warning| warning.kind == kind)
+            .map(|warning| warning.member)
+            .collect()
     }
 
     /// Returns the current warnings as the end of a log line, each after a semicolon.
@@ -220,7 +237,11 @@ impl Cluster {
         out.gauge("kv_gateway_unsent_bytes", help, self.unsent_bytes());
         let help = "1 if the cluster has a reachable leader.";
         out.gauge("etcd_server_has_leader", help, usize::from(self.is_ready(now)));
-        out.family("gauge", "kv_gateway_slow_member", "1 for each member that the cluster reports as slow.");
+        out.family(
+            "gauge",
+            "kv_gateway_slow_member",
+            "1 for each member that the cluster reports as slow.",
+        );
         for member in self.members_with(WarningKind::Slow) {
             out.sample_of("member", member, 1);
         }
@@ -228,8 +249,16 @@ impl Cluster {
         out.counter("etcd_server_leader_changes_seen_total", help, self.leader_changes);
         let help = "Writes that were not confirmed in time.";
         out.counter("etcd_server_proposals_failed_total", help, self.failed_writes);
-        out.gauge("etcd_server_proposals_pending", "Writes that wait for the cluster.", self.writes.len());
-        out.gauge("etcd_server_quota_backend_bytes", "The cluster's quota.", self.quota.quota_bytes);
+        out.gauge(
+            "etcd_server_proposals_pending",
+            "Writes that wait for the cluster.",
+            self.writes.len(),
+        );
+        out.gauge(
+            "etcd_server_quota_backend_bytes",
+            "The cluster's quota.",
+            self.quota.quota_bytes,
+        );
         let help = "The data that counts towards the quota.";
         out.gauge("etcd_mvcc_db_total_size_in_bytes", help, self.quota.live_bytes);
         out.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", help, self.quota.live_bytes);
@@ -240,7 +269,8 @@ impl Cluster {
         self.driver.unsent_bytes() + self.reader.unsent_bytes()
     }
 
-    /// Returns whether the cluster id is known. No call starts before that, because every header contains it.
+    /// Returns whether the cluster id is known. No call starts before that, because every header
+    /// contains it.
     pub(super) fn is_identified(&self) -> bool {
         self.id.is_some()
     }
@@ -257,7 +287,8 @@ impl Cluster {
 
     /// Returns whether no leader has been reachable for about [`LEADERLESS_AFTER`].
     pub(super) fn is_leaderless(&self, now: Instant) -> bool {
-        self.failing_since.is_some_and(|failure| now.since(failure) + PROBE_TIMEOUT >= LEADERLESS_AFTER)
+        self.failing_since
+            .is_some_and(|failure| now.since(failure) + PROBE_TIMEOUT >= LEADERLESS_AFTER)
     }
 
     /// Starts a request that the nodes limit to the permissions of `caller`. Pass its response to
@@ -280,7 +311,9 @@ impl Cluster {
                 self.writes.insert(id);
                 (true, id)
             }
-            NodeRequest::Other(body) => (body.is_for_leader(), driver.request(now, deadline, body)?),
+            NodeRequest::Other(body) => {
+                (body.is_for_leader(), driver.request(now, deadline, body)?)
+            }
         };
         self.driver_for(route).dispatcher.forward(id, caller);
         Ok(Started { id: RequestId(route, id), is_for_leader })
@@ -350,8 +383,11 @@ impl Cluster {
             ResponseBody::History(_, quota, _) => self.quota.clone_from(quota),
             ResponseBody::Status(status) => {
                 self.id = self.id.or(status.cluster.as_ref().ok().copied().map(short_id));
-                self.member =
-                    if self.local.is_some() { status.id } else { status.leader.unwrap_or(status.id) };
+                self.member = if self.local.is_some() {
+                    status.id
+                } else {
+                    status.leader.unwrap_or(status.id)
+                };
             }
             _ => {}
         }
@@ -414,26 +450,30 @@ impl Cluster {
             self.probes[WARNINGS] = Probe::Due(now, RequestBody::Warnings);
             return;
         }
-        let known: Vec<_> = self.warnings.drain(..).map(|warning| (warning.kind, warning.member)).collect();
-        // An error says nothing about the cluster's health: a node of version 0.1.0 rejects the request.
+        let known: Vec<_> =
+            self.warnings.drain(..).map(|warning| (warning.kind, warning.member)).collect();
+        // An error says nothing about the cluster's health: a node of version 0.1.0 rejects the
+        // request.
         if let Ok(Completion { value: ResponseBody::Warnings(warnings), .. }) = result {
             self.warnings.clone_from(warnings);
         }
         if self.warnings.iter().any(|warning| !known.contains(&(warning.kind, warning.member))) {
             log::warn!("the cluster reports: {}", self.diagnosis().trim_start_matches("; "));
         }
-        let next = if self.is_identified() { RequestBody::LeaderWarnings } else { RequestBody::Warnings };
+        let next =
+            if self.is_identified() { RequestBody::LeaderWarnings } else { RequestBody::Warnings };
         self.probes[WARNINGS] = Probe::Due(now + WARNINGS_PAUSE, next);
     }
 
     /// Records the result of the probe for availability, and schedules the next one.
     ///
-    /// Probes ask for the cluster id until that is known. After that they come in pairs, and need no permission. A
-    /// request for the members shows that the leader can be reached. A linearizable read of the history's size then
-    /// shows that it has a majority.
+    /// Probes ask for the cluster id until that is known. After that they come in pairs, and need
+    /// no permission. A request for the members shows that the leader can be reached. A
+    /// linearizable read of the history's size then shows that it has a majority.
     fn on_probed(&mut self, now: Instant, probe: Started, result: &Result<Completion, Error>) {
         let was_identified = self.is_identified();
-        let may_lag = self.local.is_some() && self.last_success.is_some_and(|at| now.since(at) < MAX_LAG);
+        let may_lag =
+            self.local.is_some() && self.last_success.is_some_and(|at| now.since(at) < MAX_LAG);
         match result {
             Ok(reply) => {
                 self.on_success(now, probe, reply);
@@ -442,21 +482,30 @@ impl Cluster {
                     ResponseBody::History(..) => self.is_catching_up = false,
                     ResponseBody::Members(list) => self.on_members(list),
                     ResponseBody::Status(status) => {
-                        self.voters = status.members.iter().map(|member| member.address.clone()).collect()
+                        self.voters =
+                            status.members.iter().map(|member| member.address.clone()).collect()
                     }
                     _ => {}
                 }
             }
-            // The leader has just responded, and a node that lost it would reject the read. So the node only lags.
+            // The leader has just responded, and a node that lost it would reject the read. So the
+            // node only lags.
             Err(Error::TimedOut) if may_lag && !probe.is_for_leader => {}
             Err(error) => {
                 self.on_probe_failed(now, error);
-                self.successor =
-                    self.succession.check(now, error, &self.driver.dispatcher, &self.voters, self.revision);
+                self.successor = self.succession.check(
+                    now,
+                    error,
+                    &self.driver.dispatcher,
+                    &self.voters,
+                    self.revision,
+                );
             }
         }
         self.probes[AVAILABILITY] = match (was_identified, self.is_identified()) {
-            (true, _) if probe.is_for_leader && result.is_ok() => Probe::Due(now, RequestBody::History),
+            (true, _) if probe.is_for_leader && result.is_ok() => {
+                Probe::Due(now, RequestBody::History)
+            }
             (true, _) => {
                 if result.is_ok() {
                     self.on_available(now);
@@ -469,20 +518,24 @@ impl Cluster {
                 Probe::Due(now, RequestBody::Members)
             }
             (false, false) => {
-                self.on_probe_failed(now, &Rejection::NoCluster.error("the node has not joined one"));
+                self.on_probe_failed(
+                    now,
+                    &Rejection::NoCluster.error("the node has not joined one"),
+                );
                 Probe::Due(now + FIRST_PROBE_PAUSE, RequestBody::Status)
             }
         };
     }
 
-    /// Records the voters, and passes the members to both drivers. An idle driver would otherwise lose the cluster if
-    /// all members were replaced between two of its refreshes.
+    /// Records the voters, and passes the members to both drivers. An idle driver would otherwise
+    /// lose the cluster if all members were replaced between two of its refreshes.
     fn on_members(&mut self, list: &MemberList) {
         let records = list.members.iter().map(|member| &member.record);
         let voters = records.clone().filter(|record| record.role == MemberRole::Voter);
         self.voters = voters.map(|record| record.address.clone()).collect();
-        let members: Vec<_> =
-            records.map(|record| MemberAddress { id: record.id, address: record.address.clone() }).collect();
+        let members: Vec<_> = records
+            .map(|record| MemberAddress { id: record.id, address: record.address.clone() })
+            .collect();
         self.driver.dispatcher.learn_members(&members);
         self.reader.dispatcher.learn_members(&members);
     }
@@ -499,7 +552,8 @@ impl Cluster {
     }
 }
 
-/// Reduces a cluster id to the 64 bits that etcd's API has for it. Clients take 0 to mean that there is none.
+/// Reduces a cluster id to the 64 bits that etcd's API has for it. Clients take 0 to mean that
+/// there is none.
 pub fn short_id(id: ClusterId) -> u64 {
     ((id.0 >> 64) as u64 ^ id.0 as u64).max(1)
 }

@@ -7,8 +7,8 @@ use kvstore_client::{self as client, AuthError, Error, Rejection, StoreError, Un
 
 use crate::api::{Code, KeyValue, Status};
 
-/// Copies a field out of its request. A slice would keep the whole message in memory, including unknown fields
-/// that no limit counts.
+/// Copies a field out of its request. A slice would keep the whole message in memory, including
+/// unknown fields that no limit counts.
 pub(super) fn detached(field: &Bytes) -> Bytes {
     Bytes::copy_from_slice(field)
 }
@@ -35,7 +35,8 @@ pub(super) fn key_value(pair: client::KeyValue) -> KeyValue {
     }
 }
 
-/// Returns the status for an error of the client: etcd's own if it has one, and otherwise the client's text.
+/// Returns the status for an error of the client: etcd's own if it has one, and otherwise the
+/// client's text.
 ///
 /// The code is never `Unknown`, after which Patroni may demote its primary.
 pub(super) fn status(error: &Error) -> Status {
@@ -46,7 +47,9 @@ pub(super) fn status(error: &Error) -> Status {
         | Error::OutOfResources { .. }
         | Error::LeaderUnreachable { .. }
         | Error::Rejected { reason: Rejection::NoCluster, .. } => Status::NO_LEADER,
-        Error::TimedOut | Error::Unknown { reason: UnknownReason::Deadline, .. } => Status::TIMED_OUT,
+        Error::TimedOut | Error::Unknown { reason: UnknownReason::Deadline, .. } => {
+            Status::TIMED_OUT
+        }
         Error::Rejected { reason: Rejection::Busy, .. } => Status::TOO_MANY_REQUESTS,
         Error::Rejected { reason: Rejection::NoSpace, .. } => Status::NO_SPACE,
         Error::Rejected { reason: Rejection::Forbidden, .. } => Status::PERMISSION_DENIED,
@@ -54,7 +57,8 @@ pub(super) fn status(error: &Error) -> Status {
             with_text(Code::INVALID_ARGUMENT, error)
         }
         Error::Rejected { reason: Rejection::TooLarge, .. } => Status::REQUEST_TOO_LARGE,
-        // The client's text would suggest a retry under the write's id, which etcd's API cannot express.
+        // The client's text would suggest a retry under the write's id, which etcd's API cannot
+        // express.
         Error::Unknown { reason, .. } => {
             Status::new(Code::UNAVAILABLE, format!("kvstore: outcome unknown: {reason}"))
         }
@@ -62,7 +66,8 @@ pub(super) fn status(error: &Error) -> Status {
         Error::ResultsLost { revision, .. } => Status::new(
             Code::UNAVAILABLE,
             format!(
-                "kvstore: the write was applied at revision {revision}, but its results could not be read"
+                "kvstore: the write was applied at revision {revision}, but its results could not \
+                 be read"
             ),
         ),
         Error::ClusterReplaced { .. } => CLUSTER_REPLACED,
@@ -71,7 +76,9 @@ pub(super) fn status(error: &Error) -> Status {
         | Error::DifferentClusters { .. }
         | Error::SessionExpired
         | Error::OutcomeForgotten
-        | Error::Rejected { reason: Rejection::TransferFailed, .. } => with_text(Code::UNAVAILABLE, error),
+        | Error::Rejected { reason: Rejection::TransferFailed, .. } => {
+            with_text(Code::UNAVAILABLE, error)
+        }
         // The gateway makes no call that can fail in any other way.
         _ => with_text(Code::INTERNAL, error),
     }
@@ -85,10 +92,13 @@ pub(super) fn unexpected_response() -> Status {
 /// The status with which all calls end when another cluster has taken the place of the gateway's.
 pub(super) const CLUSTER_REPLACED: Status = Status {
     code: Code::UNAVAILABLE,
-    message: std::borrow::Cow::Borrowed("kvstore: the cluster was replaced, for example by a restore"),
+    message: std::borrow::Cow::Borrowed(
+        "kvstore: the cluster was replaced, for example by a restore",
+    ),
 };
 
-/// The status that ends a stream whose token has ended. After its code, clients log in again and resume the stream.
+/// The status that ends a stream whose token has ended. After its code, clients log in again and
+/// resume the stream.
 pub(super) const LOG_IN_AGAIN: Status = Status {
     code: Code::UNAVAILABLE,
     message: std::borrow::Cow::Borrowed("kvstore: invalid auth token; log in again"),
@@ -121,7 +131,8 @@ fn store_status(error: StoreError) -> Status {
     }
 }
 
-/// Returns etcd's status for `error`. Clients compare its text, for example to know when to log in again.
+/// Returns etcd's status for `error`. Clients compare its text, for example to know when to log in
+/// again.
 fn auth_status(error: AuthError) -> Status {
     match error {
         AuthError::NoUser | AuthError::InvalidUserName => Status::USER_EMPTY,

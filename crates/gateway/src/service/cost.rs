@@ -1,16 +1,19 @@
 //! Judges from a request alone how much work it can cause at the nodes.
 //!
-//! Only a node knows how many keys a range holds, and it serves cheap requests first. The gateway merely has to keep
-//! the requests that may be expensive from taking the slots of those that cannot be.
+//! Only a node knows how many keys a range holds, and it serves cheap requests first. The gateway
+//! merely has to keep the requests that may be expensive from taking the slots of those that cannot
+//! be.
 
 use crate::api::{RangeRequest, RangeStreamRequest, Request, TxnRequest};
 
 /// A transaction with more compares and operations than this counts as a scan.
 const MAX_SMALL_ITEMS: usize = 16;
-/// A transaction with more scans than this has [`Cost::ManyScans`]. etcd's lock recipe has one in each branch.
+/// A transaction with more scans than this has [`Cost::ManyScans`]. etcd's lock recipe has one in
+/// each branch.
 const MAX_FEW_SCANS: usize = 2;
 
-/// How much work a request can cause. A *scan* is a part of it that may touch far more data than it sends or returns.
+/// How much work a request can cause. A *scan* is a part of it that may touch far more data than it
+/// sends or returns.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cost {
     Small,
@@ -42,7 +45,8 @@ impl Cost {
 
 /// Returns whether `range` reads the past, or sorts or filters several keys.
 fn examines_more_than_it_returns(range: &RangeRequest) -> bool {
-    range.revision > 0 || !range.range_end.is_empty() && (range.sort_target != 0 || range.has_filters())
+    range.revision > 0
+        || !range.range_end.is_empty() && (range.sort_target != 0 || range.has_filters())
 }
 
 /// Counts the scans, and all compares and operations, in both branches of `txn` and at every level.
@@ -50,10 +54,13 @@ fn scans_and_items(txn: &TxnRequest) -> (usize, usize) {
     let mut scans = txn.compare.iter().filter(|compare| !compare.range_end.is_empty()).count();
     let mut items = txn.compare.len();
     for op in txn.success.iter().chain(&txn.failure) {
-        let is_scan =
-            op.request_range.as_ref().is_some_and(|range| !range.range_end.is_empty() || range.revision > 0)
-                || op.request_delete_range.as_ref().is_some_and(|delete| !delete.range_end.is_empty());
-        let (nested_scans, nested_items) = op.request_txn.as_deref().map_or((0, 0), scans_and_items);
+        let is_scan = op
+            .request_range
+            .as_ref()
+            .is_some_and(|range| !range.range_end.is_empty() || range.revision > 0)
+            || op.request_delete_range.as_ref().is_some_and(|delete| !delete.range_end.is_empty());
+        let (nested_scans, nested_items) =
+            op.request_txn.as_deref().map_or((0, 0), scans_and_items);
         scans += usize::from(is_scan) + nested_scans;
         items += 1 + nested_items;
     }

@@ -5,7 +5,9 @@ use std::ops::ControlFlow;
 use kvstore_client::nonblocking::{
     Completion, Instant, Operation, Outcome, Pager, RequestBody, ResponseBody,
 };
-use kvstore_client::{Error, LeaseId, NodeId, Op, OpResult, Range, Rejection, Revision, Txn, TxnResult};
+use kvstore_client::{
+    Error, LeaseId, NodeId, Op, OpResult, Range, Rejection, Revision, Txn, TxnResult,
+};
 use kvstore_core::types::account::Caller;
 
 use super::auth::AuthCall;
@@ -13,9 +15,9 @@ use super::cluster::{Cluster, NodeRequest};
 use super::local_member::{self, Change};
 use super::{convert, kv, lease, members};
 use crate::api::{
-    AlarmAction, AlarmResponse, Code, Confirmation, EmptyResponse, LeaseGrantResponse, LeaseLeasesResponse,
-    LeaseStatus, MemberListResponse, RangeResponse, RangeStreamRequest, RangeStreamResponse, Request,
-    Response, ResponseHeader, Status,
+    AlarmAction, AlarmResponse, Code, Confirmation, EmptyResponse, LeaseGrantResponse,
+    LeaseLeasesResponse, LeaseStatus, MemberListResponse, RangeResponse, RangeStreamRequest,
+    RangeStreamResponse, Request, Response, ResponseHeader, Status,
 };
 
 /// The maximum size of the pairs in one response, in bytes.
@@ -23,7 +25,8 @@ const MAX_RESULT_BYTES: usize = 1 << 30;
 
 /// The state of a unary call whose request has passed all checks. It does no I/O.
 ///
-/// Only a result that it is given advances it, so a read whose response was discarded can be repeated.
+/// Only a result that it is given advances it, so a read whose response was discarded can be
+/// repeated.
 pub(super) enum Handler {
     /// A range or a read-only transaction.
     Read {
@@ -54,12 +57,13 @@ pub(super) enum Handler {
     ListAlarms,
     /// `HashKV` with its revision, or `Hash`, which has none.
     Hash(Option<Revision>),
-    /// An alarm ends by itself, so there is nothing to disarm. The call makes a read, so that it fails if the cluster
-    /// is unavailable.
+    /// An alarm ends by itself, so there is nothing to disarm. The call makes a read, so that it
+    /// fails if the cluster is unavailable.
     Disarm,
     /// kvstore has nothing to defragment. The call makes a read, like `Disarm`.
     Defragment,
-    /// The first step of a leadership transfer, which tells a wrong target from a transfer that fails.
+    /// The first step of a leadership transfer, which tells a wrong target from a transfer that
+    /// fails.
     CheckTransferee(NodeId),
     Transfer(NodeId),
     /// A change of the members, which only a gateway with a local member serves.
@@ -80,7 +84,11 @@ pub(super) enum WriteMethod {
 
 impl Handler {
     /// Checks and translates a request.
-    pub(super) fn new(request: Request, caller: Caller, max_txn_ops: usize) -> Result<Self, Status> {
+    pub(super) fn new(
+        request: Request,
+        caller: Caller,
+        max_txn_ops: usize,
+    ) -> Result<Self, Status> {
         let is_streamed = matches!(request, Request::RangeStream(_));
         let read = |is_serializable, range: Range| {
             let request_bytes = range.keys.payload_bytes();
@@ -111,10 +119,13 @@ impl Handler {
                 }
             }
             Request::Compact(request) => {
-                let revision = Revision(u64::try_from(request.revision).map_err(|_| Status::COMPACTED)?);
+                let revision =
+                    Revision(u64::try_from(request.revision).map_err(|_| Status::COMPACTED)?);
                 write(WriteMethod::Compact, Operation::Compact { revision })
             }
-            Request::LeaseGrant(request) => write(WriteMethod::LeaseGrant, lease::grant(&request, caller)?),
+            Request::LeaseGrant(request) => {
+                write(WriteMethod::LeaseGrant, lease::grant(&request, caller)?)
+            }
             Request::LeaseRevoke(request) => {
                 write(WriteMethod::LeaseRevoke, Operation::RevokeLease { id: LeaseId(request.id) })
             }
@@ -123,37 +134,50 @@ impl Handler {
                 Self::LeaseTimeToLive { id, pager: Pager::lease(id, request.keys) }
             }
             Request::LeaseLeases(_) => Self::LeaseLeases,
-            Request::MemberList(request) => Self::MemberList { is_serializable: !request.linearizable },
-            Request::MemberAdd(request) => change(Change::add(request.peer_urls, request.is_learner)?),
+            Request::MemberList(request) => {
+                Self::MemberList { is_serializable: !request.linearizable }
+            }
+            Request::MemberAdd(request) => {
+                change(Change::add(request.peer_urls, request.is_learner)?)
+            }
             Request::MemberPromote(request) => change(Change::promote(NodeId(request.id))),
-            Request::MemberUpdate(request) => change(Change::update(NodeId(request.id), request.peer_urls)?),
+            Request::MemberUpdate(request) => {
+                change(Change::update(NodeId(request.id), request.peer_urls)?)
+            }
             Request::MemberRemove(request) => change(Change::remove(NodeId(request.id))),
             Request::Status(_) => Self::Status,
             Request::Hash(_) => Self::Hash(None),
-            Request::HashKv(request) => Self::Hash(Some(Revision(convert::unsigned(request.revision)))),
+            Request::HashKv(request) => {
+                Self::Hash(Some(Revision(convert::unsigned(request.revision))))
+            }
             Request::Alarm(request) => match AlarmAction::from_number(request.action) {
                 Some(AlarmAction::Get) => Self::ListAlarms,
                 Some(AlarmAction::Deactivate) => Self::Disarm,
                 Some(AlarmAction::Activate) | None => {
-                    return Err(Status::new(Code::UNIMPLEMENTED, "kvstore: alarms cannot be raised"));
+                    return Err(Status::new(
+                        Code::UNIMPLEMENTED,
+                        "kvstore: alarms cannot be raised",
+                    ));
                 }
             },
             Request::Defragment(_) => Self::Defragment,
             Request::MoveLeader(request) => Self::CheckTransferee(NodeId(request.target_id)),
-            request if request.method().is_auth() => Self::Auth(Box::new(AuthCall::new(request, caller)?)),
+            request if request.method().is_auth() => {
+                Self::Auth(Box::new(AuthCall::new(request, caller)?))
+            }
             other => unreachable!("another part of the service handles {:?}", other.method()),
         })
     }
 
     /// Returns the next request to the nodes. If `stale` is set, which requires
-    /// [`is_serializable`](Self::is_serializable), it is one that a node can serve without a leader. `is_member`
-    /// says whether the gateway has a local member.
+    /// [`is_serializable`](Self::is_serializable), it is one that a node can serve without a
+    /// leader. `is_member` says whether the gateway has a local member.
     pub(super) fn request(&self, stale: bool, is_member: bool) -> NodeRequest {
         NodeRequest::Other(match self {
             Self::Write { operation, .. } => return NodeRequest::Write(operation.clone()),
-            Self::Read { pager, .. } | Self::Applied { pager, .. } | Self::LeaseTimeToLive { pager, .. } => {
-                pager.request(stale)
-            }
+            Self::Read { pager, .. }
+            | Self::Applied { pager, .. }
+            | Self::LeaseTimeToLive { pager, .. } => pager.request(stale),
             Self::Auth(call) => return call.request(),
             Self::LeaseLeases => RequestBody::ListLeases,
             Self::ChangeMember(change) => change.request(),
@@ -162,10 +186,16 @@ impl Handler {
             Self::Status | Self::Defragment | Self::CheckTransferee(_) if is_member => {
                 RequestBody::Roster { stale: true }
             }
-            Self::MemberList { .. } | Self::Status | Self::ListAlarms if stale => RequestBody::Status,
-            Self::MemberList { .. } | Self::Status | Self::CheckTransferee(_) => RequestBody::Members,
+            Self::MemberList { .. } | Self::Status | Self::ListAlarms if stale => {
+                RequestBody::Status
+            }
+            Self::MemberList { .. } | Self::Status | Self::CheckTransferee(_) => {
+                RequestBody::Members
+            }
             Self::ListAlarms | Self::Disarm | Self::Defragment => RequestBody::History,
-            Self::Hash(revision) => RequestBody::Hash { revision: revision.unwrap_or(Revision(0)), stale },
+            Self::Hash(revision) => {
+                RequestBody::Hash { revision: revision.unwrap_or(Revision(0)), stale }
+            }
             &Self::Transfer(to) => RequestBody::Transfer { to },
         })
     }
@@ -173,7 +203,9 @@ impl Handler {
     /// Returns whether the caller accepts a response from a node that may be out of date.
     pub(super) fn is_serializable(&self) -> bool {
         match self {
-            Self::Read { is_serializable, .. } | Self::MemberList { is_serializable } => *is_serializable,
+            Self::Read { is_serializable, .. } | Self::MemberList { is_serializable } => {
+                *is_serializable
+            }
             Self::Status | Self::ListAlarms | Self::Hash(_) => true,
             _ => false,
         }
@@ -184,12 +216,17 @@ impl Handler {
         matches!(self, Self::Read { is_streamed: true, .. })
     }
 
-    /// Takes the response that a streamed range has before its last one, after [`on_result`](Self::on_result) has
-    /// returned `None`.
+    /// Takes the response that a streamed range has before its last one, after
+    /// [`on_result`](Self::on_result) has returned `None`.
     pub(super) fn take_part(&mut self) -> Option<Response> {
         let Self::Read { pager, is_streamed: true, .. } = self else { return None };
         let kvs = pager.take_pairs()?.into_iter().map(convert::key_value).collect();
-        Some(RangeStreamResponse { range_response: Some(RangeResponse { kvs, ..Default::default() }) }.into())
+        Some(
+            RangeStreamResponse {
+                range_response: Some(RangeResponse { kvs, ..Default::default() }),
+            }
+            .into(),
+        )
     }
 
     /// Returns whether the next request changes the cluster, and so must not be repeated.
@@ -201,7 +238,9 @@ impl Handler {
     /// Returns the user and the new token, if this call is a login.
     pub(super) fn login(&self) -> Option<(&str, &str)> {
         match self {
-            Self::Auth(call) if let AuthCall::LogIn { name, token, .. } = &**call => Some((name, token)),
+            Self::Auth(call) if let AuthCall::LogIn { name, token, .. } = &**call => {
+                Some((name, token))
+            }
             _ => None,
         }
     }
@@ -229,15 +268,15 @@ impl Handler {
     /// Returns the size of the part of the response that has been read so far, in bytes.
     pub(super) fn assembled_bytes(&self) -> usize {
         match self {
-            Self::Read { pager, .. } | Self::Applied { pager, .. } | Self::LeaseTimeToLive { pager, .. } => {
-                pager.held_bytes()
-            }
+            Self::Read { pager, .. }
+            | Self::Applied { pager, .. }
+            | Self::LeaseTimeToLive { pager, .. } => pager.held_bytes(),
             _ => 0,
         }
     }
 
-    /// Returns the status with which the call ends if it fails with `status`. Once a write has been applied, that
-    /// says so, because a caller takes most errors to mean that it was not.
+    /// Returns the status with which the call ends if it fails with `status`. Once a write has been
+    /// applied, that says so, because a caller takes most errors to mean that it was not.
     pub(super) fn failure(&self, status: Status) -> Status {
         if status == Status::NO_LEADER
             && matches!(self, Self::ChangeMember(change) if change.may_be_applied())
@@ -249,8 +288,8 @@ impl Handler {
         Status::new(lost.code, format!("{}: {}", lost.message, status.message))
     }
 
-    /// Handles the result of [`request`](Self::request). Returns the response, or `None` if the call needs
-    /// another request.
+    /// Handles the result of [`request`](Self::request). Returns the response, or `None` if the
+    /// call needs another request.
     pub(super) fn on_result(
         &mut self,
         now: Instant,
@@ -261,7 +300,8 @@ impl Handler {
             let is_complete = change.on_result(now, result.map(|reply| reply.value), local)?;
             return Ok(is_complete.then(|| change.response(cluster.header(cluster.revision()))));
         }
-        // A cluster of release 0.1 does not know logins. Clients that have a password continue only after this error.
+        // A cluster of release 0.1 does not know logins. Clients that have a password continue only
+        // after this error.
         if self.login().is_some()
             && matches!(result, Err(Error::Rejected { reason: Rejection::Malformed, .. }))
         {
@@ -272,14 +312,16 @@ impl Handler {
             if self.assembled_bytes() <= MAX_RESULT_BYTES {
                 return Ok(None);
             }
-            let message =
-                format!("kvstore: the result exceeds {MAX_RESULT_BYTES} bytes; read it with a limit");
+            let message = format!(
+                "kvstore: the result exceeds {MAX_RESULT_BYTES} bytes; read it with a limit"
+            );
             return Err(self.failure(Status::new(Code::RESOURCE_EXHAUSTED, message)));
         };
         self.on_whole_result(whole, cluster)
     }
 
-    /// Converts a result whose pages have all arrived. Returns `None` if the call needs another request.
+    /// Converts a result whose pages have all arrived. Returns `None` if the call needs another
+    /// request.
     fn on_whole_result(
         &mut self,
         Completion { value, revision, index, node, .. }: Completion,
@@ -290,16 +332,21 @@ impl Handler {
         let header = cluster.header(if is_status { cluster.revision() } else { revision });
         Ok(Some(match (&mut *self, value) {
             (Self::Read { is_streamed: true, .. }, ResponseBody::Range(result)) => {
-                RangeStreamResponse { range_response: Some(kv::range_response(header, result)) }.into()
+                RangeStreamResponse { range_response: Some(kv::range_response(header, result)) }
+                    .into()
             }
-            (Self::Read { .. }, ResponseBody::Range(result)) => kv::range_response(header, result).into(),
+            (Self::Read { .. }, ResponseBody::Range(result)) => {
+                kv::range_response(header, result).into()
+            }
             (Self::Read { .. }, ResponseBody::Txn(result)) => {
                 kv::txn_response(header, revision, result).into()
             }
             (
                 Self::Write { method, .. } | Self::Applied { method, .. },
                 ResponseBody::Written { outcome, .. },
-            ) => method.response(header, revision, outcome).ok_or_else(convert::unexpected_response)?,
+            ) => method
+                .response(header, revision, outcome)
+                .ok_or_else(convert::unexpected_response)?,
             (Self::LeaseTimeToLive { id, .. }, ResponseBody::Lease(info)) => {
                 lease::time_to_live_response(header, *id, info).into()
             }
@@ -311,9 +358,12 @@ impl Handler {
                 MemberListResponse { header, members: members::from_leader(&list, cluster) }.into()
             }
             (Self::MemberList { .. }, ResponseBody::Status(status)) => {
-                MemberListResponse { header, members: members::from_status(&status, cluster) }.into()
+                MemberListResponse { header, members: members::from_status(&status, cluster) }
+                    .into()
             }
-            (Self::MemberList { .. }, ResponseBody::Roster(roster)) if let Some(local) = &cluster.local => {
+            (Self::MemberList { .. }, ResponseBody::Roster(roster))
+                if let Some(local) = &cluster.local =>
+            {
                 MemberListResponse { header, members: local.list(&roster) }.into()
             }
             (Self::Status, ResponseBody::Roster(roster)) => {
@@ -331,7 +381,9 @@ impl Handler {
             (Self::Hash(requested), ResponseBody::Hash { hash, compacted }) => {
                 members::hash_response(header, node, *requested, hash, compacted)
             }
-            (Self::Disarm, ResponseBody::History(..)) => AlarmResponse { header, alarms: Vec::new() }.into(),
+            (Self::Disarm, ResponseBody::History(..)) => {
+                AlarmResponse { header, alarms: Vec::new() }.into()
+            }
             (Self::Defragment, ResponseBody::History(..) | ResponseBody::Roster(_))
             | (Self::Transfer(_), ResponseBody::Transferred) => EmptyResponse {}.into(),
             (&mut Self::CheckTransferee(to), ResponseBody::Members(list)) => {
@@ -354,16 +406,18 @@ impl Handler {
     /// Returns the whole response that `result` completes, or `None` if it has further pages.
     fn assemble(&mut self, result: Result<Completion, Error>) -> Result<Option<Completion>, Error> {
         match self {
-            Self::Read { pager, .. } | Self::Applied { pager, .. } | Self::LeaseTimeToLive { pager, .. } => {
-                pager.on_result(result)
-            }
-            &mut Self::Write { method, ref operation } => match Pager::after_write(operation, result?)? {
-                ControlFlow::Break(whole) => Ok(Some(whole)),
-                ControlFlow::Continue(pager) => {
-                    *self = Self::Applied { method, pager };
-                    Ok(None)
+            Self::Read { pager, .. }
+            | Self::Applied { pager, .. }
+            | Self::LeaseTimeToLive { pager, .. } => pager.on_result(result),
+            &mut Self::Write { method, ref operation } => {
+                match Pager::after_write(operation, result?)? {
+                    ControlFlow::Break(whole) => Ok(Some(whole)),
+                    ControlFlow::Continue(pager) => {
+                        *self = Self::Applied { method, pager };
+                        Ok(None)
+                    }
                 }
-            },
+            }
             _ => result.map(Some),
         }
     }
@@ -375,7 +429,8 @@ fn txn_bytes(txn: &Txn) -> usize {
 }
 
 impl WriteMethod {
-    /// Translates the outcome of this method's write, or returns `None` if it belongs to another kind of write.
+    /// Translates the outcome of this method's write, or returns `None` if it belongs to another
+    /// kind of write.
     fn response(
         self,
         header: Option<ResponseHeader>,
@@ -386,7 +441,9 @@ impl WriteMethod {
             (Self::Put, Outcome::Done) => kv::put_response(header, None).into(),
             (Self::Txn, Outcome::Txn(result)) => kv::txn_response(header, revision, result).into(),
             (_, Outcome::Txn(TxnResult { mut results, .. })) => match (self, results.pop()?) {
-                (Self::Put, OpResult::Put { previous }) => kv::put_response(header, previous).into(),
+                (Self::Put, OpResult::Put { previous }) => {
+                    kv::put_response(header, previous).into()
+                }
                 (Self::DeleteRange, OpResult::Delete { deleted, previous }) => {
                     kv::delete_range_response(header, deleted, previous).into()
                 }

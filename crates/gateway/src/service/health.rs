@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::api::{Code, HealthCheckResponse, Request, ServingStatus, Status};
 use crate::call::{CallKey, Input, Output};
 
-/// The most open health calls on one connection. They need no authentication, so they must not be able to fill the
-/// memory budget.
+/// The most open health calls on one connection. They need no authentication, so they must not be
+/// able to fill the memory budget.
 const MAX_CALLS_PER_CONNECTION: usize = 16;
 
 /// The open health calls.
 ///
-/// Invariant: `watchers` holds only calls in `open`. Each has been sent the status for `is_ready`, or waits for
-/// [`Input::Writable`].
+/// Invariant: `watchers` holds only calls in `open`. Each has been sent the status for `is_ready`,
+/// or waits for [`Input::Writable`].
 #[derive(Default)]
 pub(super) struct Health {
     is_ready: bool,
@@ -30,7 +30,9 @@ impl Health {
     pub(super) fn on_input(&mut self, call: CallKey, input: Input, out: &mut dyn Output) {
         match input {
             Input::Opened(_) => {
-                if self.open.range(CallKey { number: 0, ..call }..call).count() == MAX_CALLS_PER_CONNECTION {
+                if self.open.range(CallKey { number: 0, ..call }..call).count()
+                    == MAX_CALLS_PER_CONNECTION
+                {
                     return out.finish(call, Err(Status::TOO_MANY_REQUESTS));
                 }
                 self.open.insert(call, false);
@@ -64,7 +66,10 @@ impl Health {
                 self.notify(call, out);
             }
             // The specification keeps this stream open, because the service could appear later.
-            _ => out.send(call, HealthCheckResponse { status: ServingStatus::ServiceUnknown as i32 }.into()),
+            _ => out.send(
+                call,
+                HealthCheckResponse { status: ServingStatus::ServiceUnknown as i32 }.into(),
+            ),
         }
     }
 

@@ -1,25 +1,28 @@
 //! Translates the requests and results of the KV service.
 //!
-//! The checks run in etcd's order, so that a request with several faults gets the same error. The nodes check
-//! for duplicate keys, which etcd also does last.
+//! The checks run in etcd's order, so that a request with several faults gets the same error. The
+//! nodes check for duplicate keys, which etcd also does last.
 
 use kvstore_client::nonblocking::Operation;
 use kvstore_client::{
-    Compare, CompareTarget, DeleteRange, KeyRange, LeaseId, Op, OpResult, Put, Range, RangeResult, Relation,
-    Revision, RevisionBounds, SortTarget, Txn, TxnResult,
+    Compare, CompareTarget, DeleteRange, KeyRange, LeaseId, Op, OpResult, Put, Range, RangeResult,
+    Relation, Revision, RevisionBounds, SortTarget, Txn, TxnResult,
 };
 
 use super::convert::{detached, key_value, signed, unsigned};
 use crate::api::{
     self, Code, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
-    RangeResponse, RequestOp, ResponseHeader, ResponseOp, SortOrder, Status, TxnRequest, TxnResponse,
+    RangeResponse, RequestOp, ResponseHeader, ResponseOp, SortOrder, Status, TxnRequest,
+    TxnResponse,
 };
 
 /// Checks and translates a range.
 pub(super) fn range(request: RangeRequest) -> Result<Range, Status> {
     let keys = keys(request.key, request.range_end)?;
     let order = SortOrder::from_number(request.sort_order).ok_or(Status::INVALID_SORT_OPTION)?;
-    let sort = match api::SortTarget::from_number(request.sort_target).ok_or(Status::INVALID_SORT_OPTION)? {
+    let sort = match api::SortTarget::from_number(request.sort_target)
+        .ok_or(Status::INVALID_SORT_OPTION)?
+    {
         api::SortTarget::Key => SortTarget::Key,
         api::SortTarget::Version => SortTarget::Version,
         api::SortTarget::Create => SortTarget::Create,
@@ -37,13 +40,14 @@ pub(super) fn range(request: RangeRequest) -> Result<Range, Status> {
         .with_modified(bounds(request.min_mod_revision, request.max_mod_revision)))
 }
 
-/// Checks and translates a range that is to be streamed. etcd 3.7 accepts a sort target without an order, but then
-/// repeats and omits keys, so that is rejected too.
+/// Checks and translates a range that is to be streamed. etcd 3.7 accepts a sort target without an
+/// order, but then repeats and omits keys, so that is rejected too.
 pub(super) fn streamed_range(request: RangeRequest) -> Result<Range, Status> {
     let has_filters = request.has_filters();
     let range = range(request)?;
-    let unsupported =
-        |what| Err(Status::new(Code::UNIMPLEMENTED, format!("RangeStream does not support {what}")));
+    let unsupported = |what| {
+        Err(Status::new(Code::UNIMPLEMENTED, format!("RangeStream does not support {what}")))
+    };
     if range.sort != SortTarget::Key || range.descending {
         unsupported("custom sort orders")
     } else if has_filters {
@@ -64,7 +68,8 @@ pub fn put(request: &PutRequest) -> Result<Put, Status> {
     if request.ignore_lease && request.lease != 0 {
         return Err(Status::LEASE_PROVIDED);
     }
-    let mut put = Put::new(detached(&request.key), detached(&request.value)).with_previous(request.prev_kv);
+    let mut put =
+        Put::new(detached(&request.key), detached(&request.value)).with_previous(request.prev_kv);
     put.value = put.value.filter(|_| !request.ignore_value);
     put.lease = (!request.ignore_lease).then_some(LeaseId(request.lease));
     Ok(put)
@@ -85,11 +90,12 @@ pub fn delete_range(request: DeleteRangeRequest) -> Result<DeleteRange, Status> 
     Ok(DeleteRange::new(keys(request.key, request.range_end)?).with_previous(request.prev_kv))
 }
 
-/// Returns whether a transaction consists of serializable ranges. Unlike in etcd, one without any operation does
-/// not, because its caller has not asked for stale compares.
+/// Returns whether a transaction consists of serializable ranges. Unlike in etcd, one without any
+/// operation does not, because its caller has not asked for stale compares.
 pub(super) fn is_serializable(request: &TxnRequest) -> bool {
     let mut ops = request.success.iter().chain(&request.failure).peekable();
-    ops.peek().is_some() && ops.all(|op| op.request_range.as_ref().is_some_and(|range| range.serializable))
+    ops.peek().is_some()
+        && ops.all(|op| op.request_range.as_ref().is_some_and(|range| range.serializable))
 }
 
 /// Returns whether the result of a transaction can contain pairs, and so can be large.
@@ -111,13 +117,14 @@ fn bounds(min: i64, max: i64) -> RevisionBounds {
     RevisionBounds { min: Revision(min), max: Revision(unsigned(max)) }
 }
 
-/// Checks and translates a transaction whose lists may have `max_ops` items each. As in etcd, a nested transaction
-/// may use only what the longest list of its parent leaves.
+/// Checks and translates a transaction whose lists may have `max_ops` items each. As in etcd, a
+/// nested transaction may use only what the longest list of its parent leaves.
 pub fn txn(request: TxnRequest, max_ops: usize) -> Result<Txn, Status> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
     let ops_left = max_ops.checked_sub(longest).ok_or(Status::TOO_MANY_OPERATIONS)?;
-    let branch =
-        |ops: Vec<RequestOp>| ops.into_iter().map(|each| op(each, ops_left)).collect::<Result<_, _>>();
+    let branch = |ops: Vec<RequestOp>| {
+        ops.into_iter().map(|each| op(each, ops_left)).collect::<Result<_, _>>()
+    };
     Ok(Txn::new(
         request.compare.into_iter().map(compare).collect::<Result<_, _>>()?,
         branch(request.success)?,
@@ -126,21 +133,32 @@ pub fn txn(request: TxnRequest, max_ops: usize) -> Result<Txn, Status> {
 }
 
 fn op(request: RequestOp, max_ops: usize) -> Result<Op, Status> {
-    match (request.request_range, request.request_put, request.request_delete_range, request.request_txn) {
+    match (
+        request.request_range,
+        request.request_put,
+        request.request_delete_range,
+        request.request_txn,
+    ) {
         (Some(request), None, None, None) => range(*request).map(Op::Range),
         (None, Some(request), None, None) => put(&request).map(Op::Put),
         (None, None, Some(request), None) => delete_range(*request).map(Op::Delete),
         (None, None, None, Some(request)) => txn(*request, max_ops).map(Op::Txn),
         // This is what etcd reports for an empty operation.
         (None, None, None, None) => Err(Status::KEY_NOT_FOUND),
-        _ => Err(Status::new(Code::INVALID_ARGUMENT, "kvstore: an operation has more than one request")),
+        _ => Err(Status::new(
+            Code::INVALID_ARGUMENT,
+            "kvstore: an operation has more than one request",
+        )),
     }
 }
 
 fn compare(request: api::Compare) -> Result<Compare, Status> {
     let keys = keys(request.key, request.range_end)?;
     let unknown = |field: &str, number: i32| {
-        Status::new(Code::INVALID_ARGUMENT, format!("kvstore: a compare has the unknown {field} {number}"))
+        Status::new(
+            Code::INVALID_ARGUMENT,
+            format!("kvstore: a compare has the unknown {field} {number}"),
+        )
     };
     let result = api::CompareResult::from_number(request.result);
     let relation = match result.ok_or_else(|| unknown("result", request.result))? {
@@ -151,23 +169,28 @@ fn compare(request: api::Compare) -> Result<Compare, Status> {
     };
     let target = api::CompareTarget::from_number(request.target);
     let (relation, target) = match target.ok_or_else(|| unknown("target", request.target))? {
-        api::CompareTarget::Version => unsigned_compare(relation, request.version, CompareTarget::Version),
-        api::CompareTarget::Create => {
-            unsigned_compare(relation, request.create_revision, |at| CompareTarget::Create(Revision(at)))
+        api::CompareTarget::Version => {
+            unsigned_compare(relation, request.version, CompareTarget::Version)
         }
+        api::CompareTarget::Create => unsigned_compare(relation, request.create_revision, |at| {
+            CompareTarget::Create(Revision(at))
+        }),
         api::CompareTarget::Mod => {
             unsigned_compare(relation, request.mod_revision, |at| CompareTarget::Mod(Revision(at)))
         }
-        api::CompareTarget::Value => {
-            (relation, CompareTarget::Value(request.value.as_ref().map(detached).unwrap_or_default()))
+        api::CompareTarget::Value => (
+            relation,
+            CompareTarget::Value(request.value.as_ref().map(detached).unwrap_or_default()),
+        ),
+        api::CompareTarget::Lease => {
+            (relation, CompareTarget::Lease(LeaseId(request.lease.unwrap_or(0))))
         }
-        api::CompareTarget::Lease => (relation, CompareTarget::Lease(LeaseId(request.lease.unwrap_or(0)))),
     };
     Ok(Compare::new(keys, relation, target))
 }
 
-/// Translates a compare of a field that is never negative. With a negative operand, it becomes a compare that
-/// always holds or one that never does.
+/// Translates a compare of a field that is never negative. With a negative operand, it becomes a
+/// compare that always holds or one that never does.
 fn unsigned_compare(
     relation: Relation,
     operand: Option<i64>,
@@ -215,7 +238,8 @@ pub(super) fn txn_response(
     revisions.txn_response(header, result)
 }
 
-/// Tracks the revision in the headers of a transaction's operations, which rises with the first change.
+/// Tracks the revision in the headers of a transaction's operations, which rises with the first
+/// change.
 struct InnerRevisions {
     current: i64,
     after: i64,
@@ -234,8 +258,12 @@ impl InnerRevisions {
         let header = Some(ResponseHeader { revision: self.current, ..ResponseHeader::default() });
         let mut response = ResponseOp::default();
         match result {
-            OpResult::Range(result) => response.response_range = Some(range_response(header, result).into()),
-            OpResult::Put { previous } => response.response_put = Some(put_response(header, previous).into()),
+            OpResult::Range(result) => {
+                response.response_range = Some(range_response(header, result).into())
+            }
+            OpResult::Put { previous } => {
+                response.response_put = Some(put_response(header, previous).into())
+            }
             OpResult::Delete { deleted, previous } => {
                 response.response_delete_range =
                     Some(delete_range_response(header, deleted, previous).into());
@@ -264,7 +292,10 @@ mod tests {
             (vec![range(true)], vec![range(true)], true),
             (vec![range(true)], vec![range(false)], false),
         ] {
-            assert_eq!(is_serializable(&TxnRequest { success, failure, ..TxnRequest::default() }), expected);
+            assert_eq!(
+                is_serializable(&TxnRequest { success, failure, ..TxnRequest::default() }),
+                expected
+            );
         }
     }
 

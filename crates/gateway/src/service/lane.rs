@@ -8,7 +8,8 @@ use kvstore_core::types::account::{Account, Caller};
 use crate::call::CallKey;
 use crate::shares::Holdings;
 
-/// No call starts while the results that a lane is waiting for are expected to exceed this many bytes.
+/// No call starts while the results that a lane is waiting for are expected to exceed this many
+/// bytes.
 const MAX_EXPECTED_BYTES: usize = 8 << 20;
 /// No call starts while a lane's requests at the nodes exceed this many bytes.
 const MAX_REQUEST_BYTES: usize = 4 << 20;
@@ -17,9 +18,9 @@ const FIRST_RESULT_BYTES: usize = MAX_EXPECTED_BYTES / 32;
 
 /// The calls of one class that are queued or at the nodes.
 ///
-/// Clients take turns, and so do the connections of each client. A connection starts the call with the lowest key
-/// `K`, unless it has its fair share of the places at the nodes. Calls that the nodes delay therefore cannot take all
-/// places.
+/// Clients take turns, and so do the connections of each client. A connection starts the call with
+/// the lowest key `K`, unless it has its fair share of the places at the nodes. Calls that the
+/// nodes delay therefore cannot take all places.
 ///
 /// Invariant: `queued` has no empty entry at either level.
 pub(super) struct Lane<K = CallKey> {
@@ -49,7 +50,8 @@ impl<T> Rotation<T> {
 }
 
 impl<K: Copy + Ord> Lane<K> {
-    /// Creates a lane with these limits on the number of started calls: in total, and of one connection.
+    /// Creates a lane with these limits on the number of started calls: in total, and of one
+    /// connection.
     pub(super) fn new(max_started: usize, max_per_connection: usize) -> Self {
         Self {
             max_started,
@@ -75,13 +77,16 @@ impl<K: Copy + Ord> Lane<K> {
         self.queued.iter().find_map(|(&client, connections)| {
             let (_, calls) = (connections.iter())
                 .map(|(&connection, calls)| (Caller { client, connection }, calls))
-                .take_while(|(caller, _)| self.started.client_allowance(*caller, self.max_started) > 0)
+                .take_while(|(caller, _)| {
+                    self.started.client_allowance(*caller, self.max_started) > 0
+                })
                 .find(|(caller, _)| self.is_below_share(*caller))?;
             calls.first().copied()
         })
     }
 
-    /// Returns whether `caller` can start a call that is not queued here, and still leave a place for one that is.
+    /// Returns whether `caller` can start a call that is not queued here, and still leave a place
+    /// for one that is.
     pub(super) fn has_spare_place(&self, caller: Caller) -> bool {
         self.queued.members.is_empty()
             && !self.is_full_at(self.started.total() + 1)
@@ -147,7 +152,9 @@ mod tests {
 
     /// Queues `calls` calls on each of these connections of `client`.
     fn queue(lane: &mut Lane, client: u64, connections: std::ops::Range<u64>, calls: u64) {
-        for (connection, number) in connections.flat_map(|id| (0..calls).map(move |number| (id, number))) {
+        for (connection, number) in
+            connections.flat_map(|id| (0..calls).map(move |number| (id, number)))
+        {
             lane.add_queued(caller(client, connection), CallKey { connection, number });
         }
     }
@@ -156,7 +163,8 @@ mod tests {
         Caller { client: Account(client), connection: Account(connection) }
     }
 
-    /// Starts all calls that may start, and returns their connections. Connections below 100 belong to client 1.
+    /// Starts all calls that may start, and returns their connections. Connections below 100 belong
+    /// to client 1.
     fn start_all(lane: &mut Lane) -> Vec<u64> {
         let start = || {
             let call = lane.next()?;

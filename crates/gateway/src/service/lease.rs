@@ -1,4 +1,5 @@
-//! Translates the requests and results of the Lease service. etcd counts seconds, and the nodes milliseconds.
+//! Translates the requests and results of the Lease service. etcd counts seconds, and the nodes
+//! milliseconds.
 
 use kvstore_client::nonblocking::Operation;
 use kvstore_client::{LeaseId, LeaseInfo};
@@ -21,13 +22,15 @@ pub fn grant(request: &LeaseGrantRequest, caller: Caller) -> Result<Operation, S
     Ok(Operation::GrantLease { id: LeaseId(request.id), ttl_ms, caller })
 }
 
-/// Converts a lease's TTL to seconds. It rounds down, so that a caller never relies on a lease for too long. But
-/// 0 means that the lease has ended, so a TTL below a second, which only a native client can grant, becomes 1.
+/// Converts a lease's TTL to seconds. It rounds down, so that a caller never relies on a lease for
+/// too long. But 0 means that the lease has ended, so a TTL below a second, which only a native
+/// client can grant, becomes 1.
 pub(super) fn ttl_seconds(ttl_ms: u64) -> i64 {
     signed(ttl_ms / 1000).max(1)
 }
 
-/// Translates the state of lease `id`. A lease that does not exist is not an error, but has the TTL -1.
+/// Translates the state of lease `id`. A lease that does not exist is not an error, but has the TTL
+/// -1.
 pub(super) fn time_to_live_response(
     header: Option<ResponseHeader>,
     id: LeaseId,

@@ -7,14 +7,15 @@ use kvstore_protocol::client::{MemberList, NodeStatus, WarningKind};
 use super::cluster::Cluster;
 use super::convert::signed;
 use crate::api::{
-    API_VERSION, AlarmMember, AlarmType, HashKvResponse, HashResponse, Member, Response, ResponseHeader,
-    Status, StatusResponse,
+    API_VERSION, AlarmMember, AlarmType, HashKvResponse, HashResponse, Member, Response,
+    ResponseHeader, Status, StatusResponse,
 };
 
 /// Translates the leader's list of the members.
 pub(super) fn from_leader(list: &MemberList, cluster: &Cluster) -> Vec<Member> {
     let records = list.members.iter().map(|member| &member.record);
-    let members = records.map(|record| member(record.id, &record.address, record.role != MemberRole::Voter));
+    let members =
+        records.map(|record| member(record.id, &record.address, record.role != MemberRole::Voter));
     with_gateways(members.collect(), cluster)
 }
 
@@ -24,16 +25,18 @@ pub(super) fn from_status(status: &NodeStatus, cluster: &Cluster) -> Vec<Member>
     with_gateways(members.collect(), cluster)
 }
 
-/// Gives each advertised URL to one member, because clients join the client URLs of all members into their endpoints.
-/// That member is a voter, since the Go client ignores learners.
+/// Gives each advertised URL to one member, because clients join the client URLs of all members
+/// into their endpoints. That member is a voter, since the Go client ignores learners.
 fn with_gateways(mut members: Vec<Member>, cluster: &Cluster) -> Vec<Member> {
     for url in &cluster.advertised {
-        let best = members.iter_mut().min_by_key(|member| (member.is_learner, member.client_urls.len()));
+        let best =
+            members.iter_mut().min_by_key(|member| (member.is_learner, member.client_urls.len()));
         if let Some(member) = best {
             member.client_urls.push(url.clone());
         }
     }
-    // In etcd, every member that has started has a client URL, and some tools read the first without checking.
+    // In etcd, every member that has started has a client URL, and some tools read the first
+    // without checking.
     let remaining = members.iter_mut().filter(|member| member.client_urls.is_empty());
     for (member, url) in remaining.zip(cluster.advertised.iter().cycle()) {
         member.client_urls.push(url.clone());
@@ -55,13 +58,17 @@ fn member(id: NodeId, address: &str, is_learner: bool) -> Member {
 
 /// Returns whether leadership can be transferred to `id`.
 pub(super) fn is_voter(list: &MemberList, id: NodeId) -> bool {
-    list.members.iter().any(|member| member.record.id == id && member.record.role == MemberRole::Voter)
+    list.members
+        .iter()
+        .any(|member| member.record.id == id && member.record.role == MemberRole::Voter)
 }
 
 /// Returns the active alarms. `NOSPACE` belongs to the member that the gateway claims to be.
 pub(super) fn alarms(cluster: &Cluster) -> Vec<AlarmMember> {
-    let alarm = |member: NodeId, kind: AlarmType| AlarmMember { member_id: member.0, alarm: kind as i32 };
-    let no_space = (!cluster.quota().alarm.is_empty()).then(|| alarm(cluster.member(), AlarmType::NoSpace));
+    let alarm =
+        |member: NodeId, kind: AlarmType| AlarmMember { member_id: member.0, alarm: kind as i32 };
+    let no_space =
+        (!cluster.quota().alarm.is_empty()).then(|| alarm(cluster.member(), AlarmType::NoSpace));
     let corrupt = cluster
         .members_with(WarningKind::Corrupt)
         .into_iter()
@@ -76,10 +83,12 @@ pub(super) fn status_response(
     applied: LogIndex,
 ) -> StatusResponse {
     let header = cluster.header(cluster.revision());
-    // The history is left out: it fills what the live data leaves of the quota, so the store would always look full.
+    // The history is left out: it fills what the live data leaves of the quota, so the store would
+    // always look full.
     let db_size = signed(cluster.quota().live_bytes).max(1);
     let no_leader = leader.is_none().then(|| Status::NO_LEADER.message.into_owned());
-    // A slow member is not listed, because tools take any error here to mean that the endpoint is unhealthy.
+    // A slow member is not listed, because tools take any error here to mean that the endpoint is
+    // unhealthy.
     let alarms = alarms(cluster).into_iter().map(|AlarmMember { member_id, alarm }| {
         let name = if alarm == AlarmType::Corrupt as i32 { "CORRUPT" } else { "NOSPACE" };
         format!("memberID:{member_id} alarm:{name} ")
@@ -99,8 +108,8 @@ pub(super) fn status_response(
     }
 }
 
-/// Returns the response to `HashKV` for the `requested` revision, or to `Hash` if there is none. Unlike other
-/// responses, its header names the `node` that served it.
+/// Returns the response to `HashKV` for the `requested` revision, or to `Hash` if there is none.
+/// Unlike other responses, its header names the `node` that served it.
 pub(super) fn hash_response(
     header: Option<ResponseHeader>,
     node: NodeId,

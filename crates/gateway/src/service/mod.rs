@@ -13,8 +13,8 @@
 //! | `local_member` | names and changes the members, if the gateway runs in the same process as a node |
 //! | `succession` | decides whether to serve a restored cluster |
 //!
-//! Nothing here deals with a failover. The driver retries every request until its deadline, and applies a write
-//! at most once.
+//! Nothing here deals with a failover. The driver retries every request until its deadline, and
+//! applies a write at most once.
 
 mod auth;
 mod callers;
@@ -37,7 +37,9 @@ mod watch;
 
 use std::time::Duration;
 
-use kvstore_client::nonblocking::{DEFAULT_TIMEOUT, Driver, Instant, Registration, TOKENS_PER_DRIVER};
+use kvstore_client::nonblocking::{
+    DEFAULT_TIMEOUT, Driver, Instant, Registration, TOKENS_PER_DRIVER,
+};
 use kvstore_client::{Credential, Error};
 use kvstore_core::types::account::Caller;
 use kvstore_core::wire::USUAL_REQUEST_BYTES;
@@ -64,9 +66,11 @@ use crate::api::{Code, Method, Status};
 use crate::call::{CallHead, CallKey, Input, Output};
 use crate::shares::Limits;
 
-/// How often the open calls are checked for a deadline that has passed while they were waiting in the gateway.
+/// How often the open calls are checked for a deadline that has passed while they were waiting in
+/// the gateway.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
-/// The number of successive pairs of drivers that get different poll tokens, so that none sees a late event of another.
+/// The number of successive pairs of drivers that get different poll tokens, so that none sees a
+/// late event of another.
 const DRIVER_GENERATIONS: usize = 512;
 
 /// How the service reaches the cluster, and how callers reach the gateways.
@@ -78,8 +82,8 @@ pub struct ServiceConfig {
     pub tls: Option<Credential>,
     /// The URLs that the member list of a standalone gateway reports.
     pub advertise: Vec<String>,
-    /// The local member, if the one endpoint is a node in this process. The service then uses no other node, and acts as
-    /// that member.
+    /// The local member, if the one endpoint is a node in this process. The service then uses no
+    /// other node, and acts as that member.
     pub member: Option<LocalMember>,
     /// The limits that all callers share.
     pub limits: Limits,
@@ -114,8 +118,8 @@ impl Default for Tuning {
 
 /// The handlers of all methods, and the client on which they run.
 ///
-/// In each iteration of its loop, the owner passes poll events to [`on_event`](Self::on_event) and the inputs of
-/// calls to [`on_input`](Self::on_input), and then calls [`turn`](Self::turn).
+/// In each iteration of its loop, the owner passes poll events to [`on_event`](Self::on_event) and
+/// the inputs of calls to [`on_input`](Self::on_input), and then calls [`turn`](Self::turn).
 pub struct Service {
     config: ServiceConfig,
     registration: Registration,
@@ -137,11 +141,13 @@ pub struct Service {
 }
 
 impl Service {
-    /// Creates the service, which connects in its first turn. It uses 1,024 times [`TOKENS_PER_DRIVER`] poll
-    /// tokens, starting at `registration.first_token`. `seed` must be random, because the client ids follow from it.
+    /// Creates the service, which connects in its first turn. It uses 1,024 times
+    /// [`TOKENS_PER_DRIVER`] poll tokens, starting at `registration.first_token`. `seed` must be
+    /// random, because the client ids follow from it.
     ///
     /// # Errors
-    /// Fails if there is no endpoint, if one is not `HOST:PORT`, or if the member's name and URLs are too long.
+    /// Fails if there is no endpoint, if one is not `HOST:PORT`, or if the member's name and URLs
+    /// are too long.
     pub fn new(
         config: ServiceConfig,
         registration: Registration,
@@ -150,7 +156,11 @@ impl Service {
     ) -> Result<Self, Error> {
         let mut rng = StdRng::seed_from_u64(seed);
         Ok(Self {
-            cluster: Cluster::new(connect(&config, &registration, 0, None, &mut rng)?, &config, now),
+            cluster: Cluster::new(
+                connect(&config, &registration, 0, None, &mut rng)?,
+                &config,
+                now,
+            ),
             unary: UnaryCalls::new(&config),
             keep_alives: KeepAlives::new(&config.limits),
             watches: Watches::new(now, &config),
@@ -173,13 +183,14 @@ impl Service {
         self.cluster.on_event(token, readiness);
     }
 
-    /// Charges a call that is about to be opened to its user, if that is known. Returns whether its caller counts as
-    /// authenticated, which all do while authentication is off.
+    /// Charges a call that is about to be opened to its user, if that is known. Returns whether its
+    /// caller counts as authenticated, which all do while authentication is off.
     pub fn identify(&mut self, now: Instant, call: CallKey, head: &mut CallHead) -> bool {
         self.callers.identify(now, call.connection, head, &mut self.cluster)
     }
 
-    /// Takes the connections whose callers have turned out to be authenticated since [`identify`](Self::identify).
+    /// Takes the connections whose callers have turned out to be authenticated since
+    /// [`identify`](Self::identify).
     pub fn take_authenticated(&mut self) -> Vec<(u64, Caller)> {
         std::mem::take(&mut self.callers.accepted)
     }
@@ -188,14 +199,18 @@ impl Service {
     pub fn on_input(&mut self, now: Instant, call: CallKey, input: Input, out: &mut dyn Output) {
         let part = match &input {
             Input::Opened(head)
-                if (head.method.is_streaming() || head.method.is_waiter()) && self.is_shutting_down =>
+                if (head.method.is_streaming() || head.method.is_waiter())
+                    && self.is_shutting_down =>
             {
                 return out.finish(call, Err(Status::STOPPED));
             }
-            Input::Opened(head) if head.method.changes_members() && self.config.member.is_none() => {
+            Input::Opened(head)
+                if head.method.changes_members() && self.config.member.is_none() =>
+            {
                 let path = head.method.grpc_path();
-                let message =
-                    format!("kvstore: a gateway does not serve {path}; change the members at a node");
+                let message = format!(
+                    "kvstore: a gateway does not serve {path}; change the members at a node"
+                );
                 return out.finish(call, Err(Status::new(Code::UNIMPLEMENTED, message)));
             }
             Input::Opened(head) => Part::of(head.method),
@@ -222,8 +237,8 @@ impl Service {
         }
     }
 
-    /// Sends the new requests to the nodes, and handles their responses. Returns when the next turn is due, even
-    /// without an event or input.
+    /// Sends the new requests to the nodes, and handles their responses. Returns when the next turn
+    /// is due, even without an event or input.
     pub fn turn(&mut self, now: Instant, out: &mut dyn Output) -> Instant {
         let turn = &mut Turn { now, cluster: &mut self.cluster, out };
         if self.next_expiry <= now {
@@ -259,8 +274,11 @@ impl Service {
         if self.locks.advance(&mut self.unary, &mut self.watches, turn) {
             return now;
         }
-        let can_start = self.unary.can_start() || self.keep_alives.can_start() || self.snapshots.can_start();
-        if self.cluster.is_identified() && can_start || self.cluster.driver.dispatcher.has_watch_requests() {
+        let can_start =
+            self.unary.can_start() || self.keep_alives.can_start() || self.snapshots.can_start();
+        if self.cluster.is_identified() && can_start
+            || self.cluster.driver.dispatcher.has_watch_requests()
+        {
             return now;
         }
         if self.has_calls_that_expire() {
@@ -296,21 +314,32 @@ impl Service {
         }
     }
 
-    /// Starts again with new drivers, because another cluster has taken the place of the old one. Its history
-    /// differs, so all calls end, and callers see a new cluster id when they retry.
+    /// Starts again with new drivers, because another cluster has taken the place of the old one.
+    /// Its history differs, so all calls end, and callers see a new cluster id when they retry.
     fn follow_new_cluster(&mut self, now: Instant, successor: &Successor, out: &mut dyn Output) {
         let (id, address) = successor;
-        log::warn!("the cluster was replaced by cluster {id} at {address}; ending all calls and serving it");
+        log::warn!(
+            "the cluster was replaced by cluster {id} at {address}; ending all calls and serving \
+             it"
+        );
         let turn = &mut Turn { now, cluster: &mut self.cluster, out };
         self.locks.end_all(&convert::CLUSTER_REPLACED, turn);
         self.locks.advance(&mut self.unary, &mut self.watches, turn);
         self.unary.end_all(&convert::CLUSTER_REPLACED, turn);
         self.end_streams(now, convert::CLUSTER_REPLACED, out);
         self.generation = (self.generation + 1) % DRIVER_GENERATIONS;
-        let drivers =
-            connect(&self.config, &self.registration, self.generation, Some(successor), &mut self.rng);
-        self.cluster =
-            Cluster::new(drivers.expect("the first drivers accepted these endpoints"), &self.config, now);
+        let drivers = connect(
+            &self.config,
+            &self.registration,
+            self.generation,
+            Some(successor),
+            &mut self.rng,
+        );
+        self.cluster = Cluster::new(
+            drivers.expect("the first drivers accepted these endpoints"),
+            &self.config,
+            now,
+        );
         self.watches = Watches::new(now, &self.config);
         self.callers = Callers::default();
     }
@@ -322,8 +351,8 @@ impl Service {
         self.watches.end_all(status, turn);
     }
 
-    /// Ends all streams and waiters and rejects new ones, so that their callers resume at another gateway. Other unary
-    /// calls go on.
+    /// Ends all streams and waiters and rejects new ones, so that their callers resume at another
+    /// gateway. Other unary calls go on.
     pub fn shut_down(&mut self, now: Instant, out: &mut dyn Output) {
         self.is_shutting_down = true;
         let turn = &mut Turn { now, cluster: &mut self.cluster, out };
@@ -333,12 +362,14 @@ impl Service {
         self.end_streams(now, Status::STOPPED, out);
     }
 
-    /// Reports that the local node has exited because it was removed, which completes the calls that asked for that.
+    /// Reports that the local node has exited because it was removed, which completes the calls
+    /// that asked for that.
     pub fn on_member_removed(&mut self, now: Instant, out: &mut dyn Output) {
         self.unary.on_member_removed(&mut Turn { now, cluster: &mut self.cluster, out });
     }
 
-    /// Returns whether the cluster has stored the local member's name and client URLs, or there is no such member.
+    /// Returns whether the cluster has stored the local member's name and client URLs, or there is
+    /// no such member.
     pub fn is_published(&self) -> bool {
         self.publication.is_none()
     }
@@ -352,28 +383,32 @@ impl Service {
         self.unary.len() + self.keep_alives.len() + self.locks.len() + self.snapshots.len() > 0
     }
 
-    /// Closes the client's sessions, which the cluster would otherwise keep for ten minutes. Call it last.
+    /// Closes the client's sessions, which the cluster would otherwise keep for ten minutes. Call
+    /// it last.
     pub fn close(&mut self, now: Instant) {
         self.cluster.driver.close_sessions(now);
     }
 
-    /// Returns whether a linearizable request has succeeded in the last 3 seconds, and no shutdown has begun. The
-    /// service makes such a request itself several times per second.
+    /// Returns whether a linearizable request has succeeded in the last 3 seconds, and no shutdown
+    /// has begun. The service makes such a request itself several times per second.
     pub fn is_ready(&self, now: Instant) -> bool {
         self.cluster.is_ready(now) && !self.is_shutting_down
     }
 
-    /// Returns whether callers gain nothing from waiting any longer for a node that has just started: it serves, or it
-    /// has found no leader. In that case, operators need its status and its list of members.
+    /// Returns whether callers gain nothing from waiting any longer for a node that has just
+    /// started: it serves, or it has found no leader. In that case, operators need its status and
+    /// its list of members.
     pub fn has_started(&self, now: Instant) -> bool {
         !self.cluster.is_catching_up || now >= self.cluster.wait_until
     }
 
-    /// Returns whether a `CORRUPT` alarm affects callers: the leader has one, or the cluster does not serve. Any other
-    /// member is being repaired, while a majority that agrees serves in its place.
+    /// Returns whether a `CORRUPT` alarm affects callers: the leader has one, or the cluster does
+    /// not serve. Any other member is being repaired, while a majority that agrees serves in its
+    /// place.
     pub fn is_corrupt(&self, now: Instant) -> bool {
         let corrupt = self.cluster.members_with(WarningKind::Corrupt);
-        corrupt.contains(&self.cluster.member()) || !corrupt.is_empty() && !self.cluster.is_ready(now)
+        corrupt.contains(&self.cluster.member())
+            || !corrupt.is_empty() && !self.cluster.is_ready(now)
     }
 
     /// Returns the number of bytes of requests that wait to be written to the nodes.
@@ -383,7 +418,11 @@ impl Service {
 
     /// Adds the metrics of the service and its cluster to `out`.
     pub fn write_metrics(&self, now: Instant, out: &mut Exposition) {
-        out.gauge("kv_gateway_calls_in_flight", "Calls that wait for the cluster.", self.unary.len());
+        out.gauge(
+            "kv_gateway_calls_in_flight",
+            "Calls that wait for the cluster.",
+            self.unary.len(),
+        );
         out.gauge("kv_gateway_watch_streams", "Open watch streams.", self.watches.stream_count());
         out.gauge("kv_gateway_watches", "Watches on all streams.", self.watches.watch_count());
         self.cluster.write_metrics(now, out);
@@ -415,16 +454,18 @@ impl Part {
             Method::Snapshot => Self::Snapshots,
             Method::Watch => Self::Watches,
             Method::Lock | Method::Unlock => Self::Locks,
-            Method::Campaign | Method::Proclaim | Method::Leader | Method::Observe | Method::Resign => {
-                Self::Locks
-            }
+            Method::Campaign
+            | Method::Proclaim
+            | Method::Leader
+            | Method::Observe
+            | Method::Resign => Self::Locks,
             _ => Self::Unary,
         }
     }
 }
 
-/// Creates the two drivers of a [`Cluster`], with the poll tokens of `generation`. Without a `successor`, they use the
-/// first cluster that responds.
+/// Creates the two drivers of a [`Cluster`], with the poll tokens of `generation`. Without a
+/// `successor`, they use the first cluster that responds.
 fn connect(
     config: &ServiceConfig,
     registration: &Registration,

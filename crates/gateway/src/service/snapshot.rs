@@ -1,15 +1,19 @@
 //! The calls that download a snapshot in etcd's format.
 //!
-//! A node encodes the file as an *export*. The gateway requests one chunk at a time, and only when the caller has
-//! capacity for it. The file ends with its checksum, so a call that fails leaves nothing that looks complete.
+//! A node encodes the file as an *export*. The gateway requests one chunk at a time, and only when
+//! the caller has capacity for it. The file ends with its checksum, so a call that fails leaves
+//! nothing that looks complete.
 //!
-//! While there seems to be no leader, the gateway also requests a *local* export, and uses whichever begins first. The
-//! ordinary request keeps running, because a node may already be encoding its export, or the leader may return.
+//! While there seems to be no leader, the gateway also requests a *local* export, and uses
+//! whichever begins first. The ordinary request keeps running, because a node may already be
+//! encoding its export, or the leader may return.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kvstore_client::nonblocking::{Completion, ExportId, ExportStep, Instant, RequestBody, ResponseBody};
+use kvstore_client::nonblocking::{
+    Completion, ExportId, ExportStep, Instant, RequestBody, ResponseBody,
+};
 use kvstore_client::{Error, Rejection, StoreError};
 use kvstore_protocol::client::ETCD_CHECKSUM_BYTES;
 
@@ -48,7 +52,8 @@ struct Download {
     export: Option<ExportId>,
     sent_bytes: u64,
     waiting: Waiting,
-    /// Whether the call has ended. The download then waits for the node only to learn which export to release.
+    /// Whether the call has ended. The download then waits for the node only to learn which export
+    /// to release.
     is_abandoned: bool,
 }
 
@@ -92,14 +97,15 @@ impl Snapshots {
                 self.downloads.insert(key, download);
             }
             // The request has no fields, so a JSON call may omit it.
-            (Input::Request(_) | Input::RequestsEnded, Some(download @ Download { permit: None, .. })) => {
-                match self.quota.take(download.head.caller, 1) {
-                    Ok(permit) => {
-                        (download.permit, download.waiting) = (Some(permit), Waiting::Turn(turn.now))
-                    }
-                    Err(status) => self.end(key, Err(status), turn),
+            (
+                Input::Request(_) | Input::RequestsEnded,
+                Some(download @ Download { permit: None, .. }),
+            ) => match self.quota.take(download.head.caller, 1) {
+                Ok(permit) => {
+                    (download.permit, download.waiting) = (Some(permit), Waiting::Turn(turn.now))
                 }
-            }
+                Err(status) => self.end(key, Err(status), turn),
+            },
             (
                 Input::Writable,
                 Some(download @ Download { export: Some(_), waiting: Waiting::Caller(_), .. }),
@@ -121,8 +127,9 @@ impl Snapshots {
         for download in self.downloads.values_mut() {
             if let Waiting::Turn(_) = download.waiting {
                 let offset = download.sent_bytes;
-                let step =
-                    download.export.map_or(ExportStep::Begin, |export| ExportStep::Read { export, offset });
+                let step = download
+                    .export
+                    .map_or(ExportStep::Begin, |export| ExportStep::Read { export, offset });
                 download.waiting =
                     Waiting::Node(download.request(CHUNK_TIMEOUT, RequestBody::Export(step), turn));
             }
@@ -152,13 +159,17 @@ impl Snapshots {
                 Err(Error::Rejected { reason: Rejection::Malformed, .. }) => return,
                 Err(_) => {}
                 Ok(_) => log::warn!(
-                    "there is no leader, so the snapshot comes from one node's log, and may lack recent writes"
+                    "there is no leader, so the snapshot comes from one node's log, and may lack \
+                     recent writes"
                 ),
             }
             download.is_local = true;
         }
         // If the slower request has begun an export too, that export expires.
-        download.requests().filter(|other| *other != id).for_each(|other| turn.cluster.cancel(other));
+        download
+            .requests()
+            .filter(|other| *other != id)
+            .for_each(|other| turn.cluster.cancel(other));
         (download.waiting, download.fallback) = (Waiting::Caller(turn.now), None);
         let (remaining_bytes, blob) = match result.map(|reply| reply.value) {
             Ok(ResponseBody::ExportChunk { export, remaining_bytes, chunk }) => {
@@ -176,12 +187,15 @@ impl Snapshots {
         }
         download.sent_bytes += blob.len() as u64;
         // As in etcd, the count omits the checksum, which is the last response.
-        let response =
-            SnapshotResponse { remaining_bytes: remaining_bytes.saturating_sub(ETCD_CHECKSUM_BYTES), blob };
+        let response = SnapshotResponse {
+            remaining_bytes: remaining_bytes.saturating_sub(ETCD_CHECKSUM_BYTES),
+            blob,
+        };
         turn.out.send(key, response.into());
         if remaining_bytes == 0 {
-            // Nothing waits for the response. If the request is lost, the last backup only appears older than it is.
-            // A local export may be outdated, so it must not silence the alert about old backups.
+            // Nothing waits for the response. If the request is lost, the last backup only appears
+            // older than it is. A local export may be outdated, so it must not silence the alert
+            // about old backups.
             if !download.is_local {
                 download.request(DEFAULT_TIMEOUT, RequestBody::RecordBackup, turn);
             }
@@ -191,10 +205,13 @@ impl Snapshots {
         }
     }
 
-    /// Releases the abandoned downloads that no node is working for, so that their requests are not retried.
+    /// Releases the abandoned downloads that no node is working for, so that their requests are not
+    /// retried.
     pub(super) fn release_abandoned(&mut self, turn: &mut Turn) {
         let mut cancelled = Vec::new();
-        for (key, download) in self.downloads.iter_mut().filter(|(_, download)| download.is_abandoned) {
+        for (key, download) in
+            self.downloads.iter_mut().filter(|(_, download)| download.is_abandoned)
+        {
             if !download.requests().any(|id| turn.cluster.awaits_response(id)) {
                 download.requests().for_each(|id| turn.cluster.cancel(id));
                 download.waiting = Waiting::Caller(turn.now);
@@ -206,8 +223,8 @@ impl Snapshots {
         }
     }
 
-    /// Ends the calls whose deadline has passed, whose caller has stalled, or that reach no node. The calls that are
-    /// waiting for a missing leader also request a local export.
+    /// Ends the calls whose deadline has passed, whose caller has stalled, or that reach no node.
+    /// The calls that are waiting for a missing leader also request a local export.
     pub(super) fn expire(&mut self, turn: &mut Turn) {
         let is_leaderless = turn.cluster.is_leaderless(turn.now);
         for download in self.downloads.values_mut() {
@@ -219,15 +236,19 @@ impl Snapshots {
                 Some(timeout_status(is_leaderless))
             }
             Waiting::Caller(since) if since + MAX_STALL <= turn.now => {
-                let message = format!("kvstore: the snapshot was not read for {} s", MAX_STALL.as_secs());
+                let message =
+                    format!("kvstore: the snapshot was not read for {} s", MAX_STALL.as_secs());
                 Some(Status::new(Code::DEADLINE_EXCEEDED, message))
             }
-            Waiting::Turn(since) if !turn.cluster.is_identified() && since + DEFAULT_TIMEOUT <= turn.now => {
+            Waiting::Turn(since)
+                if !turn.cluster.is_identified() && since + DEFAULT_TIMEOUT <= turn.now =>
+            {
                 Some(Status::NO_LEADER)
             }
             _ => None,
         };
-        let failed = self.downloads.iter().filter_map(|(key, download)| Some((*key, failure(download)?)));
+        let failed =
+            self.downloads.iter().filter_map(|(key, download)| Some((*key, failure(download)?)));
         for (key, status) in failed.collect::<Vec<_>>() {
             self.end(key, Err(status), turn);
         }
@@ -255,7 +276,11 @@ impl Snapshots {
         }
         if let Some(export) = download.export {
             // Nothing waits for the response. If the request is lost, the export expires.
-            download.request(DEFAULT_TIMEOUT, RequestBody::Export(ExportStep::End { export }), turn);
+            download.request(
+                DEFAULT_TIMEOUT,
+                RequestBody::Export(ExportStep::End { export }),
+                turn,
+            );
         }
         self.downloads.remove(&key);
     }
@@ -268,10 +293,13 @@ impl Download {
         ordinary.into_iter().chain(self.fallback)
     }
 
-    /// Requests a local export if the first chunk is waiting for a leader, and withdraws that request once there is one.
+    /// Requests a local export if the first chunk is waiting for a leader, and withdraws that
+    /// request once there is one.
     fn update_fallback(&mut self, turn: &mut Turn) {
-        let is_beginning =
-            matches!(self, Self { export: None, waiting: Waiting::Node(_), is_abandoned: false, .. });
+        let is_beginning = matches!(
+            self,
+            Self { export: None, waiting: Waiting::Node(_), is_abandoned: false, .. }
+        );
         if !turn.cluster.is_leaderless(turn.now) {
             self.fallback.take().into_iter().for_each(|id| turn.cluster.cancel(id));
         } else if is_beginning && self.fallback.is_none() && !self.head.requires_leader {
@@ -281,23 +309,30 @@ impl Download {
     }
 
     fn request(&self, timeout: Duration, body: RequestBody, turn: &mut Turn) -> RequestId {
-        let started =
-            turn.cluster.start(turn.now, turn.now + timeout, self.head.requester(), NodeRequest::Other(body));
+        let started = turn.cluster.start(
+            turn.now,
+            turn.now + timeout,
+            self.head.requester(),
+            NodeRequest::Other(body),
+        );
         started.expect("the driver accepts any request of a download").id
     }
 
-    /// Returns the status for a failed request. No other node can continue an export, so the caller must start again.
+    /// Returns the status for a failed request. No other node can continue an export, so the caller
+    /// must start again.
     fn failure(&self, error: &Error) -> Status {
         let Some(ExportId { node, .. }) = self.export.filter(|_| {
             !matches!(
                 error,
-                Error::Rejected { reason: Rejection::Forbidden, .. } | Error::Store(StoreError::Auth(_))
+                Error::Rejected { reason: Rejection::Forbidden, .. }
+                    | Error::Store(StoreError::Auth(_))
             )
         }) else {
             return convert::status(error);
         };
         let message = format!(
-            "kvstore: node {node} stopped sending the snapshot after {} bytes ({error}). Save it again",
+            "kvstore: node {node} stopped sending the snapshot after {} bytes ({error}). Save it \
+             again",
             self.sent_bytes
         );
         log::warn!("{message}");

@@ -1,8 +1,10 @@
-//! Decides whether the gateway may leave its cluster for another one, such as `kvstore restore` creates.
+//! Decides whether the gateway may leave its cluster for another one, such as `kvstore restore`
+//! creates.
 //!
-//! Two mistakes must be avoided. If the old cluster is only cut off, it still serves other gateways, and each lock
-//! could get two holders. If the new cluster is empty or unrelated, callers would act on data that is not theirs. So
-//! the gateway needs evidence against both, and otherwise logs what the operator can do.
+//! Two mistakes must be avoided. If the old cluster is only cut off, it still serves other
+//! gateways, and each lock could get two holders. If the new cluster is empty or unrelated, callers
+//! would act on data that is not theirs. So the gateway needs evidence against both, and otherwise
+//! logs what the operator can do.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -14,7 +16,8 @@ use kvstore_core::types::ClusterId;
 
 /// The time between two log lines about an [`Obstacle`].
 const ADVICE_INTERVAL: Duration = Duration::from_secs(10);
-/// The most other clusters that the gateway remembers. At the limit, it forgets the one that it saw first.
+/// The most other clusters that the gateway remembers. At the limit, it forgets the one that it saw
+/// first.
 const MAX_OTHERS: usize = 64;
 
 /// A cluster that replaces the gateway's, and the address of one of its nodes.
@@ -24,37 +27,38 @@ pub(super) type Successor = (ClusterId, String);
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 enum Obstacle {
     #[error(
-        "the cluster at {0} is not known to be restored from this one. Restore a backup there, or restart this \
-         gateway and its clients to use that cluster as it is"
+        "the cluster at {0} is not known to be restored from this one. Restore a backup there, or \
+         restart this gateway and its clients to use that cluster as it is"
     )]
     Unrelated(String),
     #[error(
-        "the cluster at {0} is not past revision {1}, which clients have seen. Restore again with a higher \
-         revision, or restart this gateway and its clients"
+        "the cluster at {0} is not past revision {1}, which clients have seen. Restore again with \
+         a higher revision, or restart this gateway and its clients"
     )]
     Behind(String, Revision),
     #[error(
-        "{0} and {1} were restored separately, and are different clusters. Keep one, and add the other nodes to it \
-         with empty data directories"
+        "{0} and {1} were restored separately, and are different clusters. Keep one, and add the \
+         other nodes to it with empty data directories"
     )]
     Ambiguous(String, String),
     #[error(
-        "{0} has a restored cluster, but the old one may still be running at {1}. Start those machines without \
-         their old data, or make sure that they stay off and restart this gateway"
+        "{0} has a restored cluster, but the old one may still be running at {1}. Start those \
+         machines without their old data, or make sure that they stay off and restart this gateway"
     )]
     OldMajority(String, String),
     #[error(
-        "{0} has a restored cluster, but a node of the old one still responds. Stop all old nodes to use the \
-         restored cluster, or start a majority of them to keep the old one"
+        "{0} has a restored cluster, but a node of the old one still responds. Stop all old nodes \
+         to use the restored cluster, or start a majority of them to keep the old one"
     )]
     Survivor(String),
     #[error(
-        "the restored cluster at {0} ran while the old one still served, so it may be a drill or a mistake. Start \
-         the old nodes again, or stop them all and restart this gateway"
+        "the restored cluster at {0} ran while the old one still served, so it may be a drill or a \
+         mistake. Start the old nodes again, or stop them all and restart this gateway"
     )]
     Concurrent(String),
     #[error(
-        "the endpoints {0} and {1} are in different clusters. Stop one of those, and restart this gateway"
+        "the endpoints {0} and {1} are in different clusters. Stop one of those, and restart this \
+         gateway"
     )]
     Conflict(String, String),
 }
@@ -62,15 +66,16 @@ enum Obstacle {
 /// What the gateway has observed of other clusters.
 #[derive(Default)]
 pub(super) struct Succession {
-    /// The time of the previous check. Only later dials count, so a pause of this process leaves no stale evidence.
+    /// The time of the previous check. Only later dials count, so a pause of this process leaves no
+    /// stale evidence.
     checked_at: Instant,
     /// The cluster that every check has accepted since the given time.
     candidate: Option<(ClusterId, Instant)>,
     next_advice: Instant,
     /// The other clusters that have ever responded, newest first.
     others: VecDeque<ClusterId>,
-    /// The value of `others` when the old cluster last served. These clusters lack its later writes, even if they were
-    /// not running at that time.
+    /// The value of `others` when the old cluster last served. These clusters lack its later
+    /// writes, even if they were not running at that time.
     concurrent: VecDeque<ClusterId>,
 }
 
@@ -83,10 +88,13 @@ impl Succession {
     }
 
     fn note_others(&mut self, dispatcher: &Dispatcher) {
-        for cluster in dispatcher.absences(Instant::ZERO).into_values().filter_map(Absence::other_cluster) {
+        for cluster in
+            dispatcher.absences(Instant::ZERO).into_values().filter_map(Absence::other_cluster)
+        {
             if !self.others.contains(&cluster) {
                 log::warn!(
-                    "a node of another cluster, {cluster}, responds at an address of this gateway's cluster"
+                    "a node of another cluster, {cluster}, responds at an address of this \
+                     gateway's cluster"
                 );
                 self.others.push_front(cluster);
                 self.others.truncate(MAX_OTHERS);
@@ -94,8 +102,9 @@ impl Succession {
         }
     }
 
-    /// Returns the cluster to serve, once every check has accepted it for [`REPLACEMENT_DELAY`]. Call this after each
-    /// failed probe, with its `error`, the addresses of the old cluster's `voters`, and the highest revision `seen`.
+    /// Returns the cluster to serve, once every check has accepted it for [`REPLACEMENT_DELAY`].
+    /// Call this after each failed probe, with its `error`, the addresses of the old cluster's
+    /// `voters`, and the highest revision `seen`.
     pub(super) fn check(
         &mut self,
         now: Instant,
@@ -123,7 +132,8 @@ impl Succession {
         };
         match verdict {
             Ok((cluster, address)) => {
-                let since = previous.filter(|(id, _)| *id == cluster).map_or(now, |(_, since)| since);
+                let since =
+                    previous.filter(|(id, _)| *id == cluster).map_or(now, |(_, since)| since);
                 self.candidate = Some((cluster, since));
                 return (now.since(since) >= REPLACEMENT_DELAY).then_some((cluster, address));
             }
@@ -137,7 +147,8 @@ impl Succession {
     }
 }
 
-/// Returns the cluster that may replace `old`, or why none may. Returns `None` if no other cluster responds.
+/// Returns the cluster that may replace `old`, or why none may. Returns `None` if no other cluster
+/// responds.
 fn judge(
     old: ClusterId,
     seen: Revision,
@@ -150,7 +161,8 @@ fn judge(
         }
         Absence::Vacant => None,
     });
-    // A node that is still joining the restored cluster reports a low revision, so judge the best node.
+    // A node that is still joining the restored cluster reports a low revision, so judge the best
+    // node.
     let (is_restored, revision, cluster, address) = others.clone().max()?;
     let may_run: Vec<_> =
         voters.iter().map(String::as_str).filter(|voter| !absences.contains_key(voter)).collect();
@@ -158,7 +170,9 @@ fn judge(
         Err(Obstacle::Unrelated(address))
     } else if revision <= seen {
         Err(Obstacle::Behind(address, seen))
-    } else if let Some((.., rival)) = others.find(|(is_restored, _, id, _)| *is_restored && *id != cluster) {
+    } else if let Some((.., rival)) =
+        others.find(|(is_restored, _, id, _)| *is_restored && *id != cluster)
+    {
         Err(Obstacle::Ambiguous(address, rival))
     } else if 2 * may_run.len() > voters.len() {
         Err(Obstacle::OldMajority(address, may_run.join(", ")))
@@ -182,7 +196,8 @@ mod tests {
         let imported = ClusterId(0).restored(u128::MAX);
         let unrelated = ClusterId(8);
         let at = |cluster, revision| Absence::OtherCluster(cluster, Revision(revision));
-        let verdict = |found: &[(&str, Absence)]| judge(old, seen, &voters, &found.iter().copied().collect());
+        let verdict =
+            |found: &[(&str, Absence)]| judge(old, seen, &voters, &found.iter().copied().collect());
         let a = || "a".to_owned();
         let cases = [
             ([("a", at(new, 51)), ("b", Vacant)], Ok((new, a()))),
@@ -192,7 +207,10 @@ mod tests {
             ([("a", at(unrelated, 51)), ("b", Vacant)], Err(Obstacle::Unrelated(a()))),
             ([("a", at(new, 50)), ("b", Vacant)], Err(Obstacle::Behind(a(), seen))),
             ([("a", at(new, 51)), ("b", at(rival, 51))], Err(Obstacle::Ambiguous(a(), "b".into()))),
-            ([("a", at(new, 51)), ("learner", Vacant)], Err(Obstacle::OldMajority(a(), "b, c".into()))),
+            (
+                [("a", at(new, 51)), ("learner", Vacant)],
+                Err(Obstacle::OldMajority(a(), "b, c".into())),
+            ),
         ];
         for (found, expected) in cases {
             assert_eq!(verdict(&found), Some(expected), "{found:?}");

@@ -1,35 +1,41 @@
-//! Schedules the unary calls: their deadlines, their turn at the nodes, and the memory that they hold.
+//! Schedules the unary calls: their deadlines, their turn at the nodes, and the memory that they
+//! hold.
 //!
 //! # Fairness
 //!
-//! Each [`Class`] of calls has its own [`Lane`], in which callers take turns, and which starts fewer calls while
-//! their results are large. Calls that can be expensive for the nodes have lanes of their own, by their [`Cost`].
+//! Each [`Class`] of calls has its own [`Lane`], in which callers take turns, and which starts
+//! fewer calls while their results are large. Calls that can be expensive for the nodes have lanes
+//! of their own, by their [`Cost`].
 //!
-//! The size of a result is unknown until a node has computed it. So a read first asks only for a small result. If
-//! the node has a larger one, the read is repeated in a lane that has few calls at the nodes. A small read therefore
-//! waits only for those few. Nothing else waits for them, because reads have their own connections to the nodes.
-//! While that lane has a spare place, a read borrows it and asks for its whole result, which saves the repetition.
+//! The size of a result is unknown until a node has computed it. So a read first asks only for a
+//! small result. If the node has a larger one, the read is repeated in a lane that has few calls at
+//! the nodes. A small read therefore waits only for those few. Nothing else waits for them, because
+//! reads have their own connections to the nodes. While that lane has a spare place, a read borrows
+//! it and asks for its whole result, which saves the repetition.
 //!
-//! A call that times out or is cancelled keeps its place in the lane until the nodes have responded. Otherwise a
-//! caller could give them unlimited work by cancelling each call.
+//! A call that times out or is cancelled keeps its place in the lane until the nodes have
+//! responded. Otherwise a caller could give them unlimited work by cancelling each call.
 //!
 //! # Callers that do not read
 //!
-//! A large read does not start until its caller has capacity. If the caller has none when the result arrives, that
-//! is discarded, and read again later. A write cannot be repeated, so one that can return pairs does not start until
-//! its caller has capacity, and only a few of one connection are at the nodes at a time. Neither kind of call
-//! waits for capacity for longer than [`BLOCKED_TIMEOUT`], unless its caller is reading earlier responses.
+//! A large read does not start until its caller has capacity. If the caller has none when the
+//! result arrives, that is discarded, and read again later. A write cannot be repeated, so one that
+//! can return pairs does not start until its caller has capacity, and only a few of one connection
+//! are at the nodes at a time. Neither kind of call waits for capacity for longer than
+//! [`BLOCKED_TIMEOUT`], unless its caller is reading earlier responses.
 //!
 //! # Streamed ranges
 //!
-//! `RangeStream` is a large read that sends each page instead of keeping it. It holds nothing here while it waits for
-//! capacity, so only its caller's deadline limits the wait for its own last page to be read. A wait for the responses of
-//! other calls ends after [`BLOCKED_TIMEOUT`], because the caller may never read those.
+//! `RangeStream` is a large read that sends each page instead of keeping it. It holds nothing here
+//! while it waits for capacity, so only its caller's deadline limits the wait for its own last page
+//! to be read. A wait for the responses of other calls ends after [`BLOCKED_TIMEOUT`], because the
+//! caller may never read those.
 //!
 //! # Serializable reads
 //!
-//! They are served linearizably while the cluster has a leader. Otherwise a caller would miss its own writes,
-//! which it does not at a single etcd member, because reads and writes go to different nodes.
+//! They are served linearizably while the cluster has a leader. Otherwise a caller would miss its
+//! own writes, which it does not at a single etcd member, because reads and writes go to different
+//! nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -48,15 +54,17 @@ use crate::api::{RangeStreamRequest, Request, RequestOp, Status};
 use crate::call::{CallHead, CallKey, Input};
 use crate::shares::{Limit, Permit, Quota};
 
-/// The largest small result, in bytes. It is sent even to a caller that has no capacity, because the transport's
-/// limit on calls also limits such results.
+/// The largest small result, in bytes. It is sent even to a caller that has no capacity, because
+/// the transport's limit on calls also limits such results.
 const SMALL_RESULT_BYTES: u32 = 64 << 10;
-/// How long a call without a deadline waits if it arrives during an outage. It is the same as in etcd.
+/// How long a call without a deadline waits if it arrives during an outage. It is the same as in
+/// etcd.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(7);
-/// How long a serializable read waits for a linearizable response before it tries a stale one, and vice versa.
+/// How long a serializable read waits for a linearizable response before it tries a stale one, and
+/// vice versa.
 const SERIALIZABLE_ATTEMPT: Duration = Duration::from_secs(1);
-/// How long a call waits for its caller to read, however late its deadline is. Without this, a few frozen callers
-/// could hold all of [`Limit::Calls`] or [`Limit::ResultBytes`] indefinitely.
+/// How long a call waits for its caller to read, however late its deadline is. Without this, a few
+/// frozen callers could hold all of [`Limit::Calls`] or [`Limit::ResultBytes`] indefinitely.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The calls that share a [`Lane`].
@@ -108,23 +116,23 @@ impl Class {
         matches!(self, Self::Read | Self::ReadWithFewScans | Self::ReadWithManyScans)
     }
 
-    /// Creates the lane of this class. A node stops reading from a connection that has 1,024 unanswered requests, so
-    /// the limits for writes leave space for lease renewals and watches.
+    /// Creates the lane of this class. A node stops reading from a connection that has 1,024
+    /// unanswered requests, so the limits for writes leave space for lease renewals and watches.
     fn new_lane(self) -> Lane {
         match self {
             Self::Read => Lane::new(256, 128),
-            // A small read cannot overtake the large ones that are already at the nodes, so those must be few: 8
-            // at first, and more only while their results are smaller than a page.
+            // A small read cannot overtake the large ones that are already at the nodes, so those
+            // must be few: 8 at first, and more only while their results are smaller than a page.
             Self::LargeRead => Lane::new(32, 32).expecting(1 << 20),
             Self::Write => Lane::new(512, 256),
-            // A response has at most about 3 MiB, so a connection that stops reading is sent about 96 MiB more by
-            // this lane, and 120 MiB by those for writes with scans.
+            // A response has at most about 3 MiB, so a connection that stops reading is sent about
+            // 96 MiB more by this lane, and 120 MiB by those for writes with scans.
             Self::WriteWithPairs => Lane::new(128, 32),
             Self::ReadWithFewScans | Self::WriteWithFewScans => Lane::new(64, 32),
             // A node runs these one at a time if they are expensive, so more would only wait there.
             Self::ReadWithManyScans | Self::WriteWithManyScans => Lane::new(16, 8),
-            // The leader accepts one waiting login from each connection. It checks a login even if its caller has
-            // left, so most logins wait here instead.
+            // The leader accepts one waiting login from each connection. It checks a login even if
+            // its caller has left, so most logins wait here instead.
             Self::Login => Lane::new(8, 1),
         }
     }
@@ -149,8 +157,8 @@ struct Call {
     class: Class,
     /// The class to which the call returns, while it has borrowed a place of [`Class::LargeRead`].
     own_class: Option<Class>,
-    /// When the call fails. If the caller gave no deadline, each page of a result moves it, and so does the end of
-    /// a wait for capacity.
+    /// When the call fails. If the caller gave no deadline, each page of a result moves it, and so
+    /// does the end of a wait for capacity.
     deadline: Instant,
     /// Whether the next request is served from one node's local state.
     is_stale: bool,
@@ -158,7 +166,8 @@ struct Call {
     arrived_at: Instant,
     /// When the current request to the nodes was started, or [`Instant::MAX`] if there is none.
     started_at: Instant,
-    /// The total duration of the finished requests. It excludes the waits for a caller that reads slowly.
+    /// The total duration of the finished requests. It excludes the waits for a caller that reads
+    /// slowly.
     at_nodes: Duration,
     /// The total size of their results.
     result_bytes: usize,
@@ -177,10 +186,11 @@ struct Abandoned {
     request_bytes: usize,
 }
 
-/// All open unary calls. To change a call, [`take`](Self::take) it out and [`put`](Self::put) it back.
+/// All open unary calls. To change a call, [`take`](Self::take) it out and [`put`](Self::put) it
+/// back.
 ///
-/// Invariant: `lanes` and `started` describe exactly the calls in `calls`, except that `lanes` also counts
-/// `abandoned` as started.
+/// Invariant: `lanes` and `started` describe exactly the calls in `calls`, except that `lanes` also
+/// counts `abandoned` as started.
 pub(super) struct UnaryCalls {
     /// The calls whose request has not arrived yet, with their deadlines.
     opened: BTreeMap<CallKey, (CallHead, Instant)>,
@@ -224,16 +234,16 @@ impl UnaryCalls {
 
     /// Returns whether the call is open, and its request may have reached a node.
     pub(super) fn is_sent(&self, key: CallKey) -> bool {
-        self.calls
-            .get(&key)
-            .is_some_and(|call| matches!(call.stage, Stage::Started(_)) || call.handler.is_applied())
+        self.calls.get(&key).is_some_and(|call| {
+            matches!(call.stage, Stage::Started(_)) || call.handler.is_applied()
+        })
     }
 
     /// Handles an input of a unary call.
     pub(super) fn on_input(&mut self, key: CallKey, input: Input, turn: &mut Turn) {
         match input {
-            // Calls without a request are limited by the transport. If they counted here, a caller could fill
-            // the limit without sending anything.
+            // Calls without a request are limited by the transport. If they counted here, a caller
+            // could fill the limit without sending anything.
             Input::Opened(head) => {
                 let deadline = deadline(&head, turn.now);
                 self.opened.insert(key, (head, deadline));
@@ -245,7 +255,8 @@ impl UnaryCalls {
                 }
             }
             Input::Writable => {
-                if self.calls.get(&key).is_some_and(|call| matches!(call.stage, Stage::Blocked(_))) {
+                if self.calls.get(&key).is_some_and(|call| matches!(call.stage, Stage::Blocked(_)))
+                {
                     let mut call = self.take(key);
                     call.deadline = deadline(&call.head, turn.now);
                     self.put(key, call, Stage::Queued);
@@ -277,12 +288,15 @@ impl UnaryCalls {
         if head.requires_leader && is_leaderless {
             return Err(Status::NO_LEADER);
         }
-        let _permits =
-            [self.call_quota.take(head.caller, 1)?, self.request_quota.take(head.caller, request_bytes)?];
+        let _permits = [
+            self.call_quota.take(head.caller, 1)?,
+            self.request_quota.take(head.caller, request_bytes)?,
+        ];
         let result_permit = self.result_quota.take(head.caller, 0)?;
         let timeout = if cluster.is_ready(now) { DEFAULT_TIMEOUT } else { OUTAGE_TIMEOUT };
         let deadline = head.deadline.unwrap_or(now + timeout);
-        // A member has no other node to try, so one failed probe shows that a linearizable attempt would only wait.
+        // A member has no other node to try, so one failed probe shows that a linearizable attempt
+        // would only wait.
         let is_cut_off = cluster.local.is_some() && cluster.is_failing() && !head.requires_leader;
         let is_stale = (is_leaderless || is_cut_off) && handler.is_serializable();
         let call = Call {
@@ -323,10 +337,14 @@ impl UnaryCalls {
             self.lanes[call.class as usize].pass_turn(call.head.caller);
             if call.deadline <= now {
                 self.log_if_slow(now, &call, false, cluster);
-                out.finish(key, Err(call.handler.failure(timeout_status(cluster.is_leaderless(now)))));
+                out.finish(
+                    key,
+                    Err(call.handler.failure(timeout_status(cluster.is_leaderless(now)))),
+                );
                 continue;
             }
-            let needs_capacity = call.class == Class::LargeRead || call.handler.is_write_with_pairs();
+            let needs_capacity =
+                call.class == Class::LargeRead || call.handler.is_write_with_pairs();
             if needs_capacity && !out.has_capacity(key) {
                 self.put(key, call, Stage::Blocked(now));
                 continue;
@@ -339,7 +357,8 @@ impl UnaryCalls {
                 call.own_class = Some(std::mem::replace(&mut call.class, Class::LargeRead));
             }
             let deadline = match call.may_fall_back() {
-                // A member serves a stale read immediately, so even a short deadline must leave time for one.
+                // A member serves a stale read immediately, so even a short deadline must leave
+                // time for one.
                 true if cluster.local.is_some() && !call.is_stale => {
                     now + SERIALIZABLE_ATTEMPT.min(call.deadline.since(now) / 2)
                 }
@@ -368,11 +387,19 @@ impl UnaryCalls {
         self.calls[self.started.get(&id)?].handler.login()
     }
 
-    /// Handles the result of the request `id`, for which [`has_started`](Self::has_started) must hold.
-    pub(super) fn on_finished(&mut self, id: RequestId, result: Result<Completion, Error>, turn: &mut Turn) {
+    /// Handles the result of the request `id`, for which [`has_started`](Self::has_started) must
+    /// hold.
+    pub(super) fn on_finished(
+        &mut self,
+        id: RequestId,
+        result: Result<Completion, Error>,
+        turn: &mut Turn,
+    ) {
         let key = self.started[&id];
         let mut call = self.take(key);
-        let Stage::Started(started) = call.stage else { unreachable!("`started` lists only started calls") };
+        let Stage::Started(started) = call.stage else {
+            unreachable!("`started` lists only started calls")
+        };
         call.at_nodes += turn.now.since(std::mem::replace(&mut call.started_at, Instant::MAX));
         if result.is_err() {
             self.abandon(id, &call);
@@ -398,7 +425,9 @@ impl UnaryCalls {
                 call.class = Class::LargeRead;
                 return self.put(key, call, Stage::Queued);
             }
-            Err(error) if error.is_transient() && call.may_fall_back() && turn.now < call.deadline => {
+            Err(error)
+                if error.is_transient() && call.may_fall_back() && turn.now < call.deadline =>
+            {
                 call.is_stale = !call.is_stale;
                 return self.put(key, call, Stage::Queued);
             }
@@ -431,8 +460,8 @@ impl UnaryCalls {
         }
     }
 
-    /// Counts the pages that `call` holds towards its caller's share. A write that has been applied cannot be repeated,
-    /// so the reads that hold the most fail before it does.
+    /// Counts the pages that `call` holds towards its caller's share. A write that has been applied
+    /// cannot be repeated, so the reads that hold the most fail before it does.
     fn reserve_result(&mut self, call: &mut Call, turn: &mut Turn) -> Result<(), Status> {
         while let Err(status) =
             self.result_quota.resize(&mut call.result_permit, call.handler.assembled_bytes())
@@ -449,8 +478,8 @@ impl UnaryCalls {
         Ok(())
     }
 
-    /// Fails the calls whose deadline has passed, and those that require a leader if there is none. Queues the
-    /// paused calls.
+    /// Fails the calls whose deadline has passed, and those that require a leader if there is none.
+    /// Queues the paused calls.
     pub(super) fn expire(&mut self, turn: &mut Turn) {
         for (key, _) in self.opened.extract_if(.., |_, (_, deadline)| *deadline <= turn.now) {
             turn.out.finish(key, Err(Status::TIMED_OUT));
@@ -461,9 +490,11 @@ impl UnaryCalls {
                 self.lanes[call.class as usize].add_queued(call.head.caller, *key);
             }
             if matches!(call.stage, Stage::Blocked(_))
-                && (turn.out.is_reading(*key) || call.handler.is_streamed() && turn.out.is_full(*key))
+                && (turn.out.is_reading(*key)
+                    || call.handler.is_streamed() && turn.out.is_full(*key))
             {
-                (call.stage, call.deadline) = (Stage::Blocked(turn.now), deadline(&call.head, turn.now));
+                (call.stage, call.deadline) =
+                    (Stage::Blocked(turn.now), deadline(&call.head, turn.now));
             }
         }
         let is_leaderless = turn.cluster.is_leaderless(turn.now);
@@ -473,10 +504,14 @@ impl UnaryCalls {
             (_, true) => Some(Status::NO_LEADER),
             // The driver ends a started request by its deadline, and knows what delayed it.
             (Stage::Started(_), false) => None,
-            (Stage::Blocked(since), false) if since + BLOCKED_TIMEOUT <= turn.now => Some(Status::TIMED_OUT),
-            (Stage::Blocked(_), false) if call.handler.is_streamed() => {
-                call.head.deadline.is_some_and(|deadline| deadline <= turn.now).then_some(Status::TIMED_OUT)
+            (Stage::Blocked(since), false) if since + BLOCKED_TIMEOUT <= turn.now => {
+                Some(Status::TIMED_OUT)
             }
+            (Stage::Blocked(_), false) if call.handler.is_streamed() => call
+                .head
+                .deadline
+                .is_some_and(|deadline| deadline <= turn.now)
+                .then_some(Status::TIMED_OUT),
             (_, false) => (call.deadline <= turn.now).then(|| timeout_status(is_leaderless)),
         };
         let failed: Vec<_> =
@@ -486,7 +521,8 @@ impl UnaryCalls {
         }
     }
 
-    /// Responds to the calls that have removed the local member, whose node can no longer confirm that.
+    /// Responds to the calls that have removed the local member, whose node can no longer confirm
+    /// that.
     pub(super) fn on_member_removed(&mut self, turn: &mut Turn) {
         for key in self.calls.keys().copied().collect::<Vec<_>>() {
             if let Handler::ChangeMember(change) = &self.calls[&key].handler
@@ -532,10 +568,12 @@ impl UnaryCalls {
         }
     }
 
-    /// Logs a call that has ended, if it was slow. The nodes know where its time went, but only the gateway knows its
-    /// caller. The line also names any slow member, which the call's status cannot: etcd's clients compare that text.
+    /// Logs a call that has ended, if it was slow. The nodes know where its time went, but only the
+    /// gateway knows its caller. The line also names any slow member, which the call's status
+    /// cannot: etcd's clients compare that text.
     fn log_if_slow(&mut self, now: Instant, call: &Call, is_ok: bool, cluster: &Cluster) {
-        let Call { head, key_prefix, arrived_at, started_at, request_bytes, result_bytes, .. } = call;
+        let Call { head, key_prefix, arrived_at, started_at, request_bytes, result_bytes, .. } =
+            call;
         if !self.slow_log.is_slow(now.since(*arrived_at)) {
             return;
         }
@@ -548,13 +586,14 @@ impl UnaryCalls {
             let took = if is_ok { "took" } else { "failed after" };
             let cause = cluster.diagnosis();
             format!(
-                "{method:?} {key_prefix} from {caller} {took} {total} ms (queue {queue}, cluster {at_nodes}), \
-                 request {request_bytes} bytes, result {result_bytes} bytes{cause}"
+                "{method:?} {key_prefix} from {caller} {took} {total} ms (queue {queue}, cluster \
+                 {at_nodes}), request {request_bytes} bytes, result {result_bytes} bytes{cause}"
             )
         });
     }
 
-    /// Keeps the request `id` in its lane until [`release_abandoned`](Self::release_abandoned) finds it finished.
+    /// Keeps the request `id` in its lane until [`release_abandoned`](Self::release_abandoned)
+    /// finds it finished.
     fn abandon(&mut self, id: RequestId, call: &Call) {
         let caller = call.head.caller;
         let class = call.class;
@@ -606,8 +645,9 @@ impl Call {
         if self.class.is_small_read() { request.limited_to(SMALL_RESULT_BYTES) } else { request }
     }
 
-    /// Returns whether the call alternates between linearizable and stale requests until one succeeds. A stale
-    /// request is not always better, because only the configured endpoints serve it.
+    /// Returns whether the call alternates between linearizable and stale requests until one
+    /// succeeds. A stale request is not always better, because only the configured endpoints serve
+    /// it.
     fn may_fall_back(&self) -> bool {
         self.handler.is_serializable() && !self.head.requires_leader
     }
@@ -617,7 +657,8 @@ fn deadline(head: &CallHead, now: Instant) -> Instant {
     head.deadline.unwrap_or(now + DEFAULT_TIMEOUT)
 }
 
-/// Returns the key under which a request is logged. For a transaction, that is the key of its first compare or operation.
+/// Returns the key under which a request is logged. For a transaction, that is the key of its first
+/// compare or operation.
 fn first_key(request: &Request) -> Option<&[u8]> {
     Some(match request {
         Request::Range(range) | Request::RangeStream(RangeStreamRequest(range)) => &range.key,

@@ -7,8 +7,9 @@ use kvstore_core::time::Instant;
 use kvstore_core::types::account::Caller;
 
 fn open(first_bytes: &[u8], shared: Shared) -> Box<dyn Protocol> {
-    let mut protocol = protocol::detect(first_bytes, &Rc::new(shared), Caller::NONE, Default::default())
-        .expect("enough bytes");
+    let mut protocol =
+        protocol::detect(first_bytes, &Rc::new(shared), Caller::NONE, Default::default())
+            .expect("enough bytes");
     protocol.receive(Instant::ZERO, first_bytes.into());
     assert!(protocol.next_event(Instant::ZERO).is_none());
     protocol
@@ -28,7 +29,8 @@ fn http2_connection_that_begins_during_a_shutdown_is_closed() {
 
 #[test]
 fn large_body_of_a_rejected_request_is_not_awaited() {
-    let head = b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nOrigin: null\r\nContent-Length: 1000000\r\n\r\n";
+    let head =
+        b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nOrigin: null\r\nContent-Length: 1000000\r\n\r\n";
     let mut protocol = open(head, Shared::default());
     assert!(protocol.take_output(Instant::ZERO).starts_with(b"HTTP/1.1 403 "));
     assert!(protocol.is_closed());

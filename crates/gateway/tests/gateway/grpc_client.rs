@@ -17,11 +17,13 @@ fn calls_streams_and_errors_work_against_etcd() -> Result<()> {
     let mut client = etcd.client()?;
     let mut watch = client.open::<WatchRequest>()?;
     let create = WatchCreateRequest { key: "key".into(), ..Default::default() };
-    client.send(&mut watch, &WatchRequest { create_request: Some(create), ..Default::default() })?;
+    client
+        .send(&mut watch, &WatchRequest { create_request: Some(create), ..Default::default() })?;
     assert!(client.receive(&mut watch)?.context("no response")?.created);
 
     // The value is larger than the flow-control windows of both sides.
-    let put = PutRequest { key: "key".into(), value: vec![7; 1_400_000].into(), ..Default::default() };
+    let put =
+        PutRequest { key: "key".into(), value: vec![7; 1_400_000].into(), ..Default::default() };
     client.call(&put)?;
     let range = client.call(&RangeRequest { key: "key".into(), ..Default::default() })?;
     assert!(range.kvs[0].value == put.value);
@@ -48,8 +50,15 @@ fn tls_verifies_etcd_and_shows_a_client_certificate() -> Result<()> {
     let server = save("server", ca.issue("etcd", &["127.0.0.1"]))?;
     let client = save("client", ca.issue("client", &[]))?;
     let (ca, other_ca) = (save("ca", ca.pem())?, save("other-ca", TestCa::new().pem())?);
-    let options =
-        ["--cert-file", &server, "--key-file", &server, "--trusted-ca-file", &ca, "--client-cert-auth"];
+    let options = [
+        "--cert-file",
+        &server,
+        "--key-file",
+        &server,
+        "--trusted-ca-file",
+        &ca,
+        "--client-cert-auth",
+    ];
     let tls = TlsFiles { ca: ca.clone().into(), certificate: Some(client.into()), key: None };
     let etcd = Etcd::start_with(1, &options, Some(tls.clone()))?;
 
@@ -60,7 +69,8 @@ fn tls_verifies_etcd_and_shows_a_client_certificate() -> Result<()> {
     let error = |tls| format!("{:#}", read(tls).unwrap_err());
     assert!(error(None).contains("no CA certificate was given"));
     assert!(
-        error(Some(TlsFiles { ca: other_ca.into(), ..tls.clone() })).contains("invalid peer certificate")
+        error(Some(TlsFiles { ca: other_ca.into(), ..tls.clone() }))
+            .contains("invalid peer certificate")
     );
     assert!(read(Some(TlsFiles { certificate: None, ..tls.clone() })).is_err());
     read(Some(tls))

@@ -58,7 +58,12 @@ impl Gateway {
         Self::start_on(self.port, &endpoints(cluster), &[], None)
     }
 
-    fn start_on(port: Port, endpoints: &[String], options: &[&str], open_files: Option<u32>) -> Result<Self> {
+    fn start_on(
+        port: Port,
+        endpoints: &[String],
+        options: &[&str],
+        open_files: Option<u32>,
+    ) -> Result<Self> {
         // Only a gateway that serves other machines needs `--insecure`.
         let host = if options.contains(&"--insecure") { "0.0.0.0" } else { "127.0.0.1" };
         let address = format!("{host}:{}", port.number());
@@ -71,7 +76,8 @@ impl Gateway {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut process = ChildGuard(command.spawn().context("cannot start the gateway")?);
 
-        // The test harness captures `eprintln!`, and shows the gateway's log only if the test fails.
+        // The test harness captures `eprintln!`, and shows the gateway's log only if the test
+        // fails.
         let errors = BufReader::new(process.0.stderr.take().context("no stderr")?);
         let (sender, log) = mpsc::channel();
         thread::spawn(move || {
@@ -82,9 +88,15 @@ impl Gateway {
         });
         let output = BufReader::new(process.0.stdout.take().context("no stdout")?);
         let (sender, lines) = mpsc::channel();
-        thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
-        let line = lines.recv_timeout(TIMEOUT).context("the gateway did not print its ready line")?;
-        ensure!(line == format!("kv_gateway: listening on {address}"), "unexpected ready line: {line}");
+        thread::spawn(move || {
+            output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+        });
+        let line =
+            lines.recv_timeout(TIMEOUT).context("the gateway did not print its ready line")?;
+        ensure!(
+            line == format!("kv_gateway: listening on {address}"),
+            "unexpected ready line: {line}"
+        );
         Ok(Self { process, port, log: Mutex::new(log) })
     }
 
@@ -108,8 +120,10 @@ impl Gateway {
     /// Returns the most memory that the gateway has used so far.
     #[cfg(target_os = "linux")]
     pub(crate) fn peak_mib(&self) -> Result<u64> {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid().as_raw_nonzero()))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no VmHWM")?;
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", self.pid().as_raw_nonzero()))?;
+        let line =
+            status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no VmHWM")?;
         Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? >> 10)
     }
 
@@ -120,7 +134,8 @@ impl Gateway {
         let start = Instant::now();
         while !lines.contains(text) {
             let line = log.recv_timeout(TIMEOUT.saturating_sub(start.elapsed()));
-            lines += &line.with_context(|| format!("the gateway did not log {text:?}, but:\n{lines}"))?;
+            lines += &line
+                .with_context(|| format!("the gateway did not log {text:?}, but:\n{lines}"))?;
             lines.push('\n');
         }
         Ok(lines)
@@ -159,9 +174,13 @@ impl Etcd {
         Self::start_with(members, &[], None)
     }
 
-    /// Like [`start`](Self::start), but with more command-line options. If they enable TLS, `tls` must have a
-    /// client's files.
-    pub(crate) fn start_with(members: usize, options: &[&str], tls: Option<TlsFiles>) -> Result<Self> {
+    /// Like [`start`](Self::start), but with more command-line options. If they enable TLS, `tls`
+    /// must have a client's files.
+    pub(crate) fn start_with(
+        members: usize,
+        options: &[&str],
+        tls: Option<TlsFiles>,
+    ) -> Result<Self> {
         Self::start_program("etcd", members, options, tls)
     }
 
@@ -174,8 +193,8 @@ impl Etcd {
     ) -> Result<Self> {
         // A sync costs nothing in memory.
         let prefix = "kvstore-etcd-";
-        let directory =
-            TempDir::with_prefix_in(prefix, "/dev/shm").or_else(|_| TempDir::with_prefix(prefix))?;
+        let directory = TempDir::with_prefix_in(prefix, "/dev/shm")
+            .or_else(|_| TempDir::with_prefix(prefix))?;
         let ports = free_ports(2 * members)?;
         let command = [&[program], options].concat().into_iter().map(str::to_owned).collect();
         let mut etcd = Self { members: Vec::new(), ports, command, tls, directory };
@@ -188,11 +207,20 @@ impl Etcd {
         let client = self.url(member);
         let peer = self.peer_url(member);
         let mut command = Command::new(&self.command[0]);
-        command.args(["--name", &format!("m{member}"), "--initial-cluster", &self.initial_cluster()]);
+        command.args([
+            "--name",
+            &format!("m{member}"),
+            "--initial-cluster",
+            &self.initial_cluster(),
+        ]);
         command.arg("--data-dir").arg(self.data(member));
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-        command.args(&self.command[1..]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        command
+            .args(&self.command[1..])
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
         Ok(ChildGuard(command.spawn().context("cannot start etcd")?))
     }
 
@@ -200,7 +228,8 @@ impl Etcd {
     fn wait_for(&self, member: usize) -> Result<()> {
         let read = RangeRequest { key: "ready".into(), ..RangeRequest::default() };
         eventually("an etcd member that serves reads", || {
-            let result = GrpcClient::connect(&self.url(member), self.tls.as_ref()).ok()?.call(&read);
+            let result =
+                GrpcClient::connect(&self.url(member), self.tls.as_ref()).ok()?.call(&read);
             (result.is_ok() || result == Err(Status::USER_EMPTY)).then_some(())
         })
     }
@@ -219,7 +248,8 @@ impl Etcd {
     /// Starts `program` with the options of each stopped member, and does not wait for it.
     pub(crate) fn start_as(&mut self, program: impl AsRef<Path>) -> Result<()> {
         self.command[0] = program.as_ref().display().to_string();
-        self.members = (0..self.members.len()).map(|member| self.spawn(member)).collect::<Result<_>>()?;
+        self.members =
+            (0..self.members.len()).map(|member| self.spawn(member)).collect::<Result<_>>()?;
         Ok(())
     }
 
@@ -235,7 +265,8 @@ impl Etcd {
 
     /// Returns the value of `--initial-cluster`.
     pub(crate) fn initial_cluster(&self) -> String {
-        let peers = (0..self.ports.len() / 2).map(|member| format!("m{member}={}", self.peer_url(member)));
+        let peers =
+            (0..self.ports.len() / 2).map(|member| format!("m{member}={}", self.peer_url(member)));
         Vec::from_iter(peers).join(",")
     }
 
@@ -280,15 +311,16 @@ pub(crate) fn freeze_leader(cluster: &mut Cluster) -> Result<()> {
 /// Waits until a node other than `except` leads, and returns the one with the newest term.
 fn find_leader(cluster: &Cluster, except: Option<usize>) -> Result<usize> {
     eventually("a leader", || {
-        let running = nodes(cluster).filter(|node| Some(*node) != except && cluster.pid(*node).is_ok());
+        let running =
+            nodes(cluster).filter(|node| Some(*node) != except && cluster.pid(*node).is_ok());
         let statuses = running.filter_map(|node| Some((node, cluster.status(node).ok()?)));
         let leaders = statuses.filter(|(_, status)| status.role == RoleName::Leader);
         leaders.max_by_key(|(_, status)| status.term).map(|(node, _)| node)
     })
 }
 
-/// Waits until `node` has applied what is committed now. Unlike [`Cluster::wait_until_whole`], this also returns
-/// while clients keep writing.
+/// Waits until `node` has applied what is committed now. Unlike [`Cluster::wait_until_whole`], this
+/// also returns while clients keep writing.
 fn wait_until_caught_up(cluster: &Cluster, node: usize) -> Result<()> {
     let target = cluster.status(find_leader(cluster, None)?)?;
     eventually("a node that has caught up", || {
@@ -303,8 +335,8 @@ fn the_node_binary_has_been_built() {
     let path = setup::program();
     assert!(
         path.is_file(),
-        "{} is missing, because cargo builds it only for the root package's tests. Run `cargo build` first, or run \
-         `make test-all`.",
+        "{} is missing, because cargo builds it only for the root package's tests. Run `cargo \
+         build` first, or run `make test-all`.",
         path.display()
     );
 }

@@ -9,14 +9,16 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{
-    LockRequest, ObserveRequest, PutRequest, RangeRequest, Status, UnlockRequest, WatchCreateRequest,
-    WatchRequest,
+    LockRequest, ObserveRequest, PutRequest, RangeRequest, Status, UnlockRequest,
+    WatchCreateRequest, WatchRequest,
 };
 use kv_gateway::server::limits::MAX_UNAUTHENTICATED;
 use kvstore_local_cluster::{Cluster, free_ports, list_of_others};
 use rustix::process::Signal;
 use tempfile::TempDir;
-use testkit::certificates::{certify, credential, dial_options, files, issue, listen_options, revoke};
+use testkit::certificates::{
+    certify, credential, dial_options, files, issue, listen_options, revoke,
+};
 use testkit::grpc_client::{GrpcClient, Stream, TlsFiles};
 use testkit::require_program;
 use testkit::setup::{self, eventually, run};
@@ -69,7 +71,8 @@ impl Certificates {
     }
 }
 
-/// One node behind a gateway. The gateway dials as `root`, and so can pass on the names of its callers.
+/// One node behind a gateway. The gateway dials as `root`, and so can pass on the names of its
+/// callers.
 struct Secured {
     gateway: Gateway,
     cluster: Cluster,
@@ -93,8 +96,11 @@ impl Secured {
             fs::copy(certificates.path().join(name), own_files.path().join(name))?;
         }
         let cluster = certificates.start_node_with(&CHEAP_HASHES)?;
-        let tls =
-            [listen_options(certificates.path(), "gateway"), dial_options(own_files.path(), "root")].concat();
+        let tls = [
+            listen_options(certificates.path(), "gateway"),
+            dial_options(own_files.path(), "root"),
+        ]
+        .concat();
         let gateway = Gateway::start_with(&cluster, &[&words(&tls), options].concat())?;
         Ok(Self { gateway, cluster, certificates, own_files })
     }
@@ -134,7 +140,10 @@ fn get(client: &mut GrpcClient, key: &'static str) -> Result<(), Status> {
 fn watch(client: &mut GrpcClient, key: &'static str) -> Result<Stream<WatchRequest>> {
     let create = WatchCreateRequest { key: key.into(), ..WatchCreateRequest::default() };
     let mut stream = client.open()?;
-    client.send(&mut stream, &WatchRequest { create_request: Some(create), ..WatchRequest::default() })?;
+    client.send(
+        &mut stream,
+        &WatchRequest { create_request: Some(create), ..WatchRequest::default() },
+    )?;
     Ok(stream)
 }
 
@@ -154,11 +163,23 @@ fn etcdctl_has_the_permissions_of_the_user_in_its_certificate() -> Result<()> {
         ("root", "compaction 2", true),
     ] {
         let mut command = Command::new("etcdctl");
-        command.args(["--endpoints", &secured.url(), "--dial-timeout=30s", "--command-timeout=30s"]);
-        command.args(secured.certificates.dialling(user)).args(words.split(' ')).env("ETCDCTL_API", "3");
+        command.args([
+            "--endpoints",
+            &secured.url(),
+            "--dial-timeout=30s",
+            "--command-timeout=30s",
+        ]);
+        command
+            .args(secured.certificates.dialling(user))
+            .args(words.split(' '))
+            .env("ETCDCTL_API", "3");
         let output = run(command, b"")?;
         let is_denied = output.stderr.contains("etcdserver: permission denied");
-        assert_eq!((output.status == 0, !is_denied), (is_allowed, is_allowed), "{user}: {words}: {output:?}");
+        assert_eq!(
+            (output.status == 0, !is_denied),
+            (is_allowed, is_allowed),
+            "{user}: {words}: {output:?}"
+        );
     }
     Ok(())
 }
@@ -209,10 +230,13 @@ fn http_listener_needs_no_certificate_and_reports_when_certificates_expire() -> 
     socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
     let metrics = std::io::read_to_string(socket)?;
     for (kind, name) in [("client", "root"), ("listener", "gateway"), ("ca", "ca")] {
-        let at =
-            credential(secured.certificates.path(), name)?.certificate().context("no certificate")?.expires;
+        let at = credential(secured.certificates.path(), name)?
+            .certificate()
+            .context("no certificate")?
+            .expires;
         assert!(
-            metrics.contains(&format!("_expiry_timestamp_seconds{{certificate=\"{kind}\"}} {at}\n")),
+            metrics
+                .contains(&format!("_expiry_timestamp_seconds{{certificate=\"{kind}\"}} {at}\n")),
             "{kind}"
         );
     }
@@ -226,10 +250,15 @@ fn caller_without_a_certificate_from_the_ca_is_rejected() -> Result<()> {
     let other = Certificates::new()?;
     for extension in ["crt", "key"] {
         let name = |name| format!("{name}.{extension}");
-        fs::rename(other.path().join(name("root")), secured.certificates.path().join(name("foreign")))?;
+        fs::rename(
+            other.path().join(name("root")),
+            secured.certificates.path().join(name("foreign")),
+        )?;
     }
-    let anonymous = TlsFiles { ca: secured.certificates.path().join("ca.crt"), certificate: None, key: None };
-    for client in [GrpcClient::connect(&secured.url(), Some(&anonymous)), secured.gateway.client()] {
+    let anonymous =
+        TlsFiles { ca: secured.certificates.path().join("ca.crt"), certificate: None, key: None };
+    for client in [GrpcClient::connect(&secured.url(), Some(&anonymous)), secured.gateway.client()]
+    {
         assert!(!client.is_ok_and(|mut client| get(&mut client, "a").is_ok()));
     }
     assert!(!secured.is_served("foreign") && secured.is_served("root"));

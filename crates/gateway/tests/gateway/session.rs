@@ -54,23 +54,29 @@ impl Call {
             ["role", "list", ..] => (Method::RoleList, json!({})),
             ["role", "delete", role, ..] => (Method::RoleDelete, json!({"role": role})),
             ["role", "grant-permission", name, access, start, end] => {
-                let grant =
-                    json!({"permType": access.to_uppercase(), "key": key(start), "range_end": key(end)});
+                let grant = json!({"permType": access.to_uppercase(), "key": key(start), "range_end": key(end)});
                 (Method::RoleGrantPermission, json!({"name": name, "perm": grant}))
             }
             ["role", "revoke-permission", role, start, end, _] => (
                 Method::RoleRevokePermission,
                 json!({"role": role, "key": key(start), "range_end": key(end)}),
             ),
-            ["put", name, "--lease", id, ..] => (Method::Put, json!({"key": key(name), "lease": id})),
-            ["put", name, value, ..] => (Method::Put, json!({"key": key(name), "value": key(value)})),
-            ["get", start, end, ..] => (Method::Range, json!({"key": key(start), "range_end": key(end)})),
+            ["put", name, "--lease", id, ..] => {
+                (Method::Put, json!({"key": key(name), "lease": id}))
+            }
+            ["put", name, value, ..] => {
+                (Method::Put, json!({"key": key(name), "value": key(value)}))
+            }
+            ["get", start, end, ..] => {
+                (Method::Range, json!({"key": key(start), "range_end": key(end)}))
+            }
             ["del", start, end, ..] => {
                 (Method::DeleteRange, json!({"key": key(start), "range_end": key(end)}))
             }
-            ["watch", start, end, ..] => {
-                (Method::Watch, json!({"create_request": {"key": key(start), "range_end": key(end)}}))
-            }
+            ["watch", start, end, ..] => (
+                Method::Watch,
+                json!({"create_request": {"key": key(start), "range_end": key(end)}}),
+            ),
             ["lock", name, id, ..] => (Method::Lock, json!({"name": key(name), "lease": id})),
             ["lease", "grant", id, ttl, ..] => (Method::LeaseGrant, json!({"ID": id, "TTL": ttl})),
             ["lease", "revoke", id, ..] => (Method::LeaseRevoke, json!({"ID": id})),
@@ -83,7 +89,9 @@ impl Call {
             ["endpoint", "status", ..] => (Method::Status, json!({})),
             ["endpoint", "hashkv", ..] => (Method::HashKv, json!({})),
             ["alarm", "list", ..] => (Method::Alarm, json!({})),
-            ["alarm", "disarm", ..] => (Method::Alarm, json!({"action": "DEACTIVATE", "alarm": "NOSPACE"})),
+            ["alarm", "disarm", ..] => {
+                (Method::Alarm, json!({"action": "DEACTIVATE", "alarm": "NOSPACE"}))
+            }
             _ => panic!("unknown command {command:?}"),
         };
         Self(method, body)
@@ -118,22 +126,28 @@ impl Session {
     pub(crate) fn enable(client: GrpcClient) -> Result<Self> {
         let mut root = Self::anonymous(client);
         root.run_all(
-            "user add root root-secret; user grant-role root root; auth enable; login root root-secret",
+            "user add root root-secret; user grant-role root root; auth enable; login root \
+             root-secret",
         )?;
         Ok(root)
     }
 
-    /// Adds a user with the password `NAME-secret`, and a role of the same name with grants such as `read KEY END`.
+    /// Adds a user with the password `NAME-secret`, and a role of the same name with grants such as
+    /// `read KEY END`.
     pub(crate) fn add_user(&mut self, name: &str, grants: &[&str]) -> Result<()> {
         self.run_all(&format!(
             "user add {name} {name}-secret; role add {name}; user grant-role {name} {name}"
         ))?;
-        grants.iter().try_for_each(|grant| self.run_all(&format!("role grant-permission {name} {grant}")))
+        grants
+            .iter()
+            .try_for_each(|grant| self.run_all(&format!("role grant-permission {name} {grant}")))
     }
 
     /// Runs commands that are separated by semicolons, and requires each to succeed.
     pub(crate) fn run_all(&mut self, commands: &str) -> Result<()> {
-        commands.split("; ").try_for_each(|command| self.run(command).with_context(|| command.to_owned()))
+        commands
+            .split("; ")
+            .try_for_each(|command| self.run(command).with_context(|| command.to_owned()))
     }
 
     /// Runs a [command](Call::parse), and returns only its verdict.
@@ -146,8 +160,9 @@ impl Session {
         self.send(&Call::parse(command))
     }
 
-    /// Returns the first response of a call, without its header. A watch that is not created counts as an error. A
-    /// successful login replaces the session's token, which is taken out of the response.
+    /// Returns the first response of a call, without its header. A watch that is not created counts
+    /// as an error. A successful login replaces the session's token, which is taken out of the
+    /// response.
     pub(crate) fn send(&mut self, call: &Call) -> Result<Value, Status> {
         let mut response = match self.json_port {
             Some(port) => json_result(self.post(port, call).expect("the server responds in JSON")),
@@ -182,16 +197,22 @@ impl Session {
         }
     }
 
-    /// Returns the first JSON value of the response. HTTP/1.0 has no chunks, so a stream needs no further decoding.
+    /// Returns the first JSON value of the response. HTTP/1.0 has no chunks, so a stream needs no
+    /// further decoding.
     fn post(&self, port: u16, Call(method, body): &Call) -> Result<Value> {
         let mut socket = TcpStream::connect(("127.0.0.1", port))?;
         socket.set_read_timeout(Some(TIMEOUT))?;
-        let token =
-            self.token.as_ref().map(|token| format!("Authorization: {token}\r\n")).unwrap_or_default();
+        let token = self
+            .token
+            .as_ref()
+            .map(|token| format!("Authorization: {token}\r\n"))
+            .unwrap_or_default();
         let path = method.json_paths()[0];
         let body = body.to_string();
-        let request =
-            format!("POST /v3/{path} HTTP/1.0\r\n{token}Content-Length: {}\r\n\r\n{body}", body.len());
+        let request = format!(
+            "POST /v3/{path} HTTP/1.0\r\n{token}Content-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
         socket.write_all(request.as_bytes())?;
         let mut reader = BufReader::new(socket);
         let mut head = String::new();
@@ -214,7 +235,8 @@ impl Session {
 
     /// Returns the first response of a gRPC call.
     pub(crate) fn call<R: Rpc>(&mut self, request: &R) -> Result<R::Response, Status> {
-        self.client.call_with(request, self.token.as_deref().map(|token| ("token", token)).as_slice())
+        self.client
+            .call_with(request, self.token.as_deref().map(|token| ("token", token)).as_slice())
     }
 
     /// Returns a gRPC stream whose watch has been created.
@@ -225,8 +247,12 @@ impl Session {
         Ok(stream)
     }
 
-    /// Returns the number of events in the next response of `watch`, or the reason why it has ended.
-    pub(crate) fn next_events(&mut self, watch: &mut Stream<WatchRequest>) -> Result<usize, Status> {
+    /// Returns the number of events in the next response of `watch`, or the reason why it has
+    /// ended.
+    pub(crate) fn next_events(
+        &mut self,
+        watch: &mut Stream<WatchRequest>,
+    ) -> Result<usize, Status> {
         let response = self.client.receive(watch)?.expect("a watch stream never ends successfully");
         if response.canceled {
             Err(status_of_cancel_reason(&response.cancel_reason))
@@ -259,7 +285,8 @@ fn json_result(body: Value) -> Result<Value, Status> {
 
 /// Parses a status as Go prints it. Any other text gets [`Code::UNKNOWN`].
 fn status_of_cancel_reason(reason: &str) -> Status {
-    let parts = reason.strip_prefix("rpc error: code = ").and_then(|rest| rest.split_once(" desc = "));
+    let parts =
+        reason.strip_prefix("rpc error: code = ").and_then(|rest| rest.split_once(" desc = "));
     let (code, message) = match parts {
         Some(("InvalidArgument", message)) => (Code::INVALID_ARGUMENT, message),
         Some(("Unauthenticated", message)) => (Code::UNAUTHENTICATED, message),

@@ -21,7 +21,8 @@ use testkit::setup::{self, ProcessOutput, bootstrapped};
 use crate::harness::{Etcd, Gateway, kill_leader};
 use crate::session::Session;
 
-/// The number of keys in the round trip, unless `SNAPSHOT_KEYS` is set. It needs two levels of branches.
+/// The number of keys in the round trip, unless `SNAPSHOT_KEYS` is set. It needs two levels of
+/// branches.
 const DEFAULT_KEYS: usize = 4000;
 
 /// Runs a program with the space-separated arguments in `words`, and requires it to succeed.
@@ -74,12 +75,18 @@ pub(crate) fn revision(header: Option<ResponseHeader>) -> i64 {
     header.expect("every response has a header").revision
 }
 
-/// Watches all keys from `start_revision`, and returns the first response that has events or ends the watch.
+/// Watches all keys from `start_revision`, and returns the first response that has events or ends
+/// the watch.
 pub(crate) fn resume_watch(client: &mut GrpcClient, start_revision: i64) -> Result<WatchResponse> {
-    let create =
-        WatchCreateRequest { key: "\0".into(), range_end: "\0".into(), start_revision, ..Default::default() };
+    let create = WatchCreateRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        start_revision,
+        ..Default::default()
+    };
     let mut stream = client.open()?;
-    client.send(&mut stream, &WatchRequest { create_request: Some(create), ..Default::default() })?;
+    client
+        .send(&mut stream, &WatchRequest { create_request: Some(create), ..Default::default() })?;
     loop {
         let response = client.receive(&mut stream)?.context("the stream has ended")?;
         if response.canceled || !response.events.is_empty() {
@@ -100,14 +107,16 @@ impl Contents {
         let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
         let mut leases = Vec::new();
         for LeaseStatus { id } in client.call(&LeaseLeasesRequest {})?.leases {
-            leases.push((id, client.call(&LeaseTimeToLiveRequest { id, keys: false })?.granted_ttl));
+            leases
+                .push((id, client.call(&LeaseTimeToLiveRequest { id, keys: false })?.granted_ttl));
         }
         leases.sort_unstable();
         Ok(Self { pairs: client.call(&all)?.kvs, leases })
     }
 }
 
-/// Writes `keys` keys, 100 in each revision and with one lease. Every third revision is then written again.
+/// Writes `keys` keys, 100 in each revision and with one lease. Every third revision is then
+/// written again.
 fn fill(client: &mut GrpcClient, keys: usize) -> Result<()> {
     let batches = 0..keys.div_ceil(100);
     for (step, batch) in batches.clone().chain(batches.step_by(3)).enumerate() {
@@ -116,8 +125,10 @@ fn fill(client: &mut GrpcClient, keys: usize) -> Result<()> {
             client.call(&LeaseGrantRequest { id: lease, ttl: 7200 + lease.abs() })?;
         }
         // The order of the keys differs from that of their revisions.
-        let put = |number| put(format!("key/{}/{batch}", number % 100), format!("{step:100}"), lease);
-        let operation = |number| RequestOp { request_put: Some(put(number).into()), ..Default::default() };
+        let put =
+            |number| put(format!("key/{}/{batch}", number % 100), format!("{step:100}"), lease);
+        let operation =
+            |number| RequestOp { request_put: Some(put(number).into()), ..Default::default() };
         let success = (100 * batch..keys.min(100 * batch + 100)).map(operation).collect();
         client.call(&TxnRequest { success, ..Default::default() })?;
     }
@@ -153,7 +164,8 @@ fn pairs_and_leases_are_equal_after_a_move_from_etcd_and_back() -> Result<()> {
     let mut client = gateway.client()?;
     assert!(Contents::read(&mut client)? == original);
 
-    // Add what etcd cannot have: its default limit on a value is lower, and its revisions are small.
+    // Add what etcd cannot have: its default limit on a value is lower, and its revisions are
+    // small.
     cluster.client()?.put("l", vec![1; USUAL_REQUEST_BYTES - 1])?;
     client.call(&put("last", "", 0))?;
     let last_revision = revision(client.call(&delete("last", ""))?.header);
@@ -161,7 +173,10 @@ fn pairs_and_leases_are_equal_after_a_move_from_etcd_and_back() -> Result<()> {
     assert!(changed.pairs.iter().filter(|pair| pair.key != "l").eq(&original.pairs));
     save(&gateway.url(), &from_kvstore)?;
     let summary = inspect(&from_kvstore, b"")?.json();
-    assert_eq!((&summary["revision"], &summary["keys"]), (&(last_revision + 1).into(), &(keys + 3).into()));
+    assert_eq!(
+        (&summary["revision"], &summary["keys"]),
+        (&(last_revision + 1).into(), &(keys + 3).into())
+    );
 
     let etcd = restore_etcd(&from_kvstore)?;
     let mut client = etcd.client()?;
@@ -240,14 +255,17 @@ fn snapshot_outlives_a_leader_and_later_writes_but_fails_clearly_without_its_nod
     };
     let serving = |cluster: &Cluster| {
         let has_export = |node: &usize| {
-            let resources = cluster.status(*node).map(|status| status.resources).unwrap_or_default();
+            let resources =
+                cluster.status(*node).map(|status| status.resources).unwrap_or_default();
             resources.iter().any(|resource| resource.name == "exports" && resource.used > 0)
         };
         (0..3).find(has_export)
     };
 
     drop(begin()?);
-    setup::eventually("the release of an aborted export", || serving(&cluster).is_none().then_some(()))?;
+    setup::eventually("the release of an aborted export", || {
+        serving(&cluster).is_none().then_some(())
+    })?;
     assert!(!is_backup_reported(&cluster)?);
 
     let (mut client, mut stream, first) = begin()?;
@@ -265,15 +283,21 @@ fn snapshot_outlives_a_leader_and_later_writes_but_fails_clearly_without_its_nod
     let summary = inspect(Path::new("-"), &file)?.json();
     assert_eq!((&summary["keys"], &summary["warnings"]), (&4.into(), &serde_json::json!([])));
     setup::eventually("the release of the export", || serving(&cluster).is_none().then_some(()))?;
-    setup::eventually("the report of the backup", || is_backup_reported(&cluster).ok()?.then_some(()))?;
+    setup::eventually("the report of the backup", || {
+        is_backup_reported(&cluster).ok()?.then_some(())
+    })?;
 
     let (mut client, mut stream, _) = begin()?;
     let node = serving(&cluster).context("no node has the export")?;
     cluster.signal(node, Signal::KILL)?;
     cluster.wait_for_exit(node)?;
     cluster.start(node)?;
-    let status = std::iter::from_fn(|| client.receive(&mut stream).transpose()).find_map(Result::err);
+    let status =
+        std::iter::from_fn(|| client.receive(&mut stream).transpose()).find_map(Result::err);
     let status = status.context("the snapshot succeeded")?;
-    assert!(status.code == Code::UNAVAILABLE && status.message.ends_with("Save it again"), "{status}");
+    assert!(
+        status.code == Code::UNAVAILABLE && status.message.ends_with("Save it again"),
+        "{status}"
+    );
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Tests the Watch service. The writes go to the nodes directly, so the gateway learns of them only by watching.
+//! Tests the Watch service. The writes go to the nodes directly, so the gateway learns of them only
+//! by watching.
 //!
 //! To show that a response is *not* sent, a test provokes a later one and expects that next.
 
@@ -12,8 +13,8 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{
-    Event, EventType, FilterType, KeyValue, RangeRequest, Status, WatchCancelRequest, WatchCreateRequest,
-    WatchProgressRequest, WatchRequest, WatchResponse,
+    Event, EventType, FilterType, KeyValue, RangeRequest, Status, WatchCancelRequest,
+    WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use kvstore_client::{Client, DeleteRange, KeyRange, Put, Revision, Txn};
 use kvstore_local_cluster::{Cluster, TIMEOUT};
@@ -95,7 +96,10 @@ impl WatchStream {
     }
 
     fn send_progress(&mut self) -> Result<()> {
-        self.send(WatchRequest { progress_request: Some(WatchProgressRequest {}), ..WatchRequest::default() })
+        self.send(WatchRequest {
+            progress_request: Some(WatchProgressRequest {}),
+            ..WatchRequest::default()
+        })
     }
 
     fn next(&mut self) -> Result<WatchResponse> {
@@ -106,7 +110,10 @@ impl WatchStream {
     fn create(&mut self, create: WatchCreateRequest) -> Result<WatchResponse> {
         self.send_create(create)?;
         let response = self.next()?;
-        ensure!(response.created && !response.canceled && response.events.is_empty(), "{response:?}");
+        ensure!(
+            response.created && !response.canceled && response.events.is_empty(),
+            "{response:?}"
+        );
         Ok(response)
     }
 
@@ -156,7 +163,10 @@ fn revision(response: &WatchResponse) -> i64 {
 }
 
 fn revisions(events: &[Event]) -> Vec<i64> {
-    events.iter().map(|event| event.kv.as_ref().expect("every event has a pair").mod_revision).collect()
+    events
+        .iter()
+        .map(|event| event.kv.as_ref().expect("every event has a pair").mod_revision)
+        .collect()
 }
 
 #[test]
@@ -201,7 +211,10 @@ fn rejected_create_does_not_cancel_watch_zero() -> Result<()> {
     assert_eq!(stream.rejection_of(empty)?, "mvcc: watcher range is empty");
     let chosen = WatchCreateRequest { watch_id: 5, ..key("other") };
     stream.create(chosen.clone())?;
-    assert_eq!(stream.rejection_of(chosen)?, "mvcc: duplicate watch ID provided on the WatchStream");
+    assert_eq!(
+        stream.rejection_of(chosen)?,
+        "mvcc: duplicate watch ID provided on the WatchStream"
+    );
     assert_eq!(stream.rejection_of(key_from("k", -1))?, Status::COMPACTED.message);
     assert!(stream.rejection_of(key(&"k".repeat(5000)))?.contains("5000 bytes"));
     let put = store.put("k", "")?;
@@ -214,7 +227,8 @@ fn longest_keys_are_watched_and_longer_ones_are_rejected() -> Result<()> {
     let store = Store::start(1)?;
     let mut stream = store.stream()?;
     let single = |length| key(&"k".repeat(length));
-    let range = |start, end| WatchCreateRequest { range_end: "l".repeat(end).into(), ..single(start) };
+    let range =
+        |start, end| WatchCreateRequest { range_end: "l".repeat(end).into(), ..single(start) };
     for create in [single(4097), range(4098, 1), range(1, 4098)] {
         assert!(stream.rejection_of(create)?.contains("but the limit is"));
     }
@@ -268,7 +282,10 @@ fn event_at_the_compacted_revision_has_no_previous_pair() -> Result<()> {
     stream.create(WatchCreateRequest { prev_kv: true, ..key_from("k", deleted) })?;
     let [delete, _, update] = &stream.events()?[..] else { panic!("expected three events") };
     assert_eq!((delete.r#type, &delete.prev_kv), (EventType::Delete as i32, &None));
-    assert_eq!(delete.kv, Some(KeyValue { key: "k".into(), mod_revision: deleted, ..KeyValue::default() }));
+    assert_eq!(
+        delete.kv,
+        Some(KeyValue { key: "k".into(), mod_revision: deleted, ..KeyValue::default() })
+    );
     assert_eq!(update.prev_kv.as_ref().context("no prev_kv")?.value, "a");
     Ok(())
 }
@@ -281,7 +298,8 @@ fn previous_pair_is_absent_on_creation_and_unless_requested() -> Result<()> {
         let mut stream = store.stream()?;
         stream.create(WatchCreateRequest { prev_kv, ..key_from("k", 1) })?;
         let events = stream.events()?;
-        let previous = events.iter().map(|event| event.prev_kv.as_ref().map(|pair| &pair.value[..]));
+        let previous =
+            events.iter().map(|event| event.prev_kv.as_ref().map(|pair| &pair.value[..]));
         assert_eq!(Vec::from_iter(previous), expected.map(|value| value.map(str::as_bytes)));
         assert_eq!(events[3].kv.as_ref().map(|pair| pair.version), Some(1));
     }
@@ -307,7 +325,8 @@ fn revisions_share_a_response_and_are_split_only_into_requested_fragments() -> R
     let store = Store::start(1)?;
     let lease = store.client.grant_lease(Duration::from_secs(600))?.value;
     for txn in 0..10 {
-        let puts = (0..100).map(|put| Put::new(format!("{txn}/{put}"), vec![0; 3000]).with_lease(lease));
+        let puts =
+            (0..100).map(|put| Put::new(format!("{txn}/{put}"), vec![0; 3000]).with_lease(lease));
         store.client.txn(puts.fold(Txn::default(), Txn::then))?;
     }
     let start_revision = store.client.revoke_lease(lease)?.revision.0.cast_signed();
@@ -363,14 +382,20 @@ fn watchers_share_one_copy_of_a_large_revision_and_each_gets_only_its_events() -
     let delete = DeleteRange::new(KeyRange::prefix("k"));
     let start_revision = store.client.txn(Txn::default().then(delete))?.revision.0.cast_signed();
 
-    let check = |(stream, fragment, indexes, has_previous): &mut (WatchStream, bool, Range<usize>, bool)| {
+    let check = |(stream, fragment, indexes, has_previous): &mut (
+        WatchStream,
+        bool,
+        Range<usize>,
+        bool,
+    )| {
         let events = read_revision(stream, *fragment)?;
         ensure!(events.len() == indexes.len(), "{} events instead of {indexes:?}", events.len());
         for (event, index) in events.into_iter().zip(indexes.clone()) {
             let pair = event.kv.context("no pair")?;
             ensure!(pair.key == name(index) && pair.mod_revision == start_revision);
             ensure!(
-                event.prev_kv.map(|pair| pair.value) == has_previous.then(|| vec![index as u8; 2048].into())
+                event.prev_kv.map(|pair| pair.value)
+                    == has_previous.then(|| vec![index as u8; 2048].into())
             );
         }
         Ok(())
@@ -378,7 +403,11 @@ fn watchers_share_one_copy_of_a_large_revision_and_each_gets_only_its_events() -
     check(&mut watchers[0])?;
     // These begin while the others are in the middle of their responses.
     let late = |create| open(WatchCreateRequest { start_revision, ..create });
-    let part = WatchCreateRequest { key: name(7).into(), range_end: name(count / 2).into(), ..whole(true) };
+    let part = WatchCreateRequest {
+        key: name(7).into(),
+        range_end: name(count / 2).into(),
+        ..whole(true)
+    };
     watchers.push((late(whole(false))?, false, 0..count, true));
     watchers.push((late(part)?, true, 7..count / 2, true));
     watchers.push((late(all_keys())?, false, 0..count, false));
@@ -388,8 +417,11 @@ fn watchers_share_one_copy_of_a_large_revision_and_each_gets_only_its_events() -
     // Each reader decodes a whole copy, so only a few run at a time.
     for group in watchers[1..].chunks_mut(2) {
         thread::scope(|scope| {
-            let readers = Vec::from_iter(group.iter_mut().map(|watcher| scope.spawn(|| check(watcher))));
-            readers.into_iter().try_for_each(|reader| reader.join().expect("a reader does not panic"))
+            let readers =
+                Vec::from_iter(group.iter_mut().map(|watcher| scope.spawn(|| check(watcher))));
+            readers
+                .into_iter()
+                .try_for_each(|reader| reader.join().expect("a reader does not panic"))
         })?;
     }
     let growth = store.gateway.peak_mib()? - before;
@@ -436,7 +468,9 @@ fn caller_that_holds_its_share_of_large_revisions_does_not_delay_those_of_others
     // One copy of 8 MiB uses up a caller's share, and a second would use up the limit.
     store.gateway = Gateway::start_with(&store.cluster, &["--limit", "event-bytes=9200000"])?;
     let delete_large = |prefix: &'static str| -> Result<i64> {
-        (0..8).try_for_each(|index| store.put(&format!("{prefix}{index}"), vec![0; 1 << 20]).map(drop))?;
+        (0..8).try_for_each(|index| {
+            store.put(&format!("{prefix}{index}"), vec![0; 1 << 20]).map(drop)
+        })?;
         let delete = DeleteRange::new(KeyRange::prefix(prefix));
         Ok(store.client.txn(Txn::default().then(delete))?.revision.0.cast_signed())
     };
@@ -454,13 +488,15 @@ fn caller_that_holds_its_share_of_large_revisions_does_not_delay_those_of_others
     let _unread = std::mem::replace(&mut greedy.stream, greedy.client.open()?);
     greedy.create(until("c", first))?;
 
-    // Each needs its own copy, so the second follows the greedy caller's second request in any case.
+    // Each needs its own copy, so the second follows the greedy caller's second request in any
+    // case.
     for end in ["d", "e"] {
         let mut other = store.stream()?;
         other.create(until(end, second))?;
         assert_eq!(revisions(&read_revision(&mut other, true)?), [second; 8]);
     }
-    let is_open = greedy.client.call(&RangeRequest { key: "a".into(), ..RangeRequest::default() }).is_ok();
+    let is_open =
+        greedy.client.call(&RangeRequest { key: "a".into(), ..RangeRequest::default() }).is_ok();
     ensure!(is_open, "the others have waited until the greedy caller was closed");
     Ok(())
 }
@@ -482,7 +518,8 @@ fn progress_reports_the_current_revision_although_the_watched_keys_never_change(
 }
 
 #[test]
-fn idle_watch_is_notified_before_its_revision_is_dropped_if_its_client_accepts_that() -> Result<()> {
+fn idle_watch_is_notified_before_its_revision_is_dropped_if_its_client_accepts_that() -> Result<()>
+{
     let store = Store::start(1)?;
     store.client.set_history_limit(1 << 20)?;
     // A value counts towards the history once it is replaced.
@@ -510,7 +547,10 @@ fn idle_watch_is_notified_before_its_revision_is_dropped_if_its_client_accepts_t
     let put = store.put("busy", vec![0; 300 << 10])?;
     assert_eq!(revisions(&stream.next()?.events), [put]);
     let notification = stream.next()?;
-    assert_eq!((notification.watch_id, revision(&notification), notification.events.len()), (idle, put, 0));
+    assert_eq!(
+        (notification.watch_id, revision(&notification), notification.events.len()),
+        (idle, put, 0)
+    );
     assert_eq!(store.client.history()?.value.oldest, Revision::FIRST);
 
     store.put("other", "")?;
@@ -531,18 +571,23 @@ fn idle_watch_is_notified_before_its_revision_is_dropped_if_its_client_accepts_t
 #[test]
 fn no_progress_is_reported_below_a_future_start() -> Result<()> {
     let mut store = Store::start(1)?;
-    store.gateway = Gateway::start_with(&store.cluster, &["--watch-progress-notify-interval=100ms"])?;
+    store.gateway =
+        Gateway::start_with(&store.cluster, &["--watch-progress-notify-interval=100ms"])?;
     let mut stream = store.stream()?;
     stream.create(WatchCreateRequest { progress_notify: true, ..key_from("k", 100) })?;
     stream.send_progress()?;
     stream.create(key("k"))?;
-    let notified = stream.create(WatchCreateRequest { progress_notify: true, ..key("k") })?.watch_id;
+    let notified =
+        stream.create(WatchCreateRequest { progress_notify: true, ..key("k") })?.watch_id;
     let put = store.put("other", "")?;
     // The watches are notified in the order of their ids, so the first two have been skipped.
     loop {
         let response = stream.next()?;
-        let expected =
-            WatchResponse { header: response.header.clone(), watch_id: notified, ..Default::default() };
+        let expected = WatchResponse {
+            header: response.header.clone(),
+            watch_id: notified,
+            ..Default::default()
+        };
         assert_eq!(response, expected);
         if revision(&response) == put {
             return Ok(());
@@ -640,10 +685,12 @@ fn stalled_watch_waits_for_credit_on_its_node_until_another_stream_needs_progres
 #[test]
 fn large_revision_follows_the_unread_changes_of_a_stalled_watch() -> Result<()> {
     let store = Store::start(1)?;
-    (0..8).try_for_each(|index| store.put(&format!("large/{index}"), vec![0; 1 << 20]).map(drop))?;
+    (0..8)
+        .try_for_each(|index| store.put(&format!("large/{index}"), vec![0; 1 << 20]).map(drop))?;
     let mut stalled = store.stream()?;
     stalled.create(WatchCreateRequest { prev_kv: true, ..all_keys() })?;
-    // The first event has 2 MiB, which fills the transport. So the second stays unread, and leaves some credit.
+    // The first event has 2 MiB, which fills the transport. So the second stays unread, and leaves
+    // some credit.
     let mut expected = vec![store.put("large/0", vec![1; 1 << 20])?, store.put("small", "")?];
     let delete = DeleteRange::new(KeyRange::prefix("large/"));
     expected.extend([store.client.txn(Txn::default().then(delete))?.revision.0.cast_signed(); 8]);
@@ -661,14 +708,15 @@ fn stalled_watch_that_misses_a_compaction_is_cancelled_without_a_gap() -> Result
     let mut reading = store.stream()?;
     reading.create(key("k"))?;
     let mut puts = Vec::new();
-    // The second stream shows that the gateway has received each change while the first was stalled.
+    // The second stream shows that the gateway has received each change while the first was
+    // stalled.
     for _ in 0..160 {
         puts.extend(store.put_large("k", 1)?);
         assert_eq!(reading.events()?.len(), 1);
     }
     store.compact(puts[159])?;
-    // The node keeps the compacted changes for resuming watches until 32 MiB of others have followed.
-    // Each of these counts twice, because the history also has the previous value.
+    // The node keeps the compacted changes for resuming watches until 32 MiB of others have
+    // followed. Each of these counts twice, because the history also has the previous value.
     store.put_large("other", 160)?;
     let mut received = Vec::new();
     let cancellation = loop {
@@ -704,7 +752,11 @@ fn unread_ranges_do_not_block_a_watch_on_their_connection() -> Result<()> {
     (0..16).try_for_each(|key| store.put_large(&format!("large/{key}"), 1).map(drop))?;
     let mut stream = store.stream()?;
     stream.create(key("k"))?;
-    let range = RangeRequest { key: "large/".into(), range_end: "large0".into(), ..RangeRequest::default() };
+    let range = RangeRequest {
+        key: "large/".into(),
+        range_end: "large0".into(),
+        ..RangeRequest::default()
+    };
     let mut unread = stream.client.open::<RangeRequest>()?;
     stream.client.send(&mut unread, &range)?;
     for _ in 0..10 {
@@ -714,7 +766,8 @@ fn unread_ranges_do_not_block_a_watch_on_their_connection() -> Result<()> {
     Ok(())
 }
 
-/// Covers etcd issues 15271, 9281 and 19487: a replaced node installs a snapshot, and later serves the watches.
+/// Covers etcd issues 15271, 9281 and 19487: a replaced node installs a snapshot, and later serves
+/// the watches.
 #[test]
 fn no_event_is_lost_or_repeated_when_any_node_is_killed_frozen_or_replaced() -> Result<()> {
     let mut store = Store::start(3)?;
@@ -746,7 +799,9 @@ fn no_event_is_lost_or_repeated_when_any_node_is_killed_frozen_or_replaced() -> 
                 (setup::kv(cluster, survivor, &replace).ok()?.status == 0).then_some(())
             })?;
             cluster.start(node)?;
-            eventually("three voters", || (setup::voters(cluster, node).ok()?.len() == 3).then_some(()))?;
+            eventually("three voters", || {
+                (setup::voters(cluster, node).ok()?.len() == 3).then_some(())
+            })?;
             read_on()?;
         }
         for node in 0..3 {
@@ -802,7 +857,10 @@ fn json_stream_outlives_its_request_and_ends_after_a_compaction() -> Result<()> 
 
     store.compact(second)?;
     let response = read_until(&mut watch_from(first)?, "\r\n0\r\n\r\n")?;
-    ensure!(response.contains(&format!(r#""canceled":true,"compact_revision":"{second}""#)), "{response}");
+    ensure!(
+        response.contains(&format!(r#""canceled":true,"compact_revision":"{second}""#)),
+        "{response}"
+    );
     Ok(())
 }
 

@@ -1,5 +1,5 @@
-//! Tests the service without processes, sockets or a clock. Each test plays both the callers and the node, so it can
-//! place any message between any two turns.
+//! Tests the service without processes, sockets or a clock. Each test plays both the callers and
+//! the node, so it can place any message between any two turns.
 
 mod member;
 mod node;
@@ -27,7 +27,8 @@ use self::node::{ADDRESS, Received, SharedNode};
 struct Callers {
     responses: BTreeMap<CallKey, Vec<Response>>,
     ended: BTreeMap<CallKey, Result<(), Status>>,
-    /// Whether other connections are said to hold all memory for responses, so that only small ones can be sent.
+    /// Whether other connections are said to hold all memory for responses, so that only small ones
+    /// can be sent.
     are_others_full: bool,
 }
 
@@ -63,7 +64,8 @@ impl Output for Callers {
     fn pause_requests(&mut self, _: CallKey, _: bool) {}
 }
 
-/// A service in front of one node, whose store starts at revision 10. After each input, the service does all it can.
+/// A service in front of one node, whose store starts at revision 10. After each input, the service
+/// does all it can.
 struct Script {
     service: Service,
     callers: Callers,
@@ -101,8 +103,10 @@ impl Script {
         for _ in 0..10_000 {
             let tokens = self.node.lock().tokens();
             for token in tokens {
-                self.service
-                    .on_event(token, Readiness { readable: true, writable: true, ..Readiness::default() });
+                self.service.on_event(
+                    token,
+                    Readiness { readable: true, writable: true, ..Readiness::default() },
+                );
             }
             let due = self.service.turn(self.now, &mut self.callers);
             if !std::mem::take(&mut self.node.lock().is_active) && due > self.now {
@@ -131,7 +135,12 @@ impl Script {
         self.open_with(method, None, false)
     }
 
-    fn open_with(&mut self, method: Method, deadline: Option<Instant>, requires_leader: bool) -> CallKey {
+    fn open_with(
+        &mut self,
+        method: Method,
+        deadline: Option<Instant>,
+        requires_leader: bool,
+    ) -> CallKey {
         self.calls += 1;
         let call = CallKey { connection: 0, number: self.calls };
         let head = CallHead {

@@ -4,12 +4,15 @@ use kv_gateway::api::RangeRequest;
 use kv_gateway::service::Attributes;
 use kvstore_core::types::{LogIndex, Term};
 use kvstore_protocol::client::properties::Timing;
-use kvstore_protocol::client::{HistoryInfo, MemberList, QuotaStatus, RangeResult, RequestBody, SeenMembers};
+use kvstore_protocol::client::{
+    HistoryInfo, MemberList, QuotaStatus, RangeResult, RequestBody, SeenMembers,
+};
 
 use super::*;
 
 fn cut_off(request: &RequestBody) -> Option<ResponseBody> {
-    (request.properties().timing == Timing::Stale).then(|| ResponseBody::Range(RangeResult::default()))
+    (request.properties().timing == Timing::Stale)
+        .then(|| ResponseBody::Range(RangeResult::default()))
 }
 
 fn lagging(request: &RequestBody) -> Option<ResponseBody> {
@@ -46,8 +49,12 @@ fn member_that_becomes(serve: fn(&RequestBody) -> Option<ResponseBody>) -> Scrip
 #[test]
 fn serializable_read_meets_a_short_deadline_at_the_start_of_an_outage() {
     let mut script = member_that_becomes(cut_off);
-    let call = script.open_with(Method::Range, Some(script.now + Duration::from_millis(100)), false);
-    script.request(call, RangeRequest { key: "key".into(), serializable: true, ..RangeRequest::default() });
+    let call =
+        script.open_with(Method::Range, Some(script.now + Duration::from_millis(100)), false);
+    script.request(
+        call,
+        RangeRequest { key: "key".into(), serializable: true, ..RangeRequest::default() },
+    );
     script.wait_until(|script| script.callers.ended.contains_key(&call));
     assert_eq!(script.callers.ended[&call], Ok(()));
 }

@@ -12,8 +12,8 @@ use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
 use kvstore_net::SocketIo;
 use kvstore_protocol::client::{
-    DiskStatus, NodeStatus, QuotaStatus, Request, RequestBody, RequestError, Response, ResponseBody,
-    RoleName, SecurityStatus, Warning,
+    DiskStatus, NodeStatus, QuotaStatus, Request, RequestBody, RequestError, Response,
+    ResponseBody, RoleName, SecurityStatus, Warning,
 };
 use kvstore_protocol::hello::{MemberAddress, Reject, ServerHello};
 use mio::Token;
@@ -59,8 +59,13 @@ impl Node {
     }
 
     pub(crate) fn respond(&mut self, to: &Received, body: ResponseBody) {
-        let response =
-            Response { id: to.id, revision: self.revision, index: LogIndex(1), term: Term(1), body };
+        let response = Response {
+            id: to.id,
+            revision: self.revision,
+            index: LogIndex(1),
+            term: Term(1),
+            body,
+        };
         self.send(to.connection, FrameKind::Response, |out| response.encode(out));
     }
 
@@ -99,10 +104,16 @@ impl Node {
             RequestBody::Status => self.respond(&request, ResponseBody::Status(status().into())),
             // Like the other requests for the leader, `LeaderWarnings` gets no response.
             RequestBody::Warnings => {
-                let unknown = ResponseBody::Error(RequestError::Malformed("unknown request type".into()));
-                self.respond(&request, self.warnings.clone().map_or(unknown, ResponseBody::Warnings));
+                let unknown =
+                    ResponseBody::Error(RequestError::Malformed("unknown request type".into()));
+                self.respond(
+                    &request,
+                    self.warnings.clone().map_or(unknown, ResponseBody::Warnings),
+                );
             }
-            RequestBody::Watch { .. } | RequestBody::RenewLease { .. } => self.requests.push(request),
+            RequestBody::Watch { .. } | RequestBody::RenewLease { .. } => {
+                self.requests.push(request)
+            }
             _ if let Some(body) = self.serve.and_then(|serve| serve(&request.body)) => {
                 self.respond(&request, body)
             }
@@ -188,11 +199,14 @@ impl SocketIo for Socket {
         node.is_active = true;
         node.connections[index].input.extend_from_slice(bytes);
         while let Some(frame) =
-            frame::cut(&mut node.connections[index].input, MAX_CLIENT_FRAME_BYTES).expect("a valid frame")
+            frame::cut(&mut node.connections[index].input, MAX_CLIENT_FRAME_BYTES)
+                .expect("a valid frame")
         {
             match frame.kind {
                 FrameKind::ClientHello => node.on_hello(index),
-                _ => node.on_request(index, Request::decode(frame.payload).expect("a valid request")),
+                _ => {
+                    node.on_request(index, Request::decode(frame.payload).expect("a valid request"))
+                }
             }
         }
         Ok(bytes.len())

@@ -30,7 +30,9 @@ impl Script {
 
     fn status_errors(&mut self) -> Vec<String> {
         let call = self.call(StatusRequest {}.into());
-        let [Response::Status(status)] = &self.callers.responses[&call][..] else { panic!("no status") };
+        let [Response::Status(status)] = &self.callers.responses[&call][..] else {
+            panic!("no status")
+        };
         status.errors.clone()
     }
 }
@@ -43,13 +45,14 @@ fn slow_member_is_named_in_the_log_but_is_no_error_of_the_endpoint() {
     let lines = logged("", || _ = script.call(put.into()));
     let count = |expected: &str| lines.iter().filter(|line| *line == expected).count();
     assert_eq!(count("the cluster reports: node 2 is slow"), 1, "{lines:?}");
-    let slow_call = "slow call: Put \"colour\" from an unknown address failed after 7000 ms (queue 0, cluster 7000), \
-                     request 12 bytes, result 0 bytes; node 2 is slow";
+    let slow_call = "slow call: Put \"colour\" from an unknown address failed after 7000 ms (queue \
+         0, cluster 7000), request 12 bytes, result 0 bytes; node 2 is slow";
     assert_eq!(count(slow_call), 1, "{lines:?}");
     let mut page = kvstore_process::Exposition::new("");
     script.service.write_metrics(script.now, &mut page);
     let page = page.finish();
-    let slow: Vec<_> = page.lines().filter(|line| line.starts_with("kv_gateway_slow_member")).collect();
+    let slow: Vec<_> =
+        page.lines().filter(|line| line.starts_with("kv_gateway_slow_member")).collect();
     assert_eq!(slow, [format!("kv_gateway_slow_member{{member=\"{}\"}} 1", NodeId(2))]);
     assert!(script.status_errors().is_empty() && !script.service.is_corrupt(script.now));
 }

@@ -54,7 +54,9 @@ impl Script {
     /// Takes the only new response of `stream`.
     #[track_caller]
     fn response(&mut self, stream: CallKey) -> WatchResponse {
-        let [Response::Watch(response)] = self.responses(stream) else { panic!("not a watch response") };
+        let [Response::Watch(response)] = self.responses(stream) else {
+            panic!("not a watch response")
+        };
         response
     }
 
@@ -84,8 +86,8 @@ impl Script {
         self.input(stream, Input::Writable);
     }
 
-    /// Asserts that a progress request lets a later request pass while watch 1 is suspended, and that its response
-    /// follows the events of that watch.
+    /// Asserts that a progress request lets a later request pass while watch 1 is suspended, and
+    /// that its response follows the events of that watch.
     fn assert_progress_is_postponed(mut self, stream: CallKey) {
         let cancel_request = Some(WatchCancelRequest { watch_id: 2 });
         self.request(stream, WatchRequest { cancel_request, ..WatchRequest::default() });
@@ -102,7 +104,10 @@ impl Script {
             panic!("not watch responses")
         };
         assert_eq!((changes.watch_id, changes.events.len()), (1, 5));
-        assert_eq!((progress.watch_id, progress.header.map(|header| header.revision)), (-1, Some(11)));
+        assert_eq!(
+            (progress.watch_id, progress.header.map(|header| header.revision)),
+            (-1, Some(11))
+        );
     }
 }
 
@@ -188,7 +193,8 @@ fn large_revision_does_not_skip_the_unread_changes_before_it() {
     let (stream, [watch]) = script.watch();
     script.callers.are_others_full = true;
     script.send_revision(&watch, 1);
-    // Revision 12 becomes large because all watches together hold 32 MiB of it. No stream exceeds its unread limit.
+    // Revision 12 becomes large because all watches together hold 32 MiB of it. No stream exceeds
+    // its unread limit.
     let (other_stream, others) = script.watch::<9>();
     for other in &others {
         (0..4).for_each(|key| script.send_event(other, key, 12, 11));

@@ -8,19 +8,19 @@ use kvstore_tls::{Tls, TlsError};
 
 use super::{Readiness, SocketIo};
 
-/// The largest capacity, in bytes, of an empty output buffer that is kept for reuse. The limit is small
-/// because there can be thousands of streams.
+/// The largest capacity, in bytes, of an empty output buffer that is kept for reuse. The limit is
+/// small because there can be thousands of streams.
 const KEPT_BYTES: usize = 1 << 10;
 
 /// The maximum number of plaintext bytes to encrypt before each write.
 const SEALED_BYTES: usize = 64 << 10;
 
-/// A socket with input and output buffers and its readiness state. The stream does not interpret the bytes.
-/// With TLS, both buffers hold plaintext.
+/// A socket with input and output buffers and its readiness state. The stream does not interpret
+/// the bytes. With TLS, both buffers hold plaintext.
 ///
-/// Invariants: `readable` and `writable` are false only if the last read or write showed that the socket is
-/// not ready, and no event has arrived since. `read_closed` and `write_closed` are never cleared. Bytes are
-/// sent in the order in which they were queued.
+/// Invariants: `readable` and `writable` are false only if the last read or write showed that the
+/// socket is not ready, and no event has arrived since. `read_closed` and `write_closed` are never
+/// cleared. Bytes are sent in the order in which they were queued.
 #[derive(Debug)]
 pub struct Stream<S> {
     socket: S,
@@ -29,9 +29,11 @@ pub struct Stream<S> {
     writable: bool,
     read_closed: bool,
     write_closed: bool,
-    /// The received bytes. The caller consumes them from the front, and then calls [`Stream::compact`].
+    /// The received bytes. The caller consumes them from the front, and then calls
+    /// [`Stream::compact`].
     pub input: BytesMut,
-    /// The largest length of `input` since it was last compacted, which estimates the size of its allocation.
+    /// The largest length of `input` since it was last compacted, which estimates the size of its
+    /// allocation.
     held: usize,
     output: OutputBuffer,
     written: u64,
@@ -71,18 +73,20 @@ impl<S: SocketIo> Stream<S> {
         }
     }
 
-    /// Switches the stream to TLS. Any bytes already in `input` are processed as the start of the handshake.
+    /// Switches the stream to TLS. Any bytes already in `input` are processed as the start of the
+    /// handshake.
     ///
     /// # Errors
     /// Returns `InvalidData` if TLS rejects those bytes.
     pub fn secure(&mut self, tls: Tls) -> io::Result<()> {
-        self.secured = Some(Box::new(TlsLayer { tls, records: OutputBuffer::default(), sealed: 0 }));
+        self.secured =
+            Some(Box::new(TlsLayer { tls, records: OutputBuffer::default(), sealed: 0 }));
         let cipher = std::mem::take(&mut self.input);
         self.append_input(&cipher)
     }
 
-    /// Responds to the peer's TLS `ClientHello`. Does nothing unless the handshake is waiting for that
-    /// response.
+    /// Responds to the peer's TLS `ClientHello`. Does nothing unless the handshake is waiting for
+    /// that response.
     ///
     /// # Errors
     /// Returns `InvalidData` if the handshake fails.
@@ -97,8 +101,8 @@ impl<S: SocketIo> Stream<S> {
         self.secured.as_ref().map(|secured| &secured.tls)
     }
 
-    /// Returns the underlying socket. With TLS and no pending output, first sends a `close_notify` alert to
-    /// signal a clean shutdown.
+    /// Returns the underlying socket. With TLS and no pending output, first sends a `close_notify`
+    /// alert to signal a clean shutdown.
     pub fn into_socket(mut self) -> S {
         if !self.read_closed
             && !self.has_output()
@@ -148,7 +152,8 @@ impl<S: SocketIo> Stream<S> {
         self.is_connected
     }
 
-    /// Checks whether the connection attempt has succeeded. Returns `false` while it is in progress.
+    /// Checks whether the connection attempt has succeeded. Returns `false` while it is in
+    /// progress.
     ///
     /// # Errors
     /// Returns the reason why the attempt failed.
@@ -174,9 +179,9 @@ impl<S: SocketIo> Stream<S> {
         self.write_closed
     }
 
-    /// Reads from the socket once and appends the data to `input`. Returns the number of bytes read, or 0 if
-    /// none were available. `buffer` is scratch space shared by all streams, so an idle stream needs no read
-    /// buffer.
+    /// Reads from the socket once and appends the data to `input`. Returns the number of bytes
+    /// read, or 0 if none were available. `buffer` is scratch space shared by all streams, so an
+    /// idle stream needs no read buffer.
     ///
     /// # Errors
     /// Any error ends the stream. `UnexpectedEof` means that the peer closed the connection.
@@ -186,13 +191,15 @@ impl<S: SocketIo> Stream<S> {
         }
         match self.socket.read(buffer) {
             Ok(0) if self.tls().is_some_and(|tls| !tls.may_seal()) => {
-                let why = "the peer closed the connection during the TLS handshake: does it use TLS?";
+                let why =
+                    "the peer closed the connection during the TLS handshake: does it use TLS?";
                 Err(io::Error::new(ErrorKind::UnexpectedEof, why))
             }
             Ok(0) => Err(end()),
             Ok(count) => {
-                // A read that does not fill the buffer has drained the socket. If the peer has closed, stay
-                // readable anyway, because no further event would report the end of the stream.
+                // A read that does not fill the buffer has drained the socket. If the peer has
+                // closed, stay readable anyway, because no further event would report the end of
+                // the stream.
                 self.readable = count == buffer.len() || self.read_closed;
                 self.append_input(&buffer[..count])?;
                 Ok(count)
@@ -208,8 +215,8 @@ impl<S: SocketIo> Stream<S> {
         }
     }
 
-    /// Appends received bytes to `input`, decrypting them if needed. All complete TLS records must be
-    /// decrypted now, because no event would report data that is buffered inside TLS.
+    /// Appends received bytes to `input`, decrypting them if needed. All complete TLS records must
+    /// be decrypted now, because no event would report data that is buffered inside TLS.
     fn append_input(&mut self, bytes: &[u8]) -> io::Result<()> {
         let result = match &mut self.secured {
             Some(secured) => secured.tls.open(bytes, &mut self.input),
@@ -231,14 +238,15 @@ impl<S: SocketIo> Stream<S> {
         })
     }
 
-    /// Returns the number of received bytes that have not been consumed, including any partial TLS record.
+    /// Returns the number of received bytes that have not been consumed, including any partial TLS
+    /// record.
     pub fn arriving(&self) -> usize {
         self.input.len() + self.tls().map_or(0, Tls::arriving)
     }
 
-    /// Moves the unconsumed bytes of `input` to a new allocation once at least half of the buffer has been
-    /// consumed. Otherwise a few remaining bytes would keep a large buffer allocated. An empty input keeps no
-    /// memory, and the amortized cost is at most one copy per byte.
+    /// Moves the unconsumed bytes of `input` to a new allocation once at least half of the buffer
+    /// has been consumed. Otherwise a few remaining bytes would keep a large buffer allocated. An
+    /// empty input keeps no memory, and the amortized cost is at most one copy per byte.
     pub fn compact(&mut self) {
         if self.held > 0 && self.input.len() <= self.held / 2 {
             self.input = BytesMut::from(&self.input[..]);
@@ -256,8 +264,8 @@ impl<S: SocketIo> Stream<S> {
         self.output.len() + self.secured.as_ref().map_or(0, |secured| secured.records.len())
     }
 
-    /// Returns whether a flush has anything to write. During a TLS handshake, handshake messages count but
-    /// application data does not.
+    /// Returns whether a flush has anything to write. During a TLS handshake, handshake messages
+    /// count but application data does not.
     pub fn has_output(&self) -> bool {
         match self.secured.as_deref() {
             None => self.output.len() > 0,
@@ -267,13 +275,14 @@ impl<S: SocketIo> Stream<S> {
         }
     }
 
-    /// Returns the total number of output bytes written to the socket. With TLS, counts the plaintext of
-    /// fully written records.
+    /// Returns the total number of output bytes written to the socket. With TLS, counts the
+    /// plaintext of fully written records.
     pub fn written(&self) -> u64 {
         self.written
     }
 
-    /// Returns the value that [`Stream::written`] will have once all queued output has been written.
+    /// Returns the value that [`Stream::written`] will have once all queued output has been
+    /// written.
     pub fn end_of_output(&self) -> u64 {
         let sealed = self.secured.as_ref().map_or(0, |secured| secured.sealed);
         self.written + (sealed + self.output.len()) as u64
@@ -282,7 +291,8 @@ impl<S: SocketIo> Stream<S> {
     /// Writes queued output until the socket would block. Returns the number of bytes written.
     ///
     /// # Errors
-    /// Fails if the connection is broken, and discards the queued output. Received data can still be read.
+    /// Fails if the connection is broken, and discards the queued output. Received data can still
+    /// be read.
     pub fn flush(&mut self) -> io::Result<u64> {
         let mut taken = 0;
         while self.is_connected && self.writable && self.seal() {
@@ -305,8 +315,8 @@ impl<S: SocketIo> Stream<S> {
         Ok(taken)
     }
 
-    /// Encrypts more output once the previous TLS records have been written. Returns whether there is
-    /// anything to write.
+    /// Encrypts more output once the previous TLS records have been written. Returns whether there
+    /// is anything to write.
     fn seal(&mut self) -> bool {
         let Some(TlsLayer { tls, records, sealed }) = self.secured.as_deref_mut() else {
             return self.output.len() > 0;
@@ -344,8 +354,8 @@ fn end() -> io::Error {
 
 /// A contiguous buffer of bytes that are waiting to be written to the socket.
 ///
-/// Invariant: the buffer never holds more written bytes than unwritten bytes. Memory limits count only
-/// unwritten bytes, so written bytes could otherwise use unlimited memory.
+/// Invariant: the buffer never holds more written bytes than unwritten bytes. Memory limits count
+/// only unwritten bytes, so written bytes could otherwise use unlimited memory.
 #[derive(Debug, Default)]
 struct OutputBuffer {
     bytes: Writer,
@@ -362,8 +372,8 @@ impl OutputBuffer {
         &self.bytes.as_slice()[self.written..]
     }
 
-    /// Marks `count` more bytes as written, and frees the written bytes once they outnumber the unwritten
-    /// ones.
+    /// Marks `count` more bytes as written, and frees the written bytes once they outnumber the
+    /// unwritten ones.
     fn advance(&mut self, count: usize) {
         self.written += count;
         if self.written <= self.len() {

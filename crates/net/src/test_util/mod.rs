@@ -6,7 +6,8 @@ use std::net::SocketAddr;
 
 use crate::{ConnectionId, ListenerKind, Socket, SocketIo};
 
-/// A socket that returns the queued results in order. When a queue is empty, the operation would block.
+/// A socket that returns the queued results in order. When a queue is empty, the operation would
+/// block.
 #[derive(Debug, Default)]
 pub struct ScriptedSocket {
     /// The result of each check whether the connection is established.

@@ -1,7 +1,7 @@
 //! Writes, the log commands that carry them, and their outcomes.
 //!
-//! These encodings are also stored on disk: commands in log entries, and outcomes as a session's cached
-//! results.
+//! These encodings are also stored on disk: commands in log entries, and outcomes as a session's
+//! cached results.
 
 use bytes::Bytes;
 use kvstore_core::time::Duration;
@@ -22,13 +22,13 @@ pub const MAX_MISMATCH_BYTES: usize = 1 << 10;
 /// The longest prefix in a [`Command::RestrictedWrite`], in bytes.
 const MAX_PREFIX_BYTES: usize = 4096;
 
-/// The number of write results that a session keeps. A client must not send a sequence number that is this far
-/// or further above one whose result it still needs.
+/// The number of write results that a session keeps. A client must not send a sequence number that
+/// is this far or further above one whose result it still needs.
 pub const SESSION_WINDOW: usize = 256;
 /// How long an ephemeral session lives after its last write, in cluster time, unless it is evicted.
 pub const SESSION_LIFETIME: Duration = Duration::from_secs(600);
-/// How long a new ephemeral id can open a session, and how long a session is safe from eviction after its last
-/// write, in cluster time.
+/// How long a new ephemeral id can open a session, and how long a session is safe from eviction
+/// after its last write, in cluster time.
 pub const SESSION_GRACE: Duration = Duration::from_secs(30);
 
 /// A write operation, with the client id and sequence number that ensure it is applied only once.
@@ -38,14 +38,15 @@ pub struct Write {
     pub client: ClientId,
     /// The write's number within its session. A retry uses the same number.
     pub sequence: Sequence,
-    /// The client has received the responses to all its writes below this number, so their cached results can
-    /// be dropped. Zero acknowledges nothing.
+    /// The client has received the responses to all its writes below this number, so their cached
+    /// results can be dropped. Zero acknowledges nothing.
     pub acknowledged: Sequence,
     /// The change to apply.
     pub operation: Operation,
 }
 
-/// A change to the replicated state. `Put`, `Delete` and `CompareAndSet` are short forms of transactions.
+/// A change to the replicated state. `Put`, `Delete` and `CompareAndSet` are short forms of
+/// transactions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
     /// Sets a key's value, creating the key if needed.
@@ -82,8 +83,9 @@ pub enum Operation {
         id: LeaseId,
         /// How long the lease lives after its grant and after each renewal, in milliseconds.
         ttl_ms: u64,
-        /// The caller of a proxy whose share the lease uses, within the share of the write's sender. A proxy cannot
-        /// count its callers' leases itself, because they outlive it and expire without notice.
+        /// The caller of a proxy whose share the lease uses, within the share of the write's
+        /// sender. A proxy cannot count its callers' leases itself, because they outlive it and
+        /// expire without notice.
         caller: Caller,
     },
     /// Ends a lease and deletes its keys in one revision.
@@ -96,12 +98,14 @@ pub enum Operation {
         /// The oldest revision that can still be read or watched afterwards.
         revision: Revision,
     },
-    /// Sets how long a revision stays in the history after the next one, unless its space is needed earlier.
+    /// Sets how long a revision stays in the history after the next one, unless its space is needed
+    /// earlier.
     SetHistoryAge {
         /// The new limit, in milliseconds of cluster time.
         max_age_ms: u64,
     },
-    /// Sets a size above which the oldest revisions are dropped from the history, even below the quota.
+    /// Sets a size above which the oldest revisions are dropped from the history, even below the
+    /// quota.
     SetHistoryLimit {
         /// The new limit, in bytes.
         max_bytes: u64,
@@ -113,7 +117,8 @@ pub enum Operation {
     },
     /// Changes the users, the roles, or whether authentication is on.
     ChangeUsers(Box<UserChange>),
-    /// A step of a live move by release 0.1. Nodes apply it from old logs, and reject it in a request.
+    /// A step of a live move by release 0.1. Nodes apply it from old logs, and reject it in a
+    /// request.
     Follow {
         /// The sender's random number. See [`Following::owner`](super::Following::owner).
         owner: u64,
@@ -138,9 +143,10 @@ pub enum Outcome {
     },
     /// The transaction was applied, with these results.
     Txn(TxnResult),
-    /// The transaction was applied, but its pairs exceed a response, take too long to compute, or are no longer
-    /// in the history. This outline has its branches and its numbers of deleted keys, but no pairs and no counts
-    /// of ranges. The client reads those with [`RequestBody::ResultPage`](super::RequestBody::ResultPage).
+    /// The transaction was applied, but its pairs exceed a response, take too long to compute, or
+    /// are no longer in the history. This outline has its branches and its numbers of deleted keys,
+    /// but no pairs and no counts of ranges. The client reads those with
+    /// [`RequestBody::ResultPage`](super::RequestBody::ResultPage).
     Outline(TxnResult),
     /// The lease was created.
     LeaseGranted {
@@ -153,8 +159,8 @@ pub enum Outcome {
     Failed(StoreError),
 }
 
-/// The buffer space reserved for an encoded write in addition to its key and values. The buffer grows if a
-/// long client name does not fit.
+/// The buffer space reserved for an encoded write in addition to its key and values. The buffer
+/// grows if a long client name does not fit.
 const USUAL_OVERHEAD_BYTES: usize = 64;
 
 /// A state machine command, carried in a log entry.
@@ -162,27 +168,29 @@ const USUAL_OVERHEAD_BYTES: usize = 64;
 pub enum Command {
     /// A write from a plain-text client.
     Write(Write),
-    /// A write from a client with a certificate. The leader adds the client's account (a hash of its name),
-    /// so that every node counts the session against the same user's limit.
+    /// A write from a client with a certificate. The leader adds the client's account (a hash of
+    /// its name), so that every node counts the session against the same user's limit.
     AuthenticatedWrite(Account, Write),
-    /// A write that attaches a key to a lease or revokes a lease, from a client that may write
-    /// only keys with these prefixes. Every node checks the lease's keys against them when it applies the write.
-    /// Only old logs have this command, from the time when certificates carried permissions.
+    /// A write that attaches a key to a lease or revokes a lease, from a client that may write only
+    /// keys with these prefixes. Every node checks the lease's keys against them when it applies
+    /// the write. Only old logs have this command, from the time when certificates carried
+    /// permissions.
     RestrictedWrite(Account, Vec<Bytes>, Write),
-    /// A write that names its user, whose permissions every node checks when it applies the write. The prefixes are
-    /// those of a `RestrictedWrite`, so new entries have none.
+    /// A write that names its user, whose permissions every node checks when it applies the write.
+    /// The prefixes are those of a `RestrictedWrite`, so new entries have none.
     UserWrite(Account, Author, Option<Vec<Bytes>>, Write),
     /// Changes the tokens, or the root password.
     Users(UserCommand),
-    /// Removes the ephemeral sessions and the tokens that have expired as of this entry's timestamp.
+    /// Removes the ephemeral sessions and the tokens that have expired as of this entry's
+    /// timestamp.
     ExpireSessions,
     /// Restarts the TTL of each of these leases at this entry's timestamp.
     RenewLeases(Vec<LeaseId>),
-    /// Ends the lease with the earliest deadline, if that is before this entry's timestamp. The leader also
-    /// uses this command just to log a timestamp.
+    /// Ends the lease with the earliest deadline, if that is before this entry's timestamp. The
+    /// leader also uses this command just to log a timestamp.
     ExpireLeases,
-    /// Acts like `ExpireLeases`, but spares a lease unless its deadline is also before the given time. The leader uses
-    /// it while commits are slow, from cluster version 0.2 on.
+    /// Acts like `ExpireLeases`, but spares a lease unless its deadline is also before the given
+    /// time. The leader uses it while commits are slow, from cluster version 0.2 on.
     ExpireLeasesBefore(ClusterTime),
     /// Sets the limits on stored data. The leader derives them from the voters' memory and disks.
     SetStorageLimits(StorageLimits),
@@ -191,7 +199,8 @@ pub enum Command {
 /// The limits on the stored data of a cluster, in bytes. `u64::MAX` means that there is none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StorageLimits {
-    /// The size up to which writes may grow the keys, values and leases. The history gets what is left.
+    /// The size up to which writes may grow the keys, values and leases. The history gets what is
+    /// left.
     pub quota_bytes: u64,
     /// A further limit on the history, while a voter is low on disk space or memory.
     pub history_bytes: u64,
@@ -206,8 +215,8 @@ layout! { struct StorageLimits { quota_bytes, history_bytes } }
 layout! { struct Write { client, sequence, acknowledged, operation } }
 
 impl Operation {
-    /// Returns the operation that creates a lease which lives for `ttl_ms` milliseconds after each renewal. If
-    /// `id` is [`LeaseId::NONE`], the cluster picks the id.
+    /// Returns the operation that creates a lease which lives for `ttl_ms` milliseconds after each
+    /// renewal. If `id` is [`LeaseId::NONE`], the cluster picks the id.
     #[must_use]
     pub fn grant_lease(id: LeaseId, ttl_ms: u64) -> Self {
         Self::GrantLease { id, ttl_ms, caller: Caller::NONE }
@@ -217,14 +226,15 @@ impl Operation {
     #[must_use]
     pub fn key(&self) -> Option<&Bytes> {
         match self {
-            Operation::Put { key, .. } | Operation::Delete { key } | Operation::CompareAndSet { key, .. } => {
-                Some(key)
-            }
+            Operation::Put { key, .. }
+            | Operation::Delete { key }
+            | Operation::CompareAndSet { key, .. } => Some(key),
             _ => None,
         }
     }
 
-    /// Returns whether `outcome` shows that this operation changed a key, and so created a revision.
+    /// Returns whether `outcome` shows that this operation changed a key, and so created a
+    /// revision.
     #[must_use]
     pub fn changed_key(&self, outcome: &Outcome) -> bool {
         match outcome {
@@ -265,7 +275,8 @@ impl Operation {
             }
             Operation::Txn(txn) => txn.detach(),
             Operation::ChangeUsers(change) => {
-                if let UserChange::Grant(_, Grant { keys, .. }) | UserChange::Revoke(_, keys) = &mut **change
+                if let UserChange::Grant(_, Grant { keys, .. }) | UserChange::Revoke(_, keys) =
+                    &mut **change
                 {
                     keys.detach();
                 }

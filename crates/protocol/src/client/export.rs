@@ -1,4 +1,5 @@
-//! The requests of an *export*: the download of the keys and leases in the format of etcd's snapshot file.
+//! The requests of an *export*: the download of the keys and leases in the format of etcd's
+//! snapshot file.
 
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::layout::layout;
@@ -24,8 +25,8 @@ layout! { struct ExportId { node, index, number } }
 pub enum ExportStep {
     /// Starts an export that includes all writes acknowledged so far, and requests its first chunk.
     Begin,
-    /// Like `Begin`, but only on a node without a leader. The export has the node's whole log, which can lack
-    /// acknowledged writes and can include writes whose outcome is unknown.
+    /// Like `Begin`, but only on a node without a leader. The export has the node's whole log,
+    /// which can lack acknowledged writes and can include writes whose outcome is unknown.
     BeginLocal,
     /// Requests the next chunk, or the previous one again.
     Read {
@@ -34,7 +35,8 @@ pub enum ExportStep {
         /// The position of the chunk in the file, in bytes.
         offset: u64,
     },
-    /// Releases an export, whether or not it is complete. It succeeds even if the export has already ended.
+    /// Releases an export, whether or not it is complete. It succeeds even if the export has
+    /// already ended.
     End {
         /// The export to release.
         export: ExportId,

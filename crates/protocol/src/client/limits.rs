@@ -2,13 +2,13 @@
 
 /// The maximum number of levels of transactions, including the outermost.
 pub const MAX_TXN_DEPTH: usize = 16;
-/// The maximum total number of compares and operations in a transaction, at all levels and in all branches.
-/// It allows 4,096 compares and 4,096 operations in each of the two branches.
+/// The maximum total number of compares and operations in a transaction, at all levels and in all
+/// branches. It allows 4,096 compares and 4,096 operations in each of the two branches.
 pub const MAX_TXN_ITEMS: usize = 3 * 4096;
 /// The shortest TTL of a lease, in milliseconds.
 pub const MIN_LEASE_TTL_MS: u64 = 500;
 /// The longest TTL of a lease, in milliseconds. It equals etcd's limit of 9,000,000,000 seconds.
 pub const MAX_LEASE_TTL_MS: u64 = 9_000_000_000_000;
-/// The maximum number of leases in a new cluster. It is low enough for the list of all their ids to fit in one
-/// response.
+/// The maximum number of leases in a new cluster. It is low enough for the list of all their ids to
+/// fit in one response.
 pub const DEFAULT_MAX_LEASES: u64 = 1 << 18;

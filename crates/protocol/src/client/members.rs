@@ -8,8 +8,8 @@ use kvstore_core::wire::layout::{UpTo, layout};
 
 use crate::limited_fields::Line;
 
-/// A requested membership change. The leader records the desired result in the configuration, and then
-/// carries out the change in steps.
+/// A requested membership change. The leader records the desired result in the configuration, and
+/// then carries out the change in steps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberChange {
     /// Invites a new node to join the cluster.
@@ -45,7 +45,8 @@ pub enum MemberChange {
         /// Whether to proceed even if the cluster could not tolerate a voter's failure afterwards.
         force: bool,
     },
-    /// Invites a new node, which may join only from the given address. It needs cluster version 0.2.
+    /// Invites a new node, which may join only from the given address. It needs cluster version
+    /// 0.2.
     Invite {
         /// The id of the new node.
         id: NodeId,
@@ -68,9 +69,9 @@ pub enum MemberChange {
     },
 }
 
-/// Identifies the configuration that a client has seen, by the leader's term and the configuration's index in
-/// that leader's log. The term is needed because a later leader may have a different configuration at the
-/// same index.
+/// Identifies the configuration that a client has seen, by the leader's term and the
+/// configuration's index in that leader's log. The term is needed because a later leader may have a
+/// different configuration at the same index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SeenMembers {
     /// The term of the leader that reported the configuration.
@@ -82,13 +83,13 @@ pub struct SeenMembers {
 /// The leader's view of the cluster's members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberList {
-    /// The term and index of the listed configuration. A client sends them back with a change request, so
-    /// that the leader can detect concurrent changes.
+    /// The term and index of the listed configuration. A client sends them back with a change
+    /// request, so that the leader can detect concurrent changes.
     pub seen: SeenMembers,
     /// The members, sorted by id.
     pub members: Vec<MemberInfo>,
-    /// A human-readable line that says how many failures the cluster tolerates, and what the operator should
-    /// do.
+    /// A human-readable line that says how many failures the cluster tolerates, and what the
+    /// operator should do.
     pub summary: String,
     /// The current cluster version.
     pub cluster_version: u32,
@@ -109,16 +110,19 @@ pub struct MemberInfo {
     pub version: String,
 }
 
-/// A node's configuration. Unlike a [`MemberList`], it has the members' metadata, and any node can report it.
+/// A node's configuration. Unlike a [`MemberList`], it has the members' metadata, and any node can
+/// report it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Roster {
     /// The committed configuration or, for a stale request, the latest one in the node's log.
     pub configuration: Configuration,
-    /// The node's term and the configuration's index, on which a change can be based if the node is the leader.
+    /// The node's term and the configuration's index, on which a change can be based if the node is
+    /// the leader.
     pub seen: SeenMembers,
     /// The leader of that term, if the node knows it.
     pub leader: Option<NodeId>,
-    /// The members that respond to the leader and are at most one second behind it. A follower lists only itself.
+    /// The members that respond to the leader and are at most one second behind it. A follower
+    /// lists only itself.
     pub in_sync: Vec<NodeId>,
     /// The index of the last entry in the node's log.
     pub last_index: LogIndex,

@@ -6,8 +6,8 @@
 //! Command   type u8 | fields
 //! ```
 //!
-//! Requests may be pipelined. Each response carries its request's id, and responses may arrive out of order.
-//! A watch is a stream: it gets many responses with the same id.
+//! Requests may be pipelined. Each response carries its request's id, and responses may arrive out
+//! of order. A watch is a stream: it gets many responses with the same id.
 
 mod command;
 mod export;
@@ -25,23 +25,26 @@ mod txn;
 pub mod users;
 
 pub use command::{
-    Command, MAX_MISMATCH_BYTES, Operation, Outcome, SESSION_GRACE, SESSION_LIFETIME, SESSION_WINDOW,
-    StorageLimits, Write,
+    Command, MAX_MISMATCH_BYTES, Operation, Outcome, SESSION_GRACE, SESSION_LIFETIME,
+    SESSION_WINDOW, StorageLimits, Write,
 };
 pub use export::{ETCD_CHECKSUM_BYTES, ExportId, ExportStep};
 pub use legacy_move::{FollowStage, FollowStep, Following};
-pub use limits::{DEFAULT_MAX_LEASES, MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS};
+pub use limits::{
+    DEFAULT_MAX_LEASES, MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS,
+};
 pub use members::{MemberChange, MemberInfo, MemberList, Roster, SeenMembers};
 pub use range::{
-    Event, EventKind, ITEM_BYTES, KeyRange, KeyValue, MAX_BOUND_BYTES, Range, RangeEnd, RangeResult,
-    RevisionBounds, SortTarget,
+    Event, EventKind, ITEM_BYTES, KeyRange, KeyValue, MAX_BOUND_BYTES, Range, RangeEnd,
+    RangeResult, RevisionBounds, SortTarget,
 };
 pub use request::{Request, RequestBody, RequestDecodeError, UnresponsiveLeader};
 pub use response::{
     HistoryInfo, LeaseInfo, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, RequestError, Response, ResponseBody,
 };
 pub use status::{
-    DiskStatus, NodeStatus, QuotaStatus, ResourceUsage, SecurityStatus, SessionInfo, Warning, WarningKind,
+    DiskStatus, NodeStatus, QuotaStatus, ResourceUsage, SecurityStatus, SessionInfo, Warning,
+    WarningKind,
 };
 pub use store_error::StoreError;
 pub use txn::{Compare, CompareTarget, DeleteRange, Op, OpResult, Put, Relation, Txn, TxnResult};

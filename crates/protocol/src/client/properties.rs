@@ -1,5 +1,6 @@
-//! The properties of each request and each write operation. The node, the client and the gateway all look them
-//! up here. The tables have no wildcard arm, so a new variant does not compile until it has a row.
+//! The properties of each request and each write operation. The node, the client and the gateway
+//! all look them up here. The tables have no wildcard arm, so a new variant does not compile until
+//! it has a row.
 
 use bytes::Bytes;
 use kvstore_core::types::LeaseId;
@@ -10,9 +11,11 @@ use super::{ExportStep, KeyRange, Operation, Range, RequestBody, ResponseBody, T
 /// Which nodes can serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Route {
-    /// Only the leader. Other nodes redirect the client, or hold the request until they know a leader.
+    /// Only the leader. Other nodes redirect the client, or hold the request until they know a
+    /// leader.
     Leader,
-    /// Any node. The client tries them in order of preference, starting with the caller's endpoints.
+    /// Any node. The client tries them in order of preference, starting with the caller's
+    /// endpoints.
     Any,
     /// Only the endpoints that the caller gave, because the request asks for a node's local state.
     Given,
@@ -27,7 +30,8 @@ pub enum Timing {
     Read,
     /// With the turn's other reads, but without a read index.
     Stale,
-    /// After the node has read its clock again, because a TTL must not start before the request arrived.
+    /// After the node has read its clock again, because a TTL must not start before the request
+    /// arrived.
     Clock,
 }
 
@@ -38,7 +42,8 @@ pub enum Flag {
     Keys,
     /// A [`RequestBody::Limited`] may contain it.
     Limitable,
-    /// It changes the cluster, so a caller that gets no response must be told that the outcome is unknown.
+    /// It changes the cluster, so a caller that gets no response must be told that the outcome is
+    /// unknown.
     Changes,
     /// A node may work on it for a long time.
     Slow,
@@ -46,13 +51,15 @@ pub enum Flag {
     Unjoined,
     /// It gets no response.
     OneWay,
-    /// A follower never relays it, because a leader of version 0.1.0 could not decode it and would close their link.
+    /// A follower never relays it, because a leader of version 0.1.0 could not decode it and would
+    /// close their link.
     Direct,
     /// It needs a cluster version that has users.
     NeedsUsers,
 }
 
-/// What a request is about. This decides its permission, its size, its cost and its label in the metrics.
+/// What a request is about. This decides its permission, its size, its cost and its label in the
+/// metrics.
 #[derive(Clone, Copy, Debug)]
 pub enum Subject<'a> {
     /// A write, with its id.
@@ -75,7 +82,8 @@ pub enum Subject<'a> {
     Renewal(&'a LeaseId),
     /// A read of the users and roles.
     Users(&'a UserQuery),
-    /// The state of the cluster, or the watches that the connection was already permitted to create.
+    /// The state of the cluster, or the watches that the connection was already permitted to
+    /// create.
     Status,
     /// The administration of the cluster.
     Admin,
@@ -87,9 +95,9 @@ impl Subject<'_> {
         match self {
             Self::Write(write) => write.operation.payload_bytes(),
             Self::Key(key) | Self::Lease(_, Some(key)) => key.len(),
-            Self::Range(Range { keys, .. }) | Self::Page(Range { keys, .. }) | Self::Watch(keys) => {
-                keys.payload_bytes()
-            }
+            Self::Range(Range { keys, .. })
+            | Self::Page(Range { keys, .. })
+            | Self::Watch(keys) => keys.payload_bytes(),
             Self::Txn(txn) => txn.payload_bytes(),
             Self::Lease(_, None)
             | Self::Leases
@@ -134,9 +142,11 @@ impl RequestBody {
             R::WatchCredit { .. }                     => (Any,    Now,   &[Unjoined, OneWay], Status),
             R::CancelWatch { .. }                     => (Any,    Now,   &[Unjoined, OneWay], Status),
             R::WatchProgress                          => (Any,    Now,   &[Unjoined],         Status),
-            // A renewal is harmless to repeat, so its outcome does not matter to a caller that has given up.
+            // A renewal is harmless to repeat, so its outcome does not matter to a caller that has
+            // given up.
             R::RenewLease { id }                      => (Leader, Clock, &[],                 Renewal(id)),
-            // Only the leader's cluster clock is running, so only the leader knows a lease's remaining time.
+            // Only the leader's cluster clock is running, so only the leader knows a lease's
+            // remaining time.
             R::LeaseInfo { id, keys_from: key }       => (Leader, Read,  &[Keys, Limitable],  Lease(id, key)),
             R::ListLeases                             => (Any,    Read,  &[Keys, Limitable],  Leases),
             R::Status | R::Warnings                   => (Given,  Now,   &[Unjoined],         Status),
@@ -151,7 +161,8 @@ impl RequestBody {
             R::Hash { stale: false, .. }              => (Given,  Read,  &[Keys],             Admin),
             R::Hash { stale: true, .. }               => (Given,  Stale, &[Keys],             Admin),
             R::Snapshot                               => (Given,  Now,   &[Slow],             Admin),
-            // A download begins with a linearizable read, so that it contains every acknowledged write.
+            // A download begins with a linearizable read, so that it contains every acknowledged
+            // write.
             R::Export(ExportStep::Begin)              => (Any,    Read,  &[Keys, Slow],       Admin),
             R::Export(_)                              => (Any,    Now,   &[Slow],             Admin),
             R::RecordBackup                           => (Any,    Now,   &[],                 Admin),
@@ -204,7 +215,8 @@ impl RequestBody {
 /// A property that only some write operations have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// It can change keys, leases or the start of the history, so it fails on the data of an unfinished live move.
+    /// It can change keys, leases or the start of the history, so it fails on the data of an
+    /// unfinished live move.
     ChangesData,
     /// It can store more data, so it fails while disk space or memory is low.
     AddsData,

@@ -7,12 +7,12 @@ use kvstore_core::wire::layout::{UpTo, layout};
 
 use crate::limited_fields::{Key, Value};
 
-/// The maximum length of a range's start or end, in bytes. It exceeds the key limit by one, because the range
-/// that follows a key starts at that key plus a zero byte.
+/// The maximum length of a range's start or end, in bytes. It exceeds the key limit by one, because
+/// the range that follows a key starts at that key plus a zero byte.
 pub const MAX_BOUND_BYTES: usize = MAX_KEY_BYTES + 1;
 
-/// The size that is counted for a pair, event or result in addition to its key and value. It is at least the
-/// size of the rest of its encoding.
+/// The size that is counted for a pair, event or result in addition to its key and value. It is at
+/// least the size of the rest of its encoding.
 pub const ITEM_BYTES: usize = 64;
 
 /// A key with its value and metadata.
@@ -46,7 +46,8 @@ impl KeyValue {
         with_lease(lease: LeaseId),
     }
 
-    /// Returns the size of the key and value plus a fixed overhead, which is at least the encoded size.
+    /// Returns the size of the key and value plus a fixed overhead, which is at least the encoded
+    /// size.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
         ITEM_BYTES + self.key.len() + self.value.len()
@@ -124,8 +125,8 @@ impl KeyRange {
         self.start.len() + if let RangeEnd::Before(end) = &self.end { end.len() } else { 0 }
     }
 
-    /// Returns a copy of the keys that etcd's fields `key` and `range_end` select. An empty end selects one key, and a
-    /// single zero byte selects every key from `key` on.
+    /// Returns a copy of the keys that etcd's fields `key` and `range_end` select. An empty end
+    /// selects one key, and a single zero byte selects every key from `key` on.
     #[must_use]
     pub fn from_etcd(key: &[u8], range_end: &[u8]) -> Self {
         let end = match range_end {
@@ -146,7 +147,8 @@ impl KeyRange {
         }
     }
 
-    /// Copies the start and the end into separate allocations, so that they keep no larger buffer in memory.
+    /// Copies the start and the end into separate allocations, so that they keep no larger buffer
+    /// in memory.
     pub fn detach(&mut self) {
         detach(&mut self.start);
         if let RangeEnd::Before(end) = &mut self.end {
@@ -155,7 +157,8 @@ impl KeyRange {
     }
 }
 
-/// Returns the lowest key above all keys that start with `prefix`, or `None` if there is no such key.
+/// Returns the lowest key above all keys that start with `prefix`, or `None` if there is no such
+/// key.
 fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
     let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
     let mut end = prefix[..=last].to_vec();
@@ -177,8 +180,8 @@ layout! {
     }
 }
 
-/// A read of the pairs in a key range. The node filters them by revision, sorts them, and then applies the
-/// limit.
+/// A read of the pairs in a key range. The node filters them by revision, sorts them, and then
+/// applies the limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Range {
     /// The keys to read.
@@ -282,8 +285,8 @@ layout! { struct RevisionBounds { min, max } }
 pub struct RangeResult {
     /// The pairs, in the requested order.
     pub pairs: Vec<KeyValue>,
-    /// Whether more pairs matched than were returned. If there are fewer pairs than the limit, the page was
-    /// full, and the client continues at the same revision.
+    /// Whether more pairs matched than were returned. If there are fewer pairs than the limit, the
+    /// page was full, and the client continues at the same revision.
     pub more: bool,
     /// The number of keys in the range, before the limit and the revision bounds are applied.
     pub count: u64,
@@ -296,7 +299,8 @@ impl RangeResult {
         Self { pairs, more, count }
     }
 
-    /// Returns the size of the keys and values plus a fixed overhead, which is at least the encoded size.
+    /// Returns the size of the keys and values plus a fixed overhead, which is at least the encoded
+    /// size.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
         ITEM_BYTES + self.pairs.iter().map(KeyValue::payload_bytes).sum::<usize>()
@@ -310,8 +314,8 @@ layout! { struct RangeResult { pairs, more, count } }
 pub struct Event {
     /// Whether the key was put or deleted.
     pub kind: EventKind,
-    /// The pair after the change. For a delete, only `key` and `mod_revision` are set. In both cases
-    /// `mod_revision` is the revision of the event.
+    /// The pair after the change. For a delete, only `key` and `mod_revision` are set. In both
+    /// cases `mod_revision` is the revision of the event.
     pub pair: KeyValue,
     /// The pair before the change, if the key existed and the watch asked for previous values.
     pub previous: Option<KeyValue>,
@@ -324,8 +328,8 @@ impl Event {
         Self { kind, pair, previous }
     }
 
-    /// Returns the size of the keys and values plus a fixed overhead, which is at least the encoded size. A
-    /// watch's credit is counted in this unit.
+    /// Returns the size of the keys and values plus a fixed overhead, which is at least the encoded
+    /// size. A watch's credit is counted in this unit.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
         self.pair.payload_bytes() + self.previous.as_ref().map_or(0, KeyValue::payload_bytes)
@@ -354,7 +358,8 @@ layout! {
 mod tests {
     use super::*;
 
-    /// Returns every string of up to `length` bytes from an alphabet that includes both extreme bytes.
+    /// Returns every string of up to `length` bytes from an alphabet that includes both extreme
+    /// bytes.
     fn strings(length: usize) -> Vec<Vec<u8>> {
         let mut all = vec![Vec::new()];
         if length > 0 {

@@ -34,8 +34,9 @@ pub struct UnresponsiveLeader {
     pub id: NodeId,
     /// The term in which that node was the leader.
     pub term: Term,
-    /// Whether the client has concluded that only its link to this leader is at fault. A follower of this leader
-    /// then relays the request, instead of holding it until another leader is elected.
+    /// Whether the client has concluded that only its link to this leader is at fault. A follower
+    /// of this leader then relays the request, instead of holding it until another leader is
+    /// elected.
     pub relay: bool,
 }
 
@@ -53,9 +54,11 @@ pub enum RequestBody {
     },
     /// Requests the status of the receiving node.
     Status,
-    /// Requests the [warnings](super::Warning) of the receiving node. A node of version 0.1.0 responds with `Malformed`.
+    /// Requests the [warnings](super::Warning) of the receiving node. A node of version 0.1.0
+    /// responds with `Malformed`.
     Warnings,
-    /// Requests the warnings of the leader, which is the only node that measures all members. It is never relayed.
+    /// Requests the warnings of the leader, which is the only node that measures all members. It is
+    /// never relayed.
     LeaderWarnings,
     /// Transfers leadership to another node. Only the leader accepts it.
     Transfer {
@@ -68,19 +71,22 @@ pub enum RequestBody {
     Snapshot,
     /// Starts, continues or ends the download of a backup, which is a snapshot in etcd's format.
     Export(ExportStep),
-    /// Reports that the client has stored a whole backup. The receiving node keeps the time for its metrics. Only
-    /// the client knows this, because it can still fail after the last chunk was sent.
+    /// Reports that the client has stored a whole backup. The receiving node keeps the time for its
+    /// metrics. Only the client knows this, because it can still fail after the last chunk was
+    /// sent.
     RecordBackup,
     /// Requests the leader's view of the members.
     Members,
-    /// Requests the [configuration](super::Roster). A node of version 0.1.0 responds with `Malformed`.
+    /// Requests the [configuration](super::Roster). A node of version 0.1.0 responds with
+    /// `Malformed`.
     Roster {
-        /// Whether the receiving node responds immediately. Otherwise the leader serves a linearizable read.
+        /// Whether the receiving node responds immediately. Otherwise the leader serves a
+        /// linearizable read.
         stale: bool,
     },
-    /// Changes the membership. Only the leader accepts this request, and only if the configuration is still
-    /// the one in `seen`. The leader responds once it has committed the intent to make the change, which may
-    /// be before the change is complete.
+    /// Changes the membership. Only the leader accepts this request, and only if the configuration
+    /// is still the one in `seen`. The leader responds once it has committed the intent to make the
+    /// change, which may be before the change is complete.
     ChangeMembers {
         /// The configuration that the change is based on. See [`super::MemberList::seen`].
         seen: SeenMembers,
@@ -94,15 +100,17 @@ pub enum RequestBody {
         /// Whether to respond immediately from the node's local state, which may be out of date.
         stale: bool,
     },
-    /// Runs a read-only transaction without a log entry. The read is linearizable unless `stale` is set.
+    /// Runs a read-only transaction without a log entry. The read is linearizable unless `stale` is
+    /// set.
     Read {
         /// The transaction, which must contain no put and no delete.
         txn: Txn,
         /// Whether to respond immediately from the node's local state, which may be out of date.
         stale: bool,
     },
-    /// Reads a later page of a range, or one page of the pairs that an [outline](super::Outcome::Outline) omits. Unlike a
-    /// [`Range`](Self::Range), it may read a compacted revision, if the node has retained it.
+    /// Reads a later page of a range, or one page of the pairs that an
+    /// [outline](super::Outcome::Outline) omits. Unlike a [`Range`](Self::Range), it may read a
+    /// compacted revision, if the node has retained it.
     ResultPage {
         /// The keys to read, with the revision, order and limit.
         range: Range,
@@ -111,15 +119,16 @@ pub enum RequestBody {
     },
     /// Requests the size, limit and oldest revision of the history.
     History,
-    /// Requests a hash of the receiving node's key-value pairs. The read is linearizable unless `stale` is set.
+    /// Requests a hash of the receiving node's key-value pairs. The read is linearizable unless
+    /// `stale` is set.
     Hash {
         /// The revision whose pairs are hashed, or 0 for the current one.
         revision: Revision,
         /// Whether to respond immediately from the node's local state, which may be out of date.
         stale: bool,
     },
-    /// Restarts a lease's TTL. Only the leader accepts it. It needs no session, because repeating it is
-    /// harmless.
+    /// Restarts a lease's TTL. Only the leader accepts it. It needs no session, because repeating
+    /// it is harmless.
     RenewLease {
         /// The lease to renew.
         id: LeaseId,
@@ -128,24 +137,27 @@ pub enum RequestBody {
     LeaseInfo {
         /// The lease to describe.
         id: LeaseId,
-        /// The key from which to list the keys that are attached to the lease, or `None` to list none.
+        /// The key from which to list the keys that are attached to the lease, or `None` to list
+        /// none.
         keys_from: Option<Bytes>,
     },
     /// Lists the ids of all leases.
     ListLeases,
-    /// Starts a stream of the changes to a key range. All its responses carry the id of this request.
+    /// Starts a stream of the changes to a key range. All its responses carry the id of this
+    /// request.
     Watch {
         /// The keys to watch.
         keys: KeyRange,
-        /// The first revision to report, or zero to start after the revision of the `WatchCreated` response.
+        /// The first revision to report, or zero to start after the revision of the `WatchCreated`
+        /// response.
         from: Revision,
         /// Whether events include the pair before the change.
         previous: bool,
         /// The initial credit: how many bytes of events the node may send (see
         /// [`super::Event::payload_bytes`]).
         credit: u32,
-        /// Whether this request continues an earlier stream of the same watch. It may then start below the
-        /// oldest revision, if the node still has the changes of a recent compaction.
+        /// Whether this request continues an earlier stream of the same watch. It may then start
+        /// below the oldest revision, if the node still has the changes of a recent compaction.
         resumed: bool,
     },
     /// Lets the node send more events of a watch. It gets no response.
@@ -160,7 +172,8 @@ pub enum RequestBody {
         /// The id of the `Watch` request.
         watch: u64,
     },
-    /// Requests the revision up to which all watches of this connection have been sent their events.
+    /// Requests the revision up to which all watches of this connection have been sent their
+    /// events.
     WatchProgress,
     /// Makes `token` valid for a user, if the password is right. The response is that of a write.
     LogIn {
@@ -168,12 +181,14 @@ pub enum RequestBody {
         name: String,
         /// The user's password.
         password: Secret,
-        /// At least 128 random bits. The client chooses them, so that every attempt creates the same token.
+        /// At least 128 random bits. The client chooses them, so that every attempt creates the
+        /// same token.
         token: Secret,
         /// The caller of a proxy whose turn the login uses, or [`Caller::NONE`].
         caller: Caller,
     },
-    /// Requests the hash for a user's new password. If that is the current password, the response has the current hash.
+    /// Requests the hash for a user's new password. If that is the current password, the response
+    /// has the current hash.
     HashPassword {
         /// The user's name. The user need not exist.
         name: String,
@@ -184,7 +199,8 @@ pub enum RequestBody {
     },
     /// Reads the users and roles.
     Users(UserQuery),
-    /// A request of a user. It gets the responses of `body`. See [`Requester`](super::users::Requester).
+    /// A request of a user. It gets the responses of `body`. See
+    /// [`Requester`](super::users::Requester).
     AsUser {
         /// Shows who the user is.
         proof: Proof,
@@ -193,11 +209,12 @@ pub enum RequestBody {
         /// The user's request, which must not be another `AsUser`.
         body: Box<RequestBody>,
     },
-    /// A read that fails with [`ResultTooLarge`](super::StoreError::ResultTooLarge) instead of returning a large
-    /// result. Responses share a connection, so a client can use it to keep large ones from delaying small ones.
+    /// A read that fails with [`ResultTooLarge`](super::StoreError::ResultTooLarge) instead of
+    /// returning a large result. Responses share a connection, so a client can use it to keep large
+    /// ones from delaying small ones.
     Limited {
-        /// The largest result to return, as [`ResponseBody::payload_bytes`](super::ResponseBody::payload_bytes)
-        /// counts it.
+        /// The largest result to return, as
+        /// [`ResponseBody::payload_bytes`](super::ResponseBody::payload_bytes) counts it.
         max_bytes: u32,
         /// The read, for which [`can_be_limited`](Self::can_be_limited) must hold.
         body: Box<RequestBody>,
@@ -230,7 +247,8 @@ layout! { struct Request { id, time_left_ms, unresponsive_leader, body } }
 layout! { struct UnresponsiveLeader { id, term, relay } }
 
 impl RequestBody {
-    /// Returns whether this is a read of keys or leases, which a [`Limited`](Self::Limited) may contain.
+    /// Returns whether this is a read of keys or leases, which a [`Limited`](Self::Limited) may
+    /// contain.
     #[must_use]
     pub fn can_be_limited(&self) -> bool {
         self.has(Flag::Limitable) && !matches!(self, Self::AsUser { .. } | Self::Limited { .. })
@@ -242,9 +260,9 @@ impl RequestBody {
         self.properties().route == Route::Leader
     }
 
-    /// Copies the request's keys and values into separate allocations. A decoded request holds slices of its
-    /// connection's input buffer, and would otherwise keep that whole buffer allocated while the request is
-    /// pending.
+    /// Copies the request's keys and values into separate allocations. A decoded request holds
+    /// slices of its connection's input buffer, and would otherwise keep that whole buffer
+    /// allocated while the request is pending.
     pub fn detach(&mut self) {
         match self {
             RequestBody::Write(write) => write.operation.detach(),
@@ -279,11 +297,14 @@ impl RequestBody {
         }
     }
 
-    /// Estimates the request's size in memory: its keys and values, plus the items of a transaction.
+    /// Estimates the request's size in memory: its keys and values, plus the items of a
+    /// transaction.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
         let subject = self.properties().subject;
-        if let Subject::Write(Write { operation: Operation::Txn(txn), .. }) | Subject::Txn(txn) = subject {
+        if let Subject::Write(Write { operation: Operation::Txn(txn), .. }) | Subject::Txn(txn) =
+            subject
+        {
             return txn.payload_bytes() + txn.item_count() * size_of::<Op>();
         }
         subject.payload_bytes()
@@ -330,8 +351,8 @@ const AS_USER_TAG: u8 = 34;
 /// The type of [`RequestBody::Limited`] in the layout above.
 const LIMITED_TAG: u8 = 25;
 
-/// The codec for the request inside an `AsUser`. It rejects nesting before it recurses, so that no input can
-/// overflow the stack.
+/// The codec for the request inside an `AsUser`. It rejects nesting before it recurses, so that no
+/// input can overflow the stack.
 struct UserRequest;
 
 impl Field<Box<RequestBody>> for UserRequest {
@@ -362,7 +383,8 @@ impl Field<Box<RequestBody>> for LimitedRead {
             Some(AS_USER_TAG | LIMITED_TAG) => None,
             _ => Some(take(bytes, name)?),
         };
-        body.filter(|body| body.can_be_limited())
-            .ok_or(DecodeError::Invalid("limited request: it must contain a read of keys or leases"))
+        body.filter(|body| body.can_be_limited()).ok_or(DecodeError::Invalid(
+            "limited request: it must contain a read of keys or leases",
+        ))
     }
 }

@@ -20,8 +20,8 @@ use crate::limited_fields::{Key, Line, Value};
 
 /// The maximum number of key-value pairs in one scan response.
 pub const MAX_SCAN_PAIRS: u32 = 10_000;
-/// The maximum total size of the keys and values in one scan response. A single larger pair is still
-/// returned.
+/// The maximum total size of the keys and values in one scan response. A single larger pair is
+/// still returned.
 pub const MAX_SCAN_BYTES: usize = 1 << 20;
 
 /// A node's response to one request.
@@ -29,8 +29,8 @@ pub const MAX_SCAN_BYTES: usize = 1 << 20;
 pub struct Response {
     /// The id of the request that this response belongs to.
     pub id: u64,
-    /// The store revision when the node responded, even for a read of the past. For a write, it is the
-    /// revision immediately after the write was applied, also in the response to a retry.
+    /// The store revision when the node responded, even for a read of the past. For a write, it is
+    /// the revision immediately after the write was applied, also in the response to a retry.
     pub revision: Revision,
     /// The index of the last log entry that the node had applied when it responded.
     pub index: LogIndex,
@@ -47,7 +47,8 @@ pub enum ResponseBody {
     Written {
         /// The result of applying the write.
         outcome: Outcome,
-        /// Whether an earlier attempt had already applied the write, so that `outcome` is its cached result.
+        /// Whether an earlier attempt had already applied the write, so that `outcome` is its
+        /// cached result.
         cached: bool,
     },
     /// The value of the requested key, or `None` if the key is absent.
@@ -70,7 +71,8 @@ pub enum ResponseBody {
         export: ExportId,
         /// The number of bytes of the file that follow this chunk.
         remaining_bytes: u64,
-        /// At most [`MAX_SNAPSHOT_CHUNK_BYTES`] of the file. The file's checksum is a chunk of its own.
+        /// At most [`MAX_SNAPSHOT_CHUNK_BYTES`] of the file. The file's checksum is a chunk of its
+        /// own.
         chunk: Bytes,
     },
     /// The export has been released.
@@ -81,8 +83,8 @@ pub enum ResponseBody {
     Members(MemberList),
     /// The responding node's configuration.
     Roster(Box<Roster>),
-    /// The membership change is committed and the leader is carrying it out, or no change was needed. The
-    /// text describes the result and the operator's next step.
+    /// The membership change is committed and the leader is carrying it out, or no change was
+    /// needed. The text describes the result and the operator's next step.
     MembersChanged(String),
     /// One page of a range.
     Range(RangeResult),
@@ -90,11 +92,13 @@ pub enum ResponseBody {
     Txn(TxnResult),
     /// The result of a read-only transaction without its pairs. See [`Outcome::Outline`].
     Outline(TxnResult),
-    /// The state of the history, of the quota that it shares with the live data, and of a live move by release 0.1.
+    /// The state of the history, of the quota that it shares with the live data, and of a live move
+    /// by release 0.1.
     History(HistoryInfo, QuotaStatus, Option<Box<Following>>),
     /// The hash of the responding node's key-value pairs.
     Hash {
-        /// A hash of the keys, values and metadata at the requested revision. It is not cryptographic.
+        /// A hash of the keys, values and metadata at the requested revision. It is not
+        /// cryptographic.
         hash: u64,
         /// The revision of the last compaction, or 0 if there was none.
         compacted: Revision,
@@ -122,13 +126,14 @@ pub enum ResponseBody {
         /// All of the watch's events up to and including this revision have now been sent.
         complete: Revision,
     },
-    /// The progress of all watches of this connection. The node sends it on request, and with id 0 about
-    /// every 100 ms. It never overtakes events.
+    /// The progress of all watches of this connection. The node sends it on request, and with id 0
+    /// about every 100 ms. It never overtakes events.
     WatchProgress {
-        /// Every watch that has started has been sent all its events up to and including this revision.
+        /// Every watch that has started has been sent all its events up to and including this
+        /// revision.
         complete: Revision,
-        /// The history before this revision has been dropped, or lies in the older half of its size limit. A
-        /// client that would resume a watch there should record its progress now.
+        /// The history before this revision has been dropped, or lies in the older half of its size
+        /// limit. A client that would resume a watch there should record its progress now.
         horizon: Revision,
     },
 }
@@ -140,8 +145,8 @@ pub struct HistoryInfo {
     pub oldest: Revision,
     /// The size of the history, in bytes.
     pub bytes: u64,
-    /// The size above which the oldest revisions are dropped, in bytes: what the live data leaves of the quota, unless
-    /// a lower limit has been set.
+    /// The size above which the oldest revisions are dropped, in bytes: what the live data leaves
+    /// of the quota, unless a lower limit has been set.
     pub max_bytes: u64,
     /// The age of the oldest change in the history, in milliseconds of cluster time.
     pub age_ms: u64,
@@ -193,7 +198,8 @@ pub enum RequestError {
     },
     /// The node held the request while waiting for a leader, but none became known in time.
     NoLeader,
-    /// The node has reached a resource limit, which the text describes. The client should retry later.
+    /// The node has reached a resource limit, which the text describes. The client should retry
+    /// later.
     Busy(String),
     /// A key or value exceeds its size limit.
     TooLarge(String),
@@ -205,33 +211,34 @@ pub enum RequestError {
     SessionExpired {
         /// The current cluster time, from which the client can generate a new id.
         cluster_time: ClusterTime,
-        /// True if the client id never had a session and never will, so that none of its writes can be
-        /// applied. If false, the outcome of earlier attempts is unknown.
+        /// True if the client id never had a session and never will, so that none of its writes can
+        /// be applied. If false, the outcome of earlier attempts is unknown.
         unused: bool,
     },
-    /// The sequence number is older than the session's cached results. This attempt was not applied, but an
-    /// earlier one may have been.
+    /// The sequence number is older than the session's cached results. This attempt was not
+    /// applied, but an earlier one may have been.
     OutcomeForgotten,
-    /// The node lost leadership after it accepted the write, which may still be applied. For a leadership
-    /// transfer, the target was asked to take over and may still do so. For a relayed request, the leader's
-    /// response did not reach the follower.
+    /// The node lost leadership after it accepted the write, which may still be applied. For a
+    /// leadership transfer, the target was asked to take over and may still do so. For a relayed
+    /// request, the leader's response did not reach the follower.
     LeadershipLost,
     /// The leadership transfer failed, and this request will have no later effect.
     TransferFailed(String),
     /// Too many disks are nearly full for a majority of the nodes to store the write.
     NoSpace(String),
-    /// The node is not in a cluster, either because none is bootstrapped yet or because its empty directory
-    /// has not been allowed to join. The text says what the node is waiting for.
+    /// The node is not in a cluster, either because none is bootstrapped yet or because its empty
+    /// directory has not been allowed to join. The text says what the node is waiting for.
     NoCluster(String),
     /// The membership change was rejected. The text says why, and what to do.
     Members(String),
-    /// The membership has changed since the client listed it, or another change is pending. The client can
-    /// list the members again and retry.
+    /// The membership has changed since the client listed it, or another change is pending. The
+    /// client can list the members again and retry.
     MembersMoved,
-    /// The client's certificate lacks a permission, which the text names. Only nodes of release 0.1 send this.
+    /// The client's certificate lacks a permission, which the text names. Only nodes of release 0.1
+    /// send this.
     Forbidden(String),
-    /// The store rejected a read, a watch, or a write before it reached the log. A write that fails when it
-    /// is applied gets [`Outcome::Failed`] instead.
+    /// The store rejected a read, a watch, or a write before it reached the log. A write that fails
+    /// when it is applied gets [`Outcome::Failed`] instead.
     Store(StoreError),
 }
 
@@ -239,7 +246,8 @@ layout! { struct Response { id, revision, index, term, body } }
 formats! { whole Response }
 
 impl ResponseBody {
-    /// Estimates the response's size in memory: its keys and values, plus a fixed overhead per item.
+    /// Estimates the response's size in memory: its keys and values, plus a fixed overhead per
+    /// item.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
         match self {
@@ -248,20 +256,27 @@ impl ResponseBody {
             ResponseBody::ExportChunk { chunk, .. } => ITEM_BYTES + chunk.len(),
             ResponseBody::History(_, quota, following) => {
                 let addresses = following.iter().flat_map(|following| &following.addresses);
-                3 * ITEM_BYTES + quota.alarm.len() + addresses.map(|address| 4 + address.len()).sum::<usize>()
+                3 * ITEM_BYTES
+                    + quota.alarm.len()
+                    + addresses.map(|address| 4 + address.len()).sum::<usize>()
             }
             ResponseBody::Range(range) => range.payload_bytes(),
             ResponseBody::Txn(result)
             | ResponseBody::Outline(result)
-            | ResponseBody::Written { outcome: Outcome::Txn(result) | Outcome::Outline(result), .. } => {
-                result.payload_bytes()
-            }
+            | ResponseBody::Written {
+                outcome: Outcome::Txn(result) | Outcome::Outline(result),
+                ..
+            } => result.payload_bytes(),
             ResponseBody::Lease(Some(lease)) => {
-                ITEM_BYTES + lease.keys.iter().map(|key| size_of::<Bytes>() + key.len()).sum::<usize>()
+                ITEM_BYTES
+                    + lease.keys.iter().map(|key| size_of::<Bytes>() + key.len()).sum::<usize>()
             }
-            ResponseBody::Roster(roster) => {
-                roster.configuration.records().iter().map(|record| ITEM_BYTES + record.metadata.len()).sum()
-            }
+            ResponseBody::Roster(roster) => roster
+                .configuration
+                .records()
+                .iter()
+                .map(|record| ITEM_BYTES + record.metadata.len())
+                .sum(),
             ResponseBody::Users(report) => ITEM_BYTES + to_bytes(report).len(),
             ResponseBody::Leases(ids) => ITEM_BYTES + size_of_val(ids.as_slice()),
             ResponseBody::Events { events, .. } => {
@@ -304,8 +319,8 @@ layout! {
 }
 
 impl RequestError {
-    /// Returns whether the failed attempt was certainly not applied and never will be. An earlier attempt of
-    /// the same request may still have been applied.
+    /// Returns whether the failed attempt was certainly not applied and never will be. An earlier
+    /// attempt of the same request may still have been applied.
     #[must_use]
     pub fn is_definite(&self) -> bool {
         !matches!(self, RequestError::LeadershipLost)

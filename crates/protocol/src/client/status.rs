@@ -1,6 +1,8 @@
 //! The status reports of a node and of the named sessions.
 
-use kvstore_core::types::{ClientName, ClusterId, ClusterTime, LogIndex, NodeId, Revision, Sequence, Term};
+use kvstore_core::types::{
+    ClientName, ClusterId, ClusterTime, LogIndex, NodeId, Revision, Sequence, Term,
+};
 use kvstore_core::wire::layout::layout;
 use kvstore_core::wire::raft::RoleName;
 
@@ -13,7 +15,8 @@ use crate::limited_fields::Line;
 pub struct NodeStatus {
     /// The id of the reporting node.
     pub id: NodeId,
-    /// The cluster id or, if the node has not joined a cluster yet, a description of what it is waiting for.
+    /// The cluster id or, if the node has not joined a cluster yet, a description of what it is
+    /// waiting for.
     pub cluster: Result<ClusterId, String>,
     /// The node's current Raft role.
     pub role: RoleName,
@@ -37,7 +40,8 @@ pub struct NodeStatus {
     pub quota: QuotaStatus,
     /// What a live move by release 0.1 has left, if there was one.
     pub following: Option<Following>,
-    /// Whether the node accepts plain-text connections from other machines, and when its certificates expire.
+    /// Whether the node accepts plain-text connections from other machines, and when its
+    /// certificates expire.
     pub security: SecurityStatus,
     /// The node's software version.
     pub version: String,
@@ -54,8 +58,8 @@ pub struct DiskStatus {
     pub fsync: bool,
     /// The free disk space in bytes, or `u64::MAX` if it is unknown.
     pub free_bytes: u64,
-    /// The free disk space that the node needs for its next snapshot and its log. The node is low on space
-    /// while `free_bytes` is below this value.
+    /// The free disk space that the node needs for its next snapshot and its log. The node is low
+    /// on space while `free_bytes` is below this value.
     pub reserve_bytes: u64,
 }
 
@@ -68,8 +72,8 @@ pub struct QuotaStatus {
     pub stored_bytes: u64,
     /// The limit on `live_bytes`, or `u64::MAX` until the cluster's first leader has set it.
     pub quota_bytes: u64,
-    /// A message that says why writes are rejected, if the data has reached the quota or a voter is nearly out of
-    /// memory. Otherwise empty.
+    /// A message that says why writes are rejected, if the data has reached the quota or a voter is
+    /// nearly out of memory. Otherwise empty.
     pub alarm: String,
 }
 
@@ -78,14 +82,14 @@ pub struct QuotaStatus {
 pub struct SecurityStatus {
     /// Whether other machines can connect in plain text, with every permission.
     pub insecure: bool,
-    /// The earliest expiry of the node's certificate and its CAs, in seconds since the Unix epoch. `None`
-    /// without TLS.
+    /// The earliest expiry of the node's certificate and its CAs, in seconds since the Unix epoch.
+    /// `None` without TLS.
     pub certificate_expires: Option<u64>,
-    /// The name of the CA that expires at `certificate_expires`, or empty if the node's certificate expires
-    /// first.
+    /// The name of the CA that expires at `certificate_expires`, or empty if the node's certificate
+    /// expires first.
     pub expiring_ca: String,
-    /// A message that says why the certificate files could not be reloaded and what effect that has. Empty if
-    /// there is no error.
+    /// A message that says why the certificate files could not be reloaded and what effect that
+    /// has. Empty if there is no error.
     pub last_error: String,
 }
 
@@ -114,8 +118,8 @@ pub struct Warning {
 /// The kind of a [`Warning`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WarningKind {
-    /// The member is slow or unresponsive, or recently was. Its data is correct, so health checks ignore this
-    /// warning.
+    /// The member is slow or unresponsive, or recently was. Its data is correct, so health checks
+    /// ignore this warning.
     Slow,
     /// The member's data is damaged, or differs from that of other members.
     Corrupt,

@@ -35,10 +35,15 @@ pub enum StoreError {
     #[error("the key is empty; a key must have 1 byte to 4 KiB")]
     EmptyKey,
     /// A branch puts a key twice, or puts a key that it also deletes.
-    #[error("the transaction writes a key twice; a branch may not put a key that it also puts or deletes")]
+    #[error(
+        "the transaction writes a key twice; a branch may not put a key that it also puts or \
+         deletes"
+    )]
     DuplicateKey,
     /// The transaction exceeds [`MAX_TXN_ITEMS`].
-    #[error("the transaction has too many operations; the limit is {MAX_TXN_ITEMS}, including compares")]
+    #[error(
+        "the transaction has too many operations; the limit is {MAX_TXN_ITEMS}, including compares"
+    )]
     TooManyOperations,
     /// The transaction exceeds [`MAX_TXN_DEPTH`].
     #[error("the transaction is nested too deeply; the limit is {MAX_TXN_DEPTH} levels")]
@@ -46,17 +51,20 @@ pub enum StoreError {
     /// The TTL is below [`MIN_LEASE_TTL_MS`] or above [`MAX_LEASE_TTL_MS`].
     #[error("the TTL is out of range; it must be between {MIN_LEASE_TTL_MS} ms and {} s", MAX_LEASE_TTL_MS / 1000)]
     TtlOutOfRange,
-    /// The lease has a key that the prefixes of a [`RestrictedWrite`](super::Command::RestrictedWrite) do not cover.
+    /// The lease has a key that the prefixes of a
+    /// [`RestrictedWrite`](super::Command::RestrictedWrite) do not cover.
     #[error("lease {0} has keys outside this client's permissions")]
     LeaseForbidden(LeaseId),
     /// The request would examine too many keys and changes, and so delay all other requests.
     #[error(
-        "the request would examine too many keys or changes; use a smaller range or a more recent revision"
+        "the request would examine too many keys or changes; use a smaller range or a more recent \
+         revision"
     )]
     TooExpensive,
     /// The lease table is full, or the client has used its share of it.
     #[error(
-        "this client has used its share of the cluster's {limit} leases; revoke some, or raise the limit"
+        "this client has used its share of the cluster's {limit} leases; revoke some, or raise the \
+         limit"
     )]
     TooManyLeases {
         /// The cluster's maximum number of leases.
@@ -64,15 +72,17 @@ pub enum StoreError {
     },
     /// The node has too many watches or watched keys, or the client has used its share of them.
     #[error(
-        "this client has used its share of the node's {limit} watches or of their keys; cancel some, or raise \
-         the limit"
+        "this client has used its share of the node's {limit} watches or of their keys; cancel \
+         some, or raise the limit"
     )]
     TooManyWatches {
         /// The node's maximum number of watches.
         limit: u64,
     },
     /// The result of a [`Limited`](super::RequestBody::Limited) read exceeds its `max_bytes`.
-    #[error("the result exceeds the size that the request allows; repeat the read without that limit")]
+    #[error(
+        "the result exceeds the size that the request allows; repeat the read without that limit"
+    )]
     ResultTooLarge,
     /// The write would grow the keys, values and leases beyond the cluster's quota.
     #[error("the write would exceed the cluster's quota of {quota_bytes} bytes; delete keys")]
@@ -80,13 +90,15 @@ pub enum StoreError {
         /// The cluster's quota, in bytes.
         quota_bytes: u64,
     },
-    /// The store holds the data of a live move that release 0.1 did not finish, so it rejects reads and writes.
+    /// The store holds the data of a live move that release 0.1 did not finish, so it rejects reads
+    /// and writes.
     #[error(
-        "this cluster has the incomplete data of an unfinished live move from etcd. Discard it, and convert etcd's \
-         data directories instead (see CHANGELOG.md)"
+        "this cluster has the incomplete data of an unfinished live move from etcd. Discard it, \
+         and convert etcd's data directories instead (see CHANGELOG.md)"
     )]
     Following,
-    /// A [`FollowStep`](super::FollowStep) was sent in a request, or is in an old log but did not fit the store.
+    /// A [`FollowStep`](super::FollowStep) was sent in a request, or is in an old log but did not
+    /// fit the store.
     #[error("the step of a live move was rejected, because the live move has been removed")]
     OutOfStep,
     /// The user may not make the request, or a change of the users is invalid.

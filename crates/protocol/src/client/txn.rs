@@ -1,7 +1,7 @@
 //! Transactions and their results.
 //!
-//! Both are recursive, so their decoders are written by hand: they limit the depth, which protects the stack,
-//! and the number of items, which are larger in memory than on the wire.
+//! Both are recursive, so their decoders are written by hand: they limit the depth, which protects
+//! the stack, and the number of items, which are larger in memory than on the wire.
 
 use bytes::Bytes;
 use kvstore_core::types::{LeaseId, Revision, setters};
@@ -16,8 +16,8 @@ use crate::limited_fields::Value;
 
 /// An atomic request: if all compares hold, `then` runs, and otherwise `otherwise` does.
 ///
-/// All compares, including nested ones, see the state before the transaction. Operations run in order, and
-/// each sees the writes before it. All changes share one revision.
+/// All compares, including nested ones, see the state before the transaction. Operations run in
+/// order, and each sees the writes before it. All changes share one revision.
 ///
 /// ```
 /// # use crate::client::{Compare, KeyRange, Put, Range, Relation, Txn};
@@ -71,7 +71,8 @@ impl Txn {
         self.then.iter().chain(&self.otherwise)
     }
 
-    /// Returns the operations that run if all compares hold (`succeeded`), or those that run if one does not.
+    /// Returns the operations that run if all compares hold (`succeeded`), or those that run if one
+    /// does not.
     #[must_use]
     pub fn branch(&self, succeeded: bool) -> &[Op] {
         if succeeded { &self.then } else { &self.otherwise }
@@ -122,8 +123,9 @@ impl Txn {
 
     fn check_depth(&self, levels: usize) -> Result<(), StoreError> {
         let levels = levels.checked_sub(1).ok_or(StoreError::TooDeep)?;
-        self.ops()
-            .try_for_each(|op| if let Op::Txn(nested) = op { nested.check_depth(levels) } else { Ok(()) })
+        self.ops().try_for_each(|op| {
+            if let Op::Txn(nested) = op { nested.check_depth(levels) } else { Ok(()) }
+        })
     }
 
     pub(super) fn detach(&mut self) {
@@ -135,7 +137,9 @@ impl Txn {
         }
         for op in self.then.iter_mut().chain(&mut self.otherwise) {
             match op {
-                Op::Range(Range { keys, .. }) | Op::Delete(DeleteRange { keys, .. }) => keys.detach(),
+                Op::Range(Range { keys, .. }) | Op::Delete(DeleteRange { keys, .. }) => {
+                    keys.detach()
+                }
                 Op::Put(Put { key, value, .. }) => [key].into_iter().chain(value).for_each(detach),
                 Op::Txn(nested) => nested.detach(),
             }
@@ -143,8 +147,8 @@ impl Txn {
     }
 }
 
-/// A condition on every key in a range. An absent key, or a range without keys, has version, revisions and
-/// lease zero, and no condition on its value holds.
+/// A condition on every key in a range. An absent key, or a range without keys, has version,
+/// revisions and lease zero, and no condition on its value holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compare {
     /// The keys for which the condition must hold.
@@ -180,7 +184,8 @@ impl Compare {
         Self { keys: KeyRange::key(key), relation, target: CompareTarget::Create(revision) }
     }
 
-    /// Creates a condition on the revision that last changed `key`, which is zero if the key is absent.
+    /// Creates a condition on the revision that last changed `key`, which is zero if the key is
+    /// absent.
     #[must_use]
     pub fn modified(key: impl Into<Bytes>, relation: Relation, revision: Revision) -> Self {
         Self { keys: KeyRange::key(key), relation, target: CompareTarget::Mod(revision) }
@@ -263,7 +268,9 @@ pub enum Op {
 impl Op {
     fn payload_bytes(&self) -> usize {
         match self {
-            Op::Range(Range { keys, .. }) | Op::Delete(DeleteRange { keys, .. }) => keys.payload_bytes(),
+            Op::Range(Range { keys, .. }) | Op::Delete(DeleteRange { keys, .. }) => {
+                keys.payload_bytes()
+            }
             Op::Put(Put { key, value, .. }) => key.len() + value.as_ref().map_or(0, Bytes::len),
             Op::Txn(nested) => nested.payload_bytes(),
         }
@@ -301,7 +308,8 @@ pub struct Put {
     pub key: Bytes,
     /// The new value, or `None` to keep the current one.
     pub value: Option<Bytes>,
-    /// The lease to attach the key to, or `None` to keep the current one. [`LeaseId::NONE`] detaches the key.
+    /// The lease to attach the key to, or `None` to keep the current one. [`LeaseId::NONE`]
+    /// detaches the key.
     pub lease: Option<LeaseId>,
     /// Whether the result includes the pair that was replaced.
     pub previous: bool,
@@ -311,7 +319,12 @@ impl Put {
     /// Creates a put that sets `key` to `value` and detaches it from any lease.
     #[must_use]
     pub fn new(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        Self { key: key.into(), value: Some(value.into()), lease: Some(LeaseId::NONE), previous: false }
+        Self {
+            key: key.into(),
+            value: Some(value.into()),
+            lease: Some(LeaseId::NONE),
+            previous: false,
+        }
     }
 
     /// Attaches the key to `lease`, so that it is deleted when the lease ends.
@@ -378,7 +391,8 @@ impl TxnResult {
         })
     }
 
-    /// Returns the size of the keys and values plus a fixed overhead, which is at least the encoded size.
+    /// Returns the size of the keys and values plus a fixed overhead, which is at least the encoded
+    /// size.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
         ITEM_BYTES + self.results.iter().map(OpResult::payload_bytes).sum::<usize>()
@@ -407,8 +421,8 @@ pub enum OpResult {
 }
 
 impl OpResult {
-    /// Returns the pairs that a range read, or the previous pairs that a put or a delete asked for. A nested
-    /// transaction has none.
+    /// Returns the pairs that a range read, or the previous pairs that a put or a delete asked for.
+    /// A nested transaction has none.
     #[must_use]
     pub fn pairs(&self) -> &[KeyValue] {
         match self {
@@ -419,7 +433,8 @@ impl OpResult {
         }
     }
 
-    /// Returns the size of the keys and values plus a fixed overhead, which is at least the encoded size.
+    /// Returns the size of the keys and values plus a fixed overhead, which is at least the encoded
+    /// size.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
         match self {
@@ -452,7 +467,9 @@ impl Field for Txn {
         let txn = Decoder::default().txn(bytes, 1)?;
         match txn.payload_bytes() {
             0..=MAX_REQUEST_BYTES => Ok(txn),
-            length => Err(DecodeError::TooLong { what: "transaction", length, limit: MAX_REQUEST_BYTES }),
+            length => {
+                Err(DecodeError::TooLong { what: "transaction", length, limit: MAX_REQUEST_BYTES })
+            }
         }
     }
 }
@@ -488,7 +505,8 @@ struct Decoder {
 }
 
 impl Decoder {
-    /// Decodes a list that belongs to a transaction at level `depth`, where the outermost level is 1.
+    /// Decodes a list that belongs to a transaction at level `depth`, where the outermost level
+    /// is 1.
     fn list<T>(
         &mut self,
         bytes: &mut Reader,
@@ -500,7 +518,11 @@ impl Decoder {
         }
         bytes.list(|bytes| {
             self.items += 1;
-            if self.items > MAX_TXN_ITEMS { Err(DecodeError::TooManyOperations) } else { item(self, bytes) }
+            if self.items > MAX_TXN_ITEMS {
+                Err(DecodeError::TooManyOperations)
+            } else {
+                item(self, bytes)
+            }
         })
     }
 
@@ -524,7 +546,9 @@ impl Decoder {
         let results = self.list(bytes, depth, |decoder, bytes| match bytes.u8()? {
             RANGE => take(bytes, "range").map(OpResult::Range),
             PUT => Ok(OpResult::Put { previous: take(bytes, "previous")? }),
-            DELETE => Ok(OpResult::Delete { deleted: bytes.u64()?, previous: take(bytes, "previous")? }),
+            DELETE => {
+                Ok(OpResult::Delete { deleted: bytes.u64()?, previous: take(bytes, "previous")? })
+            }
             TXN => decoder.result(bytes, depth + 1).map(OpResult::Txn),
             tag => Err(DecodeError::UnknownTag { what: "operation result", tag }),
         })?;

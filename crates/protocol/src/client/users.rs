@@ -1,4 +1,5 @@
-//! Users and roles: how a request names its user, and how clients read and change the table of users.
+//! Users and roles: how a request names its user, and how clients read and change the table of
+//! users.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,13 +10,15 @@ use thiserror::Error;
 
 use super::{KeyRange, RequestBody};
 
-/// The name of the role that may do everything, and of the user that always has it while authentication is on.
+/// The name of the role that may do everything, and of the user that always has it while
+/// authentication is on.
 pub const ROOT: &str = "root";
 /// The longest password that can be set, in bytes. bcrypt would ignore the rest.
 pub const MAX_PASSWORD_BYTES: usize = 72;
 /// The most users and roles together.
 pub const MAX_USERS_AND_ROLES: usize = 16_384;
-/// The largest encoding of all users, roles and grants, in bytes. Any part of them therefore fits in one response.
+/// The largest encoding of all users, roles and grants, in bytes. Any part of them therefore fits
+/// in one response.
 pub const MAX_USER_TABLE_BYTES: usize = 2 << 20;
 /// The most tokens that one log entry renews or expires.
 pub const MAX_TOKENS_PER_ENTRY: usize = 1_024;
@@ -26,7 +29,8 @@ pub fn is_valid_name(name: &str) -> bool {
     (1..=MAX_ADDRESS_BYTES).contains(&name.len()) && !name.contains(char::is_control)
 }
 
-/// A password, a password's hash or a token. Its `Debug` form hides the content, so that no log can show it.
+/// A password, a password's hash or a token. Its `Debug` form hides the content, so that no log can
+/// show it.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Secret(Arc<[u8]>);
 
@@ -70,8 +74,8 @@ pub enum Proof {
     Missing,
     /// The token of an earlier [`RequestBody::LogIn`].
     Token(Secret),
-    /// The name in a verified certificate. A node accepts it only from the holder of that certificate, from a holder
-    /// of one for [`ROOT`], or from its own process.
+    /// The name in a verified certificate. A node accepts it only from the holder of that
+    /// certificate, from a holder of one for [`ROOT`], or from its own process.
     Certificate(String),
 }
 
@@ -97,7 +101,9 @@ impl Requester {
     #[must_use]
     pub fn wrap(self, body: RequestBody) -> RequestBody {
         match self.proof {
-            Some(proof) => RequestBody::AsUser { proof, needs_root: self.needs_root, body: Box::new(body) },
+            Some(proof) => {
+                RequestBody::AsUser { proof, needs_root: self.needs_root, body: Box::new(body) }
+            }
             None => body,
         }
     }
@@ -114,7 +120,8 @@ impl Requester {
     }
 }
 
-/// The first 128 bits of a token's SHA-256. Nodes store only this, so their files and backups contain no usable token.
+/// The first 128 bits of a token's SHA-256. Nodes store only this, so their files and backups
+/// contain no usable token.
 pub type TokenId = u128;
 
 /// A [`Proof`] in the form that a log entry may contain.
@@ -167,11 +174,13 @@ pub enum UserChange {
     Enable,
     /// Turns authentication off, and ends all tokens.
     Disable,
-    /// Adds a user with a hash from [`RequestBody::HashPassword`], or one that can never have a password.
+    /// Adds a user with a hash from [`RequestBody::HashPassword`], or one that can never have a
+    /// password.
     AddUser(String, Option<Secret>),
     /// Deletes a user, and ends its tokens.
     DeleteUser(String),
-    /// Replaces a user's hash, and ends its tokens if that differs. A user without a password keeps having none.
+    /// Replaces a user's hash, and ends its tokens if that differs. A user without a password keeps
+    /// having none.
     SetPassword(String, Secret),
     /// Gives a role to a user.
     GrantRole {
@@ -218,7 +227,8 @@ layout! {
 pub enum UserQuery {
     /// Requests [`UserReport::Switch`].
     Switch,
-    /// Lists the name of the request's user, or nothing if authentication is off. Every user may ask.
+    /// Lists the name of the request's user, or nothing if authentication is off. Every user may
+    /// ask.
     Caller,
     /// Lists the names of all users.
     Users,
@@ -241,7 +251,8 @@ pub enum UserReport {
     Switch {
         /// Whether requests need a user.
         is_enabled: bool,
-        /// The table's revision. It starts at 1, and every change except [`UserChange::Enable`] adds one.
+        /// The table's revision. It starts at 1, and every change except [`UserChange::Enable`]
+        /// adds one.
         revision: u64,
     },
     /// Names of users or roles, in ascending order.
@@ -256,14 +267,16 @@ layout! {
     enum UserReport "report of users" { 1 => Switch { is_enabled, revision }, 2 => Names(names), 3 => Grants(grants), 4 => Hash(hash) }
 }
 
-/// A log command about users that a node creates itself. Applying one twice is harmless, so it needs no session.
+/// A log command about users that a node creates itself. Applying one twice is harmless, so it
+/// needs no session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UserCommand {
     /// Makes a token valid, after the leader has checked a password.
     LogIn {
         /// The user's name.
         name: String,
-        /// The hash that the password has matched. The login fails if the user has another one by now.
+        /// The hash that the password has matched. The login fails if the user has another one by
+        /// now.
         hash: Secret,
         /// The new token.
         token: TokenId,
@@ -281,7 +294,8 @@ pub enum UserCommand {
     SetRoot {
         /// The hash of the password.
         hash: Secret,
-        /// The revision that the table must have, so that a delayed command cannot undo a later change.
+        /// The revision that the table must have, so that a delayed command cannot undo a later
+        /// change.
         revision: u64,
     },
 }
@@ -305,7 +319,8 @@ pub enum AuthError {
     InvalidToken,
     /// The user's roles do not allow the request.
     #[error(
-        "permission denied; the user that the login or the certificate names has no role that allows this"
+        "permission denied; the user that the login or the certificate names has no role that \
+         allows this"
     )]
     Denied,
     /// The user of a login does not exist, or has another password or none.
@@ -355,8 +370,8 @@ pub enum AuthError {
     PasswordTooLong,
     /// The table would exceed [`MAX_USERS_AND_ROLES`] or [`MAX_USER_TABLE_BYTES`].
     #[error(
-        "the users and roles would exceed their limit of {MAX_USERS_AND_ROLES} names or {MAX_USER_TABLE_BYTES} bytes; \
-         delete some"
+        "the users and roles would exceed their limit of {MAX_USERS_AND_ROLES} names or \
+         {MAX_USER_TABLE_BYTES} bytes; delete some"
     )]
     TableFull,
 }

@@ -1,5 +1,5 @@
-//! The messages that nodes exchange after the handshake: Raft's [`Message`]s, and the following ones, which Raft
-//! never sees.
+//! The messages that nodes exchange after the handshake: Raft's [`Message`]s, and the following
+//! ones, which Raft never sees.
 //!
 //! | message | from | to | response |
 //! |---|---|---|---|
@@ -35,8 +35,8 @@ pub enum PeerMessage {
     JoinAccept(JoinAccept),
     /// Informs the leader that a node that the operator has added wants to join.
     JoinRequest(JoinRequest),
-    /// Reports the sender's disk space, its connections, and the furthest progress that it knows for each
-    /// member. This message has no response.
+    /// Reports the sender's disk space, its connections, and the furthest progress that it knows
+    /// for each member. This message has no response.
     PeerStatus(PeerStatus),
     /// Passes a request to the leader for a client that cannot reach it.
     RelayRequest(Box<RelayRequest>),
@@ -44,8 +44,9 @@ pub enum PeerMessage {
     RelayResponse(Box<RelayResponse>),
     /// Reports digests of the sender's state. It is sent from cluster version 0.2 on.
     DigestReport(DigestReport),
-    /// The sender's latest configuration, committed or not, from which a lagging member learns the addresses of
-    /// the others, and their keys. It is sent to nodes that support cluster version 0.2.
+    /// The sender's latest configuration, committed or not, from which a lagging member learns the
+    /// addresses of the others, and their keys. It is sent to nodes that support cluster version
+    /// 0.2.
     Introduction(Configuration),
     /// Asks the leader to propose a command. It is sent from cluster version 0.2 on.
     Users(UserCommand),

@@ -6,15 +6,17 @@ use kvstore_core::wire::layout::layout;
 
 use crate::client::{Request, Response};
 
-/// A request from a client that cannot reach the leader. The sender has checked what it claims about its
-/// caller, and never sends this message twice.
+/// A request from a client that cannot reach the leader. The sender has checked what it claims
+/// about its caller, and never sends this message twice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RelayRequest {
-    /// The sender's boot number. The response repeats it, because request ids start again after a restart.
+    /// The sender's boot number. The response repeats it, because request ids start again after a
+    /// restart.
     pub boot: BootNumber,
     /// The account of the client's certificate, or [`Account::ANONYMOUS`] if it has none.
     pub account: Account,
-    /// The client's request, under an id that the sender chose. It must be one that only the leader serves.
+    /// The client's request, under an id that the sender chose. It must be one that only the leader
+    /// serves.
     pub request: Request,
 }
 

@@ -9,15 +9,15 @@ use kvstore_core::wire::layout::{UpTo, layout};
 pub struct DiskSpace {
     /// The free space in bytes, or `u64::MAX` if it is unknown.
     pub free_bytes: u64,
-    /// The free space that the node needs for its next snapshot and its log. With less, `level` is not
-    /// `Enough`.
+    /// The free space that the node needs for its next snapshot and its log. With less, `level` is
+    /// not `Enough`.
     pub reserve_bytes: u64,
     /// Which client writes the node accepts with this much free space.
     pub level: SpaceLevel,
 }
 
-/// Which client writes a node accepts, given its free disk space. Elections, no-op entries and session expiry
-/// are never blocked.
+/// Which client writes a node accepts, given its free disk space. Elections, no-op entries and
+/// session expiry are never blocked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SpaceLevel {
     /// Not even lease renewals are allowed, because the log is about to run out of space.
@@ -53,8 +53,8 @@ layout! {
 pub struct Capacity {
     /// The node's `--max-data-bytes`.
     pub max_data_bytes: u64,
-    /// The largest history for which the node has disk space and memory, in bytes. It is 0 if the disk would be low
-    /// on space even without a history.
+    /// The largest history for which the node has disk space and memory, in bytes. It is 0 if the
+    /// disk would be low on space even without a history.
     pub max_history_bytes: u64,
     /// Whether the process is close to its memory limit.
     pub is_low_on_memory: bool,
@@ -74,15 +74,15 @@ layout! { struct Capacity { max_data_bytes, max_history_bytes, is_low_on_memory 
 pub struct PeerStatus {
     /// The free space on the sender's disk.
     pub disk_space: DiskSpace,
-    /// The furthest progress that the sender knows for itself and each peer, sorted by member. Used to detect
-    /// a data directory that was rolled back.
+    /// The furthest progress that the sender knows for itself and each peer, sorted by member. Used
+    /// to detect a data directory that was rolled back.
     pub high_water_mark: Vec<(Member, HighWaterMark)>,
     /// The members that the sender is connected to.
     pub links: Vec<Member>,
     /// The sender's software version.
     pub version: String,
-    /// Whether the sender applies entries more slowly than they are committed. The leader then slows expensive
-    /// writes down.
+    /// Whether the sender applies entries more slowly than they are committed. The leader then
+    /// slows expensive writes down.
     pub is_lagging: bool,
     /// How much data the sender can store.
     pub capacity: Capacity,

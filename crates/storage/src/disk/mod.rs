@@ -1,7 +1,8 @@
 //! The file system interface of the storage layer, and its real implementation.
 //!
-//! [`Disk`] is small so that the simulator can implement it and inject the faults of real disks. All other
-//! storage code accesses files through this trait, which [`FileDisk`] implements for a real directory.
+//! [`Disk`] is small so that the simulator can implement it and inject the faults of real disks.
+//! All other storage code accesses files through this trait, which [`FileDisk`] implements for a
+//! real directory.
 
 mod node_files;
 mod workers;
@@ -26,11 +27,11 @@ use super::{BackupError, FinishedJob, Job, OpenError};
 /// One flat directory of files. File names contain no path separators.
 ///
 /// An implementation guarantees only the following:
-/// - Written bytes are visible to later reads, and survive a crash once [`Disk::sync`] on that file has
-///   succeeded. Before that, any subset of them may survive. Overwriting durable bytes with the same values
-///   never loses them.
-/// - After a failed `sync`, the bytes written since the last successful one may be lost, even if reads return
-///   them and later syncs succeed.
+/// - Written bytes are visible to later reads, and survive a crash once [`Disk::sync`] on that file
+///   has succeeded. Before that, any subset of them may survive. Overwriting durable bytes with the
+///   same values never loses them.
+/// - After a failed `sync`, the bytes written since the last successful one may be lost, even if
+///   reads return them and later syncs succeed.
 /// - A create, rename or remove survives a crash once [`Disk::sync_dir`] has succeeded.
 /// - An open handle still refers to the same file after a rename.
 pub trait Disk: Sized {
@@ -43,9 +44,9 @@ pub trait Disk: Sized {
     /// Creates an empty file. Fails if the name exists.
     fn create(&mut self, name: &str) -> io::Result<Self::File>;
 
-    /// Creates an empty file for the caller's exclusive use, replacing one left by a process that has exited.
-    /// Returns `None` if another process may still be using the file. The default implementation assumes that
-    /// no other process uses the directory.
+    /// Creates an empty file for the caller's exclusive use, replacing one left by a process that
+    /// has exited. Returns `None` if another process may still be using the file. The default
+    /// implementation assumes that no other process uses the directory.
     fn claim(&mut self, name: &str) -> io::Result<Option<Self::File>> {
         match self.remove(name) {
             Err(cause) if cause.kind() != ErrorKind::NotFound => Err(cause),
@@ -59,12 +60,12 @@ pub trait Disk: Sized {
     /// Returns the size of a file in bytes.
     fn size(&mut self, file: &Self::File) -> io::Result<u64>;
 
-    /// Reads up to `into.len()` bytes at `offset`. Returns the number of bytes read, or 0 at the end of the
-    /// file.
+    /// Reads up to `into.len()` bytes at `offset`. Returns the number of bytes read, or 0 at the
+    /// end of the file.
     fn read_at(&mut self, file: &Self::File, offset: u64, into: &mut [u8]) -> io::Result<usize>;
 
-    /// Writes some or all of `bytes` at `offset`, extending the file if needed. Returns the number of bytes
-    /// written.
+    /// Writes some or all of `bytes` at `offset`, extending the file if needed. Returns the number
+    /// of bytes written.
     fn write_at(&mut self, file: &Self::File, offset: u64, bytes: &[u8]) -> io::Result<usize>;
 
     /// Makes all earlier writes to a file durable.
@@ -76,8 +77,8 @@ pub trait Disk: Sized {
     /// Removes a file's name. Open handles to the file remain valid.
     fn remove(&mut self, name: &str) -> io::Result<()>;
 
-    /// Truncates `bytes` from the end of a removed but still open file, to free its space gradually. Returns
-    /// `false` if nothing was truncated, as in the default implementation.
+    /// Truncates `bytes` from the end of a removed but still open file, to free its space
+    /// gradually. Returns `false` if nothing was truncated, as in the default implementation.
     fn shorten(&mut self, _file: &Self::File, _bytes: u64) -> bool {
         false
     }
@@ -91,14 +92,15 @@ pub trait Disk: Sized {
     /// Returns the path of the file `name`, for use in messages.
     fn path_of(&self, name: &str) -> String;
 
-    /// Switches to running jobs in the background, if this disk supports it. `wake` is called whenever a job
-    /// completes.
+    /// Switches to running jobs in the background, if this disk supports it. `wake` is called
+    /// whenever a job completes.
     fn start_workers(&mut self, _wake: &Wake) -> io::Result<()> {
         Ok(())
     }
 
-    /// Starts a job. Returns its result if it completes during the call; otherwise [`Disk::next_done`] returns the
-    /// result later. Jobs of one kind complete in the order in which they were started.
+    /// Starts a job. Returns its result if it completes during the call; otherwise
+    /// [`Disk::next_done`] returns the result later. Jobs of one kind complete in the order in
+    /// which they were started.
     fn begin(&mut self, job: Job<Self::File>) -> Option<FinishedJob<Self::File>> {
         Some(job.run(self))
     }
@@ -116,7 +118,8 @@ pub(super) fn read_exact<D: Disk>(
     mut offset: u64,
     length: usize,
 ) -> io::Result<Vec<u8>> {
-    // Zeroed memory from the allocator is much cheaper than `resize`, above all in the tests' builds.
+    // Zeroed memory from the allocator is much cheaper than `resize`, above all in the tests'
+    // builds.
     let mut bytes = vec![0; length];
     let mut into = &mut bytes[..];
     while !into.is_empty() {
@@ -161,14 +164,14 @@ const PRIVATE: u32 = 0o600;
 /// The name of the lock file that marks a directory as in use. It contains the process id.
 const LOCK: &str = "lock";
 
-/// A real directory. A data directory stays locked while this value exists. Both the lock file and the
-/// directory itself are locked, because the lock file could be removed.
+/// A real directory. A data directory stays locked while this value exists. Both the lock file and
+/// the directory itself are locked, because the lock file could be removed.
 #[derive(Debug)]
 pub struct FileDisk {
     path: PathBuf,
     directory: Arc<File>,
-    /// The open lock file. `None` for a backup's directory, and for a read-only directory that has no lock
-    /// file.
+    /// The open lock file. `None` for a backup's directory, and for a read-only directory that has
+    /// no lock file.
     lock: Option<Arc<File>>,
     is_read_only: bool,
     workers: Option<Workers>,
@@ -185,8 +188,8 @@ impl FileDisk {
         }
     }
 
-    /// Returns a second handle to this directory, for a worker thread. The directory stays locked until all
-    /// handles are dropped.
+    /// Returns a second handle to this directory, for a worker thread. The directory stays locked
+    /// until all handles are dropped.
     fn share(&self) -> Self {
         Self {
             path: self.path.clone(),
@@ -216,14 +219,14 @@ impl FileDisk {
         let mut lock = options.open(path.join(LOCK)).map_err(|cause| lock_error(path, cause))?;
         take_lock(path, lock.try_lock())?;
         make_private(path);
-        // The process id in the lock file is only used in error messages, so ignore write errors. A node must
-        // be able to start on a full disk, because running it may free space.
+        // The process id in the lock file is only used in error messages, so ignore write errors. A
+        // node must be able to start on a full disk, because running it may free space.
         let _ = lock.set_len(0).and_then(|()| write!(lock, "{}", std::process::id()));
         Ok(Self::of(path, directory, Some(lock), false))
     }
 
-    /// Opens an existing directory read-only, without modifying even the lock file. A shared lock prevents a
-    /// node from starting in it. All operations that would modify the directory fail.
+    /// Opens an existing directory read-only, without modifying even the lock file. A shared lock
+    /// prevents a node from starting in it. All operations that would modify the directory fail.
     ///
     /// # Errors
     /// The same as for [`FileDisk::open`].
@@ -245,8 +248,8 @@ impl FileDisk {
         Ok(Self::of(path, directory, lock, true))
     }
 
-    /// Opens the parent directory of a standalone file, such as a backup, without locking it. Returns the
-    /// directory and the file's name.
+    /// Opens the parent directory of a standalone file, such as a backup, without locking it.
+    /// Returns the directory and the file's name.
     ///
     /// # Errors
     /// [`BackupError::File`] if the directory cannot be opened or `path` has no valid file name.
@@ -258,23 +261,28 @@ impl FileDisk {
             BackupError::File { action, path, cause }
         };
         let Some(name) = name else {
-            let what = if path.is_dir() { ErrorKind::IsADirectory } else { ErrorKind::InvalidFilename };
+            let what =
+                if path.is_dir() { ErrorKind::IsADirectory } else { ErrorKind::InvalidFilename };
             return Err(failed("use", path, what.into()));
         };
-        let directory = File::open(parent).map_err(|cause| failed("open the directory", parent, cause))?;
+        let directory =
+            File::open(parent).map_err(|cause| failed("open the directory", parent, cause))?;
         Ok((Self::of(parent, directory, None, false), name.to_owned()))
     }
 
-    /// Checks that the current user may create files in the directory, and write to its lock file and to the
-    /// files in `names`.
+    /// Checks that the current user may create files in the directory, and write to its lock file
+    /// and to the files in `names`.
     ///
     /// # Errors
     /// Returns the error that a node would report if it started in this directory.
-    pub fn check_writable<'a>(path: &Path, names: impl Iterator<Item = &'a str>) -> Result<(), OpenError> {
+    pub fn check_writable<'a>(
+        path: &Path,
+        names: impl Iterator<Item = &'a str>,
+    ) -> Result<(), OpenError> {
         let rejected = |cause| directory_error(path, &cause);
         check_access(path).map_err(rejected)?;
-        // Sync the directory to detect a file system that has switched to read-only after an error, which the
-        // access check does not reveal. The sync modifies nothing.
+        // Sync the directory to detect a file system that has switched to read-only after an error,
+        // which the access check does not reveal. The sync modifies nothing.
         File::open(path).and_then(|directory| directory.sync_all()).map_err(rejected)?;
         let lock = path.join(LOCK);
         if lock.exists() {
@@ -321,12 +329,13 @@ fn parent_of(path: &Path) -> &Path {
 fn create_durably(path: &Path) -> io::Result<()> {
     let parent = parent_of(path);
     if path.is_dir() {
-        // An earlier process may have crashed between creating the directory and syncing its parent. Creating
-        // the directory would have required access to the parent. If the parent cannot be opened, kvstore
-        // therefore did not create the directory, and there is nothing to sync.
+        // An earlier process may have crashed between creating the directory and syncing its
+        // parent. Creating the directory would have required access to the parent. If the parent
+        // cannot be opened, kvstore therefore did not create the directory, and there is nothing to
+        // sync.
         return File::open(parent).map_or(Ok(()), |parent| match parent.sync_all() {
-            // A read-only file system image does not support syncing. kvstore cannot have created the
-            // directory there, so ignore the error.
+            // A read-only file system image does not support syncing. kvstore cannot have created
+            // the directory there, so ignore the error.
             Err(cause) if cause.kind() == ErrorKind::InvalidInput => Ok(()),
             synced => synced,
         });
@@ -345,8 +354,8 @@ fn directory_error(path: &Path, cause: &io::Error) -> OpenError {
     OpenError::Directory { path: path.display().to_string(), cause: cause.to_string(), hint }
 }
 
-/// Converts a failure to open the lock file into an error. The error names the lock file if it exists and
-/// access was denied, and the directory otherwise.
+/// Converts a failure to open the lock file into an error. The error names the lock file if it
+/// exists and access was denied, and the directory otherwise.
 fn lock_error(path: &Path, cause: io::Error) -> OpenError {
     let lock = path.join(LOCK);
     match lock.exists() && cause.kind() == ErrorKind::PermissionDenied {
@@ -357,8 +366,8 @@ fn lock_error(path: &Path, cause: io::Error) -> OpenError {
 
 fn locked_error(path: &Path) -> OpenError {
     let holder = fs::read_to_string(path.join(LOCK)).ok();
-    // Read-only commands also lock the directory, but do not write their process id. The stored id may
-    // therefore belong to a node that has exited.
+    // Read-only commands also lock the directory, but do not write their process id. The stored id
+    // may therefore belong to a node that has exited.
     let is_alive = |pid: &u32| {
         let pid = i32::try_from(*pid).ok().and_then(Pid::from_raw);
         pid.is_some_and(|pid| test_kill_process(pid) != Err(Errno::SRCH))
@@ -384,7 +393,12 @@ impl Disk for FileDisk {
 
     fn create(&mut self, name: &str) -> io::Result<File> {
         self.writable()?;
-        OpenOptions::new().read(true).write(true).create_new(true).mode(PRIVATE).open(self.path.join(name))
+        OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .mode(PRIVATE)
+            .open(self.path.join(name))
     }
 
     fn claim(&mut self, name: &str) -> io::Result<Option<File>> {
@@ -402,13 +416,13 @@ impl Disk for FileDisk {
                 if !left.metadata()?.is_file() {
                     return Err(ErrorKind::AlreadyExists.into());
                 }
-                // Leave the existing file alone if another process has locked or replaced it, because that
-                // process may still be writing.
+                // Leave the existing file alone if another process has locked or replaced it,
+                // because that process may still be writing.
                 if left.try_lock().is_err() || !is_there(&left) {
                     return Ok(None);
                 }
-                // Remove the leftover file instead of reusing it: other users may be able to read it, or have
-                // it open. The new file is accessible only to its owner.
+                // Remove the leftover file instead of reusing it: other users may be able to read
+                // it, or have it open. The new file is accessible only to its owner.
                 fs::remove_file(&path)?;
             }
             Err(cause) if cause.kind() == ErrorKind::NotFound => {}
@@ -418,8 +432,8 @@ impl Disk for FileDisk {
             Err(cause) if cause.kind() == ErrorKind::AlreadyExists => return Ok(None),
             created => created?,
         };
-        // Between creating and locking the new file, another process may have mistaken it for a leftover, and
-        // locked or removed it.
+        // Between creating and locking the new file, another process may have mistaken it for a
+        // leftover, and locked or removed it.
         let is_taken = matches!(file.try_lock(), Err(TryLockError::WouldBlock)) || !is_there(&file);
         Ok((!is_taken).then_some(file))
     }

@@ -11,18 +11,22 @@ use rustix::process::geteuid;
 use super::{LOCK, directory_error};
 use crate::{OpenError, is_node_file_name};
 
-/// Checks that every entry with the name of a data file is a regular file. A named pipe could block forever,
-/// and a directory would cause a failure much later, in the middle of a write.
+/// Checks that every entry with the name of a data file is a regular file. A named pipe could block
+/// forever, and a directory would cause a failure much later, in the middle of a write.
 pub(super) fn check_files(path: &Path) -> Result<(), OpenError> {
     let rejected = |cause: io::Error| directory_error(path, &cause);
     for entry in std::fs::read_dir(path).map_err(rejected)? {
         let entry = entry.map_err(rejected)?;
         let is_ours = is_node_file(&entry.file_name());
-        let Some(kind) = entry.file_type().ok().filter(|kind| is_ours && !kind.is_file()) else { continue };
+        let Some(kind) = entry.file_type().ok().filter(|kind| is_ours && !kind.is_file()) else {
+            continue;
+        };
         let found = match std::fs::metadata(entry.path()) {
             Ok(file) if file.is_file() => continue, // a symbolic link to a regular file
             Ok(directory) if directory.is_dir() => "a directory",
-            Err(cause) if kind.is_symlink() && cause.kind() == io::ErrorKind::NotFound => "a broken link",
+            Err(cause) if kind.is_symlink() && cause.kind() == io::ErrorKind::NotFound => {
+                "a broken link"
+            }
             _ => "a special file",
         };
         return Err(OpenError::NoFile { path: entry.path().display().to_string(), found });
@@ -30,12 +34,13 @@ pub(super) fn check_files(path: &Path) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Removes group and other permissions from the data files that the current user owns; earlier builds relied
-/// on the umask. Does the same for the directory unless it contains unrelated files, as `/tmp` does. Errors
-/// are ignored, because some file systems have no permissions.
+/// Removes group and other permissions from the data files that the current user owns; earlier
+/// builds relied on the umask. Does the same for the directory unless it contains unrelated files,
+/// as `/tmp` does. Errors are ignored, because some file systems have no permissions.
 pub(super) fn make_private(path: &Path) {
     let files = std::fs::read_dir(path).into_iter().flatten().flatten();
-    let (node_files, others): (Vec<_>, Vec<_>) = files.partition(|file| is_node_file(&file.file_name()));
+    let (node_files, others): (Vec<_>, Vec<_>) =
+        files.partition(|file| is_node_file(&file.file_name()));
     let node_files = node_files.iter().map(std::fs::DirEntry::path);
     for path in node_files.chain(others.is_empty().then(|| path.to_owned())) {
         let Ok(found) = std::fs::metadata(&path) else { continue };

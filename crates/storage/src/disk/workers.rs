@@ -10,13 +10,14 @@ use kvstore_core::worker::{Wake, Worker};
 use super::FileDisk;
 use crate::{FinishedJob, Job, JobKind};
 
-/// The capacity of each worker's job queue. Only the queue of drops can fill up, because the other jobs are limited
-/// in number or submitted only after the previous one has completed.
+/// The capacity of each worker's job queue. Only the queue of drops can fill up, because the other
+/// jobs are limited in number or submitted only after the previous one has completed.
 const MAX_JOBS: usize = 256;
 
-/// How long the event loop waits for a log write before it continues without the result. Requests that arrive meanwhile
-/// form one batch in the next turn, which is cheaper than handling them one by one. The wait is far shorter than a
-/// heartbeat interval, so a node with a slow disk still responds on time.
+/// How long the event loop waits for a log write before it continues without the result. Requests
+/// that arrive meanwhile form one batch in the next turn, which is cheaper than handling them one
+/// by one. The wait is far shorter than a heartbeat interval, so a node with a slow disk still
+/// responds on time.
 const LOG_WAIT: Duration = Duration::from_millis(5);
 
 /// One worker thread for each kind of job.
@@ -44,12 +45,14 @@ impl Workers {
         Ok(Self(workers))
     }
 
-    /// Queues a job on the worker for its kind. Returns the result of a log write that completes within [`LOG_WAIT`].
+    /// Queues a job on the worker for its kind. Returns the result of a log write that completes
+    /// within [`LOG_WAIT`].
     pub(super) fn begin(&self, job: Job<File>) -> Option<FinishedJob<File>> {
         let worker = &self.0[&job.kind()];
         match job.kind() {
             JobKind::Log => return worker.run_within(job, LOG_WAIT),
-            // If the queue is full, the caller frees the value. That limits the memory that waits to be freed.
+            // If the queue is full, the caller frees the value. That limits the memory that waits
+            // to be freed.
             JobKind::Drops => _ = worker.submit(job),
             _ => worker.submit(job).expect("the job queue never fills up"),
         }
@@ -96,7 +99,9 @@ mod tests {
         storage.run_in_background(move || computation_ended.recv());
         let ((begin, begun), (_end_drop, drop_ended)) = (mpsc::channel(), mpsc::channel());
         storage.drop_in_background(SlowDrop(begin, drop_ended));
-        begun.recv_timeout(Duration::from_secs(60)).expect("the drop begins during the computation");
+        begun
+            .recv_timeout(Duration::from_secs(60))
+            .expect("the drop begins during the computation");
 
         let value = Arc::new(());
         for _ in 0..4 * MAX_JOBS {

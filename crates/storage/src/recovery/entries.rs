@@ -7,8 +7,8 @@ use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{Entry, Payload};
 use kvstore_protocol::client::Command;
 
-/// The replayed entries: the most recent ones, and those older ones that [`crate::Recovered::entries`]
-/// never omits.
+/// The replayed entries: the most recent ones, and those older ones that
+/// [`crate::Recovered::entries`] never omits.
 ///
 /// Invariants: `older` precedes `recent`, which is contiguous and uses `recent_bytes` of memory.
 #[derive(Debug)]

@@ -1,17 +1,19 @@
 //! Crash recovery: rebuilds a node's durable state from its data directory.
 //!
-//! [`survey`] and [`sort_files`] read and validate the directory without modifying it. `inspect` calls them
-//! too, so its verdict matches that of a real start. [`remove`] and [`resume`] then clean up, sync everything
-//! that may not be durable, and reopen the log for writing. A rejected directory is never modified.
+//! [`survey`] and [`sort_files`] read and validate the directory without modifying it. `inspect`
+//! calls them too, so its verdict matches that of a real start. [`remove`] and [`resume`] then
+//! clean up, sync everything that may not be durable, and reopen the log for writing. A rejected
+//! directory is never modified.
 //!
-//! **Torn tail or damage?** A crash can only corrupt the unsynced end of the last segment. Let *b* be the
-//! first missing or invalid record. It is a torn tail **if and only if** it is in the last segment and no
-//! header in that segment, before or after *b*, says that the log was synced up to *b* or beyond. Such a
-//! record was never acknowledged and is dropped. Anything else is damage, and the node does not start.
+//! **Torn tail or damage?** A crash can only corrupt the unsynced end of the last segment. Let *b*
+//! be the first missing or invalid record. It is a torn tail **if and only if** it is in the last
+//! segment and no header in that segment, before or after *b*, says that the log was synced up to
+//! *b* or beyond. Such a record was never acknowledged and is dropped. Anything else is damage, and
+//! the node does not start.
 //!
-//! Dropped bytes stay in the file until they are overwritten, but cannot become valid again. The next record
-//! starts at the same offset and contains the new boot number, so the checksum chain diverges. Any sync
-//! positions in the dropped bytes remain true.
+//! Dropped bytes stay in the file until they are overwritten, but cannot become valid again. The
+//! next record starts at the same offset and contains the new boot number, so the checksum chain
+//! diverges. Any sync positions in the dropped bytes remain true.
 
 mod entries;
 
@@ -35,8 +37,12 @@ use super::segment::{
 use super::snapshot_file::{SnapshotCheck, SnapshotFileError, is_snapshot_name, snapshot_name};
 use super::spares::{SPARE, Spares, UNFINISHED_SPARE, is_recycled_name};
 use super::state::{DurableState, LogSummary, StoredBatch};
-use super::wal::{self, Active, RecordChain, Tail, UNFINISHED_SEGMENT, Wal, segment_name, segment_number};
-use super::{Batch, OpenError, RecoveredSnapshot, StorageOptions, WriteError, segment, snapshot_file};
+use super::wal::{
+    self, Active, RecordChain, Tail, UNFINISHED_SEGMENT, Wal, segment_name, segment_number,
+};
+use super::{
+    Batch, OpenError, RecoveredSnapshot, StorageOptions, WriteError, segment, snapshot_file,
+};
 
 /// The names of temporary files. The log never depends on them, so recovery removes them.
 pub(super) const UNFINISHED: [&str; 4] =
@@ -73,13 +79,13 @@ pub(super) struct Segment<F> {
 pub(super) struct ClassifiedFiles {
     /// The spare (preallocated) segment files to keep. All have the configured segment size.
     pub(super) spares: Spares,
-    /// The files to remove: temporary files, preallocated segment files that are surplus or have the wrong
-    /// size, and snapshots other than the current one.
+    /// The files to remove: temporary files, preallocated segment files that are surplus or have
+    /// the wrong size, and snapshots other than the current one.
     pub(super) useless: Vec<String>,
 }
 
-/// Decides which snapshots, temporary files and spare (preallocated) segment files to keep and which to
-/// remove.
+/// Decides which snapshots, temporary files and spare (preallocated) segment files to keep and
+/// which to remove.
 pub(super) fn sort_files(
     disk: &mut impl Disk,
     options: StorageOptions,
@@ -112,14 +118,16 @@ pub(super) fn remove(disk: &mut impl Disk, names: &[String]) -> Result<(), Write
 
 /// Returns the numbers of all segment files in ascending order.
 pub(super) fn segment_numbers(disk: &mut impl Disk) -> Result<Vec<u64>, OpenError> {
-    let mut numbers: Vec<u64> = list(disk)?.iter().filter_map(|name| segment_number(name)).collect();
+    let mut numbers: Vec<u64> =
+        list(disk)?.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();
     Ok(numbers)
 }
 
-/// Replays the whole log into `survey`, which stays `None` for a new directory. If `node` is given, the log
-/// must belong to that node. After an error, `survey` holds the state replayed so far. `entry_bytes` limits
-/// the memory for the most recent entries. A `known` snapshot is used instead of the snapshot's file.
+/// Replays the whole log into `survey`, which stays `None` for a new directory. If `node` is given,
+/// the log must belong to that node. After an error, `survey` holds the state replayed so far.
+/// `entry_bytes` limits the memory for the most recent entries. A `known` snapshot is used instead
+/// of the snapshot's file.
 pub(super) fn survey<D: Disk>(
     disk: &mut D,
     node: Option<NodeId>,
@@ -146,8 +154,8 @@ pub(super) fn survey<D: Disk>(
     survey.check_cluster_version(disk, versions)
 }
 
-/// Checks that a directory without log segments is really new. A snapshot or an old segment kept for reuse
-/// proves that a log existed, so the directory is then reported as damaged.
+/// Checks that a directory without log segments is really new. A snapshot or an old segment kept
+/// for reuse proves that a log existed, so the directory is then reported as damaged.
 fn check_new(disk: &mut impl Disk) -> Result<(), OpenError> {
     let names = list(disk)?;
     if let Some(name) = names.iter().filter(|name| is_snapshot_name(name)).max() {
@@ -160,8 +168,8 @@ fn check_new(disk: &mut impl Disk) -> Result<(), OpenError> {
     }
 }
 
-/// Makes the recovered state durable and records a new boot number, whose increment depends on the random
-/// value `drawn`. Returns the log, open for appending, and its summary.
+/// Makes the recovered state durable and records a new boot number, whose increment depends on the
+/// random value `drawn`. Returns the log, open for appending, and its summary.
 pub(super) fn resume<D: Disk>(
     disk: &mut D,
     options: StorageOptions,
@@ -169,20 +177,27 @@ pub(super) fn resume<D: Disk>(
     spares: Spares,
     drawn: u64,
 ) -> Result<(Wal<D::File>, LogSummary), WriteError> {
-    let Survey { mut summary, last: Segment { name, file, header, bytes, scan }, unproven, held, .. } =
-        survey;
+    let Survey {
+        mut summary,
+        last: Segment { name, file, header, bytes, scan },
+        unproven,
+        held,
+        ..
+    } = survey;
     // The previous process may have created or renamed files without syncing the directory.
     wal::sync_names(disk, options)?;
     for (name, file) in &unproven {
         wal::sync(disk, options, name, file)?;
     }
     if let Some(SnapshotId { index, .. }) = summary.state.snapshot {
-        // Sync the snapshot too, because the previous process may have run with `--unsafe-no-fsync`.
+        // Sync the snapshot too, because the previous process may have run with
+        // `--unsafe-no-fsync`.
         let name = snapshot_name(index);
         let file = disk.open(&name).map_err(|cause| wal::failed(disk, "open", &name, &cause))?;
         wal::sync(disk, options, &name, &file)?;
     }
-    let first_unproven = scan.records.iter().find(|record| record.header.link.number > scan.claimed);
+    let first_unproven =
+        scan.records.iter().find(|record| record.header.link.number > scan.claimed);
     let tail = Tail::of(&bytes[..scan.end]);
     let active = Active { file: Some(file), name, header, offset: scan.end, tail };
     let chain = RecordChain { checksum: scan.chain, last: scan.last };
@@ -209,17 +224,21 @@ pub(super) fn read_segment<D: Disk>(
     if size_bytes < PAGE_BYTES as u64 {
         return Err(damaged(disk, &name, size_bytes as usize, "the file is truncated"));
     }
-    let header_page =
-        disk::read_exact(disk, &file, 0, PAGE_BYTES).map_err(|cause| unreadable(disk, &name, cause))?;
+    let header_page = disk::read_exact(disk, &file, 0, PAGE_BYTES)
+        .map_err(|cause| unreadable(disk, &name, cause))?;
     let header = SegmentHeader::decode(&header_page).map_err(|error| match error {
         HeaderError::Damaged => damaged(disk, &name, 0, "its header page is invalid"),
         HeaderError::Version(version) => {
             OpenError::UnknownVersion { path: disk.path_of(&name), version, read: segment::VERSION }
         }
     })?;
-    if header.segment != number || header.size_bytes != size_bytes || size_bytes % PAGE_BYTES as u64 != 0 {
+    if header.segment != number
+        || header.size_bytes != size_bytes
+        || size_bytes % PAGE_BYTES as u64 != 0
+    {
         let what = format!(
-            "the file's name or size ({size_bytes} bytes) does not match its header (segment {}, {} bytes)",
+            "the file's name or size ({size_bytes} bytes) does not match its header (segment {}, \
+             {} bytes)",
             header.segment, header.size_bytes
         );
         return Err(damaged(disk, &name, 0, what));
@@ -255,10 +274,11 @@ fn begin<D: Disk>(
     })
 }
 
-/// Decodes the state record at the start of the oldest segment, where replay begins. `join_snapshot` checks
-/// later that a snapshot covers the entries before this segment.
+/// Decodes the state record at the start of the oldest segment, where replay begins.
+/// `join_snapshot` checks later that a snapshot covers the entries before this segment.
 fn oldest_state<D: Disk>(disk: &D, segment: &Segment<D::File>) -> Result<LogSummary, OpenError> {
-    let first = segment.scan.records.first().filter(|record| record.header.kind == RecordKind::State);
+    let first =
+        segment.scan.records.first().filter(|record| record.header.kind == RecordKind::State);
     let Some(record) = first else { return Err(stateless(disk, &segment.name)) };
     let payload = Bytes::copy_from_slice(&segment.bytes[record.payload.clone()]);
     let state = DurableState::decode(payload).map_err(|cause| {
@@ -275,7 +295,11 @@ fn stateless(disk: &impl Disk, name: &str) -> OpenError {
     damaged(disk, name, PAGE_BYTES, "the state record at the start of the segment is missing")
 }
 
-fn follow<D: Disk>(disk: &D, survey: &mut Survey<D::File>, next: Segment<D::File>) -> Result<(), OpenError> {
+fn follow<D: Disk>(
+    disk: &D,
+    survey: &mut Survey<D::File>,
+    next: Segment<D::File>,
+) -> Result<(), OpenError> {
     let last = std::mem::replace(&mut survey.last, next);
     let next = &survey.last;
     let continues = next.header.segment == last.header.segment + 1
@@ -283,8 +307,11 @@ fn follow<D: Disk>(disk: &D, survey: &mut Survey<D::File>, next: Segment<D::File
         && next.header.first_record == last.scan.last + 1
         && next.header.previous == last.scan.chain;
     if !continues {
-        let what =
-            format!("record {} is damaged or missing: {} does not follow", last.scan.last + 1, next.name);
+        let what = format!(
+            "record {} is damaged or missing: {} does not follow",
+            last.scan.last + 1,
+            next.name
+        );
         return Err(damaged(disk, &last.name, last.scan.end, what));
     }
     if next.header.synced_upto < next.header.first_record {
@@ -333,7 +360,10 @@ impl<F> Survey<F> {
     fn replay_state(&mut self, payload: Bytes) -> Result<Option<String>, DecodeError> {
         let state = DurableState::decode(payload)?;
         let known = &self.summary.state;
-        if state.node != known.node || state.incarnation != known.incarnation || state.boot < known.boot {
+        if state.node != known.node
+            || state.incarnation != known.incarnation
+            || state.boot < known.boot
+        {
             return Ok(Some("its state record belongs to another directory".to_owned()));
         }
         if state.last != known.last || state.snapshot != known.snapshot {
@@ -345,7 +375,11 @@ impl<F> Survey<F> {
         Ok(contradiction)
     }
 
-    fn replay_batch(&mut self, offset: usize, payload: Bytes) -> Result<Option<String>, DecodeError> {
+    fn replay_batch(
+        &mut self,
+        offset: usize,
+        payload: Bytes,
+    ) -> Result<Option<String>, DecodeError> {
         let bytes = offset..offset + record_bytes(payload.len());
         let stored = StoredBatch::decode(payload)?;
         let contradiction = self.summary.contradiction(&stored.as_batch());
@@ -375,8 +409,8 @@ impl<F> Survey<F> {
         Ok(contradiction)
     }
 
-    /// Loads the snapshot that the log refers to, and skips the entries that it covers. Without a snapshot,
-    /// the log must start at index 1.
+    /// Loads the snapshot that the log refers to, and skips the entries that it covers. Without a
+    /// snapshot, the log must start at index 1.
     fn join_snapshot(
         &mut self,
         disk: &mut impl Disk,
@@ -394,7 +428,9 @@ impl<F> Survey<F> {
             return Err(damaged(disk, &oldest, 0, what));
         }
         if start > self.summary.state.last.0 {
-            let what = format!("it refers to a snapshot up to entry {start}, but the log ends before that");
+            let what = format!(
+                "it refers to a snapshot up to entry {start}, but the log ends before that"
+            );
             return Err(damaged(disk, &oldest, 0, what));
         }
         self.base = start;
@@ -405,22 +441,33 @@ impl<F> Survey<F> {
         Ok(())
     }
 
-    /// Checks that this build supports the cluster version in the latest configuration. A build that no
-    /// longer supports that version would write data that the other members cannot read.
-    fn check_cluster_version(&self, disk: &impl Disk, versions: VersionRange) -> Result<(), OpenError> {
+    /// Checks that this build supports the cluster version in the latest configuration. A build
+    /// that no longer supports that version would write data that the other members cannot read.
+    fn check_cluster_version(
+        &self,
+        disk: &impl Disk,
+        versions: VersionRange,
+    ) -> Result<(), OpenError> {
         let of_entry = |entry: &Entry| match &entry.payload {
             Payload::Configuration(configuration) => Some(configuration.cluster_version),
             Payload::NoOp { .. } | Payload::Command(_) => None,
         };
-        let of_snapshot = self.snapshot.as_ref().map(|known| known.snapshot.configuration.cluster_version);
-        let mut after_snapshot = self.entries.iter().rev().take_while(|entry| entry.index > self.base);
+        let of_snapshot =
+            self.snapshot.as_ref().map(|known| known.snapshot.configuration.cluster_version);
+        let mut after_snapshot =
+            self.entries.iter().rev().take_while(|entry| entry.index > self.base);
         let cluster_version = after_snapshot.find_map(of_entry).or(of_snapshot);
-        let checked = cluster_version.map_or(Ok(()), |cluster_version| versions.check(cluster_version));
-        checked.map_err(|cause| OpenError::ClusterVersion { path: disk.path_of(&self.last.name), cause })
+        let checked =
+            cluster_version.map_or(Ok(()), |cluster_version| versions.check(cluster_version));
+        checked.map_err(|cause| OpenError::ClusterVersion {
+            path: disk.path_of(&self.last.name),
+            cause,
+        })
     }
 }
 
-/// Returns an error if the directory contains `restore.part`, the file that marks an unfinished restore.
+/// Returns an error if the directory contains `restore.part`, the file that marks an unfinished
+/// restore.
 pub(super) fn check_restored(disk: &mut impl Disk) -> Result<(), OpenError> {
     match list(disk)?.iter().any(|name| name == UNFINISHED_RESTORE) {
         true => Err(OpenError::UnfinishedRestore { path: disk.path_of("") }),
@@ -429,7 +476,10 @@ pub(super) fn check_restored(disk: &mut impl Disk) -> Result<(), OpenError> {
 }
 
 /// Reads the snapshot `id` and checks that the file matches that id.
-fn read_named_snapshot(disk: &mut impl Disk, id: &SnapshotId) -> Result<RecoveredSnapshot, OpenError> {
+fn read_named_snapshot(
+    disk: &mut impl Disk,
+    id: &SnapshotId,
+) -> Result<RecoveredSnapshot, OpenError> {
     let name = snapshot_name(id.index);
     if !list(disk)?.contains(&name) {
         return Err(damaged(disk, &name, 0, "the snapshot that the log depends on is missing"));
@@ -452,11 +502,12 @@ pub(super) fn read_snapshot(
     let mut check = SnapshotCheck::default();
     let mut state = Vec::new();
     for offset in (0..size_bytes).step_by(SLICE_BYTES as usize) {
-        let slice = disk::read_exact(disk, &file, offset, SLICE_BYTES.min(size_bytes - offset) as usize)
-            .map_err(|cause| unreadable(disk, name, cause))?;
+        let slice =
+            disk::read_exact(disk, &file, offset, SLICE_BYTES.min(size_bytes - offset) as usize)
+                .map_err(|cause| unreadable(disk, name, cause))?;
         let payloads = check.feed(&slice).map_err(|error| snapshot_error(disk, name, error))?;
-        // Copy each payload out of the read buffer. A slice would keep the whole buffer allocated until the
-        // state machine is built.
+        // Copy each payload out of the read buffer. A slice would keep the whole buffer allocated
+        // until the state machine is built.
         state.extend(payloads.iter().map(|payload| Bytes::copy_from_slice(payload)));
     }
     let (snapshot, id) = check.finish().map_err(|error| snapshot_error(disk, name, error))?;
@@ -481,7 +532,8 @@ pub(super) fn list(disk: &mut impl Disk) -> Result<Vec<String>, OpenError> {
 
 /// Opens the file `name`, and returns it with its size in bytes.
 pub(super) fn open<D: Disk>(disk: &mut D, name: &str) -> Result<(D::File, u64), OpenError> {
-    let opened = disk.open(name).and_then(|file| disk.size(&file).map(|size_bytes| (file, size_bytes)));
+    let opened =
+        disk.open(name).and_then(|file| disk.size(&file).map(|size_bytes| (file, size_bytes)));
     opened.map_err(|cause| unreadable(disk, name, cause))
 }
 

@@ -5,8 +5,8 @@ use super::*;
 use crate::segment::{RecordLink, header_checksum, put_record};
 use crate::{FileDisk, Storage};
 
-/// Builds a segment with valid checksums whose snapshot index (9) is beyond its last entry (3). kvstore never
-/// writes such a segment, so opening it must fail.
+/// Builds a segment with valid checksums whose snapshot index (9) is beyond its last entry (3).
+/// kvstore never writes such a segment, so opening it must fail.
 #[test]
 fn oldest_segment_with_a_snapshot_beyond_the_log_is_damage() {
     let directory = tempfile::TempDir::new().unwrap();

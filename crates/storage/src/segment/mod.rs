@@ -22,25 +22,26 @@
 //! 4092    4  checksum of the first 4092 bytes
 //! ```
 //!
-//! Integers are little-endian, and checksums are CRC-32C. A record header's checksum covers a **salt**
-//! followed by bytes 4 to 39 of the header. The salt is the incarnation, the segment number and the record's
-//! offset (`u64` each), and the checksum of the previous segment's last record (`u32`). A header can
-//! therefore be verified in isolation, and is valid only at one offset of one segment of one directory. Stale
-//! bytes in a recycled file never pass as a record. A client also cannot craft a value that passes as a
-//! record after the file is recycled, because the future salt is unknown when the value is written. Each
-//! header includes the checksums of its payload and of the previous record, so the records form a chain in
-//! which none can be dropped, duplicated or reordered.
+//! Integers are little-endian, and checksums are CRC-32C. A record header's checksum covers a
+//! **salt** followed by bytes 4 to 39 of the header. The salt is the incarnation, the segment
+//! number and the record's offset (`u64` each), and the checksum of the previous segment's last
+//! record (`u32`). A header can therefore be verified in isolation, and is valid only at one offset
+//! of one segment of one directory. Stale bytes in a recycled file never pass as a record. A client
+//! also cannot craft a value that passes as a record after the file is recycled, because the future
+//! salt is unknown when the value is written. Each header includes the checksums of its payload and
+//! of the previous record, so the records form a chain in which none can be dropped, duplicated or
+//! reordered.
 //!
-//! A header page is valid **if and only if** its magic and checksum match; its version is checked afterwards.
-//! A record is valid **if and only if** (1) its header checksum matches, its kind is known and the last seven
-//! header bytes are zero, (2) its number and previous checksum continue the chain, and (3) its payload is
-//! within the file and matches its checksum. A segment's records are the unbroken run of valid records after
-//! the header page.
+//! A header page is valid **if and only if** its magic and checksum match; its version is checked
+//! afterwards. A record is valid **if and only if** (1) its header checksum matches, its kind is
+//! known and the last seven header bytes are zero, (2) its number and previous checksum continue
+//! the chain, and (3) its payload is within the file and matches its checksum. A segment's records
+//! are the unbroken run of valid records after the header page.
 //!
-//! A **marker** is not part of the chain. It says how far the log is synced, until a later record carries
-//! that information. It is written, without a sync, at the start of the page after the last record. The next
-//! record may overwrite it. Because the marker is in a separate page, damage to the last record's page does
-//! not destroy it.
+//! A **marker** is not part of the chain. It says how far the log is synced, until a later record
+//! carries that information. It is written, without a sync, at the start of the page after the last
+//! record. The next record may overwrite it. Because the marker is in a separate page, damage to
+//! the last record's page does not destroy it.
 
 use std::ops::Range;
 
@@ -90,7 +91,8 @@ pub(super) struct SegmentHeader {
     pub(super) first_index: LogIndex,
     /// The number of the segment's first record.
     pub(super) first_record: u64,
-    /// All records up to this record number were durable when the file became a segment (by being renamed).
+    /// All records up to this record number were durable when the file became a segment (by being
+    /// renamed).
     pub(super) synced_upto: u64,
     /// The checksum of the previous segment's last record.
     pub(super) previous: u32,
@@ -113,8 +115,8 @@ layout! {
     }
 }
 
-/// Encodes the first page of a segment or snapshot file: magic, version, `header`, zero padding and a
-/// checksum.
+/// Encodes the first page of a segment or snapshot file: magic, version, `header`, zero padding and
+/// a checksum.
 pub(super) fn header_page(magic: [u8; 8], version: u32, header: &impl Field) -> Bytes {
     let mut out = Writer::with_capacity(PAGE_BYTES);
     out.put(&magic);
@@ -128,7 +130,11 @@ pub(super) fn header_page(magic: [u8; 8], version: u32, header: &impl Field) -> 
 }
 
 /// Verifies and decodes a page written by `header_page`.
-pub(super) fn read_header<T: Field>(magic: [u8; 8], version: u32, page: &[u8]) -> Result<T, HeaderError> {
+pub(super) fn read_header<T: Field>(
+    magic: [u8; 8],
+    version: u32,
+    page: &[u8],
+) -> Result<T, HeaderError> {
     let is_intact = |page: &[u8]| header_checksum(page) == crc32c::crc32c(&page[..CHECKSUM_AT]);
     if page.len() != PAGE_BYTES || page[..8] != magic || !is_intact(page) {
         return Err(HeaderError::Damaged);
@@ -168,10 +174,11 @@ pub(super) fn header_checksum(page: &[u8]) -> u32 {
 pub(super) struct Salt {
     /// The random id of the data directory.
     pub(super) incarnation: Incarnation,
-    /// The segment number. A reused file gets a new number, so its old records no longer pass the checksum.
+    /// The segment number. A reused file gets a new number, so its old records no longer pass the
+    /// checksum.
     pub(super) segment: u64,
-    /// The checksum of the previous segment's last record. A client cannot predict it, so the client cannot
-    /// store a value that would look like a valid record once the file is reused.
+    /// The checksum of the previous segment's last record. A client cannot predict it, so the
+    /// client cannot store a value that would look like a valid record once the file is reused.
     pub(super) previous: u32,
 }
 
@@ -190,8 +197,8 @@ impl Salt {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum RecordKind {
-    /// A full copy of the durable state except the log entries. Written at the start of every segment, and
-    /// each time the node starts.
+    /// A full copy of the durable state except the log entries. Written at the start of every
+    /// segment, and each time the node starts.
     State = 1,
     /// The log entries and state changes from one turn of the event loop.
     Batch = 2,
@@ -203,7 +210,9 @@ pub(super) enum RecordKind {
 
 impl RecordKind {
     fn from_byte(byte: u8) -> Option<Self> {
-        [Self::State, Self::Batch, Self::Marker, Self::Snapshot].into_iter().find(|kind| *kind as u8 == byte)
+        [Self::State, Self::Batch, Self::Marker, Self::Snapshot]
+            .into_iter()
+            .find(|kind| *kind as u8 == byte)
     }
 }
 
@@ -212,8 +221,8 @@ impl RecordKind {
 pub(super) struct RecordLink {
     /// The checksum of the previous record, or of the header page for a segment's first record.
     pub(super) previous: u32,
-    /// The record's sequence number. A sync marker (`RecordKind::Marker`) repeats the previous record's
-    /// number.
+    /// The record's sequence number. A sync marker (`RecordKind::Marker`) repeats the previous
+    /// record's number.
     pub(super) number: u64,
     /// All records up to this number were durable when this record was encoded.
     pub(super) synced_upto: u64,
@@ -232,8 +241,8 @@ pub(super) struct RecordHeader {
     payload_checksum: u32,
 }
 
-/// Appends a record to `out` and returns its checksum. The checksum covers `offset`, so the record is valid
-/// only at that position in the file.
+/// Appends a record to `out` and returns its checksum. The checksum covers `offset`, so the record
+/// is valid only at that position in the file.
 ///
 /// # Panics
 /// Panics if the payload is 4 GiB or larger. Batch size limits keep payloads far smaller.
@@ -255,7 +264,10 @@ pub(super) fn put_record(
     LittleEndian::write_u32(&mut header[4..], link.previous);
     LittleEndian::write_u64(&mut header[8..], link.number);
     LittleEndian::write_u64(&mut header[16..], link.synced_upto);
-    LittleEndian::write_u32(&mut header[24..], u32::try_from(payload.len()).expect("a batch is below 4 GiB"));
+    LittleEndian::write_u32(
+        &mut header[24..],
+        u32::try_from(payload.len()).expect("a batch is below 4 GiB"),
+    );
     LittleEndian::write_u32(&mut header[28..], payload_checksum);
     header[32] = kind as u8;
     let checksum = salt.checksum(offset, header);
@@ -263,13 +275,15 @@ pub(super) fn put_record(
     checksum
 }
 
-/// Returns the record header at `offset`, if there is a valid one. Recovery probes millions of offsets in
-/// arbitrary data, where a 32-bit checksum could match by chance, so the seven zero bytes are checked too.
+/// Returns the record header at `offset`, if there is a valid one. Recovery probes millions of
+/// offsets in arbitrary data, where a 32-bit checksum could match by chance, so the seven zero
+/// bytes are checked too.
 fn header_at(bytes: &[u8], offset: usize, salt: Salt) -> Option<RecordHeader> {
     leading_header(bytes.get(offset..)?, offset, salt)
 }
 
-/// Returns the record header at the start of `bytes`, which were read from `offset`, if it is valid.
+/// Returns the record header at the start of `bytes`, which were read from `offset`, if it is
+/// valid.
 fn leading_header(bytes: &[u8], offset: usize, salt: Salt) -> Option<RecordHeader> {
     let header = bytes.get(..RECORD_HEADER_BYTES)?;
     let kind = RecordKind::from_byte(header[32])?;
@@ -288,7 +302,8 @@ fn leading_header(bytes: &[u8], offset: usize, salt: Salt) -> Option<RecordHeade
     })
 }
 
-/// Returns the byte range of the payload for the header at `offset`, or `None` if the payload is damaged.
+/// Returns the byte range of the payload for the header at `offset`, or `None` if the payload is
+/// damaged.
 fn payload_at(bytes: &[u8], offset: usize, header: &RecordHeader) -> Option<Range<usize>> {
     let payload_bytes = header.payload_bytes as usize;
     let start = offset + RECORD_HEADER_BYTES;
@@ -296,9 +311,13 @@ fn payload_at(bytes: &[u8], offset: usize, header: &RecordHeader) -> Option<Rang
     (crc32c::crc32c(padded) == header.payload_checksum).then_some(start..start + payload_bytes)
 }
 
-/// Verifies the record at the start of `bytes`, which were read from `offset` of a segment. Returns its kind and the
-/// range of its payload in `bytes`, or `None` if it is damaged.
-pub(super) fn record_at(bytes: &[u8], offset: usize, salt: Salt) -> Option<(RecordKind, Range<usize>)> {
+/// Verifies the record at the start of `bytes`, which were read from `offset` of a segment. Returns
+/// its kind and the range of its payload in `bytes`, or `None` if it is damaged.
+pub(super) fn record_at(
+    bytes: &[u8],
+    offset: usize,
+    salt: Salt,
+) -> Option<(RecordKind, Range<usize>)> {
     let header = leading_header(bytes, offset, salt)?;
     Some((header.kind, payload_at(bytes, 0, &header)?))
 }
@@ -324,9 +343,9 @@ pub(super) struct Scan {
     pub(super) chain: u32,
     /// The number of the last valid record.
     pub(super) last: u64,
-    /// The highest record number that any intact header in the segment reports as synced, including headers
-    /// after `end`. A record is reported as synced only after its sync has succeeded. An unreadable record up
-    /// to this number was therefore once complete, and has been damaged since.
+    /// The highest record number that any intact header in the segment reports as synced, including
+    /// headers after `end`. A record is reported as synced only after its sync has succeeded. An
+    /// unreadable record up to this number was therefore once complete, and has been damaged since.
     pub(super) claimed: u64,
 }
 
@@ -378,8 +397,8 @@ pub(super) struct Remnant {
 /// The records that [`scan_past_damage`] could still find in a damaged segment.
 #[derive(Debug)]
 pub(super) struct DamagedScan {
-    /// The records in the order written. Records with a damaged header are missing, so the record numbers may
-    /// have gaps.
+    /// The records in the order written. Records with a damaged header are missing, so the record
+    /// numbers may have gaps.
     pub(super) records: Vec<Remnant>,
     /// The highest record number that any intact header reports as synced.
     pub(super) claimed: u64,
@@ -391,17 +410,21 @@ fn headers(bytes: &[u8], start: usize, salt: Salt) -> impl Iterator<Item = (usiz
     offsets.filter_map(move |offset| Some((offset, header_at(bytes, offset, salt)?)))
 }
 
-/// Reads a segment like [`scan`], but continues after damage. `synced_upto` is the sync position from the
-/// header page, or 0 if that page is damaged.
+/// Reads a segment like [`scan`], but continues after damage. `synced_upto` is the sync position
+/// from the header page, or 0 if that page is damaged.
 pub(super) fn scan_past_damage(bytes: &[u8], salt: Salt, synced_upto: u64) -> DamagedScan {
     let headers: Vec<_> = headers(bytes, PAGE_BYTES, salt).collect();
-    let claimed = headers.iter().map(|(_, header)| header.link.synced_upto).fold(synced_upto, u64::max);
+    let claimed =
+        headers.iter().map(|(_, header)| header.link.synced_upto).fold(synced_upto, u64::max);
     let mut records: Vec<Remnant> = Vec::new();
-    for (offset, header) in headers.into_iter().filter(|(_, header)| header.kind != RecordKind::Marker) {
+    for (offset, header) in
+        headers.into_iter().filter(|(_, header)| header.kind != RecordKind::Marker)
+    {
         let last = records.last().map(|record| record.header);
-        let follows = last.map_or(offset == PAGE_BYTES, |last| header.link.previous == last.checksum);
-        // Accept a record after a gap only if the missing records had been synced. Otherwise the record is a
-        // leftover of an interrupted write, which recovery has already dropped.
+        let follows =
+            last.map_or(offset == PAGE_BYTES, |last| header.link.previous == last.checksum);
+        // Accept a record after a gap only if the missing records had been synced. Otherwise the
+        // record is a leftover of an interrupted write, which recovery has already dropped.
         let number = header.link.number;
         let last_number = last.map_or(0, |last| last.link.number);
         let follows_damage = last_number < claimed && last_number < number && number - 1 <= claimed;
@@ -418,9 +441,9 @@ pub(super) fn scan_past_damage(bytes: &[u8], salt: Salt, synced_upto: u64) -> Da
     DamagedScan { records, claimed }
 }
 
-/// Reconstructs the checksum salt of a segment whose header page is damaged. Tries the values in the damaged
-/// page, in the first state record, and in `expected` (derived from the previous segment). Returns the first
-/// combination with which a record header passes its checksum.
+/// Reconstructs the checksum salt of a segment whose header page is damaged. Tries the values in
+/// the damaged page, in the first state record, and in `expected` (derived from the previous
+/// segment). Returns the first combination with which a record header passes its checksum.
 pub(super) fn guess_salt(bytes: &[u8], segment: u64, expected: Option<Salt>) -> Option<Salt> {
     const INCARNATION_AT: [usize; 2] = [40, PAGE_BYTES + RECORD_HEADER_BYTES + 8];
     const PREVIOUS_AT: usize = 72;
@@ -429,14 +452,14 @@ pub(super) fn guess_salt(bytes: &[u8], segment: u64, expected: Option<Salt>) -> 
     let incarnations = stored.chain(expected.map(|salt| salt.incarnation));
     let previous = LittleEndian::read_u32(bytes.get(PREVIOUS_AT..PREVIOUS_AT + 4)?);
     let previous = [previous, expected.map_or(0, |salt| salt.previous)];
-    let mut salts =
-        incarnations.flat_map(|incarnation| previous.map(|previous| Salt { incarnation, segment, previous }));
+    let mut salts = incarnations
+        .flat_map(|incarnation| previous.map(|previous| Salt { incarnation, segment, previous }));
     salts.find(|salt| headers(bytes, PAGE_BYTES, *salt).next().is_some())
 }
 
-/// Returns the byte range of an incomplete write after the last valid record, if there is one. If that write
-/// has no intact record header, only the rest of the current page is examined, because later pages may hold
-/// stale data from an earlier use of the file.
+/// Returns the byte range of an incomplete write after the last valid record, if there is one. If
+/// that write has no intact record header, only the rest of the current page is examined, because
+/// later pages may hold stale data from an earlier use of the file.
 pub(super) fn torn_tail(bytes: &[u8], header: &SegmentHeader, scan: &Scan) -> Option<Range<usize>> {
     let end = match header_at(bytes, scan.end, header.salt()) {
         Some(marker) if marker.kind == RecordKind::Marker => return None,

@@ -19,9 +19,11 @@ fn example_header() -> SegmentHeader {
     }
 }
 
-/// Returns record 9 at offset 4184, which holds a vote for node 3 in term 5 and that node's no-op entry.
+/// Returns record 9 at offset 4184, which holds a vote for node 3 in term 5 and that node's no-op
+/// entry.
 fn example_record() -> Bytes {
-    let entry = Entry::new(LogIndex(7), Term(5), ClusterTime(1000), Payload::NoOp { leader: NodeId(3) });
+    let entry =
+        Entry::new(LogIndex(7), Term(5), ClusterTime(1000), Payload::NoOp { leader: NodeId(3) });
     let hard_state = HardState {
         term: Term(5),
         voted_for: Some(Member { id: NodeId(3), incarnation: Incarnation(0x30) }),
@@ -29,11 +31,18 @@ fn example_record() -> Bytes {
     let batch = Batch { hard_state: Some(hard_state), entries: &[entry], ..Batch::default() };
     let link = RecordLink { previous: 0xAABB_CCDD, number: 9, synced_upto: 8 };
     let mut out = Writer::new();
-    put_record(&mut out, (example_header().salt(), 4184), link, RecordKind::Batch, &encode_batch(&batch));
+    put_record(
+        &mut out,
+        (example_header().salt(), 4184),
+        link,
+        RecordKind::Batch,
+        &encode_batch(&batch),
+    );
     out.into_bytes()
 }
 
-/// Formats `bytes` as the hex dump in `docs/internals/formats.md`: 16 bytes per line, omitting all-zero lines.
+/// Formats `bytes` as the hex dump in `docs/internals/formats.md`: 16 bytes per line, omitting
+/// all-zero lines.
 pub(crate) fn hex_lines(bytes: &[u8]) -> Vec<String> {
     let lines = bytes.chunks(16).enumerate().filter(|(_, line)| line.iter().any(|byte| *byte != 0));
     let hex = |line: &[u8]| line.iter().map(|byte| format!(" {byte:02x}")).collect::<String>();

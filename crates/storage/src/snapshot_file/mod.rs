@@ -15,13 +15,14 @@
 //! 4092    4  checksum of the first 4092 bytes
 //! ```
 //!
-//! A chunk's checksum covers the previous checksum (the header page's, for the first chunk), the length and
-//! the payload. Each chunk can thus be verified as it arrives, and the final checksum covers the whole file,
-//! which detects changed, dropped, duplicated or reordered chunks. The first chunk holds the configuration as
-//! of the last entry. The remaining chunks hold the serialized state machine, which this module does not
-//! interpret.
+//! A chunk's checksum covers the previous checksum (the header page's, for the first chunk), the
+//! length and the payload. Each chunk can thus be verified as it arrives, and the final checksum
+//! covers the whole file, which detects changed, dropped, duplicated or reordered chunks. The first
+//! chunk holds the configuration as of the last entry. The remaining chunks hold the serialized
+//! state machine, which this module does not interpret.
 //!
-//! The file does not identify the node that wrote it, so a follower stores a received snapshot byte for byte.
+//! The file does not identify the node that wrote it, so a follower stores a received snapshot byte
+//! for byte.
 
 use std::iter;
 
@@ -40,7 +41,8 @@ pub(super) const VERSION: u32 = 4;
 
 const MAGIC: [u8; 8] = *b"KVSTSNP\n";
 const CHUNK_HEADER_BYTES: usize = 8;
-/// The maximum chunk size. The parser treats a larger length as damage instead of waiting for more bytes.
+/// The maximum chunk size. The parser treats a larger length as damage instead of waiting for more
+/// bytes.
 const MAX_CHUNK_BYTES: usize = 4 << 20;
 
 /// Returns the file name of the snapshot at `index`.
@@ -59,16 +61,16 @@ pub(super) fn snapshot_index(name: &str) -> Option<LogIndex> {
     (snapshot_name(index) == name).then_some(index)
 }
 
-/// Returns whether a file that starts with `bytes` is a snapshot, possibly a damaged or truncated one. A
-/// magic number with one wrong byte still counts, so that the file is reported as damaged and not as another
-/// kind of file.
+/// Returns whether a file that starts with `bytes` is a snapshot, possibly a damaged or truncated
+/// one. A magic number with one wrong byte still counts, so that the file is reported as damaged
+/// and not as another kind of file.
 fn resembles_snapshot(bytes: &[u8]) -> bool {
     let wrong = bytes.iter().zip(MAGIC).filter(|(found, expected)| **found != *expected).count();
     !bytes.is_empty() && wrong <= usize::from(bytes.len() >= MAGIC.len())
 }
 
-/// Lazily encodes a snapshot file: the header page, the configuration, one chunk for each slice of `state`,
-/// and an empty chunk that ends the file.
+/// Lazily encodes a snapshot file: the header page, the configuration, one chunk for each slice of
+/// `state`, and an empty chunk that ends the file.
 pub fn encode<S: Iterator<Item = Bytes>>(
     snapshot: &Snapshot,
     state: S,
@@ -87,8 +89,8 @@ pub fn encode<S: Iterator<Item = Bytes>>(
     iter::once(page).chain(chunks)
 }
 
-/// Appends a chunk that follows the checksum `previous`, and returns the new checksum. An empty `payload`
-/// marks the end of the file.
+/// Appends a chunk that follows the checksum `previous`, and returns the new checksum. An empty
+/// `payload` marks the end of the file.
 fn put_chunk(out: &mut Writer, previous: u32, payload: &[u8]) -> u32 {
     let bytes = u32::try_from(payload.len()).expect("chunks are far below 4 GiB");
     let checksum = chunk_checksum(previous, bytes, payload);
@@ -144,8 +146,8 @@ impl SnapshotCheck {
         Self { id, ..Self::default() }
     }
 
-    /// Parses the next bytes of the file, and returns the verified chunks of serialized state that are now
-    /// complete.
+    /// Parses the next bytes of the file, and returns the verified chunks of serialized state that
+    /// are now complete.
     ///
     /// # Errors
     /// Fails if the bytes are damaged or are not part of a supported snapshot file.
@@ -190,8 +192,8 @@ impl SnapshotCheck {
         Ok((snapshot, found))
     }
 
-    /// Parses the header page or one chunk from the start of `bytes`. Returns its size, or `None` if more
-    /// bytes are needed.
+    /// Parses the header page or one chunk from the start of `bytes`. Returns its size, or `None`
+    /// if more bytes are needed.
     fn take_part(
         &mut self,
         bytes: &Bytes,
@@ -209,13 +211,19 @@ impl SnapshotCheck {
                     return Err(SnapshotFileError::NotASnapshot);
                 }
                 Err(HeaderError::Damaged) => return damaged("its header page is invalid"),
-                Err(HeaderError::Version(version)) => return Err(SnapshotFileError::UnknownVersion(version)),
+                Err(HeaderError::Version(version)) => {
+                    return Err(SnapshotFileError::UnknownVersion(version));
+                }
                 Ok(header) => Some(header),
             };
             return Ok(Some(PAGE_BYTES));
         };
         if self.is_ended {
-            return if bytes.is_empty() { Ok(None) } else { damaged("there are bytes after its end") };
+            return if bytes.is_empty() {
+                Ok(None)
+            } else {
+                damaged("there are bytes after its end")
+            };
         }
         if bytes.len() < CHUNK_HEADER_BYTES {
             return Ok(None);

@@ -70,7 +70,10 @@ fn truncated_extended_or_reordered_file_is_damaged() {
     let rest = &whole[two.end..];
     let header = &whole[..begin];
     assert!(parse(&[header, &whole[two.clone()], &whole[one.clone()], rest]).is_err(), "swapped");
-    assert!(parse(&[header, &whole[one.clone()], &whole[one.clone()], &whole[two.clone()], rest]).is_err());
+    assert!(
+        parse(&[header, &whole[one.clone()], &whole[one.clone()], &whole[two.clone()], rest])
+            .is_err()
+    );
     assert!(parse(&[header, &whole[one], rest]).is_err(), "dropped");
 }
 

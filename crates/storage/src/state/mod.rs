@@ -30,8 +30,8 @@ pub(super) struct DurableState {
     pub(super) hard_state: HardState,
     /// The furthest progress known for each peer. Used to detect a peer that was rolled back.
     pub(super) peers: BTreeMap<Member, HighWaterMark>,
-    /// The index and term of the last entry, or of the snapshot if no entry follows it. Recovery starts from
-    /// this position when the earlier segments have been removed.
+    /// The index and term of the last entry, or of the snapshot if no entry follows it. Recovery
+    /// starts from this position when the earlier segments have been removed.
     pub(super) last: (LogIndex, Term),
     /// The current snapshot, which precedes the log entries.
     pub(super) snapshot: Option<SnapshotId>,
@@ -110,7 +110,8 @@ pub(super) fn encode_batch(batch: &Batch<'_>) -> Bytes {
 /// [`LogSummary::contradiction`] enforces these invariants:
 /// - The log has no gaps, and starts at index 1 or after the snapshot. Entry 1 is a configuration.
 /// - A directory belongs to only one cluster, and its removal is permanent.
-/// - A snapshot is only replaced by a later one, and the entries that it covers are never overwritten.
+/// - A snapshot is only replaced by a later one, and the entries that it covers are never
+///   overwritten.
 /// - Entry terms never decrease along the log, and never exceed the hard state's term.
 /// - The hard state's term never decreases, and a vote never changes within a term.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -127,7 +128,8 @@ impl LogSummary {
         Self { state, term_starts: Vec::new() }
     }
 
-    /// Returns the summary of a compacted log, given the state record at the start of its oldest segment.
+    /// Returns the summary of a compacted log, given the state record at the start of its oldest
+    /// segment.
     pub(super) fn resume(state: DurableState) -> Self {
         let term_starts = vec![state.last];
         Self { state, term_starts }
@@ -138,8 +140,8 @@ impl LogSummary {
         self.state.last.0.next()
     }
 
-    /// Returns a description of the log invariant that `batch` would violate, or `None` if the batch is
-    /// valid.
+    /// Returns a description of the log invariant that `batch` would violate, or `None` if the
+    /// batch is valid.
     pub(super) fn contradiction(&self, batch: &Batch<'_>) -> Option<String> {
         let old = self.state.hard_state;
         let new = batch.hard_state.unwrap_or(self.state.hard_state);
@@ -162,7 +164,10 @@ impl LogSummary {
         }
         let first = batch.entries.first()?;
         if first.index == LogIndex::ZERO || first.index > self.next_index() {
-            return Some(format!("entry {} does not follow entry {}", first.index, self.state.last.0));
+            return Some(format!(
+                "entry {} does not follow entry {}",
+                first.index, self.state.last.0
+            ));
         }
         if self.state.snapshot.is_some_and(|snapshot| first.index <= snapshot.index) {
             return Some(format!("entry {} is already covered by the snapshot", first.index));
@@ -171,8 +176,8 @@ impl LogSummary {
         for (position, entry) in (0..).zip(batch.entries) {
             if entry.index != first.index.plus(position) {
                 return Some(format!(
-                    "entry {} is out of sequence: it is at position {position} of a batch that starts at \
-                     entry {}",
+                    "entry {} is out of sequence: it is at position {position} of a batch that \
+                     starts at entry {}",
                     entry.index, first.index
                 ));
             }
@@ -191,7 +196,8 @@ impl LogSummary {
         None
     }
 
-    /// Updates the summary with a batch, in which [`LogSummary::contradiction`] must have found no violation.
+    /// Updates the summary with a batch, in which [`LogSummary::contradiction`] must have found no
+    /// violation.
     pub(super) fn apply(&mut self, batch: &Batch<'_>) {
         self.state.apply(batch);
         let Some(first) = batch.entries.first() else { return };
@@ -204,9 +210,13 @@ impl LogSummary {
         }
     }
 
-    /// Returns a description of how the snapshot `id` conflicts with the log or the current snapshot, or
-    /// `None` if there is no conflict.
-    pub(super) fn snapshot_contradiction(&self, id: &SnapshotId, resets_log: bool) -> Option<String> {
+    /// Returns a description of how the snapshot `id` conflicts with the log or the current
+    /// snapshot, or `None` if there is no conflict.
+    pub(super) fn snapshot_contradiction(
+        &self,
+        id: &SnapshotId,
+        resets_log: bool,
+    ) -> Option<String> {
         if self.state.snapshot.is_some_and(|before| before.index >= id.index) {
             return Some(format!("snapshot {} is not newer than the previous snapshot", id.index));
         }
@@ -222,9 +232,13 @@ impl LogSummary {
         None
     }
 
-    /// Makes `id` the current snapshot, and returns the previous snapshot's id. `id` must have passed
-    /// [`LogSummary::snapshot_contradiction`].
-    pub(super) fn apply_snapshot(&mut self, id: SnapshotId, resets_log: bool) -> Option<SnapshotId> {
+    /// Makes `id` the current snapshot, and returns the previous snapshot's id. `id` must have
+    /// passed [`LogSummary::snapshot_contradiction`].
+    pub(super) fn apply_snapshot(
+        &mut self,
+        id: SnapshotId,
+        resets_log: bool,
+    ) -> Option<SnapshotId> {
         if resets_log {
             self.state.last = (id.index, id.term);
             self.term_starts = vec![self.state.last];

@@ -3,7 +3,12 @@ use kvstore_core::types::ClusterTime;
 use super::*;
 
 fn entry(index: u64, term: u64) -> Entry {
-    Entry::new(LogIndex(index), Term(term), ClusterTime(0), Payload::Command(Bytes::from_static(b"x")))
+    Entry::new(
+        LogIndex(index),
+        Term(term),
+        ClusterTime(0),
+        Payload::Command(Bytes::from_static(b"x")),
+    )
 }
 
 fn member(id: u64) -> Member {
@@ -20,7 +25,9 @@ fn state_record_round_trips() {
     state.boot = BootNumber(4);
     state.hard_state = HardState { term: Term(7), voted_for: Some(Member::default()) };
     state.peers = [(member(1), high_water_mark(2, 70)), (member(2), high_water_mark(8, 0))].into();
-    for snapshot in [None, Some(SnapshotId { index: LogIndex(3), term: Term(2), bytes: 9, checksum: 1 })] {
+    for snapshot in
+        [None, Some(SnapshotId { index: LogIndex(3), term: Term(2), bytes: 9, checksum: 1 })]
+    {
         state.last = (LogIndex(6), Term(5));
         state.snapshot = snapshot;
         assert_eq!(DurableState::decode(state.encode()), Ok(state.clone()));
@@ -60,10 +67,16 @@ fn truncated_batch_is_an_error() {
 fn state_keeps_the_highest_mark_of_each_peer() {
     let mut state = DurableState::new(NodeId(3), Incarnation(9));
     for (boot, index) in [(2, 40), (5, 30), (3, 60)] {
-        state.apply(&Batch { peers: &[(member(1), high_water_mark(boot, index))], ..Batch::default() });
+        state.apply(&Batch {
+            peers: &[(member(1), high_water_mark(boot, index))],
+            ..Batch::default()
+        });
     }
     let before = LogIndex(60); // boot 3 reached this index
-    assert_eq!(state.peers, [(member(1), HighWaterMark { before, ..high_water_mark(5, 60) })].into());
+    assert_eq!(
+        state.peers,
+        [(member(1), HighWaterMark { before, ..high_water_mark(5, 60) })].into()
+    );
 }
 
 #[test]
@@ -75,8 +88,12 @@ fn summary_drops_the_terms_of_replaced_entries() {
     }
     assert_eq!(summary.next_index(), LogIndex(3));
     assert_eq!(summary.term_starts, [(LogIndex(1), Term(0)), (LogIndex(2), Term(4))]);
-    assert!(summary.contradiction(&Batch { entries: &[entry(3, 4)], ..Batch::default() }).is_none());
-    assert!(summary.contradiction(&Batch { entries: &[entry(3, 3)], ..Batch::default() }).is_some());
+    assert!(
+        summary.contradiction(&Batch { entries: &[entry(3, 4)], ..Batch::default() }).is_none()
+    );
+    assert!(
+        summary.contradiction(&Batch { entries: &[entry(3, 3)], ..Batch::default() }).is_some()
+    );
 }
 
 /// Returns a log with entries 1 to 5, of which the last two have term 3, and a snapshot at index 4.
@@ -113,7 +130,9 @@ fn snapshot_that_contradicts_the_log_or_previous_snapshot_is_detected() {
 fn entry_that_contradicts_a_snapshot_is_detected() {
     let summary = with_snapshot();
     let is_rejected = |summary: &LogSummary, index, term| {
-        summary.contradiction(&Batch { entries: &[entry(index, term)], ..Batch::default() }).is_some()
+        summary
+            .contradiction(&Batch { entries: &[entry(index, term)], ..Batch::default() })
+            .is_some()
     };
     assert!(is_rejected(&summary, 4, 3), "the snapshot already covers the entry");
     assert!(

@@ -1,7 +1,8 @@
-//! etcd's snapshot file. It is kvstore's backup format, and moves data from etcd to kvstore and back.
+//! etcd's snapshot file. It is kvstore's backup format, and moves data from etcd to kvstore and
+//! back.
 //!
-//! The file is a [bbolt database](bolt), followed by the SHA-256 of that database. etcd's `member/snap/db` is the
-//! same database without the checksum. These of its buckets hold data:
+//! The file is a [bbolt database](bolt), followed by the SHA-256 of that database. etcd's
+//! `member/snap/db` is the same database without the checksum. These of its buckets hold data:
 //!
 //! | bucket | key | value |
 //! |---|---|---|
@@ -11,8 +12,8 @@
 //! | `meta` | `finishedCompactRev`, `scheduledCompactRev` | a revision key |
 //! | `meta` | `kvstoreCluster`, which etcd ignores | the id of the cluster that wrote the file, big-endian |
 //!
-//! The `key` bucket is etcd's history. It has every change since the last compaction, and the latest put of each key
-//! before that.
+//! The `key` bucket is etcd's history. It has every change since the last compaction, and the
+//! latest put of each key before that.
 
 mod bolt;
 mod reader;
@@ -46,7 +47,8 @@ pub enum EtcdSnapshotError {
     Io(#[from] std::io::Error),
     /// The file ends inside the database or its checksum.
     #[error(
-        "it is truncated: it has {found} bytes, but should have {expected}. Save or copy the snapshot again"
+        "it is truncated: it has {found} bytes, but should have {expected}. Save or copy the \
+         snapshot again"
     )]
     Truncated {
         /// The size of the file, in bytes.
@@ -58,7 +60,10 @@ pub enum EtcdSnapshotError {
     #[error("it is damaged: its SHA-256 checksum does not match. Use another snapshot")]
     Checksum,
     /// The file has no checksum, and the operator has not accepted that.
-    #[error("it has no checksum, so it is truncated or is etcd's member/snap/db. Save the snapshot again")]
+    #[error(
+        "it has no checksum, so it is truncated or is etcd's member/snap/db. Save the snapshot \
+         again"
+    )]
     NoChecksum,
     /// The database is inconsistent.
     #[error("it is damaged at offset {offset}: {what}. Use another snapshot")]
@@ -69,7 +74,9 @@ pub enum EtcdSnapshotError {
         what: &'static str,
     },
     /// The database belongs to another program.
-    #[error("it is a bbolt database without etcd's buckets. Use the output of `etcdctl snapshot save`")]
+    #[error(
+        "it is a bbolt database without etcd's buckets. Use the output of `etcdctl snapshot save`"
+    )]
     NotEtcd,
     /// The data exceeds the limit that the caller has set.
     #[error("its data needs a quota of {live_bytes} bytes")]
@@ -78,10 +85,15 @@ pub enum EtcdSnapshotError {
         live_bytes: u64,
     },
     /// kvstore cannot hold the users and roles, for this reason.
-    #[error("its users and roles cannot be stored: {0}. Change them in etcd, and save a new snapshot")]
+    #[error(
+        "its users and roles cannot be stored: {0}. Change them in etcd, and save a new snapshot"
+    )]
     Users(String),
     /// kvstore cannot hold a key or its value.
-    #[error("key {key} cannot be stored: {cause}. Change or delete the key in etcd, and save a new snapshot")]
+    #[error(
+        "key {key} cannot be stored: {cause}. Change or delete the key in etcd, and save a new \
+         snapshot"
+    )]
     Key {
         /// The start of the key, quoted and escaped.
         key: String,
@@ -117,13 +129,14 @@ struct LeaseRecord {
     ttl_seconds: i64,
 }
 
-/// Encodes the position of a change: its revision, `_`, and its `index` within that revision. Both numbers are
-/// big-endian, so that the keys sort in the order of the changes.
+/// Encodes the position of a change: its revision, `_`, and its `index` within that revision. Both
+/// numbers are big-endian, so that the keys sort in the order of the changes.
 fn revision_key(revision: Revision, index: u64) -> Vec<u8> {
     [&revision.0.to_be_bytes()[..], b"_", &index.to_be_bytes()].concat()
 }
 
-/// Returns the revision in a [`revision_key`] and whether the key marks a delete, or `None` if it is malformed.
+/// Returns the revision in a [`revision_key`] and whether the key marks a delete, or `None` if it
+/// is malformed.
 fn parse_revision_key(key: &[u8]) -> Option<(Revision, bool)> {
     let (revision, rest) = key.split_first_chunk()?;
     let revision = Revision(i64::from_be_bytes(*revision).try_into().ok()?);

@@ -1,21 +1,24 @@
 //! Builds a state machine from a snapshot of etcd.
 //!
-//! The file is in the order of revisions, but the state is built in the order of keys. So a first pass notes where
-//! the latest put of each key is, and a second pass reads those. Only the state holds values.
+//! The file is in the order of revisions, but the state is built in the order of keys. So a first
+//! pass notes where the latest put of each key is, and a second pass reads those. Only the state
+//! holds values.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Seek, SeekFrom};
 
 use kvstore_core::types::{ClusterId, LeaseId, NodeId, Revision};
-use kvstore_protocol::client::{DEFAULT_MAX_LEASES, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, quota};
+use kvstore_protocol::client::{
+    DEFAULT_MAX_LEASES, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, quota,
+};
 use prost::Message;
 use ring::digest::{Context, SHA256};
 
 use super::bolt::{BoltReader, Entry};
 use super::{
-    ALARM_BUCKET, CLUSTER, ETCD_CHECKSUM_BYTES, EtcdSnapshotError as Error, FINISHED_COMPACTION, KEY_BUCKET,
-    KeyValueRecord, LEASE_BUCKET, LeaseRecord, MEMBERS_BUCKET, META_BUCKET, SCHEDULED_COMPACTION,
-    parse_revision_key, users,
+    ALARM_BUCKET, CLUSTER, ETCD_CHECKSUM_BYTES, EtcdSnapshotError as Error, FINISHED_COMPACTION,
+    KEY_BUCKET, KeyValueRecord, LEASE_BUCKET, LeaseRecord, MEMBERS_BUCKET, META_BUCKET,
+    SCHEDULED_COMPACTION, parse_revision_key, users,
 };
 use crate::quota::LEASE_BYTES;
 use crate::store::Hash64;
@@ -41,7 +44,8 @@ struct Location {
 }
 
 impl Location {
-    /// Returns the record's share of a digest. Sums of bare CRCs would collide too often, because CRCs are linear.
+    /// Returns the record's share of a digest. Sums of bare CRCs would collide too often, because
+    /// CRCs are linear.
     fn hash(&self) -> u64 {
         Hash64::new(self.checksum.into()).finish()
     }
@@ -51,7 +55,8 @@ impl Location {
 #[derive(Default)]
 struct KeyIndex {
     locations: BTreeMap<Box<[u8]>, Location>,
-    /// What the pairs count towards the quota. If that exceeds the reader's limit, `locations` may be incomplete.
+    /// What the pairs count towards the quota. If that exceeds the reader's limit, `locations` may
+    /// be incomplete.
     live_bytes: u64,
     revision: Revision,
     digests: BTreeMap<Revision, u64>,
@@ -69,14 +74,15 @@ struct Meta {
 /// The content of a snapshot of etcd, or of its `member/snap/db`.
 #[derive(Debug)]
 pub struct EtcdSnapshot {
-    /// The keys, leases and users at etcd's revision, without history. Each lease has its whole TTL left.
+    /// The keys, leases and users at etcd's revision, without history. Each lease has its whole TTL
+    /// left.
     pub state: StateMachine,
     /// The cluster of kvstore that the data comes from, or 0 if the file names none.
     pub cluster: ClusterId,
     /// The size of the file, in bytes.
     pub file_bytes: u64,
-    /// Whether the file had a checksum, which matched. `member/snap/db` has none, and neither has a snapshot that
-    /// has lost its end.
+    /// Whether the file had a checksum, which matched. `member/snap/db` has none, and neither has a
+    /// snapshot that has lost its end.
     pub has_checksum: bool,
     /// Whether etcd had any alarm, and therefore rejected some writes.
     pub has_alarm: bool,
@@ -84,11 +90,14 @@ pub struct EtcdSnapshot {
     pub has_corrupt_alarm: bool,
     /// The index of an entry of etcd's log, up to which the file includes all entries.
     pub applied_index: u64,
-    /// Whether the file includes no later entry. Before 3.5, etcd stored the index only when a key changed.
+    /// Whether the file includes no later entry. Before 3.5, etcd stored the index only when a key
+    /// changed.
     pub is_index_exact: bool,
-    /// The members that etcd has added and not removed. After a restore by etcd 3.4, they are those of the old cluster.
+    /// The members that etcd has added and not removed. After a restore by etcd 3.4, they are those
+    /// of the old cluster.
     pub member_ids: Vec<NodeId>,
-    /// The digest of all pairs after each recent change. It is equal on all healthy members of one etcd cluster.
+    /// The digest of all pairs after each recent change. It is equal on all healthy members of one
+    /// etcd cluster.
     pub key_digests: BTreeMap<Revision, u64>,
     /// What the operator should know before using `state`, as one or two sentences each.
     pub warnings: Vec<String>,
@@ -98,7 +107,8 @@ impl EtcdSnapshot {
     /// Reads and verifies `file`, which need not be trustworthy.
     ///
     /// # Errors
-    /// Fails if the file is truncated, damaged or not etcd's, or has a key or value that is too large for kvstore.
+    /// Fails if the file is truncated, damaged or not etcd's, or has a key or value that is too
+    /// large for kvstore.
     pub fn read(file: impl Read + Seek) -> Result<Self, Error> {
         Self::read_within(file, u64::MAX)
     }
@@ -114,8 +124,9 @@ impl EtcdSnapshot {
         let has_checksum = verify_checksum(&mut database, file_bytes)?;
         if !has_checksum {
             warnings.push(
-                "the file has no checksum, so a damaged key or value would go unnoticed. If it is the \
-                 member/snap/db of an etcd that was not stopped cleanly, it can lack the latest writes"
+                "the file has no checksum, so a damaged key or value would go unnoticed. If it is \
+                 the member/snap/db of an etcd that was not stopped cleanly, it can lack the \
+                 latest writes"
                     .to_owned(),
             );
         }
@@ -132,7 +143,8 @@ impl EtcdSnapshot {
         if keys.is_none() || meta.is_none() {
             return Err(Error::NotEtcd);
         }
-        let Meta { compacted, applied_index, is_index_exact, cluster } = read_meta(&mut database, meta)?;
+        let Meta { compacted, applied_index, is_index_exact, cluster } =
+            read_meta(&mut database, meta)?;
         let index = locate_pairs(&mut database, keys, compacted, max_bytes)?;
         let mut builder = StateBuilder::new(index.revision);
         let live_bytes = index.live_bytes + add_leases(&mut database, leases, &mut builder)?;
@@ -143,9 +155,12 @@ impl EtcdSnapshot {
         let alarms = database.keys(alarms)?;
         let has_corrupt_alarm = alarms.iter().any(|key| key.ends_with(&CORRUPT_ALARM));
         if has_corrupt_alarm {
-            warnings.push("etcd had a CORRUPT alarm, so the data of one of its members is wrong".to_owned());
+            warnings.push(
+                "etcd had a CORRUPT alarm, so the data of one of its members is wrong".to_owned(),
+            );
         }
-        let parse_id = |key: &[u8]| u64::from_str_radix(str::from_utf8(key).ok()?, 16).ok().map(NodeId);
+        let parse_id =
+            |key: &[u8]| u64::from_str_radix(str::from_utf8(key).ok()?, 16).ok().map(NodeId);
         let member_ids = database.keys(members)?.iter().filter_map(|key| parse_id(key)).collect();
         let mut state = builder.finish();
         state.users.table = users::read(&mut database, user_buckets)?.into();
@@ -153,7 +168,8 @@ impl EtcdSnapshot {
         let limit = state.leases.limit;
         if limit > DEFAULT_MAX_LEASES {
             warnings.push(format!(
-                "etcd had {count} leases, so the lease limit is {limit} instead of {DEFAULT_MAX_LEASES}"
+                "etcd had {count} leases, so the lease limit is {limit} instead of \
+                 {DEFAULT_MAX_LEASES}"
             ));
         }
         Ok(Self {
@@ -172,11 +188,15 @@ impl EtcdSnapshot {
     }
 }
 
-/// Checks that the file contains the whole database, and verifies its checksum. Returns whether it has one.
+/// Checks that the file contains the whole database, and verifies its checksum. Returns whether it
+/// has one.
 ///
-/// The size tells the two kinds of file apart. `member/snap/db` consists of whole pages, including unused ones at
-/// its end, and a snapshot has a checksum after its last page.
-fn verify_checksum(database: &mut BoltReader<impl Read + Seek>, file_bytes: u64) -> Result<bool, Error> {
+/// The size tells the two kinds of file apart. `member/snap/db` consists of whole pages, including
+/// unused ones at its end, and a snapshot has a checksum after its last page.
+fn verify_checksum(
+    database: &mut BoltReader<impl Read + Seek>,
+    file_bytes: u64,
+) -> Result<bool, Error> {
     let rest = file_bytes % database.page_bytes();
     let end = file_bytes - rest;
     if end < database.total_bytes() || (1..ETCD_CHECKSUM_BYTES).contains(&rest) {
@@ -188,7 +208,8 @@ fn verify_checksum(database: &mut BoltReader<impl Read + Seek>, file_bytes: u64)
     }
     let mut checksum = Context::new(&SHA256);
     for offset in (0..end).step_by(SLICE_BYTES) {
-        checksum.update(&database.read_at(offset, (end - offset).min(SLICE_BYTES as u64) as usize)?);
+        checksum
+            .update(&database.read_at(offset, (end - offset).min(SLICE_BYTES as u64) as usize)?);
     }
     if checksum.finish().as_ref() != database.read_at(end, rest as usize)? {
         return Err(Error::Checksum);
@@ -196,22 +217,25 @@ fn verify_checksum(database: &mut BoltReader<impl Read + Seek>, file_bytes: u64)
     Ok(true)
 }
 
-/// Replays the `key` bucket. Stops noting locations if the keys alone exceed `max_bytes`, because they might exhaust
-/// the memory. The size in the result is then an upper limit.
+/// Replays the `key` bucket. Stops noting locations if the keys alone exceed `max_bytes`, because
+/// they might exhaust the memory. The size in the result is then an upper limit.
 ///
-/// An unfinished compaction does not affect the result, because etcd removes the oldest changes first. An empty
-/// record only raises the revision: `etcdutl snapshot restore --bump-revision` writes one, and no compaction removes it.
+/// An unfinished compaction does not affect the result, because etcd removes the oldest changes
+/// first. An empty record only raises the revision: `etcdutl snapshot restore --bump-revision`
+/// writes one, and no compaction removes it.
 fn locate_pairs(
     database: &mut BoltReader<impl Read + Seek>,
     bucket: Option<Entry>,
     compacted: Revision,
     max_bytes: u64,
 ) -> Result<KeyIndex, Error> {
-    let mut index = KeyIndex { revision: compacted, digests: [(compacted, 0)].into(), ..KeyIndex::default() };
+    let mut index =
+        KeyIndex { revision: compacted, digests: [(compacted, 0)].into(), ..KeyIndex::default() };
     let mut digest = 0_u64;
     let mut key_bytes = 0;
     database.for_each(bucket, |entry| {
-        let decoded = parse_revision_key(&entry.key).zip(KeyValueRecord::decode(entry.value.clone()).ok());
+        let decoded =
+            parse_revision_key(&entry.key).zip(KeyValueRecord::decode(entry.value.clone()).ok());
         let ((revision, is_delete), record) = decoded.ok_or(entry.damaged(UNDECODABLE_CHANGE))?;
         let live_bytes = quota::pair_bytes(&record.key, &record.value, LeaseId(record.lease));
         let replaced = if key_bytes > max_bytes {
@@ -250,18 +274,27 @@ fn locate_pairs(
     Ok(index)
 }
 
-fn read_meta(database: &mut BoltReader<impl Read + Seek>, bucket: Option<Entry>) -> Result<Meta, Error> {
-    let mut meta =
-        Meta { compacted: Revision::FIRST, applied_index: 0, is_index_exact: false, cluster: ClusterId(0) };
+fn read_meta(
+    database: &mut BoltReader<impl Read + Seek>,
+    bucket: Option<Entry>,
+) -> Result<Meta, Error> {
+    let mut meta = Meta {
+        compacted: Revision::FIRST,
+        applied_index: 0,
+        is_index_exact: false,
+        cluster: ClusterId(0),
+    };
     database.for_each(bucket, |entry| {
         if [FINISHED_COMPACTION, SCHEDULED_COMPACTION].contains(&&entry.key[..]) {
             let parsed = parse_revision_key(&entry.value);
-            let (revision, _) = parsed.ok_or(entry.damaged("the compacted revision cannot be decoded"))?;
+            let (revision, _) =
+                parsed.ok_or(entry.damaged("the compacted revision cannot be decoded"))?;
             meta.compacted = meta.compacted.max(revision);
         } else if entry.key == "consistent_index" {
             meta.applied_index = entry.value.first_chunk().copied().map_or(0, u64::from_be_bytes);
         } else if entry.key == CLUSTER {
-            meta.cluster = ClusterId(entry.value.first_chunk().copied().map_or(0, u128::from_be_bytes));
+            meta.cluster =
+                ClusterId(entry.value.first_chunk().copied().map_or(0, u128::from_be_bytes));
         }
         // This key is new in etcd 3.5.
         meta.is_index_exact |= entry.key == "term";
@@ -281,16 +314,18 @@ fn add_leases(
         live_bytes += LEASE_BYTES;
         let lease = LeaseRecord::decode(entry.value.clone());
         let lease = lease.map_err(|_| entry.damaged("a lease cannot be decoded"))?;
-        // etcd also raises a TTL that is too short. Only its old versions granted more than the maximum, 285 years.
+        // etcd also raises a TTL that is too short. Only its old versions granted more than the
+        // maximum, 285 years.
         let ttl_ms = u64::try_from(lease.ttl_seconds).unwrap_or(0).saturating_mul(1000);
-        let added = builder.add_lease(LeaseId(lease.id), ttl_ms.clamp(MIN_LEASE_TTL_MS, MAX_LEASE_TTL_MS));
+        let added =
+            builder.add_lease(LeaseId(lease.id), ttl_ms.clamp(MIN_LEASE_TTL_MS, MAX_LEASE_TTL_MS));
         added.map_err(|_| entry.damaged("the id of a lease is 0 or is used twice"))
     })?;
     Ok(live_bytes)
 }
 
-/// Adds the pairs at `locations`. Returns a warning if some name a lease that does not exist. etcd keeps such a key
-/// until it is deleted, so it gets no lease here.
+/// Adds the pairs at `locations`. Returns a warning if some name a lease that does not exist. etcd
+/// keeps such a key until it is deleted, so it gets no lease here.
 fn add_pairs(
     database: &mut BoltReader<impl Read + Seek>,
     locations: impl Iterator<Item = Location>,
@@ -322,7 +357,10 @@ fn add_pairs(
         added.map_err(|cause| Error::Key { key: describe_key(&pair.key), cause })?;
     }
     Ok(first_orphan.map(|key| {
-        format!("keys whose lease does not exist are kept without a lease (count: {orphans}, first: {key})")
+        format!(
+            "keys whose lease does not exist are kept without a lease (count: {orphans}, first: \
+             {key})"
+        )
     }))
 }
 

@@ -19,7 +19,14 @@ const REVISION: Revision = Revision(1 << 50);
 fn put(revision: u64, key: &[u8], value: &[u8], lease: i64) -> Entry {
     let key = Bytes::copy_from_slice(key);
     let value = Bytes::copy_from_slice(value);
-    let record = KeyValueRecord { key, create_revision: 2, mod_revision: revision, version: 1, value, lease };
+    let record = KeyValueRecord {
+        key,
+        create_revision: 2,
+        mod_revision: revision,
+        version: 1,
+        value,
+        lease,
+    };
     (revision_key(Revision(revision), 0), record.encode_to_vec())
 }
 
@@ -33,7 +40,8 @@ fn lease(id: i64, ttl_seconds: i64) -> Entry {
 }
 
 fn database_of(buckets: impl IntoIterator<Item = (&'static [u8], Vec<Entry>)>) -> Vec<u8> {
-    let mut writer = BoltWriter::new(buckets.into_iter().map(|(name, entries)| (name, Bucket::of(entries))));
+    let mut writer =
+        BoltWriter::new(buckets.into_iter().map(|(name, entries)| (name, Bucket::of(entries))));
     std::iter::from_fn(|| writer.next_page()).collect::<Vec<_>>().concat()
 }
 
@@ -140,8 +148,13 @@ fn ttls_are_rounded_up_to_seconds() {
 fn truncated_snapshot_is_rejected_but_a_database_without_a_checksum_is_read() {
     let file = write(state(3));
     let end = file.len() - 32;
-    for length in [100, PAGE, 2 * PAGE + 32, end - PAGE, end - PAGE + 32, end - 1, end + 1, end + 31] {
-        assert_rejected(&file[..length], &format!("it has {length} bytes, but should have {}", file.len()));
+    for length in
+        [100, PAGE, 2 * PAGE + 32, end - PAGE, end - PAGE + 32, end - 1, end + 1, end + 31]
+    {
+        assert_rejected(
+            &file[..length],
+            &format!("it has {length} bytes, but should have {}", file.len()),
+        );
     }
     for unused_pages in [0, 5] {
         let read = read(&[&file[..end], &vec![0; unused_pages * PAGE]].concat()).unwrap();
@@ -184,10 +197,14 @@ fn only_the_latest_change_of_a_key_counts() {
 
 #[test]
 fn pair_that_does_not_fit_is_named() {
-    let with = |key: &[u8], value: &[u8]| database(vec![put(2, key, value, 0)], Vec::new(), Vec::new());
+    let with =
+        |key: &[u8], value: &[u8]| database(vec![put(2, key, value, 0)], Vec::new(), Vec::new());
     let message = "key \"big\\n\" cannot be stored: the value has 10485761 bytes";
     assert_rejected(&with(b"big\n", &vec![0; MAX_VALUE_BYTES + 1]), message);
-    assert_rejected(&with(&vec![b'k'; 70_000], b""), "kk\"... cannot be stored: the key has 70000 bytes");
+    assert_rejected(
+        &with(&vec![b'k'; 70_000], b""),
+        "kk\"... cannot be stored: the key has 70000 bytes",
+    );
 }
 
 #[test]
@@ -196,7 +213,8 @@ fn missing_leases_and_extreme_ttls_do_not_prevent_a_restore() {
     let read = read(&database(keys, vec![lease(1, -5), lease(2, i64::MAX)], Vec::new())).unwrap();
     let ttl_ms = |id| read.state.leases().get(LeaseId(id)).unwrap().ttl_ms;
     assert_eq!([ttl_ms(1), ttl_ms(2)], [MIN_LEASE_TTL_MS, MAX_LEASE_TTL_MS]);
-    let leases: Vec<i64> = read.state.keyspace.store.starting_at(b"").map(|pair| pair.lease.0).collect();
+    let leases: Vec<i64> =
+        read.state.keyspace.store.starting_at(b"").map(|pair| pair.lease.0).collect();
     assert_eq!(leases, [0, 0, 1]);
     assert!(read.warnings[1].ends_with("(count: 2, first: \"a\")"), "{:?}", read.warnings);
 }
@@ -227,8 +245,9 @@ fn newer_valid_meta_page_counts() {
 fn other_page_sizes_are_read() {
     let file = database(vec![put(2, b"key", b"value", 0)], Vec::new(), Vec::new());
     for size in [1024_u32, 65_536] {
-        let resize =
-            |page: &[u8]| page.iter().copied().chain(std::iter::repeat(0)).take(size as usize).collect();
+        let resize = |page: &[u8]| {
+            page.iter().copied().chain(std::iter::repeat(0)).take(size as usize).collect()
+        };
         let mut file = file.chunks(PAGE).map(resize).collect::<Vec<Vec<u8>>>().concat();
         for page in [0, size as usize] {
             file = with_meta(&file, page, 24, &size.to_le_bytes());
@@ -263,14 +282,18 @@ fn malformed_trees_are_rejected() {
     for (offset, bytes, message) in cases {
         assert_rejected(&patched(&file, offset, bytes), message);
     }
-    assert_rejected(&patched(&patched(&file, first_child, &[4]), second_child, &[3]), "out of order");
+    assert_rejected(
+        &patched(&patched(&file, first_child, &[4]), second_child, &[3]),
+        "out of order",
+    );
     assert_rejected(&with_meta(&file, PAGE, 56, &(1_u64 << 40).to_le_bytes()), "truncated");
 }
 
 #[test]
 fn digest_of_a_revision_depends_only_on_the_pairs_at_that_revision() {
     let digests = |keys, meta| read(&database(keys, Vec::new(), meta)).unwrap().key_digests;
-    let history = vec![put(2, b"a", b"1", 0), put(3, b"b", b"2", 0), delete(4, "a"), put(5, b"b", b"3", 0)];
+    let history =
+        vec![put(2, b"a", b"1", 0), put(3, b"b", b"2", 0), delete(4, "a"), put(5, b"b", b"3", 0)];
     let mut whole = digests(history.clone(), Vec::new());
     assert_eq!(digests(history[..2].to_vec(), Vec::new())[&Revision(3)], whole[&Revision(3)]);
     assert_ne!(digests(vec![put(2, b"a", b"0", 0)], Vec::new())[&Revision(2)], whole[&Revision(2)]);
@@ -298,15 +321,22 @@ fn data_above_the_limit_is_rejected_with_a_size_that_suffices() {
 #[test]
 fn damaged_switch_or_user_is_rejected_instead_of_opening_the_store() {
     let with = |bucket, key: &str, value: &[u8]| {
-        database_of([(KEY_BUCKET, vec![]), (META_BUCKET, vec![]), (bucket, vec![(key.into(), value.into())])])
+        database_of([
+            (KEY_BUCKET, vec![]),
+            (META_BUCKET, vec![]),
+            (bucket, vec![(key.into(), value.into())]),
+        ])
     };
     for flag in [0, 1] {
         let state = read(&with(users::SWITCH_BUCKET, "authEnabled", &[flag])).unwrap().state;
         assert_eq!(state.users().is_enabled(), flag == 1);
     }
-    for (key, value) in
-        [("authEnabled", &[3][..]), ("authEnabled", &[]), ("authEnablee", &[1]), ("authRevision", &[1])]
-    {
+    for (key, value) in [
+        ("authEnabled", &[3][..]),
+        ("authEnabled", &[]),
+        ("authEnablee", &[1]),
+        ("authRevision", &[1]),
+    ] {
         assert_rejected(
             &with(users::SWITCH_BUCKET, key, value),
             "the state of authentication cannot be decoded",

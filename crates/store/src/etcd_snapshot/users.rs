@@ -18,8 +18,8 @@ pub(super) const ROLES_BUCKET: &[u8] = b"authRoles";
 const ENABLED_KEY: &[u8] = b"authEnabled";
 const REVISION_KEY: &[u8] = b"authRevision";
 
-/// The largest table that is imported, in bytes. A reset of the root password can take a table slightly beyond its
-/// limit, and the snapshot of that table must still be restorable.
+/// The largest table that is imported, in bytes. A reset of the root password can take a table
+/// slightly beyond its limit, and the snapshot of that table must still be restorable.
 const MAX_IMPORTED_BYTES: usize = MAX_USER_TABLE_BYTES + (64 << 10);
 
 /// etcd's message `authpb.User`.
@@ -56,7 +56,8 @@ struct GrantRecord {
     range_end: Bytes,
 }
 
-/// Reads the table of users. A damaged switch is an error, because taking it as off would open the store.
+/// Reads the table of users. A damaged switch is an error, because taking it as off would open the
+/// store.
 pub(super) fn read(
     database: &mut BoltReader<impl Read + Seek>,
     [switch, users, roles]: [Option<Entry>; 3],
@@ -74,7 +75,8 @@ pub(super) fn read(
     })?;
     let mut total_bytes = 0;
     database.for_each(users, |entry| {
-        let UserRecord { name, hash, mut roles, has_no_password } = decode(&entry, &mut total_bytes)?;
+        let UserRecord { name, hash, mut roles, has_no_password } =
+            decode(&entry, &mut total_bytes)?;
         roles.sort();
         roles.dedup();
         let hash = (has_no_password != Some(true)).then(|| Secret::new(hash));

@@ -10,8 +10,8 @@ use ring::digest::{Context, SHA256};
 
 use super::bolt::{BoltWriter, Bucket};
 use super::{
-    CLUSTER, ETCD_CHECKSUM_BYTES, FINISHED_COMPACTION, KEY_BUCKET, KeyValueRecord, LEASE_BUCKET, LeaseRecord,
-    META_BUCKET, SCHEDULED_COMPACTION, revision_key, users,
+    CLUSTER, ETCD_CHECKSUM_BYTES, FINISHED_COMPACTION, KEY_BUCKET, KeyValueRecord, LEASE_BUCKET,
+    LeaseRecord, META_BUCKET, SCHEDULED_COMPACTION, revision_key, users,
 };
 use crate::store::Store;
 use crate::{Leases, StateMachine};
@@ -19,10 +19,11 @@ use crate::{Leases, StateMachine};
 /// The buckets that etcd expects, and for which kvstore has no data.
 const EMPTY_BUCKETS: [&[u8]; 4] = [b"alarm", b"cluster", b"members", b"members_removed"];
 
-/// Encodes a clone of the state machine, one slice at a time. It reads the values from the clone, and adds only an
-/// index of 16 bytes per key and 40 bytes per page.
+/// Encodes a clone of the state machine, one slice at a time. It reads the values from the clone,
+/// and adds only an index of 16 bytes per key and 40 bytes per page.
 ///
-/// The snapshot looks like that of an etcd that has just been compacted to the revision after the state's.
+/// The snapshot looks like that of an etcd that has just been compacted to the revision after the
+/// state's.
 pub struct EtcdSnapshotWriter {
     database: BoltWriter,
     /// The part of a page that has not been returned yet.
@@ -35,8 +36,9 @@ pub struct EtcdSnapshotWriter {
 impl EtcdSnapshotWriter {
     /// Lays out the snapshot of `state`. This reads every pair, so do not call it on an event loop.
     pub fn new(state: StateMachine) -> Self {
-        // etcd accepts a watch that starts at its compacted revision, and the snapshot lacks the deletes of the state's
-        // revision. With an extra, empty revision, a watch that has seen those resumes, and every earlier one fails.
+        // etcd accepts a watch that starts at its compacted revision, and the snapshot lacks the
+        // deletes of the state's revision. With an extra, empty revision, a watch that has seen
+        // those resumes, and every earlier one fails.
         let revision = state.revision();
         let end = revision.next().min(Revision(i64::MAX.cast_unsigned()));
         let is_corrupt = Arc::default();
@@ -52,7 +54,8 @@ impl EtcdSnapshotWriter {
         Self { database, pending: Bytes::new(), checksum: Some(Context::new(&SHA256)), is_corrupt }
     }
 
-    /// Returns whether a value has differed from its stored hash when it was encoded. Only long values have such a hash.
+    /// Returns whether a value has differed from its stored hash when it was encoded. Only long
+    /// values have such a hash.
     pub fn is_corrupt(&self) -> bool {
         self.is_corrupt.load(Ordering::Relaxed)
     }
@@ -62,8 +65,8 @@ impl EtcdSnapshotWriter {
         self.database.total_bytes() + ETCD_CHECKSUM_BYTES
     }
 
-    /// Returns up to `slice_bytes` further bytes of the database. After those, returns the whole checksum as one
-    /// slice, and then `None`.
+    /// Returns up to `slice_bytes` further bytes of the database. After those, returns the whole
+    /// checksum as one slice, and then `None`.
     ///
     /// # Panics
     /// If `slice_bytes` is 0.
@@ -86,10 +89,12 @@ impl EtcdSnapshotWriter {
     }
 }
 
-/// Returns a bucket with the latest put of each key, in the order of their revisions, and an empty record at `current`.
+/// Returns a bucket with the latest put of each key, in the order of their revisions, and an empty
+/// record at `current`.
 ///
-/// `etcdutl snapshot restore --bump-revision` counts from the last record, and overwrites the compacted revision. Without
-/// the empty record, it would count from the latest put, which can be far older. etcdutl writes such a record itself.
+/// `etcdutl snapshot restore --bump-revision` counts from the last record, and overwrites the
+/// compacted revision. Without the empty record, it would count from the latest put, which can be
+/// far older. etcdutl writes such a record itself.
 fn key_bucket(store: Store, current: Revision, is_corrupt: Arc<AtomicBool>) -> Bucket {
     let revisions = store.starting_at(b"").map(|pair| pair.mod_revision);
     let mut order: Vec<(Revision, usize)> = Vec::with_capacity(store.len());
@@ -97,7 +102,10 @@ fn key_bucket(store: Store, current: Revision, is_corrupt: Arc<AtomicBool>) -> B
     order.sort_unstable();
     Bucket::computed(order.len() + 1, move |at| {
         let key = |revision| {
-            revision_key(revision, (at - order.partition_point(|(other, _)| *other < revision)) as u64)
+            revision_key(
+                revision,
+                (at - order.partition_point(|(other, _)| *other < revision)) as u64,
+            )
         };
         let Some(&(revision, rank)) = order.get(at) else { return (key(current), Vec::new()) };
         let stored = store.nth(rank).expect("the store has a pair of each rank");
@@ -122,12 +130,14 @@ fn lease_bucket(leases: Leases) -> Bucket {
     Bucket::computed(ids.len(), move |at| {
         let lease = leases.get(ids[at]).expect("the id is that of a lease");
         // Round up, so that the lease does not end before its holder expects.
-        let record = LeaseRecord { id: lease.id.0, ttl_seconds: lease.ttl_ms.div_ceil(1000).cast_signed() };
+        let record =
+            LeaseRecord { id: lease.id.0, ttl_seconds: lease.ttl_ms.div_ceil(1000).cast_signed() };
         (lease.id.0.to_be_bytes().to_vec(), record.encode_to_vec())
     })
 }
 
-/// Returns a bucket that records a compaction at `revision`, and that the data comes from `cluster`.
+/// Returns a bucket that records a compaction at `revision`, and that the data comes from
+/// `cluster`.
 fn meta_bucket(revision: Revision, cluster: ClusterId) -> Bucket {
     Bucket::of(vec![
         (FINISHED_COMPACTION.to_vec(), revision_key(revision, 0)),

@@ -1,7 +1,8 @@
 //! A few thousand consecutive changes of the history, with an index by key.
 //!
-//! A change is stored as its key's previous pair (unless it creates the key), followed by the new pair (unless it
-//! deletes the key). Long values are shared with the store and with the neighbouring changes of the same key.
+//! A change is stored as its key's previous pair (unless it creates the key), followed by the new
+//! pair (unless it deletes the key). Long values are shared with the store and with the
+//! neighbouring changes of the same key.
 
 use bytes::Bytes;
 use kvstore_core::types::{ClusterTime, Revision};
@@ -9,10 +10,11 @@ use kvstore_protocol::client::{Event, EventKind, KeyRange, RangeEnd};
 
 use crate::store::{KeyValues, Leaf, Pair, shrink};
 
-/// A chunk is full at this many changes. Fewer would make more chunks for a read of the past to search, and more would
-/// make inserting into the index slow.
+/// A chunk is full at this many changes. Fewer would make more chunks for a read of the past to
+/// search, and more would make inserting into the index slow.
 const MAX_CHANGES: usize = 4096;
-/// A chunk is also full at this size without its shared values. An append copies that much if a clone shares the chunk.
+/// A chunk is also full at this size without its shared values. An append copies that much if a
+/// clone shares the chunk.
 pub(super) const MAX_PACKED_BYTES: usize = 512 << 10;
 /// A chunk is also full at this size as stored. A compaction frees only whole chunks.
 const MAX_BYTES: u64 = 8 << 20;
@@ -28,8 +30,8 @@ pub(super) enum Kind {
     Delete,
 }
 
-/// The size in bytes and the digest of all changes up to some point. The difference of two describes the changes
-/// between them.
+/// The size in bytes and the digest of all changes up to some point. The difference of two
+/// describes the changes between them.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Sums {
     pub(super) bytes: u64,
@@ -83,8 +85,8 @@ impl<'a> Change<'a> {
         self.pairs.key(self.at)
     }
 
-    /// Returns the change as a watch event. It includes the key's previous state if `with_previous` is set
-    /// and the key existed.
+    /// Returns the change as a watch event. It includes the key's previous state if `with_previous`
+    /// is set and the key existed.
     pub fn to_event(&self, with_previous: bool) -> Event {
         let (kind, pair) = match self.pair() {
             Some(pair) => (EventKind::Put, pair),
@@ -109,7 +111,8 @@ impl<'a> Change<'a> {
 
     /// Returns the key's state after the change, or `None` if the change deleted it.
     pub fn pair(&self) -> Option<Pair<'a>> {
-        (self.kind != Kind::Delete).then(|| self.pairs.pair(self.at + usize::from(self.kind == Kind::Update)))
+        (self.kind != Kind::Delete)
+            .then(|| self.pairs.pair(self.at + usize::from(self.kind == Kind::Update)))
     }
 }
 
@@ -119,9 +122,11 @@ impl Chunk {
         Self { first, ..Self::default() }
     }
 
-    /// Returns whether the chunk does not take the change at `next`, given the sums of the whole history.
+    /// Returns whether the chunk does not take the change at `next`, given the sums of the whole
+    /// history.
     pub(super) fn is_full(&self, next: Position, sums: Sums) -> bool {
-        // The end of a large revision gets a chunk of its own, so that compacting that revision frees all of it.
+        // The end of a large revision gets a chunk of its own, so that compacting that revision
+        // frees all of it.
         next.1 == 0 && self.first.1 as usize >= MAX_CHANGES
             || self.changes.len() == MAX_CHANGES
             || self.pairs.packed_bytes() >= MAX_PACKED_BYTES
@@ -136,7 +141,8 @@ impl Chunk {
         self.by_key.iter_mut().for_each(shrink);
     }
 
-    /// Appends a change, which must have at least one pair. `before` are the sums of all earlier changes.
+    /// Appends a change, which must have at least one pair. `before` are the sums of all earlier
+    /// changes.
     pub(super) fn push(
         &mut self,
         (revision, timestamp): (Revision, ClusterTime),
@@ -167,13 +173,20 @@ impl Chunk {
         if (revision, nth) <= self.first {
             return Tail { chunk: self, mark: 0, change: 0 };
         }
-        let start_of = |mark: usize| self.marks.get(mark).map_or(self.changes.len(), |mark| mark.change);
+        let start_of =
+            |mark: usize| self.marks.get(mark).map_or(self.changes.len(), |mark| mark.change);
         let mark = self.marks.partition_point(|mark| mark.revision < revision);
         let skipped = match self.marks.get(mark) {
-            Some(found) if found.revision == revision => nth - if mark == 0 { self.first.1 } else { 0 },
+            Some(found) if found.revision == revision => {
+                nth - if mark == 0 { self.first.1 } else { 0 }
+            }
             _ => 0,
         };
-        Tail { chunk: self, mark, change: start_of(mark + 1).min(start_of(mark) + skipped as usize) }
+        Tail {
+            chunk: self,
+            mark,
+            change: start_of(mark + 1).min(start_of(mark) + skipped as usize),
+        }
     }
 }
 
@@ -208,7 +221,8 @@ impl<'a> Tail<'a> {
             return self.chunk.digest_change;
         }
         let hash = |pair: Option<Pair<'_>>| pair.map_or(0, |pair| pair.hashed().hash);
-        let added = self.changes().map(|change| hash(change.pair()).wrapping_sub(hash(change.previous())));
+        let added =
+            self.changes().map(|change| hash(change.pair()).wrapping_sub(hash(change.previous())));
         added.fold(0, u64::wrapping_add)
     }
 
@@ -226,9 +240,14 @@ impl<'a> Tail<'a> {
         found.iter().filter(|at| self.contains(**at)).count() as u64
     }
 
-    /// Returns the oldest change of this kind to each of `keys`, in ascending or descending key order. The position is
-    /// that of the change's first pair.
-    fn oldest(self, kind: Kind, keys: &KeyRange, descending: bool) -> impl Iterator<Item = usize> + use<'a> {
+    /// Returns the oldest change of this kind to each of `keys`, in ascending or descending key
+    /// order. The position is that of the change's first pair.
+    fn oldest(
+        self,
+        kind: Kind,
+        keys: &KeyRange,
+        descending: bool,
+    ) -> impl Iterator<Item = usize> + use<'a> {
         let key = move |at: &u16| self.chunk.pairs.key((*at).into());
         let mut rest = self.search(kind, keys);
         let of_next_key = std::iter::from_fn(move || {
@@ -240,12 +259,14 @@ impl<'a> Tail<'a> {
             }
         });
         of_next_key.filter_map(move |changes| {
-            changes.get(changes.partition_point(|at| !self.contains(*at))).map(|at| usize::from(*at))
+            changes
+                .get(changes.partition_point(|at| !self.contains(*at)))
+                .map(|at| usize::from(*at))
         })
     }
 
-    /// Returns the pair that the oldest update or delete (`kind`) replaced at each of `keys`, in ascending or descending
-    /// key order.
+    /// Returns the pair that the oldest update or delete (`kind`) replaced at each of `keys`, in
+    /// ascending or descending key order.
     pub(super) fn replaced(
         self,
         kind: Kind,
@@ -255,7 +276,8 @@ impl<'a> Tail<'a> {
         self.oldest(kind, keys, descending).map(move |at| self.chunk.pairs.pair(at))
     }
 
-    /// Returns the pair that `revision` put at `key`, if that change is in the tail. The tail must start at `revision`.
+    /// Returns the pair that `revision` put at `key`, if that change is in the tail. The tail must
+    /// start at `revision`.
     pub(super) fn put_by(self, revision: Revision, key: &[u8]) -> Option<Pair<'a>> {
         let is_wanted = |pair: &Pair<'_>| pair.mod_revision == revision && pair.key == key;
         // Most revisions have only one change.
@@ -281,6 +303,10 @@ impl<'a> Tail<'a> {
             RangeEnd::Before(end) => *key(at) < **end,
             RangeEnd::Unbounded => true,
         };
-        if rest.last().is_none_or(is_within) { rest } else { &rest[..rest.partition_point(is_within)] }
+        if rest.last().is_none_or(is_within) {
+            rest
+        } else {
+            &rest[..rest.partition_point(is_within)]
+        }
     }
 }

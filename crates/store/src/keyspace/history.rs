@@ -1,11 +1,13 @@
-//! The recent changes to the keys, oldest first. Watches follow them forwards, and reads of the past undo
-//! them.
+//! The recent changes to the keys, oldest first. Watches follow them forwards, and reads of the
+//! past undo them.
 //!
-//! Changes are packed into [chunks](super::chunk), which clones share. Each revision also stores the size and digest
-//! of everything before it, so dropping any number of revisions is one subtraction.
+//! Changes are packed into [chunks](super::chunk), which clones share. Each revision also stores
+//! the size and digest of everything before it, so dropping any number of revisions is one
+//! subtraction.
 //!
-//! A compaction only moves the replicated start of the history. The changes before it are *retained* until the node
-//! calls [`History::release`], so that its watches and scans can finish reading them.
+//! A compaction only moves the replicated start of the history. The changes before it are
+//! *retained* until the node calls [`History::release`], so that its watches and scans can finish
+//! reading them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,14 +18,15 @@ use kvstore_protocol::client::HistoryInfo;
 use super::chunk::{Change, Chunk, Mark, Position, Sums, Tail};
 use crate::store::{Hash64, Hashed, Pair, SharedValue};
 
-/// How long a revision can still be read after the next one, unless the cluster sets another time. Kubernetes
-/// compacts every five minutes, to the revision of five minutes ago.
+/// How long a revision can still be read after the next one, unless the cluster sets another time.
+/// Kubernetes compacts every five minutes, to the revision of five minutes ago.
 pub const DEFAULT_HISTORY_AGE_MS: u64 = 10 * 60 * 1000;
 
-/// The history is cut in steps of `1 / SLACK_DIVISOR` of its limits, so that most writes drop nothing.
+/// The history is cut in steps of `1 / SLACK_DIVISOR` of its limits, so that most writes drop
+/// nothing.
 const SLACK_DIVISOR: u64 = 64;
-/// As in etcd, a watch can start at the compacted revision, unless its changes exceed this size. Otherwise deleting
-/// everything and then compacting would free no memory.
+/// As in etcd, a watch can start at the compacted revision, unless its changes exceed this size.
+/// Otherwise deleting everything and then compacting would free no memory.
 const MAX_COMPACTED_REVISION_BYTES: u64 = 8 << 20;
 /// The same for the newest revision of a history that exceeds its size limit.
 const MAX_NEWEST_REVISION_BYTES: u64 = 2 << 20;
@@ -33,12 +36,12 @@ const MARK_BYTES: u64 = 40;
 const CHANGE_DOMAIN: u64 = 20;
 const HISTORY_DOMAIN: u64 = 21;
 
-/// The changes up to revision [`History::newest`]. Cloning copies one pointer per chunk, and the clone does not see
-/// later changes or compactions.
+/// The changes up to revision [`History::newest`]. Cloning copies one pointer per chunk, and the
+/// clone does not see later changes or compactions.
 ///
 /// Invariants:
-/// - `retained` is not after `start`. Every change from there on is in `chunks`. The first chunk may also hold
-///   earlier changes, which are never visible.
+/// - `retained` is not after `start`. Every change from there on is in `chunks`. The first chunk
+///   may also hold earlier changes, which are never visible.
 /// - A revision changes each key at most once.
 /// - `open` is zero between log entries.
 #[derive(Clone)]
@@ -78,7 +81,8 @@ impl Default for HistoryLimits {
 struct Start {
     /// The revision of a compaction, or 0 if there was none. It is the oldest that can be read.
     compacted: Revision,
-    /// The oldest revision that can be watched. It is `compacted`, or the next one if that is large.
+    /// The oldest revision that can be watched. It is `compacted`, or the next one if that is
+    /// large.
     watchable: Revision,
     /// The sums over all changes before `watchable`.
     dropped: Sums,
@@ -86,7 +90,8 @@ struct Start {
 
 // Queries.
 impl History {
-    /// Creates a history without changes for a store at revision `newest`. See [`History::watchable`].
+    /// Creates a history without changes for a store at revision `newest`. See
+    /// [`History::watchable`].
     pub(crate) fn new(
         compacted: Revision,
         watchable: Revision,
@@ -112,8 +117,8 @@ impl History {
         self.start.compacted.max(Revision::FIRST)
     }
 
-    /// Returns the oldest revision at which a new watch can start. It is [`History::oldest`], or the next revision if
-    /// the changes of that one were large.
+    /// Returns the oldest revision at which a new watch can start. It is [`History::oldest`], or
+    /// the next revision if the changes of that one were large.
     pub fn watchable(&self) -> Revision {
         self.start.watchable
     }
@@ -123,13 +128,15 @@ impl History {
         self.newest
     }
 
-    /// Returns the size of the changes in bytes, which is close to the memory that they use. A value counts once it has
-    /// been replaced or deleted, because it belongs to the store until then.
+    /// Returns the size of the changes in bytes, which is close to the memory that they use. A
+    /// value counts once it has been replaced or deleted, because it belongs to the store until
+    /// then.
     pub fn bytes(&self) -> u64 {
         self.appended.bytes - self.dropped_bytes()
     }
 
-    /// Returns the size of all changes that were compacted since this history was created or loaded, in bytes.
+    /// Returns the size of all changes that were compacted since this history was created or
+    /// loaded, in bytes.
     pub fn dropped_bytes(&self) -> u64 {
         self.start.dropped.bytes
     }
@@ -139,7 +146,8 @@ impl History {
         self.dropped_bytes() - self.retained.dropped.bytes
     }
 
-    /// Returns whether this node has all changes from `revision` onwards, even if some are compacted.
+    /// Returns whether this node has all changes from `revision` onwards, even if some are
+    /// compacted.
     pub fn retains(&self, revision: Revision) -> bool {
         revision >= self.retained.watchable
     }
@@ -149,17 +157,23 @@ impl History {
         self.retained.compacted.max(Revision::FIRST)
     }
 
-    /// Returns the changes from `revision` onwards in order, without the first `skip` changes of that revision.
+    /// Returns the changes from `revision` onwards in order, without the first `skip` changes of
+    /// that revision.
     ///
-    /// Changes that the history no longer [retains](History::retains) are missing from the result, so check that first.
+    /// Changes that the history no longer [retains](History::retains) are missing from the result,
+    /// so check that first.
     pub fn since(&self, revision: Revision, skip: usize) -> impl Iterator<Item = Change<'_>> {
-        let position = (revision, u32::try_from(skip).unwrap_or(u32::MAX)).max((self.retained.watchable, 0));
-        self.tails(position).flat_map(Tail::changes).take_while(|change| change.revision() <= self.newest)
+        let position =
+            (revision, u32::try_from(skip).unwrap_or(u32::MAX)).max((self.retained.watchable, 0));
+        self.tails(position)
+            .flat_map(Tail::changes)
+            .take_while(|change| change.revision() <= self.newest)
     }
 
     /// Returns the changes from `position` onwards, chunk by chunk.
     pub(super) fn tails(&self, position: Position) -> impl ExactSizeIterator<Item = Tail<'_>> {
-        let first = if position.0 <= self.newest { self.chunk_with(position) } else { self.chunks.len() };
+        let first =
+            if position.0 <= self.newest { self.chunk_with(position) } else { self.chunks.len() };
         self.chunks.range(first..).map(move |chunk| chunk.tail(position))
     }
 
@@ -198,7 +212,8 @@ impl History {
 
     /// Describes the history at the cluster time `now`, when it may take `free_bytes`.
     pub(crate) fn info(&self, now: ClusterTime, free_bytes: u64) -> HistoryInfo {
-        let age_ms = self.mark(self.watchable()).map_or(0, |mark| now.0.saturating_sub(mark.timestamp.0));
+        let age_ms =
+            self.mark(self.watchable()).map_or(0, |mark| now.0.saturating_sub(mark.timestamp.0));
         let max_bytes = self.limits.max_bytes.min(free_bytes);
         let max_age_ms = self.limits.max_age_ms;
         HistoryInfo { oldest: self.oldest(), bytes: self.bytes(), max_bytes, age_ms, max_age_ms }
@@ -208,7 +223,8 @@ impl History {
     pub(crate) fn digest(&self) -> u64 {
         let Start { compacted, watchable, .. } = self.start;
         let HistoryLimits { max_bytes, max_age_ms } = self.limits;
-        let numbers = [compacted.0, watchable.0, self.newest.0, max_bytes, max_age_ms, self.sum_of_hashes()];
+        let numbers =
+            [compacted.0, watchable.0, self.newest.0, max_bytes, max_age_ms, self.sum_of_hashes()];
         numbers.into_iter().fold(Hash64::new(HISTORY_DOMAIN), Hash64::number).finish()
     }
 
@@ -228,17 +244,19 @@ impl History {
         numbers.into_iter().fold(Hash64::new(CHANGE_DOMAIN), Hash64::number).finish()
     }
 
-    /// Returns the revision to which the history would be compacted if its limits were half as large. A watch that would
-    /// resume before it is close to being compacted.
+    /// Returns the revision to which the history would be compacted if its limits were half as
+    /// large. A watch that would resume before it is close to being compacted.
     pub fn horizon(&self) -> Revision {
         let (now, max_bytes) = self.trimmed;
         let time = ClusterTime(now.0.saturating_sub(self.limits.max_age_ms / 2));
         self.oldest_within(max_bytes / 2).max(self.current_before(time)).min(self.newest)
     }
 
-    /// Returns whether an earlier [`History::horizon`] has been compacted, or is an eighth of the size limit behind.
+    /// Returns whether an earlier [`History::horizon`] has been compacted, or is an eighth of the
+    /// size limit behind.
     pub fn has_outgrown(&self, horizon: Revision) -> bool {
-        horizon < self.oldest() || horizon < self.newest && self.bytes_from(horizon) > self.trimmed.1 / 8 * 5
+        horizon < self.oldest()
+            || horizon < self.newest && self.bytes_from(horizon) > self.trimmed.1 / 8 * 5
     }
 
     /// Returns the size of the changes from `revision` onwards, in bytes.
@@ -246,19 +264,22 @@ impl History {
         self.appended.bytes - self.sums_before(revision.max(self.retained.watchable)).bytes
     }
 
-    /// Returns the oldest retained revision from which the changes take at most `bytes`. It may be the next revision.
+    /// Returns the oldest retained revision from which the changes take at most `bytes`. It may be
+    /// the next revision.
     pub fn oldest_within(&self, bytes: u64) -> Revision {
         self.search(self.retained.watchable, |revision| self.bytes_from(revision) <= bytes)
     }
 
-    /// Returns the revision that was current just before `time`, or the oldest one if that is later.
+    /// Returns the revision that was current just before `time`, or the oldest one if that is
+    /// later.
     fn current_before(&self, time: ClusterTime) -> Revision {
         self.search(self.oldest(), |revision| {
             self.mark(revision.next()).is_none_or(|next| next.timestamp >= time)
         })
     }
 
-    /// Returns the first revision from `low` onwards that passes `test`, as all later ones must, or else the next revision.
+    /// Returns the first revision from `low` onwards that passes `test`, as all later ones must, or
+    /// else the next revision.
     fn search(&self, Revision(mut low): Revision, test: impl Fn(Revision) -> bool) -> Revision {
         let mut high = self.newest.next().0;
         if test(Revision(low)) {
@@ -293,8 +314,8 @@ impl History {
         (self.newest, self.open) = (self.newest.next(), 0);
     }
 
-    /// Appends the change at `position` with its previous and its new pair. Positions must be consecutive, and one of
-    /// the pairs must exist.
+    /// Appends the change at `position` with its previous and its new pair. Positions must be
+    /// consecutive, and one of the pairs must exist.
     pub(crate) fn append(
         &mut self,
         position: Position,
@@ -309,7 +330,10 @@ impl History {
         }
         let chunk = Arc::make_mut(self.chunks.back_mut().expect("a chunk was just added"));
         chunk.push((revision, timestamp), before, [previous, new]);
-        let sizes = previous.into_iter().chain(new.map(Pair::unshared_part)).map(|pair| pair.stored_bytes());
+        let sizes = previous
+            .into_iter()
+            .chain(new.map(Pair::unshared_part))
+            .map(|pair| pair.stored_bytes());
         self.appended.bytes += sizes.sum::<u64>() + if nth == 0 { MARK_BYTES } else { 0 };
         let hashes = pairs.map(|pair| pair.map(|hashed| hashed.hash));
         let [previous, new] = hashes.map(Option::unwrap_or_default);
@@ -318,15 +342,16 @@ impl History {
         self.appended.digest = before.digest.wrapping_add(hash);
     }
 
-    /// Compacts the revisions that exceed the size limit or `free_bytes`. If the history `is_ageing`, also compacts those
-    /// that are too old at the cluster time `now`.
+    /// Compacts the revisions that exceed the size limit or `free_bytes`. If the history
+    /// `is_ageing`, also compacts those that are too old at the cluster time `now`.
     pub(crate) fn trim(&mut self, now: ClusterTime, free_bytes: u64, is_ageing: bool) {
         let HistoryLimits { max_bytes, max_age_ms } = self.limits;
         let max_bytes = max_bytes.min(free_bytes);
         let step_ms = (max_age_ms / SLACK_DIVISOR).max(1);
         self.trimmed = (now, max_bytes);
         let time = ClusterTime(now.0.saturating_sub(max_age_ms) / step_ms * step_ms);
-        // Repeating this for the same time would change nothing, so a node that has loaded a snapshot agrees.
+        // Repeating this for the same time would change nothing, so a node that has loaded a
+        // snapshot agrees.
         if is_ageing && time != std::mem::replace(&mut self.expired_before, time) {
             let revision = self.current_before(time);
             if self.mark(revision.max(self.watchable())).is_some_and(|mark| mark.timestamp < time) {
@@ -335,17 +360,22 @@ impl History {
         }
         if self.bytes() > max_bytes {
             match self.oldest_within(max_bytes - max_bytes / SLACK_DIVISOR) {
-                first if first > self.newest => self.compact_keeping(self.newest, MAX_NEWEST_REVISION_BYTES),
+                first if first > self.newest => {
+                    self.compact_keeping(self.newest, MAX_NEWEST_REVISION_BYTES)
+                }
                 first => {
-                    self.start =
-                        Start { compacted: first, watchable: first, dropped: self.sums_before(first) }
+                    self.start = Start {
+                        compacted: first,
+                        watchable: first,
+                        dropped: self.sums_before(first),
+                    }
                 }
             }
         }
     }
 
-    /// Drops the changes before `revision`, which must be between the oldest and the newest revision. Also drops its
-    /// own changes if they are large.
+    /// Drops the changes before `revision`, which must be between the oldest and the newest
+    /// revision. Also drops its own changes if they are large.
     pub(crate) fn compact(&mut self, revision: Revision) {
         self.compact_keeping(revision, MAX_COMPACTED_REVISION_BYTES);
     }
@@ -360,18 +390,23 @@ impl History {
         };
     }
 
-    /// Stops retaining the compacted changes before `revision`. Returns their memory, which is freed when it is dropped.
+    /// Stops retaining the compacted changes before `revision`. Returns their memory, which is
+    /// freed when it is dropped.
     pub(crate) fn release(&mut self, revision: Revision) -> impl Send + use<> {
         let watchable = revision.min(self.watchable());
         if watchable > self.retained.watchable {
-            let dropped =
-                if revision < self.watchable() { self.sums_before(revision) } else { self.start.dropped };
+            let dropped = if revision < self.watchable() {
+                self.sums_before(revision)
+            } else {
+                self.start.dropped
+            };
             self.retained = Start { compacted: Revision(watchable.0 - 1), watchable, dropped };
         }
         self.take_before((self.retained.watchable, 0))
     }
 
-    /// Removes the chunks that have only changes before `position`. Those changes must not be read afterwards.
+    /// Removes the chunks that have only changes before `position`. Those changes must not be read
+    /// afterwards.
     pub(crate) fn take_before(&mut self, position: Position) -> impl Send + use<> {
         let is_at_end = position.0 > self.newest && self.open == 0;
         let count = if is_at_end { self.chunks.len() } else { self.chunk_with(position) };

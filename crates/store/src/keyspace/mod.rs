@@ -1,5 +1,5 @@
-//! The keys together with their history. Every change to a key goes through [`Keyspace`], so the two always
-//! agree.
+//! The keys together with their history. Every change to a key goes through [`Keyspace`], so the
+//! two always agree.
 
 mod chunk;
 mod history;
@@ -11,14 +11,16 @@ pub use history::{DEFAULT_HISTORY_AGE_MS, History};
 use kvstore_core::types::{ClusterTime, LeaseId, Revision};
 use kvstore_protocol::client::{Range, RangeResult, StoreError};
 pub use view::MAX_EXAMINED;
-pub(super) use view::{Budget, CHUNK_WORK_BYTES, EXAMINED_KEY_BYTES, PageLimits, SKIPPED_VALUE_BYTES, View};
+pub(super) use view::{
+    Budget, CHUNK_WORK_BYTES, EXAMINED_KEY_BYTES, PageLimits, SKIPPED_VALUE_BYTES, View,
+};
 
 use super::store::{Pair, Store};
 
 /// The keys and their history. A clone shares their memory, and does not see later changes.
 ///
-/// Puts and deletions belong to the next revision until [`Keyspace::commit`] completes it. The keyspace must
-/// not be read in between.
+/// Puts and deletions belong to the next revision until [`Keyspace::commit`] completes it. The
+/// keyspace must not be read in between.
 #[derive(Clone)]
 pub(super) struct Keyspace {
     pub(super) store: Store,
@@ -29,7 +31,12 @@ impl Default for Keyspace {
     fn default() -> Self {
         Self {
             store: Store::default(),
-            history: History::new(Revision(0), Revision::FIRST, Revision::FIRST, HistoryLimits::default()),
+            history: History::new(
+                Revision(0),
+                Revision::FIRST,
+                Revision::FIRST,
+                HistoryLimits::default(),
+            ),
         }
     }
 }
@@ -63,8 +70,8 @@ impl Keyspace {
         })
     }
 
-    /// Deletes up to `most` keys that pass `filter`, and calls `observe` with each. It starts at the key `first`, and
-    /// stops after at most a few hundred.
+    /// Deletes up to `most` keys that pass `filter`, and calls `observe` with each. It starts at
+    /// the key `first`, and stops after at most a few hundred.
     pub(super) fn delete_some(
         &mut self,
         timestamp: ClusterTime,
@@ -89,9 +96,14 @@ impl Keyspace {
         self.view(revision, self.history.oldest())
     }
 
-    /// Returns the digest that the store had at `revision`, where 0 means now. The digest is a sum, so it is enough
-    /// to subtract what later changes added. That reads the pairs of at most one chunk, which it adds to `work_bytes`.
-    pub(super) fn digest_at(&self, revision: Revision, work_bytes: &mut u64) -> Result<u64, StoreError> {
+    /// Returns the digest that the store had at `revision`, where 0 means now. The digest is a sum,
+    /// so it is enough to subtract what later changes added. That reads the pairs of at most one
+    /// chunk, which it adds to `work_bytes`.
+    pub(super) fn digest_at(
+        &self,
+        revision: Revision,
+        work_bytes: &mut u64,
+    ) -> Result<u64, StoreError> {
         let revision = if revision == Revision(0) { self.revision() } else { revision };
         self.at(revision)?;
         *work_bytes += chunk::MAX_PACKED_BYTES as u64;
@@ -111,8 +123,8 @@ impl Keyspace {
         Ok(View::within(self, revision.next(), 0, &[]))
     }
 
-    /// Returns the first page of `range`, unless its revision is before `readable` or the page exceeds `max_bytes`.
-    /// Adds the work that this takes to `work_bytes`.
+    /// Returns the first page of `range`, unless its revision is before `readable` or the page
+    /// exceeds `max_bytes`. Adds the work that this takes to `work_bytes`.
     pub(super) fn range(
         &self,
         range: &Range,
@@ -122,12 +134,14 @@ impl Keyspace {
     ) -> Result<RangeResult, StoreError> {
         super::check::check_not_empty(&range.keys)?;
         let mut budget = Budget::default().limited_to(max_bytes);
-        let page = self.view(range.revision, readable)?.range(range, PageLimits::STANDARD, &mut budget);
+        let page =
+            self.view(range.revision, readable)?.range(range, PageLimits::STANDARD, &mut budget);
         *work_bytes += budget.work_bytes();
         page
     }
 
-    /// Returns all keys and changes, and continues without them at `revision`, whose changes are unknown.
+    /// Returns all keys and changes, and continues without them at `revision`, whose changes are
+    /// unknown.
     pub(super) fn restart(&mut self, revision: Revision) -> Self {
         // The first revision has no changes, so nothing is missing there.
         let compacted = if revision == Revision::FIRST { Revision(0) } else { revision };

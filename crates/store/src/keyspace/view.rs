@@ -1,24 +1,27 @@
 //! Reads a range of keys as they are now, or as they were at any point in the history.
 //!
-//! A key that existed before revision `R` is in exactly one of two places. If it has not changed since, it is
-//! in the store. Otherwise it is the previous pair of its first change since. Both cases are recognized by a
-//! mod revision below `R`. The store and each later chunk of the history list their pairs in key order, so merging
-//! them finds a page of the past, and searching them counts its range, without a look at the other changes.
+//! A key that existed before revision `R` is in exactly one of two places. If it has not changed
+//! since, it is in the store. Otherwise it is the previous pair of its first change since. Both
+//! cases are recognized by a mod revision below `R`. The store and each later chunk of the history
+//! list their pairs in key order, so merging them finds a page of the past, and searching them
+//! counts its range, without a look at the other changes.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::{
-    ITEM_BYTES, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, Range, RangeEnd, RangeResult, SortTarget, StoreError,
+    ITEM_BYTES, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, Range, RangeEnd, RangeResult, SortTarget,
+    StoreError,
 };
 
 use super::Keyspace;
 use super::chunk::Kind;
 use crate::store::Pair;
 
-/// The maximum number of keys and changes that one request may examine, in all of its compares and ranges. It
-/// keeps a request well below an election timeout. Like the session limits, it must be the same on all nodes.
+/// The maximum number of keys and changes that one request may examine, in all of its compares and
+/// ranges. It keeps a request well below an election timeout. Like the session limits, it must be
+/// the same on all nodes.
 pub const MAX_EXAMINED: u64 = 1 << 19;
 
 /// Skipping this many pairs that are newer than the revision being read counts as examining one.
@@ -31,23 +34,24 @@ pub(crate) const CHUNK_WORK_BYTES: u64 = 13 * EXAMINED_KEY_BYTES;
 const COMPARED_BYTES_PER_KEY: usize = 128;
 /// The work of examining one small key, in the unit of `StateMachine::work_bytes`.
 pub(crate) const EXAMINED_KEY_BYTES: u64 = COMPARED_BYTES_PER_KEY as u64;
-/// A stored value counts as up to this many compared bytes even if it is skipped, because finding the length
-/// of a shared value is a cache miss.
+/// A stored value counts as up to this many compared bytes even if it is skipped, because finding
+/// the length of a shared value is a cache miss.
 pub(crate) const SKIPPED_VALUE_BYTES: usize = 512;
 /// The fixed cost of ordering two pairs, in compared bytes.
 const ORDERING_BYTES: usize = 32;
 /// The approximate number of comparisons per item that `select_nth_unstable_by` makes.
 const SELECTION_PASSES: u32 = 3;
 
-/// Counts the keys and changes that a request examines, up to [`MAX_EXAMINED`]. For compares, the count
-/// depends only on replicated state, never on the shape of a tree or of the history.
+/// Counts the keys and changes that a request examines, up to [`MAX_EXAMINED`]. For compares, the
+/// count depends only on replicated state, never on the shape of a tree or of the history.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Budget {
     /// The work so far, in which one key counts as `COMPARED_BYTES_PER_KEY`.
     work_bytes: u64,
     /// The work of earlier phases of the same request.
     earlier_bytes: u64,
-    /// A read fails instead of copying a page whose [`RangeResult::payload_bytes`] would exceed this.
+    /// A read fails instead of copying a page whose [`RangeResult::payload_bytes`] would exceed
+    /// this.
     max_result_bytes: Option<usize>,
 }
 
@@ -87,7 +91,11 @@ impl Budget {
     }
 
     /// Counts one pair in the store, of whose value `compared_bytes` are compared.
-    pub(crate) fn examine_stored(&mut self, pair: Pair<'_>, compared_bytes: usize) -> Result<(), StoreError> {
+    pub(crate) fn examine_stored(
+        &mut self,
+        pair: Pair<'_>,
+        compared_bytes: usize,
+    ) -> Result<(), StoreError> {
         self.examine(pair.key.len() + pair.value.len().min(compared_bytes.max(SKIPPED_VALUE_BYTES)))
     }
 
@@ -112,7 +120,8 @@ pub(crate) struct PageLimits {
 
 impl PageLimits {
     /// The size of a page in response to a range request.
-    pub(crate) const STANDARD: Self = Self { pairs: MAX_SCAN_PAIRS as usize, bytes: MAX_SCAN_BYTES };
+    pub(crate) const STANDARD: Self =
+        Self { pairs: MAX_SCAN_PAIRS as usize, bytes: MAX_SCAN_BYTES };
 }
 
 /// The keys at one point in the history.
@@ -127,9 +136,14 @@ pub(crate) struct View<'a> {
 }
 
 impl<'a> View<'a> {
-    /// Returns the keys after the first `done` changes of revision `next`, which put the pairs `puts`. All
-    /// later changes must still be in the history.
-    pub(crate) fn within(keyspace: &'a Keyspace, next: Revision, done: usize, puts: &'a [Pair<'a>]) -> Self {
+    /// Returns the keys after the first `done` changes of revision `next`, which put the pairs
+    /// `puts`. All later changes must still be in the history.
+    pub(crate) fn within(
+        keyspace: &'a Keyspace,
+        next: Revision,
+        done: usize,
+        puts: &'a [Pair<'a>],
+    ) -> Self {
         Self { keyspace, next, done, puts }
     }
 
@@ -170,8 +184,11 @@ impl<'a> View<'a> {
             }
         }
         let descending = range.sort == SortTarget::Key && range.descending;
-        let current: Source<'a> =
-            if descending { Box::new(store.descending(ranks)) } else { Box::new(store.ascending(ranks)) };
+        let current: Source<'a> = if descending {
+            Box::new(store.descending(ranks))
+        } else {
+            Box::new(store.ascending(ranks))
+        };
         if is_unchanged {
             self.offer_older(current, older, &mut page, budget)?;
         } else {
@@ -179,13 +196,19 @@ impl<'a> View<'a> {
                 [Kind::Update, Kind::Delete]
                     .map(|kind| Box::new(tail.replaced(kind, keys, descending)) as Source<'a>)
             });
-            self.offer_older(merge(replaced.chain([current]), descending), older, &mut page, budget)?;
+            self.offer_older(
+                merge(replaced.chain([current]), descending),
+                older,
+                &mut page,
+                budget,
+            )?;
         }
         page.finish(count, budget)
     }
 
-    /// Offers to `page` those of `pairs` that were put before this view, of which there are `remaining`. If the range is
-    /// sorted by key, the pairs come in its order, so one more than fits in a page or in the result is enough.
+    /// Offers to `page` those of `pairs` that were put before this view, of which there are
+    /// `remaining`. If the range is sorted by key, the pairs come in its order, so one more than
+    /// fits in a page or in the result is enough.
     fn offer_older(
         self,
         mut pairs: impl Iterator<Item = Pair<'a>>,
@@ -203,7 +226,10 @@ impl<'a> View<'a> {
             if pair.mod_revision >= self.next {
                 budget.skip(pair.key)?;
                 skipped += 1;
-                if may_end_early && skipped > MAX_SKIPPED_PAIRS && (1..page.limits.pairs).contains(&count) {
+                if may_end_early
+                    && skipped > MAX_SKIPPED_PAIRS
+                    && (1..page.limits.pairs).contains(&count)
+                {
                     page.has_ended_early = true;
                     break;
                 }
@@ -214,7 +240,9 @@ impl<'a> View<'a> {
             if page.offer(pair, budget)? {
                 (count, bytes) = (count + 1, bytes + page.trimmed(pair).len());
                 let is_too_large = count * ITEM_BYTES + bytes > budget.max_result_bytes();
-                if page.range.sort == SortTarget::Key && (is_too_large || page.is_exceeded_by(count, bytes)) {
+                if page.range.sort == SortTarget::Key
+                    && (is_too_large || page.is_exceeded_by(count, bytes))
+                {
                     break;
                 }
             }
@@ -227,13 +255,20 @@ impl<'a> View<'a> {
 type Source<'a> = Box<dyn Iterator<Item = Pair<'a>> + 'a>;
 
 /// Merges sources that all have the same order.
-fn merge<'a>(sources: impl Iterator<Item = Source<'a>>, descending: bool) -> impl Iterator<Item = Pair<'a>> {
-    // The heap returns its largest element first. Either the first or the second part of a priority is always `None`.
-    let priority =
-        move |pair: &Pair<'a>| (descending.then_some(pair.key), Reverse((!descending).then_some(pair.key)));
+fn merge<'a>(
+    sources: impl Iterator<Item = Source<'a>>,
+    descending: bool,
+) -> impl Iterator<Item = Pair<'a>> {
+    // The heap returns its largest element first. Either the first or the second part of a priority
+    // is always `None`.
+    let priority = move |pair: &Pair<'a>| {
+        (descending.then_some(pair.key), Reverse((!descending).then_some(pair.key)))
+    };
     let mut sources: Vec<_> = sources.map(Iterator::peekable).collect();
-    let heads =
-        sources.iter_mut().enumerate().filter_map(|(at, source)| Some((priority(source.peek()?), at)));
+    let heads = sources
+        .iter_mut()
+        .enumerate()
+        .filter_map(|(at, source)| Some((priority(source.peek()?), at)));
     let mut heap: BinaryHeap<_> = heads.collect();
     std::iter::from_fn(move || {
         let (_, at) = heap.pop()?;
@@ -243,8 +278,8 @@ fn merge<'a>(sources: impl Iterator<Item = Source<'a>>, descending: bool) -> imp
     })
 }
 
-/// Selects the first page, in the order of `range`, from pairs that arrive in any order. It takes linear time,
-/// and memory for about two pages of references.
+/// Selects the first page, in the order of `range`, from pairs that arrive in any order. It takes
+/// linear time, and memory for about two pages of references.
 struct Page<'a, 'r> {
     range: &'r Range,
     limits: PageLimits,
@@ -271,7 +306,9 @@ impl<'a, 'r> Page<'a, 'r> {
     /// Considers `pair` for the page, and returns whether it passes the range's filters.
     fn offer(&mut self, pair: Pair<'a>, budget: &mut Budget) -> Result<bool, StoreError> {
         let range = self.range;
-        if !range.create.contains(pair.create_revision) || !range.modified.contains(pair.mod_revision) {
+        if !range.create.contains(pair.create_revision)
+            || !range.modified.contains(pair.mod_revision)
+        {
             return Ok(false);
         }
         if range.sort == SortTarget::Value {
@@ -283,17 +320,19 @@ impl<'a, 'r> Page<'a, 'r> {
         let kept = self.limits.pairs;
         if self.candidates.len() > 2 * kept + 64 {
             self.count_ordering(SELECTION_PASSES, budget)?;
-            self.cutoff = Some(*self.candidates.select_nth_unstable_by(kept, |a, b| order(range, a, b)).1);
+            self.cutoff =
+                Some(*self.candidates.select_nth_unstable_by(kept, |a, b| order(range, a, b)).1);
             self.candidates.truncate(kept + 1);
         }
         Ok(true)
     }
 
-    /// Counts the work of comparing each candidate `passes` times. A sort cannot be interrupted, so this comes
-    /// first and assumes the worst case: pairs that differ only in their last byte.
+    /// Counts the work of comparing each candidate `passes` times. A sort cannot be interrupted, so
+    /// this comes first and assumes the worst case: pairs that differ only in their last byte.
     fn count_ordering(&self, passes: u32, budget: &mut Budget) -> Result<(), StoreError> {
-        let compared =
-            |pair: &Pair<'_>| if self.range.sort == SortTarget::Value { pair.len() } else { pair.key.len() };
+        let compared = |pair: &Pair<'_>| {
+            if self.range.sort == SortTarget::Value { pair.len() } else { pair.key.len() }
+        };
         let bytes: usize = self.candidates.iter().map(|pair| ORDERING_BYTES + compared(pair)).sum();
         budget.examine(bytes.saturating_mul(passes as usize))
     }

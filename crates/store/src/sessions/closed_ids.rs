@@ -1,9 +1,9 @@
 //! Remembers the ids of ephemeral sessions that have been closed.
 //!
-//! Any recently created id may open a session, so a late retry could reopen a closed session and be applied
-//! twice. To prevent that, a closed id is remembered (in 32 bytes) until it is too old to open a session, and
-//! longer if the quota allows. If an id is newer than every forgotten id, the node knows for certain whether
-//! that id ever had a session.
+//! Any recently created id may open a session, so a late retry could reopen a closed session and be
+//! applied twice. To prevent that, a closed id is remembered (in 32 bytes) until it is too old to
+//! open a session, and longer if the quota allows. If an id is newer than every forgotten id, the
+//! node knows for certain whether that id ever had a session.
 
 use kvstore_core::types::{ClientId, ClusterTime};
 use kvstore_core::wire::layout::layout;
@@ -11,7 +11,8 @@ use kvstore_core::wire::layout::layout;
 use super::ledger::Holder;
 use crate::store::{Hash64, Keyed, Leaves, Tree};
 
-/// Hash seeds (domains) that keep the hashes in this module distinct from those of other kinds of object.
+/// Hash seeds (domains) that keep the hashes in this module distinct from those of other kinds of
+/// object.
 const CLOSED_DOMAIN: u64 = 6;
 const FORGOTTEN_DOMAIN: u64 = 7;
 
@@ -31,8 +32,8 @@ pub(crate) struct ClosedId {
 
 /// The ids of closed ephemeral sessions, and a watermark for the ids that have been forgotten.
 ///
-/// Invariants: `digest` is the sum of the hashes in `closed`. `forgotten` is the latest creation time of any
-/// id that had a session and is no longer remembered.
+/// Invariants: `digest` is the sum of the hashes in `closed`. `forgotten` is the latest creation
+/// time of any id that had a session and is no longer remembered.
 #[derive(Clone)]
 pub(crate) struct ClosedIds {
     closed: Tree<Vec<ClosedId>>,
@@ -41,8 +42,8 @@ pub(crate) struct ClosedIds {
 }
 
 impl ClosedIds {
-    /// Creates an empty set. `forgotten` is the latest creation time of any id that had a session and is no
-    /// longer remembered.
+    /// Creates an empty set. `forgotten` is the latest creation time of any id that had a session
+    /// and is no longer remembered.
     pub(crate) fn new(forgotten: ClusterTime) -> Self {
         Self { closed: Tree::default(), digest: 0, forgotten }
     }
@@ -66,8 +67,8 @@ impl ClosedIds {
         self.closed.iter().next().map(|closed| closed.id)
     }
 
-    /// Forgets an id that had a session. If the id was remembered as closed, returns the identity that was
-    /// charged for it.
+    /// Forgets an id that had a session. If the id was remembered as closed, returns the identity
+    /// that was charged for it.
     pub(crate) fn forget(&mut self, id: EphemeralId) -> Option<Holder> {
         self.forgotten = self.forgotten.max(id.born);
         let closed = self.closed.remove(&id)?;
@@ -80,8 +81,8 @@ impl ClosedIds {
         self.closed.get(&id).is_some()
     }
 
-    /// Returns whether `id` certainly never had a session. The caller must have checked that it has no open
-    /// session now.
+    /// Returns whether `id` certainly never had a session. The caller must have checked that it has
+    /// no open session now.
     pub(crate) fn is_unused(&self, id: EphemeralId) -> bool {
         self.forgotten < id.born && !self.is_closed(id)
     }
@@ -91,7 +92,8 @@ impl ClosedIds {
         self.forgotten
     }
 
-    /// Returns a hash of the closed ids and the `forgotten` time. It does not depend on insertion order.
+    /// Returns a hash of the closed ids and the `forgotten` time. It does not depend on insertion
+    /// order.
     pub(crate) fn digest(&self) -> u64 {
         self.digest.wrapping_add(Hash64::new(FORGOTTEN_DOMAIN).number(self.forgotten.0).finish())
     }
@@ -114,7 +116,11 @@ impl EphemeralId {
 
 impl ClosedId {
     pub(crate) fn hash(self) -> u64 {
-        self.holder.hash(Hash64::new(CLOSED_DOMAIN)).number(self.id.born.0).number(self.id.nonce).finish()
+        self.holder
+            .hash(Hash64::new(CLOSED_DOMAIN))
+            .number(self.id.born.0)
+            .number(self.id.nonce)
+            .finish()
     }
 }
 

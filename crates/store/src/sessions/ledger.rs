@@ -7,13 +7,13 @@ use kvstore_core::wire::layout::layout;
 
 use crate::store::{Hash64, Keyed, Tree};
 
-/// The client identity whose share of the quota a session uses: the sender of the session's last applied
-/// write.
+/// The client identity whose share of the quota a session uses: the sender of the session's last
+/// applied write.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Holder {
     pub(crate) account: Account,
-    /// Whether the session's id claims a creation time later than the session's last write. Such a session
-    /// stays protected from eviction for longer than the usual grace period.
+    /// Whether the session's id claims a creation time later than the session's last write. Such a
+    /// session stays protected from eviction for longer than the usual grace period.
     pub(crate) is_postdated: bool,
 }
 
@@ -26,7 +26,8 @@ impl Holder {
     }
 }
 
-/// What a [`Quota`](crate::Quota) limits: the number of sessions, or the bytes of their recorded results.
+/// What a [`Quota`](crate::Quota) limits: the number of sessions, or the bytes of their recorded
+/// results.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Resource {
     Sessions,
@@ -38,8 +39,8 @@ pub(crate) enum Resource {
 pub(crate) struct Holding {
     account: Account,
     pub(crate) all: [u64; 2],
-    /// The part of the account's usage (`all`) that comes from session ids with a creation time in the
-    /// future.
+    /// The part of the account's usage (`all`) that comes from session ids with a creation time in
+    /// the future.
     pub(crate) postdated: [u64; 2],
 }
 
@@ -79,8 +80,8 @@ impl Ledger {
         }
     }
 
-    /// Updates the ledger after a write to a session. `before` and `after` are the session's holder and the
-    /// size of its results; most writes change neither.
+    /// Updates the ledger after a write to a session. `before` and `after` are the session's holder
+    /// and the size of its results; most writes change neither.
     pub(crate) fn replace(&mut self, before: (Holder, u64), after: (Holder, u64)) {
         if before.0 != after.0 {
             self.add(after.0, after.1);
@@ -91,7 +92,8 @@ impl Ledger {
     }
 
     fn change(&mut self, holder: Holder, removed: [u64; 2], added: [u64; 2]) {
-        let apply = |held: &mut [u64; 2]| *held = [0, 1].map(|at| held[at] + added[at] - removed[at]);
+        let apply =
+            |held: &mut [u64; 2]| *held = [0, 1].map(|at| held[at] + added[at] - removed[at]);
         let changed = self.0.update(&holder.account, |holding| {
             apply(&mut holding.all);
             if holder.is_postdated {

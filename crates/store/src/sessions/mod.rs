@@ -1,8 +1,9 @@
 //! The session table: opening sessions, enforcing their limits, and expiring them.
 //!
-//! A client retries a write with the same client id and sequence number, and its session ensures that the
-//! write is applied only once (Raft paper section 8, thesis 6.3). Sessions are replicated state, so limits
-//! and lifetimes depend only on log entries and their timestamps, never on a node's clock or options.
+//! A client retries a write with the same client id and sequence number, and its session ensures
+//! that the write is applied only once (Raft paper section 8, thesis 6.3). Sessions are replicated
+//! state, so limits and lifetimes depend only on log entries and their timestamps, never on a
+//! node's clock or options.
 //!
 //! ```text
 //! session             sequence number                   response
@@ -18,27 +19,30 @@
 //!   far-future id     any                               SessionExpired
 //! ```
 //!
-//! **An ephemeral id opens at most one session.** Let `G` be the [grace period](SessionLimits::grace) and
-//! `born` the id's creation time. Only an entry with a timestamp `t <= born + G` can open a session. A
-//! session is removed only at `t > alive + G`, where `alive` is the later of `born` and the last write. A
-//! closed id is forgotten only at `t > born + G`. Timestamps never decrease, so once an id is forgotten it is
-//! too old to open a session, and a delayed retry is rejected.
+//! **An ephemeral id opens at most one session.** Let `G` be the
+//! [grace period](SessionLimits::grace) and `born` the id's creation time. Only an entry with a
+//! timestamp `t <= born + G` can open a session. A session is removed only at `t > alive + G`,
+//! where `alive` is the later of `born` and the last write. A closed id is forgotten only at
+//! `t > born + G`. Timestamps never decrease, so once an id is forgotten it is too old to open a
+//! session, and a delayed retry is rejected.
 //!
-//! **A session lives for one lifetime after its last write, unless it is evicted.** When a quota is reached,
-//! closed ids are evicted first and then the sessions that have been idle longest, but nothing within its
-//! grace period. So new clients are accepted as long as the quota can hold one grace period's worth of them.
+//! **A session lives for one lifetime after its last write, unless it is evicted.** When a quota is
+//! reached, closed ids are evicted first and then the sessions that have been idle longest, but
+//! nothing within its grace period. So new clients are accepted as long as the quota can hold one
+//! grace period's worth of them.
 //!
-//! **No identity can fill a table.** A session is charged to the sender of its last write, which is limited
-//! to its [allowance](Account::allowance). An id with a creation time in the future ("postdated") cannot be
-//! evicted one grace period after its write, so an identity's postdated ids may use only half of each limit.
-//! The other half frees up within the grace period, even if all clients share one identity.
+//! **No identity can fill a table.** A session is charged to the sender of its last write, which is
+//! limited to its [allowance](Account::allowance). An id with a creation time in the future
+//! ("postdated") cannot be evicted one grace period after its write, so an identity's postdated ids
+//! may use only half of each limit. The other half frees up within the grace period, even if all
+//! clients share one identity.
 //!
-//! **An old id can be proven unused.** If it is newer than every forgotten id, it never had a session, so
-//! none of its writes was or will be applied. `SessionExpired` reports this, and the client can then safely
-//! resend the write under a new id.
+//! **An old id can be proven unused.** If it is newer than every forgotten id, it never had a
+//! session, so none of its writes was or will be applied. `SessionExpired` reports this, and the
+//! client can then safely resend the write under a new id.
 //!
-//! **Named sessions never expire.** A write under a closed name opens a new session, so a name must be closed
-//! only when none of its writes is still in flight.
+//! **Named sessions never expire.** A write under a closed name opens a new session, so a name must
+//! be closed only when none of its writes is still in flight.
 
 pub(super) mod closed_ids;
 mod ledger;
@@ -63,18 +67,19 @@ use session::{Totals, WriteStatus, kept_bytes};
 
 use super::store::{Keyed, Leaves, Tree};
 
-/// The maximum number of sessions that one `ExpireSessions` entry removes, which keeps each turn of the event
-/// loop short. If more have expired, the leader proposes another entry immediately. Like [`SessionLimits`],
-/// this value must be the same on all nodes.
+/// The maximum number of sessions that one `ExpireSessions` entry removes, which keeps each turn of
+/// the event loop short. If more have expired, the leader proposes another entry immediately. Like
+/// [`SessionLimits`], this value must be the same on all nodes.
 pub(super) const MAX_EXPIRED_PER_ENTRY: usize = 1000;
 
-/// The maximum number of idle sessions that one write evicts, which keeps each turn of the event loop short.
-/// It is enough for any write: the largest result needs the space of only 17 minimal results.
+/// The maximum number of idle sessions that one write evicts, which keeps each turn of the event
+/// loop short. It is enough for any write: the largest result needs the space of only 17 minimal
+/// results.
 const MAX_ENDED_PER_WRITE: usize = 32;
 
-/// An id counts as postdated (created in the future) only if its creation time is more than `grace /
-/// CLOCK_SLACK_DIVISOR` (1 s) after the write's timestamp. The slack allows for a client clock that runs
-/// slightly ahead of the leader's.
+/// An id counts as postdated (created in the future) only if its creation time is more than
+/// `grace / CLOCK_SLACK_DIVISOR` (1 s) after the write's timestamp. The slack allows for a client
+/// clock that runs slightly ahead of the leader's.
 const CLOCK_SLACK_DIVISOR: u32 = 30;
 
 /// A write that is being checked against its session, with the identity that is charged for it.
@@ -112,8 +117,9 @@ impl SessionLimits {
         }
     }
 
-    /// Discards the results that the write acknowledges, checks whether the write is a duplicate, and stores
-    /// `receipt` as its result if it is new. The session's results may grow by at most `headroom` bytes.
+    /// Discards the results that the write acknowledges, checks whether the write is a duplicate,
+    /// and stores `receipt` as its result if it is new. The session's results may grow by at most
+    /// `headroom` bytes.
     fn check_and_record(
         &self,
         session: &mut SessionState,
@@ -123,7 +129,8 @@ impl SessionLimits {
     ) -> SessionCheck {
         let kept = session.kept_bytes();
         session.acknowledge(write.acknowledged);
-        let available = headroom.amount + kept - session.kept_bytes() + session.freed_by_next(self.window);
+        let available =
+            headroom.amount + kept - session.kept_bytes() + session.freed_by_next(self.window);
         match session.known(write) {
             WriteStatus::New if kept_bytes(&receipt.summary) > available => {
                 self.busy(&write.client, Resource::KeptBytes, headroom.limited_by)
@@ -142,10 +149,13 @@ impl SessionLimits {
     /// Returns a `Busy` rejection that names the exhausted limit and says what to do.
     fn busy(&self, client: &ClientId, resource: Resource, limited_by: LimitedBy) -> SessionCheck {
         let limit = self.limit(client, resource);
-        let unit = if resource == Resource::Sessions { "sessions" } else { "bytes for recorded results" };
+        let unit =
+            if resource == Resource::Sessions { "sessions" } else { "bytes for recorded results" };
         let cause = match limited_by {
             LimitedBy::Quota => format!("all {limit} {unit} are in use"),
-            LimitedBy::Allowance => format!("this identity has used its share of the {limit} {unit}"),
+            LimitedBy::Allowance => {
+                format!("this identity has used its share of the {limit} {unit}")
+            }
             LimitedBy::PostdatedIds => {
                 return SessionCheck::Rejected(RequestError::Busy(format!(
                     "client ids with a creation time in the future use half of the {limit} {unit}: \
@@ -157,7 +167,8 @@ impl SessionLimits {
             ClientId::Ephemeral { .. } => {
                 let seconds = self.grace.as_secs();
                 format!(
-                    "{cause}; a session can be evicted {seconds} s after its last write, so try again later"
+                    "{cause}; a session can be evicted {seconds} s after its last write, so try \
+                     again later"
                 )
             }
             ClientId::Named(_) => {
@@ -181,10 +192,12 @@ pub(super) enum SessionCheck {
 ///
 /// Invariants:
 /// - Each table holds only sessions with its kind of [`ClientId`].
-/// - `deadlines` has exactly one item per ephemeral session, derived from the session's `alive` time.
+/// - `deadlines` has exactly one item per ephemeral session, derived from the session's `alive`
+///   time.
 /// - No id has an open session and is also in `ended`.
 /// - No quota in `limits` is exceeded. Closed ids count as sessions. A table grows only
-///   [within](SessionLimits::within) the quota on stored data, but does not shrink when that is lowered.
+///   [within](SessionLimits::within) the quota on stored data, but does not shrink when that is
+///   lowered.
 #[derive(Clone)]
 pub(super) struct Sessions {
     pub(super) limits: SessionLimits,
@@ -196,8 +209,8 @@ pub(super) struct Sessions {
 
 /// The sessions of one kind: ephemeral or named.
 ///
-/// Invariants: `totals` is the sum over `sessions`. `ledger` counts `sessions` and, in the ephemeral table,
-/// the remembered ids of closed sessions.
+/// Invariants: `totals` is the sum over `sessions`. `ledger` counts `sessions` and, in the
+/// ephemeral table, the remembered ids of closed sessions.
 #[derive(Clone, Default)]
 struct Table {
     sessions: Tree<SessionLeaf>,
@@ -205,24 +218,26 @@ struct Table {
     ledger: Ledger,
 }
 
-/// An ephemeral session's position in the order of expiry and eviction: the time of its last activity,
-/// rounded up by [`SessionLimits::counted_from`].
+/// An ephemeral session's position in the order of expiry and eviction: the time of its last
+/// activity, rounded up by [`SessionLimits::counted_from`].
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Deadline {
     alive: ClusterTime,
     client: ClientId,
 }
 
-/// The leaves of the ephemeral and then the named sessions, which the snapshot writer consumes one at a time.
+/// The leaves of the ephemeral and then the named sessions, which the snapshot writer consumes one
+/// at a time.
 pub(super) type SessionLeaves = Chain<Leaves<SessionLeaf>, Leaves<SessionLeaf>>;
 type SessionLeaf = Vec<Arc<SessionState>>;
 
 impl Sessions {
-    /// Creates an empty session table. `forgotten` is the latest creation time of any id that had a session
-    /// and is no longer remembered.
+    /// Creates an empty session table. `forgotten` is the latest creation time of any id that had a
+    /// session and is no longer remembered.
     ///
     /// # Panics
-    /// If the window is 0 or the grace period exceeds the lifetime. Such limits could miss a duplicate write.
+    /// If the window is 0 or the grace period exceeds the lifetime. Such limits could miss a
+    /// duplicate write.
     pub(super) fn new(limits: SessionLimits, forgotten: ClusterTime) -> Self {
         assert!(
             limits.window > 0 && limits.grace <= limits.lifetime,
@@ -230,14 +245,20 @@ impl Sessions {
         );
         let ephemeral = Table::default();
         let named = Table::default();
-        Self { limits, ephemeral, named, deadlines: Tree::default(), ended: ClosedIds::new(forgotten) }
+        Self {
+            limits,
+            ephemeral,
+            named,
+            deadlines: Tree::default(),
+            ended: ClosedIds::new(forgotten),
+        }
     }
 
-    /// Checks a validated write against its session and, if the write is new, stores `receipt` as its
-    /// result.
+    /// Checks a validated write against its session and, if the write is new, stores `receipt` as
+    /// its result.
     ///
-    /// The write's acknowledgement is processed even if the write is rejected, so a client at its limit can
-    /// still free space.
+    /// The write's acknowledgement is processed even if the write is rejected, so a client at its
+    /// limit can still free space.
     pub(super) fn record(
         &mut self,
         account: Account,
@@ -254,14 +275,21 @@ impl Sessions {
             id.born > timestamp && id.born.since(timestamp) > limits.grace / CLOCK_SLACK_DIVISOR
         });
         let held_before = self.table(&write.client).ledger.holding(account);
-        let claim =
-            PendingWrite { write, timestamp, holder: Holder { account, is_postdated }, limits, held_before };
+        let claim = PendingWrite {
+            write,
+            timestamp,
+            holder: Holder { account, is_postdated },
+            limits,
+            held_before,
+        };
         let headroom = self.evict_for(&claim, Resource::KeptBytes, kept_bytes(&receipt.summary));
         let judged = self.table_mut(&write.client).change(&write.client, |session| {
             let before = session.alive();
             (limits.check_and_record(session, &claim, receipt, headroom), before, session.alive())
         });
-        let Some((check, before, after)) = judged else { return self.record_first(&claim, receipt) };
+        let Some((check, before, after)) = judged else {
+            return self.record_first(&claim, receipt);
+        };
         self.move_deadline(&write.client, before, after);
         check
     }
@@ -287,12 +315,13 @@ impl Sessions {
 
     /// Returns the reason why a client without a session may not open one, or `None` if it may.
     ///
-    /// An id's creation time can legitimately be later than the entry's timestamp. Clients get the time from
-    /// the leader, whose clock runs ahead of its log, and a new leader resumes from the log. Such an id is
-    /// accepted, and its lifetime counts from its creation time.
+    /// An id's creation time can legitimately be later than the entry's timestamp. Clients get the
+    /// time from the leader, whose clock runs ahead of its log, and a new leader resumes from the
+    /// log. Such an id is accepted, and its lifetime counts from its creation time.
     ///
-    /// A leader writes an entry at least every quarter of a lifetime (`StateMachine::next_expiry`). So an id
-    /// that is more than a lifetime ahead is forged, and is rejected because it might never expire.
+    /// A leader writes an entry at least every quarter of a lifetime (`StateMachine::next_expiry`).
+    /// So an id that is more than a lifetime ahead is forged, and is rejected because it might
+    /// never expire.
     fn rejection_to_open(&self, client: &ClientId, timestamp: ClusterTime) -> Option<RequestError> {
         let id = EphemeralId::of(client)?;
         let is_old = timestamp.since(id.born) > self.limits.grace;
@@ -316,9 +345,9 @@ impl Sessions {
         });
         let holding = table.ledger.holding(account);
         let at = resource as usize;
-        // An identity may always reuse the capacity that this write just freed by evicting that identity's
-        // sessions. Otherwise, as other identities fill the table and its share shrinks, it could not even
-        // replace its idle sessions.
+        // An identity may always reuse the capacity that this write just freed by evicting that
+        // identity's sessions. Otherwise, as other identities fill the table and its share shrinks,
+        // it could not even replace its idle sessions.
         let evicted = claim.held_before.all[at] - holding.all[at];
         let allowance = account.allowance(holding.all[at], free).max(evicted);
         let postdated = limit.div_ceil(2).saturating_sub(holding.postdated[at]);
@@ -331,9 +360,9 @@ impl Sessions {
         }
     }
 
-    /// Evicts sessions that have been idle for longer than the grace period, until `needed` units of
-    /// `resource` are available to the write. Returns the available amount, which may still be less than
-    /// `needed`.
+    /// Evicts sessions that have been idle for longer than the grace period, until `needed` units
+    /// of `resource` are available to the write. Returns the available amount, which may still be
+    /// less than `needed`.
     fn evict_for(&mut self, claim: &PendingWrite<'_>, resource: Resource, needed: u64) -> Headroom {
         let mut headroom = self.headroom(claim, resource);
         for _ in 0..MAX_ENDED_PER_WRITE {
@@ -345,8 +374,8 @@ impl Sessions {
         headroom
     }
 
-    /// Frees some of `resource` by forgetting the id of a closed session if that helps, or else by evicting
-    /// an idle session. Returns whether anything was freed.
+    /// Frees some of `resource` by forgetting the id of a closed session if that helps, or else by
+    /// evicting an idle session. Returns whether anything was freed.
     fn evict_one(
         &mut self,
         &PendingWrite { write, timestamp, .. }: &PendingWrite<'_>,
@@ -362,7 +391,8 @@ impl Sessions {
             self.forget(id);
             return true;
         }
-        // Evict the session that has been idle longest, except the writer's and those within the grace period.
+        // Evict the session that has been idle longest, except the writer's and those within the
+        // grace period.
         let idlest = self.deadlines.iter().find(|deadline| deadline.client != write.client);
         let idlest = idlest.filter(|deadline| timestamp.since(deadline.alive) > self.limits.grace);
         let Some(deadline) = idlest.cloned() else { return false };
@@ -384,8 +414,8 @@ impl Sessions {
         }
     }
 
-    /// Updates an ephemeral session's expiry deadline after the time of its last activity changed from
-    /// `before` to `after`.
+    /// Updates an ephemeral session's expiry deadline after the time of its last activity changed
+    /// from `before` to `after`.
     fn move_deadline(&mut self, client: &ClientId, before: ClusterTime, after: ClusterTime) {
         let before = self.limits.counted_from(before);
         let after = self.limits.counted_from(after);
@@ -424,8 +454,9 @@ impl Sessions {
 
     /// Closes a session at a client's request.
     ///
-    /// A retry of the session's last write may still be in flight and must not reopen the session. So an
-    /// ephemeral id is remembered as closed, unless it is older than the lifetime and so too old to open one.
+    /// A retry of the session's last write may still be in flight and must not reopen the session.
+    /// So an ephemeral id is remembered as closed, unless it is older than the lifetime and so too
+    /// old to open one.
     pub(super) fn close(&mut self, client: &ClientId, timestamp: ClusterTime) {
         let Some(session) = self.table_mut(client).remove(client) else { return };
         let Some(id) = EphemeralId::of(client) else { return };
@@ -438,13 +469,15 @@ impl Sessions {
         }
     }
 
-    /// Removes ephemeral sessions that have been idle for longer than the lifetime, and then closed ids older
-    /// than the lifetime, oldest first. Returns the number removed, at most [`MAX_EXPIRED_PER_ENTRY`].
+    /// Removes ephemeral sessions that have been idle for longer than the lifetime, and then closed
+    /// ids older than the lifetime, oldest first. Returns the number removed, at most
+    /// [`MAX_EXPIRED_PER_ENTRY`].
     pub(super) fn expire(&mut self, timestamp: ClusterTime) -> usize {
         let limits = self.limits;
         let is_overdue = |alive| timestamp.since(alive) > limits.lifetime;
         for count in 0..MAX_EXPIRED_PER_ENTRY {
-            let session = self.deadlines.iter().next().filter(|deadline| is_overdue(deadline.alive));
+            let session =
+                self.deadlines.iter().next().filter(|deadline| is_overdue(deadline.alive));
             let closed = self.ended.oldest().filter(|id| is_overdue(limits.counted_from(id.born)));
             match (session.cloned(), closed) {
                 (Some(deadline), _) => self.end(&deadline),
@@ -485,16 +518,24 @@ impl Sessions {
         let ephemeral = self.ephemeral.sessions.len() + self.ended.len();
         vec![
             usage("library_sessions", ephemeral as u64, limits.ephemeral.sessions as u64),
-            usage("library_kept_bytes", self.ephemeral.totals.kept_bytes, limits.ephemeral.kept_bytes),
+            usage(
+                "library_kept_bytes",
+                self.ephemeral.totals.kept_bytes,
+                limits.ephemeral.kept_bytes,
+            ),
             usage("named_sessions", self.named.sessions.len() as u64, limits.named.sessions as u64),
             usage("named_kept_bytes", self.named.totals.kept_bytes, limits.named.kept_bytes),
         ]
     }
 
-    /// Returns a hash of all sessions and closed ids. It does not depend on the order in which they were
-    /// added.
+    /// Returns a hash of all sessions and closed ids. It does not depend on the order in which they
+    /// were added.
     pub(super) fn digest(&self) -> u64 {
-        self.ephemeral.totals.digest.wrapping_add(self.named.totals.digest).wrapping_add(self.ended.digest())
+        self.ephemeral
+            .totals
+            .digest
+            .wrapping_add(self.named.totals.digest)
+            .wrapping_add(self.ended.digest())
     }
 
     /// Returns the wrapping sum of the hashes of all sessions and closed ids.
@@ -502,9 +543,11 @@ impl Sessions {
         self.digest().wrapping_sub(ClosedIds::new(self.ended.forgotten()).digest())
     }
 
-    /// Consumes the table and returns iterators over the leaves of its sessions and of its closed ids.
+    /// Consumes the table and returns iterators over the leaves of its sessions and of its closed
+    /// ids.
     pub(super) fn into_leaves(self) -> (SessionLeaves, Leaves<Vec<ClosedId>>) {
-        let sessions = self.ephemeral.sessions.into_leaves().chain(self.named.sessions.into_leaves());
+        let sessions =
+            self.ephemeral.sessions.into_leaves().chain(self.named.sessions.into_leaves());
         (sessions, self.ended.into_leaves())
     }
 
@@ -556,9 +599,13 @@ impl Table {
         Some(session)
     }
 
-    /// Modifies the session of `client`, if it exists. All modifications go through this method, which keeps
-    /// the table's totals and the per-account usage (`ledger`) up to date.
-    fn change<R>(&mut self, client: &ClientId, change: impl FnOnce(&mut SessionState) -> R) -> Option<R> {
+    /// Modifies the session of `client`, if it exists. All modifications go through this method,
+    /// which keeps the table's totals and the per-account usage (`ledger`) up to date.
+    fn change<R>(
+        &mut self,
+        client: &ClientId,
+        change: impl FnOnce(&mut SessionState) -> R,
+    ) -> Option<R> {
         self.sessions.update(client, |session| {
             let session = Arc::make_mut(session);
             self.totals.subtract(session.totals());
@@ -596,14 +643,21 @@ mod tests {
                     .for_each(|session| sum.add(session.recomputed_totals(self.limits.window)));
                 assert_eq!(sum, table.totals);
                 let mut ledger = Ledger::default();
-                table.sessions.iter().for_each(|session| ledger.add(session.holder, session.kept_bytes()));
+                table
+                    .sessions
+                    .iter()
+                    .for_each(|session| ledger.add(session.holder, session.kept_bytes()));
                 if std::ptr::eq(table, &self.ephemeral) {
                     self.ended.holders().for_each(|holder| ledger.add(holder, 0));
                 }
                 assert_eq!(ledger.holdings(), table.ledger.holdings());
-                assert!(table.sessions.len() <= quota.sessions && sum.kept_bytes <= quota.kept_bytes);
+                assert!(
+                    table.sessions.len() <= quota.sessions && sum.kept_bytes <= quota.kept_bytes
+                );
             }
-            assert!(self.ephemeral.sessions.len() + self.ended.len() <= self.limits.ephemeral.sessions);
+            assert!(
+                self.ephemeral.sessions.len() + self.ended.len() <= self.limits.ephemeral.sessions
+            );
             assert_eq!(self.ended.recomputed_digest(), self.ended.digest());
             assert_eq!(self.deadlines.len(), self.ephemeral.sessions.len());
             for deadline in self.deadlines.iter() {

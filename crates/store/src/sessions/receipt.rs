@@ -8,8 +8,8 @@ use kvstore_protocol::client::{MAX_MISMATCH_BYTES, MAX_TXN_ITEMS, StoreError};
 
 use crate::store::Hash64;
 
-/// The maximum size of a trace, in bytes. It has at most one number per operation and one for the outermost
-/// transaction, and five bytes can count more keys than fit in memory.
+/// The maximum size of a trace, in bytes. It has at most one number per operation and one for the
+/// outermost transaction, and five bytes can count more keys than fit in memory.
 pub(crate) const MAX_TRACE_BYTES: usize = 5 * (MAX_TXN_ITEMS + 1);
 
 /// The compact result of an applied write.
@@ -20,7 +20,8 @@ pub(crate) struct Receipt {
     pub(crate) summary: Summary,
 }
 
-/// A write's [`Outcome`](kvstore_protocol::client::Outcome), without the pairs that a transaction returns.
+/// A write's [`Outcome`](kvstore_protocol::client::Outcome), without the pairs that a transaction
+/// returns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Summary {
     Done,
@@ -32,8 +33,8 @@ pub(crate) enum Summary {
     Txn {
         /// Whether the transaction changed a key, and so created the receipt's revision.
         changed: bool,
-        /// Variable-length integers in the order of execution: 1 or 0 for each transaction whose compares
-        /// held or not, and the number of deleted keys for each delete.
+        /// Variable-length integers in the order of execution: 1 or 0 for each transaction whose
+        /// compares held or not, and the number of deleted keys for each delete.
         trace: Bytes,
     },
     LeaseGranted {
@@ -65,7 +66,9 @@ impl Summary {
     /// Returns the number of bytes that the summary holds outside itself.
     pub(super) fn heap_bytes(&self) -> usize {
         match self {
-            Self::Mismatch { current: Some(bytes), .. } | Self::Txn { trace: bytes, .. } => bytes.len(),
+            Self::Mismatch { current: Some(bytes), .. } | Self::Txn { trace: bytes, .. } => {
+                bytes.len()
+            }
             _ => 0,
         }
     }
@@ -79,7 +82,9 @@ impl Summary {
                 hash.number(2).option(current.as_deref()).number(u64::from(*truncated))
             }
             Self::Txn { changed, trace } => hash.number(3).number(u64::from(*changed)).bytes(trace),
-            Self::LeaseGranted { id, ttl_ms } => hash.number(5).number(id.0.cast_unsigned()).number(*ttl_ms),
+            Self::LeaseGranted { id, ttl_ms } => {
+                hash.number(5).number(id.0.cast_unsigned()).number(*ttl_ms)
+            }
             Self::Failed(error) => hash.number(6).bytes(&to_bytes(error)),
         }
     }
@@ -89,8 +94,8 @@ fn cut(bytes: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&bytes[..bytes.len().min(MAX_MISMATCH_BYTES)])
 }
 
-/// The codec for a summary's variable part of up to `MAX` bytes. Decoding copies it, because a slice would keep the
-/// whole snapshot buffer alive.
+/// The codec for a summary's variable part of up to `MAX` bytes. Decoding copies it, because a
+/// slice would keep the whole snapshot buffer alive.
 struct Kept<const MAX: usize>;
 
 impl<const MAX: usize> Field<Bytes> for Kept<MAX> {

@@ -29,26 +29,27 @@ pub(crate) enum WriteStatus<'a> {
     Recorded(&'a Receipt),
     /// A different write with the same sequence number was applied.
     Reused,
-    /// The session has discarded the results for sequence numbers this low, so the write's outcome is
-    /// unknown.
+    /// The session has discarded the results for sequence numbers this low, so the write's outcome
+    /// is unknown.
     Forgotten,
 }
 
-/// The total size and digest of a group of sessions or results. Both are sums, so they can be updated
-/// incrementally.
+/// The total size and digest of a group of sessions or results. Both are sums, so they can be
+/// updated incrementally.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Totals {
     pub(crate) kept_bytes: u64,
     pub(crate) digest: u64,
 }
 
-/// The recent results of one client's writes. Results below the sequence number `floor` have been forgotten.
+/// The recent results of one client's writes. Results below the sequence number `floor` have been
+/// forgotten.
 ///
 /// Invariants:
-/// - A write at or above `floor` was applied if and only if it has a record. This makes writes exactly-once.
-///   A write below `floor` may have been applied, so it is always rejected.
-/// - `records` holds at most one window of results, all at or above `floor`, in strictly ascending sequence
-///   order.
+/// - A write at or above `floor` was applied if and only if it has a record. This makes writes
+///   exactly-once. A write below `floor` may have been applied, so it is always rejected.
+/// - `records` holds at most one window of results, all at or above `floor`, in strictly ascending
+///   sequence order.
 /// - `floor` and the `last_*` fields never decrease.
 /// - `records_totals` is the sum over `records`.
 #[derive(Clone)]
@@ -84,8 +85,8 @@ impl SessionState {
             last_sequence: Sequence(0),
             last_revision: Revision(0),
             last_timestamp: timestamp,
-            // Most sessions come from CLI commands that write once, so allocate one record instead of the
-            // default four.
+            // Most sessions come from CLI commands that write once, so allocate one record instead
+            // of the default four.
             records: VecDeque::with_capacity(1),
             records_totals: Totals::default(),
         }
@@ -107,8 +108,8 @@ impl SessionState {
         out.list(self.records.iter(), |out, record| put(record, out));
     }
 
-    /// Decodes a session from a snapshot. The invariants are not checked, because the caller verifies the
-    /// digest of the whole state.
+    /// Decodes a session from a snapshot. The invariants are not checked, because the caller
+    /// verifies the digest of the whole state.
     pub(crate) fn decode(bytes: &mut Reader) -> Result<Self, DecodeError> {
         let mut session = Self {
             client: take(bytes, "client id")?,
@@ -124,8 +125,8 @@ impl SessionState {
         Ok(session)
     }
 
-    /// Returns the time from which the session's lifetime is counted: its last write, or its id's creation
-    /// time if that is later.
+    /// Returns the time from which the session's lifetime is counted: its last write, or its id's
+    /// creation time if that is later.
     pub(crate) fn alive(&self) -> ClusterTime {
         match self.client {
             ClientId::Ephemeral { born, .. } => born.max(self.last_timestamp),
@@ -133,8 +134,8 @@ impl SessionState {
         }
     }
 
-    /// Looks up `write` by sequence number, and compares operation hashes to distinguish a retry from a
-    /// reused number.
+    /// Looks up `write` by sequence number, and compares operation hashes to distinguish a retry
+    /// from a reused number.
     pub(crate) fn known(&self, write: &Write) -> WriteStatus<'_> {
         if write.sequence < self.floor {
             return WriteStatus::Forgotten;
@@ -148,8 +149,8 @@ impl SessionState {
         }
     }
 
-    /// Discards the results with sequence numbers below `acknowledged`, because the client has received them.
-    /// Writes below that number are rejected from now on.
+    /// Discards the results with sequence numbers below `acknowledged`, because the client has
+    /// received them. Writes below that number are rejected from now on.
     pub(crate) fn acknowledge(&mut self, acknowledged: Sequence) {
         self.floor = self.floor.max(acknowledged);
         while self.records.front().is_some_and(|record| record.sequence < self.floor) {
@@ -163,18 +164,27 @@ impl SessionState {
         }
     }
 
-    /// Records the result of a [`WriteStatus::New`] write. If the session then has more than `window`
-    /// results, discards the one with the lowest sequence number.
+    /// Records the result of a [`WriteStatus::New`] write. If the session then has more than
+    /// `window` results, discards the one with the lowest sequence number.
     ///
-    /// The discarded result may be that of this write, if all the others have higher numbers. The client
-    /// still gets the result, but a retry is rejected as forgotten.
-    pub(crate) fn record(&mut self, write: &Write, receipt: Receipt, timestamp: ClusterTime, window: usize) {
+    /// The discarded result may be that of this write, if all the others have higher numbers. The
+    /// client still gets the result, but a retry is rejected as forgotten.
+    pub(crate) fn record(
+        &mut self,
+        write: &Write,
+        receipt: Receipt,
+        timestamp: ClusterTime,
+        window: usize,
+    ) {
         let at = self.position(write.sequence).expect_err("the write is already recorded");
         self.last_sequence = self.last_sequence.max(write.sequence);
         self.last_revision = receipt.revision;
         self.last_timestamp = timestamp;
-        let record =
-            WriteRecord { sequence: write.sequence, fingerprint: fingerprint(&write.operation), receipt };
+        let record = WriteRecord {
+            sequence: write.sequence,
+            fingerprint: fingerprint(&write.operation),
+            receipt,
+        };
         self.records_totals.add(record.totals());
         self.records.insert(at, record);
         if self.records.len() > window {
@@ -187,8 +197,8 @@ impl SessionState {
         self.records_totals.kept_bytes
     }
 
-    /// Returns the bytes that recording one more result would free. A session that already has `window`
-    /// results discards its lowest one; otherwise nothing is freed.
+    /// Returns the bytes that recording one more result would free. A session that already has
+    /// `window` results discards its lowest one; otherwise nothing is freed.
     pub(crate) fn freed_by_next(&self, window: usize) -> u64 {
         let lowest = self.records.front().filter(|_| self.records.len() == window);
         lowest.map_or(0, |record| kept_bytes(&record.receipt.summary))
@@ -205,14 +215,20 @@ impl SessionState {
         })
     }
 
-    /// Returns this session's result bytes and hash, which the session table sums over all sessions.
+    /// Returns this session's result bytes and hash, which the session table sums over all
+    /// sessions.
     pub(crate) fn totals(&self) -> Totals {
-        Totals { kept_bytes: self.records_totals.kept_bytes, digest: self.hash(self.records_totals.digest) }
+        Totals {
+            kept_bytes: self.records_totals.kept_bytes,
+            digest: self.hash(self.records_totals.digest),
+        }
     }
 
     /// Returns this session's hash without trusting the stored digest of its results.
     pub(crate) fn recomputed_hash(&self) -> u64 {
-        self.hash(self.records.iter().map(|record| record.totals().digest).fold(0, u64::wrapping_add))
+        self.hash(
+            self.records.iter().map(|record| record.totals().digest).fold(0, u64::wrapping_add),
+        )
     }
 
     fn hash(&self, records_digest: u64) -> u64 {
@@ -221,8 +237,8 @@ impl SessionState {
             .number(self.last_sequence.0)
             .number(self.last_revision.0)
             .number(self.last_timestamp.0)
-            // A record's hash does not include the client id. Hashing the records' digest here ensures that
-            // moving a record to another session changes the total.
+            // A record's hash does not include the client id. Hashing the records' digest here
+            // ensures that moving a record to another session changes the total.
             .number(records_digest)
             .finish()
     }
@@ -242,8 +258,10 @@ impl SessionState {
 impl WriteRecord {
     fn totals(&self) -> Totals {
         let Receipt { revision, summary } = &self.receipt;
-        let hash =
-            Hash64::new(RECORD_DOMAIN).number(self.sequence.0).number(self.fingerprint).number(revision.0);
+        let hash = Hash64::new(RECORD_DOMAIN)
+            .number(self.sequence.0)
+            .number(self.fingerprint)
+            .number(revision.0);
         Totals { kept_bytes: kept_bytes(summary), digest: summary.hash(hash).finish() }
     }
 }
@@ -265,8 +283,10 @@ impl Totals {
 
     /// Subtracts `part`, which must have been added before.
     pub(crate) fn subtract(&mut self, part: Totals) {
-        self.kept_bytes =
-            self.kept_bytes.checked_sub(part.kept_bytes).expect("subtracted more bytes than were added");
+        self.kept_bytes = self
+            .kept_bytes
+            .checked_sub(part.kept_bytes)
+            .expect("subtracted more bytes than were added");
         self.digest = self.digest.wrapping_sub(part.digest);
     }
 }
@@ -276,8 +296,8 @@ pub(crate) fn kept_bytes(summary: &Summary) -> u64 {
     RECORD_BYTES + summary.heap_bytes() as u64
 }
 
-/// Returns the hash that distinguishes a retry from a different operation with the same sequence number. An
-/// accidental collision has a probability of 2^-64.
+/// Returns the hash that distinguishes a retry from a different operation with the same sequence
+/// number. An accidental collision has a probability of 2^-64.
 fn fingerprint(operation: &Operation) -> u64 {
     let hash = Hash64::new(FINGERPRINT_DOMAIN);
     match operation {

@@ -78,7 +78,8 @@ fn restored_state_behaves_like_the_original() {
         let timestamp = ClusterTime(number + 400);
         let put = Operation::Put { key: key(number), value: Bytes::from_static(b"later") };
         let command = write(&named, number, put);
-        let responses = [&mut state, &mut read].map(|state| state.apply(index, timestamp, command.clone()));
+        let responses =
+            [&mut state, &mut read].map(|state| state.apply(index, timestamp, command.clone()));
         assert_eq!(responses[0], responses[1], "both states must detect the same duplicates");
     }
     assert_eq!(state.digest(), read.digest());
@@ -148,7 +149,8 @@ fn snapshot_with_unsorted_keys_is_rejected() {
         items.push(&before[..before.len() - rest.len()]);
     }
     let at = items.iter().position(|item| item[4] == PAIR).unwrap();
-    let read = |items: &[&[u8]]| decoded(&[Bytes::from(items.concat())]).map(|state| state.key_count());
+    let read =
+        |items: &[&[u8]]| decoded(&[Bytes::from(items.concat())]).map(|state| state.key_count());
     assert!(read(&items).is_ok());
     let ascend = Err(SnapshotError::Contradiction("its keys are not in ascending order"));
     assert_eq!(read(&[&items[..=at], &items[at..]].concat()), ascend, "a duplicate key");
@@ -164,9 +166,10 @@ fn id_whose_session_expired_is_not_reported_as_unused_after_a_snapshot() {
     state.sessions.expire(later);
     let read = decoded(&encoded(&state, usize::MAX)).unwrap();
     let is_unused = |born| {
-        read.sessions
-            .ended
-            .is_unused(crate::sessions::closed_ids::EphemeralId { born: ClusterTime(born), nonce: 3 })
+        read.sessions.ended.is_unused(crate::sessions::closed_ids::EphemeralId {
+            born: ClusterTime(born),
+            nonce: 3,
+        })
     };
     assert_eq!([is_unused(3), is_unused(4)], [false, true]);
 }
@@ -194,15 +197,21 @@ fn writer_detects_a_flipped_bit_in_each_part_of_the_state() {
     let grant = Operation::GrantLease { id: lease, ttl_ms: 9_000, caller: Default::default() };
     let short = Operation::Put { key: "short".into(), value: "value".into() };
     for (sequence, operation) in (1..).zip([grant, short]) {
-        state.apply(state.index().next(), state.cluster_time(), write(&client, sequence, operation));
+        state.apply(
+            state.index().next(),
+            state.cluster_time(),
+            write(&client, sequence, operation),
+        );
     }
     let is_corrupt = || {
         let mut writer = SnapshotWriter::new(state.clone());
         while writer.next_slice(1 << 10).is_some() {}
         writer.is_corrupt()
     };
-    let [short, long] = [&b"short"[..], &key(59)].map(|key| state.keyspace.store.pair(key).unwrap());
-    let deleted = state.changes().since(Revision::FIRST, 0).find_map(|change| change.previous()).unwrap();
+    let [short, long] =
+        [&b"short"[..], &key(59)].map(|key| state.keyspace.store.pair(key).unwrap());
+    let deleted =
+        state.changes().since(Revision::FIRST, 0).find_map(|change| change.previous()).unwrap();
     let Command::Write(retry) =
         write(&client, 2, Operation::Put { key: "short".into(), value: "value".into() })
     else {

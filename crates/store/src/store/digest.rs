@@ -1,32 +1,33 @@
-//! A 64-bit hash with two uses: the fingerprint with which a session recognizes a retry, and the digest with
-//! which nodes detect diverging states.
+//! A 64-bit hash with two uses: the fingerprint with which a session recognizes a retry, and the
+//! digest with which nodes detect diverging states.
 //!
-//! The digest of a collection is the wrapping sum of its items' hashes. So it is independent of order and
-//! tree shape, and changing an item costs one subtraction and one addition.
+//! The digest of a collection is the wrapping sum of its items' hashes. So it is independent of
+//! order and tree shape, and changing an item costs one subtraction and one addition.
 //!
-//! Fingerprints are replicated state, so the function must not change within a format version. The standard
-//! library's hashers do not guarantee that.
+//! Fingerprints are replicated state, so the function must not change within a format version. The
+//! standard library's hashers do not guarantee that.
 //!
-//! The hash is not cryptographic. A client that constructs a collision receives an earlier result from the
-//! same session, so the server does not let a client write to a session used by clients with more
-//! permissions.
+//! The hash is not cryptographic. A client that constructs a collision receives an earlier result
+//! from the same session, so the server does not let a client write to a session used by clients
+//! with more permissions.
 
 /// 2^64 divided by the golden ratio: an odd number with well-mixed bits.
 const MULTIPLIER: u64 = 0x9E37_79B9_7F4A_7C15;
 
-/// The state of a hash computation. Input boundaries are unambiguous: each number is a separate word, and
-/// byte strings are prefixed with their length.
+/// The state of a hash computation. Input boundaries are unambiguous: each number is a separate
+/// word, and byte strings are prefixed with their length.
 #[derive(Clone, Copy)]
 pub(crate) struct Hash64(u64);
 
 impl Hash64 {
-    /// Starts a hash with the seed `domain`. Each kind of object has a different seed, so that objects of
-    /// different kinds hash differently even if their fields are equal.
+    /// Starts a hash with the seed `domain`. Each kind of object has a different seed, so that
+    /// objects of different kinds hash differently even if their fields are equal.
     pub(crate) fn new(domain: u64) -> Self {
         Self(MULTIPLIER).number(domain)
     }
 
-    /// Hashes one word. This step is a bijection, so two inputs that differ in a single word never collide.
+    /// Hashes one word. This step is a bijection, so two inputs that differ in a single word never
+    /// collide.
     #[must_use]
     pub(crate) fn number(self, word: u64) -> Self {
         let product = (self.0 ^ word).wrapping_mul(MULTIPLIER);
@@ -42,8 +43,8 @@ impl Hash64 {
         if rest.is_empty() {
             return hash;
         }
-        // Pad the remaining bytes to a word with zeros. Use shifts, because a variable-length copy would
-        // compile to a slower `memcpy` call.
+        // Pad the remaining bytes to a word with zeros. Use shifts, because a variable-length copy
+        // would compile to a slower `memcpy` call.
         hash.number(match bytes.last_chunk() {
             Some(last) => u64::from_le_bytes(*last) >> (64 - 8 * rest.len()),
             None => rest.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte)),
@@ -59,8 +60,8 @@ impl Hash64 {
         }
     }
 
-    /// Returns the hash. The MurmurHash3 finalizer makes every input bit affect every output bit, which is
-    /// required for summing hashes.
+    /// Returns the hash. The MurmurHash3 finalizer makes every input bit affect every output bit,
+    /// which is required for summing hashes.
     pub(crate) fn finish(self) -> u64 {
         let mut hash = self.0;
         hash = (hash ^ (hash >> 33)).wrapping_mul(0xFF51_AFD7_ED55_8CCD);
@@ -104,7 +105,8 @@ mod tests {
         }
         assert_eq!(hashes.len(), 3 * zeros.len());
         assert_ne!(Hash64::new(3).option(None).finish(), Hash64::new(3).option(Some(b"")).finish());
-        let split = |at: usize| Hash64::new(1).bytes(&b"abcdef"[..at]).bytes(&b"abcdef"[at..]).finish();
+        let split =
+            |at: usize| Hash64::new(1).bytes(&b"abcdef"[..at]).bytes(&b"abcdef"[at..]).finish();
         assert_ne!(split(2), split(3));
     }
 }

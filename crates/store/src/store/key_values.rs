@@ -4,8 +4,9 @@
 //! bytes: | pair 0 | pair 1 | ...        ends: the end offset of each pair, u32
 //! ```
 //!
-//! A search therefore touches only a few adjacent pages, and small pairs have little memory overhead. With one
-//! allocation per pair, almost every step of a search would be a cache miss. Only long values are elsewhere.
+//! A search therefore touches only a few adjacent pages, and small pairs have little memory
+//! overhead. With one allocation per pair, almost every step of a search would be a cache miss.
+//! Only long values are elsewhere.
 
 use std::ops::Range;
 
@@ -14,7 +15,8 @@ use smallvec::SmallVec;
 use super::tree::Leaf;
 use super::{Pair, SharedValue};
 
-/// A leaf with more bytes than this is split on its next change, unless it holds a single key-value pair.
+/// A leaf with more bytes than this is split on its next change, unless it holds a single key-value
+/// pair.
 const MAX_BYTES: usize = 8 << 10;
 /// A leaf that shrinks below this size is merged with a neighbour, if both fit in one leaf.
 const MIN_BYTES: usize = MAX_BYTES / 4;
@@ -23,7 +25,8 @@ const MIN_BYTES: usize = MAX_BYTES / 4;
 ///
 /// Invariants:
 /// - `ends` is ascending and its last element equals `bytes.len()`.
-/// - `shared` has an element for each pair. Where that is `Some`, the pair in `bytes` has an empty value.
+/// - `shared` has an element for each pair. Where that is `Some`, the pair in `bytes` has an empty
+///   value.
 /// - In a leaf of the store, keys are strictly ascending.
 #[derive(Clone, Default)]
 pub(crate) struct KeyValues {
@@ -78,14 +81,24 @@ impl KeyValues {
         self.shared[at] = pair.shared.cloned();
         let pair = pair.unshared_part();
         let mut buffer = self.resize(at, pair.encoded_len());
-        pair.encode(|part| buffer.split_off_mut(..part.len()).expect("the pair fits").copy_from_slice(part));
+        pair.encode(|part| {
+            buffer.split_off_mut(..part.len()).expect("the pair fits").copy_from_slice(part)
+        });
     }
 
-    /// Offers the pairs from position `from` on to `take`, and removes those for which it returns `true`, until it
-    /// has done so `most` times.
-    pub(crate) fn remove_if(&mut self, from: usize, most: usize, mut take: impl FnMut(Pair<'_>) -> bool) {
-        // Each shared value is a cache miss. In this loop the misses overlap, which the atomic counts below prevent.
-        std::hint::black_box(self.shared[from..].iter().take(most).flatten().map(SharedValue::hash).max());
+    /// Offers the pairs from position `from` on to `take`, and removes those for which it returns
+    /// `true`, until it has done so `most` times.
+    pub(crate) fn remove_if(
+        &mut self,
+        from: usize,
+        most: usize,
+        mut take: impl FnMut(Pair<'_>) -> bool,
+    ) {
+        // Each shared value is a cache miss. In this loop the misses overlap, which the atomic
+        // counts below prevent.
+        std::hint::black_box(
+            self.shared[from..].iter().take(most).flatten().map(SharedValue::hash).max(),
+        );
         let mut kept = from;
         let mut start = self.start(from);
         for at in from..self.ends.len() {
@@ -132,8 +145,8 @@ impl KeyValues {
         self.start(at)..self.ends[at] as usize
     }
 
-    /// Makes the pair at position `at` occupy `bytes` bytes of the buffer, shifting the later pairs. Returns
-    /// that part of the buffer for the caller to fill.
+    /// Makes the pair at position `at` occupy `bytes` bytes of the buffer, shifting the later
+    /// pairs. Returns that part of the buffer for the caller to fill.
     fn resize(&mut self, at: usize, bytes: usize) -> &mut [u8] {
         let Range { start, end } = self.place(at);
         let new_end = start + bytes;
@@ -143,7 +156,8 @@ impl KeyValues {
         if new_end > end {
             let more = new_end - end;
             if self.bytes.capacity() - self.bytes.len() < more {
-                // Grow by an eighth. Doubling would leave a quarter of the store's memory unused on average.
+                // Grow by an eighth. Doubling would leave a quarter of the store's memory unused on
+                // average.
                 self.bytes.reserve_exact(more.max(self.bytes.len() / 8));
             }
             let behind = end..self.bytes.len();
@@ -160,8 +174,8 @@ impl KeyValues {
     }
 }
 
-/// Moves `items` to an allocation of exactly their size. `Vec::shrink_to_fit` is not enough, because the allocator
-/// keeps a block that is at least half full.
+/// Moves `items` to an allocation of exactly their size. `Vec::shrink_to_fit` is not enough,
+/// because the allocator keeps a block that is at least half full.
 pub(crate) fn shrink<T>(items: &mut Vec<T>) {
     let mut exact = Vec::with_capacity(items.len());
     exact.append(items);
@@ -241,7 +255,10 @@ mod tests {
     fn pairs(sizes: &[usize]) -> KeyValues {
         let mut pairs = KeyValues::default();
         for (at, size) in sizes.iter().enumerate() {
-            pairs.insert(at, Pair { key: &[at as u8], value: &vec![at as u8; *size], ..Pair::default() });
+            pairs.insert(
+                at,
+                Pair { key: &[at as u8], value: &vec![at as u8; *size], ..Pair::default() },
+            );
         }
         pairs
     }

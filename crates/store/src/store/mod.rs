@@ -17,10 +17,12 @@ pub(crate) use span::Spans;
 pub use span::{End, Span};
 pub(super) use tree::{Keyed, Leaf, Leaves, SharedLeaf, Tree};
 
-/// The cost of finding, adding or removing a pair of any size, in the unit of [`Store::work_bytes`].
+/// The cost of finding, adding or removing a pair of any size, in the unit of
+/// [`Store::work_bytes`].
 pub(super) const PAIR_WORK_BYTES: u64 = 1 << 10;
 
-/// An ordered map from keys to values. Cloning takes constant time, and the clone does not see later changes.
+/// An ordered map from keys to values. Cloning takes constant time, and the clone does not see
+/// later changes.
 ///
 /// Invariant: `sums` covers all key-value pairs.
 #[derive(Clone, Default)]
@@ -63,7 +65,8 @@ impl Store {
         self.pairs.len()
     }
 
-    /// Returns the sum of the hashes of all pairs. It depends only on the data, not on the order of writes.
+    /// Returns the sum of the hashes of all pairs. It depends only on the data, not on the order of
+    /// writes.
     pub(super) fn digest(&self) -> u64 {
         self.sums.digest
     }
@@ -89,7 +92,8 @@ impl Store {
         self.pairs.find(key).map(|(pairs, at)| pairs.pair(at))
     }
 
-    /// Sets `key` to `value` and `lease` at `revision`. Calls `observe` with the previous and the new pair.
+    /// Sets `key` to `value` and `lease` at `revision`. Calls `observe` with the previous and the
+    /// new pair.
     ///
     /// # Panics
     /// If the key is longer than 65,535 bytes. [`super::check_write`] rejects such keys earlier.
@@ -102,9 +106,14 @@ impl Store {
         observe: impl FnOnce(Option<Hashed<'_>>, Hashed<'_>) -> R,
     ) -> R {
         let origin = |previous: Option<Pair<'_>>| {
-            previous.map_or((revision, 1), |previous| (previous.create_revision, previous.version + 1))
+            previous
+                .map_or((revision, 1), |previous| (previous.create_revision, previous.version + 1))
         };
-        self.replace(Pair { key, value, mod_revision: revision, lease, ..Pair::default() }, origin, observe)
+        self.replace(
+            Pair { key, value, mod_revision: revision, lease, ..Pair::default() },
+            origin,
+            observe,
+        )
     }
 
     /// Like [`Store::put`], but keeps the metadata of `pair`.
@@ -116,7 +125,8 @@ impl Store {
         self.replace(pair, |_| (pair.create_revision, pair.version), observe)
     }
 
-    /// Stores `pair` with the create revision and version that `origin` derives from the previous pair.
+    /// Stores `pair` with the create revision and version that `origin` derives from the previous
+    /// pair.
     fn replace<R>(
         &mut self,
         pair: Pair<'_>,
@@ -125,10 +135,14 @@ impl Store {
     ) -> R {
         self.pairs.change(pair.key, |pairs, at| {
             let previous = at.ok().map(|at| pairs.pair(at).hashed());
-            // A put that keeps the key's value must not copy it, or a small transaction could double the data.
+            // A put that keeps the key's value must not copy it, or a small transaction could
+            // double the data.
             let kept = previous.filter(|previous| std::ptr::eq(previous.pair.value, pair.value));
-            let shared =
-                pair.shared.or_else(|| kept?.pair.shared).cloned().or_else(|| SharedValue::new(pair.value));
+            let shared = pair
+                .shared
+                .or_else(|| kept?.pair.shared)
+                .cloned()
+                .or_else(|| SharedValue::new(pair.value));
             let (create_revision, version) = origin(previous.map(|previous| previous.pair));
             let new = Pair { shared: shared.as_ref(), create_revision, version, ..pair }.hashed();
             self.sums.add(new);
@@ -142,8 +156,8 @@ impl Store {
         })
     }
 
-    /// Inserts `pair` if it sorts after all existing keys, and returns whether it did. This is faster than
-    /// [`Store::put`] for sorted input.
+    /// Inserts `pair` if it sorts after all existing keys, and returns whether it did. This is
+    /// faster than [`Store::put`] for sorted input.
     pub(super) fn push(&mut self, pair: Pair<'_>) -> bool {
         let shared = pair.shared.cloned().or_else(|| SharedValue::new(pair.value));
         let pair = pair.with_shared(shared.as_ref());
@@ -157,8 +171,8 @@ impl Store {
         })
     }
 
-    /// Removes up to `most` pairs that pass `filter`, and calls `observe` with each. It starts at the key `first`
-    /// and stops at the end of that key's leaf.
+    /// Removes up to `most` pairs that pass `filter`, and calls `observe` with each. It starts at
+    /// the key `first` and stops at the end of that key's leaf.
     pub(super) fn delete_in_leaf(
         &mut self,
         first: &[u8],
@@ -174,8 +188,8 @@ impl Store {
         });
     }
 
-    /// Moves the leaf of the first pair from `key` onwards to new allocations. Returns the first key after that leaf,
-    /// if there is one.
+    /// Moves the leaf of the first pair from `key` onwards to new allocations. Returns the first
+    /// key after that leaf, if there is one.
     pub(super) fn reallocate_leaf(&mut self, key: &[u8]) -> Option<Vec<u8>> {
         // The leaf where `key` belongs may be empty.
         let (pairs, _) = self.pairs.range(Some(key)).next()?;
@@ -217,7 +231,10 @@ impl Store {
     }
 
     /// Returns the pairs from `key` onwards, in ascending key order.
-    pub(super) fn starting_at<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = Pair<'a>> + use<'a> {
+    pub(super) fn starting_at<'a>(
+        &'a self,
+        key: &[u8],
+    ) -> impl Iterator<Item = Pair<'a>> + use<'a> {
         self.pairs.range(Some(key)).map(|(pairs, at)| pairs.pair(at))
     }
 
@@ -276,7 +293,8 @@ mod tests {
         exists
     }
 
-    /// Deleting a range from its start can leave an empty leaf as the only child of the first branch.
+    /// Deleting a range from its start can leave an empty leaf as the only child of the first
+    /// branch.
     #[test]
     fn reallocation_continues_past_an_empty_leaf() {
         let key = |number: usize| format!("{number:0500}").into_bytes();
@@ -284,7 +302,10 @@ mod tests {
         (0..20_000).for_each(|number| put(&mut store, &key(number), b""));
         for number in 0..15_000 {
             delete(&mut store, &key(number));
-            assert!(store.reallocate_leaf(b"").is_some(), "the pass ended early after {number} deletes");
+            assert!(
+                store.reallocate_leaf(b"").is_some(),
+                "the pass ended early after {number} deletes"
+            );
         }
     }
 

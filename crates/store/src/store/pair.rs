@@ -4,10 +4,11 @@
 //! pair:  key length u16 | key | mod revision | mod revision - create revision | version | lease | value
 //! ```
 //!
-//! The four numbers are variable-length integers. Together they usually take 6 to 12 bytes instead of 32.
+//! The four numbers are variable-length integers. Together they usually take 6 to 12 bytes instead
+//! of 32.
 //!
-//! A value of [`SHARED_BYTES`] or more is not part of the encoding in memory. It has one [`SharedValue`], to which the
-//! store, the history, clones and responses all refer.
+//! A value of [`SHARED_BYTES`] or more is not part of the encoding in memory. It has one
+//! [`SharedValue`], to which the store, the history, clones and responses all refer.
 
 use std::sync::Arc;
 
@@ -19,12 +20,14 @@ use smallvec::SmallVec;
 
 use super::Hash64;
 
-/// The hash seed (domain) that keeps the hashes of key-value pairs distinct from those of other objects.
+/// The hash seed (domain) that keeps the hashes of key-value pairs distinct from those of other
+/// objects.
 const PAIR_DOMAIN: u64 = 1;
 
 /// A value with its hash, so that replacing or deleting it does not read its bytes.
 ///
-/// The bytes have an allocation of their own. With a header, a value of 2 KiB would be rounded up to 2.5 KiB.
+/// The bytes have an allocation of their own. With a header, a value of 2 KiB would be rounded up
+/// to 2.5 KiB.
 #[derive(Clone)]
 pub(crate) struct SharedValue(Arc<(Box<[u8]>, u64)>);
 
@@ -39,7 +42,8 @@ impl SharedValue {
         self.0.1
     }
 
-    /// Moves the value to a new allocation, unless that would leave a copy behind or it has memory pages of its own.
+    /// Moves the value to a new allocation, unless that would leave a copy behind or it has memory
+    /// pages of its own.
     pub(crate) fn reallocate(&mut self) {
         if Arc::strong_count(&self.0) == 1 && self.as_ref().len() < 64 << 10 {
             self.0 = Arc::new((*self.0).clone());
@@ -120,7 +124,8 @@ impl<'a> Pair<'a> {
         self.key.len() + self.value.len()
     }
 
-    /// Returns what the pair counts as stored, in bytes. It is close to the memory that the pair uses.
+    /// Returns what the pair counts as stored, in bytes. It is close to the memory that the pair
+    /// uses.
     pub(crate) fn stored_bytes(&self) -> u64 {
         quota::stored_bytes(self.key, self.value)
     }
@@ -160,7 +165,8 @@ impl<'a> Pair<'a> {
         Self { shared: None, ..self }.hashed().hash
     }
 
-    /// Returns the value for a response, which may outlive later writes. A shared value is not copied.
+    /// Returns the value for a response, which may outlive later writes. A shared value is not
+    /// copied.
     pub(crate) fn owned_value(&self) -> Bytes {
         self.shared.cloned().map_or_else(|| Bytes::copy_from_slice(self.value), Bytes::from_owner)
     }
@@ -174,7 +180,8 @@ impl<'a> Pair<'a> {
     }
 }
 
-/// Encodes `number` in LEB128: seven bits per byte, lowest first, with the top bit set if more bytes follow.
+/// Encodes `number` in LEB128: seven bits per byte, lowest first, with the top bit set if more
+/// bytes follow.
 pub(crate) fn put_varint(mut number: u64, mut write: impl FnMut(u8)) {
     while number >= 0x80 {
         write(number as u8 | 0x80);
@@ -187,8 +194,8 @@ fn varint_len(number: u64) -> usize {
     (number | 1).ilog2() as usize / 7 + 1
 }
 
-/// Splits a LEB128 number off `bytes`. Returns `None` if it is truncated, too large or not in its shortest
-/// form.
+/// Splits a LEB128 number off `bytes`. Returns `None` if it is truncated, too large or not in its
+/// shortest form.
 pub(crate) fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for (at, byte) in bytes.iter().enumerate().take(10) {
@@ -211,7 +218,10 @@ mod tests {
         for number in (0..64).flat_map(|bit| [(1 << bit) - 1, 1 << bit]).chain([u64::MAX]) {
             let mut bytes = Vec::new();
             put_varint(number, |byte| bytes.push(byte));
-            assert_eq!((bytes.len(), take_varint(&mut &bytes[..])), (varint_len(number), Some(number)));
+            assert_eq!(
+                (bytes.len(), take_varint(&mut &bytes[..])),
+                (varint_len(number), Some(number))
+            );
             assert_eq!(take_varint(&mut &bytes[..bytes.len() - 1]), None);
         }
         assert_eq!(take_varint(&mut &[0x80, 0][..]), None);
@@ -222,7 +232,8 @@ mod tests {
         let create_revision = Revision(1_800_000_000_000_000);
         let mod_revision = Revision(create_revision.0 + 200_000_000);
         let lease = LeaseId(i64::MAX);
-        let pair = Pair { create_revision, mod_revision, version: 2_000_000, lease, ..Pair::default() };
+        let pair =
+            Pair { create_revision, mod_revision, version: 2_000_000, lease, ..Pair::default() };
         assert_eq!(pair.encoded_len(), 2 + 24);
     }
 }

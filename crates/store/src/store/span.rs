@@ -67,7 +67,8 @@ impl Span {
 
 /// A set of keys, stored as spans.
 ///
-/// Invariant: the spans are disjoint and not empty. The map leads from the start of each to its end.
+/// Invariant: the spans are disjoint and not empty. The map leads from the start of each to its
+/// end.
 #[derive(Default)]
 pub(crate) struct Spans(BTreeMap<Bytes, End>);
 
@@ -84,11 +85,13 @@ impl Spans {
 
     /// Returns the end of the span that contains `key`, if there is such a span.
     pub(crate) fn end_of_span(&self, key: &[u8]) -> Option<&End> {
-        let (_, end) = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
+        let (_, end) =
+            self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
         end.is_after(key).then_some(end)
     }
 
-    /// Adds `span` to the set. Calls `on_new` with each part that was not in the set yet, in key order.
+    /// Adds `span` to the set. Calls `on_new` with each part that was not in the set yet, in key
+    /// order.
     pub(crate) fn insert(&mut self, span: Span, mut on_new: impl FnMut(Span)) {
         if !span.end.is_after(&span.start) {
             return;
@@ -97,7 +100,8 @@ impl Spans {
             Some((start, _)) if self.contains(&span.start) => start.clone(),
             _ => span.start.clone(),
         };
-        // The spans that overlap the new one are merged into it. The keys below `covered` are dealt with.
+        // The spans that overlap the new one are merged into it. The keys below `covered` are dealt
+        // with.
         let mut covered = End::Before(span.start.clone());
         while let Some((start, _)) = self.0.range::<Bytes, _>(&first..).next()
             && span.end.is_after(start)

@@ -1,22 +1,24 @@
 //! A copy-on-write B+ tree: an ordered map that can be cloned in constant time.
 //!
-//! Items are stored in leaves, and branches hold only separator keys. Every node is behind an [`Arc`], and a
-//! write copies the nodes on its path that are still shared ([`Arc::make_mut`]). So a clone does not see
-//! later changes, and the first write to a leaf after cloning copies only that leaf and the two or three
-//! branches above it. This lets the event loop take a snapshot instantly and keep writing while another
-//! thread saves it. Cloning a `BTreeMap` would instead block the loop while every item is copied.
+//! Items are stored in leaves, and branches hold only separator keys. Every node is behind an
+//! [`Arc`], and a write copies the nodes on its path that are still shared ([`Arc::make_mut`]). So
+//! a clone does not see later changes, and the first write to a leaf after cloning copies only that
+//! leaf and the two or three branches above it. This lets the event loop take a snapshot instantly
+//! and keep writing while another thread saves it. Cloning a `BTreeMap` would instead block the
+//! loop while every item is copied.
 //!
-//! Each branch knows how many items are below it, so the number of items in any range takes two descents.
+//! Each branch knows how many items are below it, so the number of items in any range takes two
+//! descents.
 //!
 //! The [`Leaf`] trait defines how items are stored: packed into one buffer for the key-value data
 //! ([`super::key_values`]), or in a vector for small maps.
 //!
-//! Dropping a clone frees every node that was replaced since it was made. That can be slow, so it should not
-//! happen on the event loop.
+//! Dropping a clone frees every node that was replaced since it was made. That can be slow, so it
+//! should not happen on the event loop.
 //!
-//! Nodes have no parent or sibling pointers, because a shared node has several parents. An iterator stores
-//! its path from the root instead. Neighbours are merged only if they fit in one node, so no change moves
-//! more than one node's contents.
+//! Nodes have no parent or sibling pointers, because a shared node has several parents. An iterator
+//! stores its path from the root instead. Neighbours are merged only if they fit in one node, so no
+//! change moves more than one node's contents.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -25,11 +27,12 @@ use std::{slice, vec};
 
 use smallvec::SmallVec;
 
-/// The maximum number of children in a branch, or items in a `Vec` leaf. At this width, a node can be copied
-/// in microseconds, and a tree of depth four holds ten million items.
+/// The maximum number of children in a branch, or items in a `Vec` leaf. At this width, a node can
+/// be copied in microseconds, and a tree of depth four holds ten million items.
 const MAX_WIDTH: usize = 64;
 
-/// A node with fewer children or items than this is merged with a neighbour, if both fit in one node.
+/// A node with fewer children or items than this is merged with a neighbour, if both fit in one
+/// node.
 const MIN_WIDTH: usize = 16;
 
 /// The contents of a leaf node: items in strictly ascending key order.
@@ -42,17 +45,19 @@ pub(crate) trait Leaf: Clone + Default {
     /// Returns the number of items.
     fn len(&self) -> usize;
 
-    /// Returns the key of the item at position `at`. A key must not change while its item is in a tree.
+    /// Returns the key of the item at position `at`. A key must not change while its item is in a
+    /// tree.
     fn key(&self, at: usize) -> &Self::Key;
 
-    /// Returns an owned copy of the leaf's first key, for use in a branch. The key must not share the leaf's
-    /// memory, which would keep that memory alive.
+    /// Returns an owned copy of the leaf's first key, for use in a branch. The key must not share
+    /// the leaf's memory, which would keep that memory alive.
     fn separator(&self) -> Self::Separator;
 
     /// Splits off and returns the upper part of the leaf if the leaf is too large.
     ///
-    /// `changed` is the position of the item that grew. If it is the last item, only that item is split off.
-    /// Splitting in the middle would leave every leaf half empty when keys are inserted in ascending order.
+    /// `changed` is the position of the item that grew. If it is the last item, only that item is
+    /// split off. Splitting in the middle would leave every leaf half empty when keys are inserted
+    /// in ascending order.
     fn split(&mut self, changed: usize) -> Option<Self>;
 
     /// Returns whether the leaf is so small that it should be merged with a neighbour.
@@ -105,8 +110,8 @@ pub(crate) struct Iter<'a, L: Leaf> {
     above: Vec<slice::Iter<'a, Arc<TreeNode<L>>>>,
 }
 
-/// A consuming iterator over a tree's leaves, in key order. It frees unshared nodes as it goes, so no single
-/// call takes long.
+/// A consuming iterator over a tree's leaves, in key order. It frees unshared nodes as it goes, so
+/// no single call takes long.
 pub(crate) struct Leaves<L: Leaf> {
     /// For each branch on the path from the root, the children that remain to be visited.
     above: Vec<vec::IntoIter<Arc<TreeNode<L>>>>,
@@ -195,8 +200,8 @@ impl<L: Leaf> Tree<L> {
         }
     }
 
-    /// Calls `act` with the leaf where `key` belongs, and the item's position (`Ok`) or insertion point
-    /// (`Err`).
+    /// Calls `act` with the leaf where `key` belongs, and the item's position (`Ok`) or insertion
+    /// point (`Err`).
     ///
     /// `act` may insert or modify that one item, or remove any items. It must not change a key.
     pub(crate) fn change<R>(
@@ -207,14 +212,14 @@ impl<L: Leaf> Tree<L> {
         self.change_at(Some(key), act)
     }
 
-    /// Calls `act` with the last leaf, skipping the search. `act` may only append an item whose key sorts
-    /// after all existing keys.
+    /// Calls `act` with the last leaf, skipping the search. `act` may only append an item whose key
+    /// sorts after all existing keys.
     pub(crate) fn push<R>(&mut self, act: impl FnOnce(&mut L) -> R) -> R {
         self.change_at(None, |leaf, _| act(leaf))
     }
 
-    /// Calls `act` with the leaf for `key`, or the last leaf if `key` is `None`, and then rebalances the
-    /// tree.
+    /// Calls `act` with the leaf for `key`, or the last leaf if `key` is `None`, and then
+    /// rebalances the tree.
     fn change_at<R>(
         &mut self,
         key: Option<&L::Key>,
@@ -249,7 +254,8 @@ impl<L: Leaf> Tree<L> {
         result
     }
 
-    /// Updates the branches on `path` after the leaf at its end went from `before` to `after` items.
+    /// Updates the branches on `path` after the leaf at its end went from `before` to `after`
+    /// items.
     fn recount(&mut self, path: &[usize], before: usize, after: usize) {
         let mut node = &mut self.root;
         for at in path {
@@ -261,7 +267,8 @@ impl<L: Leaf> Tree<L> {
         }
     }
 
-    /// Inserts `leaf`, which was split off the leaf for `key`. Adds a new root if the old root splits.
+    /// Inserts `leaf`, which was split off the leaf for `key`. Adds a new root if the old root
+    /// splits.
     fn add_leaf(&mut self, key: Option<&L::Key>, leaf: L) {
         let added = (leaf.separator(), TreeNode::Leaf(leaf));
         let upper = match Arc::make_mut(&mut self.root) {
@@ -287,7 +294,8 @@ impl<L: Leaf> Tree<L> {
         }
     }
 
-    /// Returns an iterator over the items from `lower` onwards, or over all items, in ascending order.
+    /// Returns an iterator over the items from `lower` onwards, or over all items, in ascending
+    /// order.
     pub(crate) fn range(&self, lower: Option<&L::Key>) -> Iter<'_, L> {
         let mut above = Vec::new();
         let mut node = &*self.root;
@@ -378,8 +386,8 @@ impl<L: Leaf> Branch<L> {
         key.map_or(self.children.len() - 1, |key| self.child_with(key))
     }
 
-    /// Inserts a leaf after the leaf for `key`. If this branch overflows, splits it and returns the upper
-    /// half.
+    /// Inserts a leaf after the leaf for `key`. If this branch overflows, splits it and returns the
+    /// upper half.
     fn add_leaf(&mut self, key: Option<&L::Key>, added: Split<L>) -> Option<Split<L>> {
         let at = self.way_to(key);
         let (separator, child) = match Arc::make_mut(&mut self.children[at]) {
@@ -394,14 +402,15 @@ impl<L: Leaf> Branch<L> {
         let middle = self.children.len() / 2;
         let children = self.children.split_off(middle);
         let separators = self.separators.split_off(middle);
-        let separator = self.separators.pop().expect("every child except the first has a separator");
+        let separator =
+            self.separators.pop().expect("every child except the first has a separator");
         let upper = Branch::new(separators, children);
         self.len -= upper.len;
         Some((separator, TreeNode::Branch(upper)))
     }
 
-    /// Rebalances the path to `key` from the bottom up: removes an empty child, or merges a sparse child with
-    /// a neighbour. Returns whether this branch lost a child.
+    /// Rebalances the path to `key` from the bottom up: removes an empty child, or merges a sparse
+    /// child with a neighbour. Returns whether this branch lost a child.
     fn tidy(&mut self, key: Option<&L::Key>) -> bool {
         let at = self.way_to(key);
         let before = self.children.len();
@@ -558,7 +567,11 @@ mod tests {
     type Pairs = Tree<Vec<(u16, u32)>>;
 
     /// Asserts the invariants of a subtree and returns its depth.
-    fn check(node: &TreeNode<Vec<(u16, u32)>>, root: bool, keys: (Bound<u16>, Bound<u16>)) -> usize {
+    fn check(
+        node: &TreeNode<Vec<(u16, u32)>>,
+        root: bool,
+        keys: (Bound<u16>, Bound<u16>),
+    ) -> usize {
         use std::ops::RangeBounds;
         match node {
             TreeNode::Leaf(items) => {
@@ -575,7 +588,8 @@ mod tests {
                 let resource = |at: usize| branch.separators.get(at).copied();
                 let depths: Vec<usize> = (0..branch.children.len())
                     .map(|at| {
-                        let low = at.checked_sub(1).and_then(resource).map_or(keys.0, Bound::Included);
+                        let low =
+                            at.checked_sub(1).and_then(resource).map_or(keys.0, Bound::Included);
                         let high = resource(at).map_or(keys.1, Bound::Excluded);
                         check(&branch.children[at], false, (low, high))
                     })
@@ -604,7 +618,8 @@ mod tests {
     fn passes() -> impl Strategy<Value = Vec<Pass>> {
         let step = prop_oneof![Just(1), Just(u16::MAX), Just(7919)];
         let pass = (any::<bool>(), 0..6000_u16, step, 0..3000_u16);
-        let pass = pass.prop_map(|(insert, first, step, count)| Pass { insert, first, step, count });
+        let pass =
+            pass.prop_map(|(insert, first, step, count)| Pass { insert, first, step, count });
         prop::collection::vec(pass, 1..8)
     }
 
@@ -667,7 +682,8 @@ mod tests {
     fn into_leaves_yields_every_item_and_does_not_affect_clones() {
         for count in [0, 1, 64, 65, 10_000] {
             let mut tree = Pairs::default();
-            let model: BTreeMap<u16, u32> = (0..count).map(|key| (key, u32::from(key) * 3)).collect();
+            let model: BTreeMap<u16, u32> =
+                (0..count).map(|key| (key, u32::from(key) * 3)).collect();
             model.iter().for_each(|(key, value)| _ = tree.insert((*key, *value)));
             let clone = tree.clone();
             let items: Vec<_> = tree.into_leaves().flat_map(|leaf| leaf.to_vec()).collect();

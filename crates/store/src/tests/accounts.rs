@@ -30,7 +30,8 @@ fn is_new(applied: &Applied) -> bool {
 
 #[test]
 fn identity_at_its_share_of_any_session_limit_leaves_capacity_for_another() {
-    let kinds: [fn(u64) -> ClientId; 2] = [|nonce| ephemeral(0, nonce), |number| named(&number.to_string())];
+    let kinds: [fn(u64) -> ClientId; 2] =
+        [|nonce| ephemeral(0, nonce), |number| named(&number.to_string())];
     for quota in [Quota { sessions: 1000, ..QUOTA }, Quota { kept_bytes: 1 << 20, ..QUOTA }] {
         for client in kinds {
             let mut applier = applier(quota);
@@ -38,7 +39,10 @@ fn identity_at_its_share_of_any_session_limit_leaves_capacity_for_another() {
             assert_eq!(flood(&mut applier, ALICE, |number| client(100 + number)), 3);
             assert_eq!(put_as(&mut applier, MALLORY, &client(0), 1), cached(1));
             let next = Command::write(MALLORY, acknowledging(put(&client(0), 2), 2));
-            assert!(is_new(&applier.apply(next)), "a write that needs no extra space must be applied");
+            assert!(
+                is_new(&applier.apply(next)),
+                "a write that needs no extra space must be applied"
+            );
         }
     }
 }
@@ -84,7 +88,9 @@ fn shared_name_is_charged_to_its_last_writer() {
     let mut applier = applier(QUOTA);
     let name = |number: u64| named(&number.to_string());
     (0..20).for_each(|number| drop(put_as(&mut applier, ALICE, &name(number), 1)));
-    for (number, sequence) in (0..20).flat_map(|number| [2, 3, 4].map(|sequence| (number, sequence))) {
+    for (number, sequence) in
+        (0..20).flat_map(|number| [2, 3, 4].map(|sequence| (number, sequence)))
+    {
         put_as(&mut applier, MALLORY, &name(number), sequence);
     }
     assert!(is_busy(&put_as(&mut applier, MALLORY, &name(100), 1)));
@@ -99,7 +105,9 @@ fn replica_that_starts_from_a_snapshot_enforces_the_same_shares() {
     original.apply(Command::write(MALLORY, close));
     flood(&mut original, MALLORY, |nonce| ephemeral(LIFETIME_MS, nonce));
     let mut reader = SnapshotReader::new(original.machine.sessions.limits);
-    reader.feed(&SnapshotWriter::new(original.machine.clone()).next_slice(usize::MAX).unwrap()).unwrap();
+    reader
+        .feed(&SnapshotWriter::new(original.machine.clone()).next_slice(usize::MAX).unwrap())
+        .unwrap();
     let mut restored = Applier { machine: reader.finish().unwrap(), now_ms: 0 };
     for applier in [&mut original, &mut restored] {
         assert_eq!(flood(applier, MALLORY, |nonce| ephemeral(LIFETIME_MS, 100 + nonce)), 0);

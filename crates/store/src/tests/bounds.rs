@@ -4,9 +4,9 @@ use bytes::Bytes;
 use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, Revision};
 use kvstore_core::wire::{MAX_KEY_BYTES, MAX_RESPONSE_BYTES, MAX_VALUE_BYTES, USUAL_REQUEST_BYTES};
 use kvstore_protocol::client::{
-    Command, Compare, CompareTarget, DeleteRange, KeyRange, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, OpResult,
-    Operation, Outcome, Put, Range, RangeResult, Relation, ResponseBody, SortTarget, StoreError, Txn,
-    TxnResult,
+    Command, Compare, CompareTarget, DeleteRange, KeyRange, MAX_SCAN_BYTES, MAX_SCAN_PAIRS,
+    OpResult, Operation, Outcome, Put, Range, RangeResult, Relation, ResponseBody, SortTarget,
+    StoreError, Txn, TxnResult,
 };
 
 use super::driver::{Driver, everything, get};
@@ -18,7 +18,8 @@ const KEYS: u32 = 20_000;
 fn filled() -> Driver {
     let mut driver = Driver::new();
     for first in (0..KEYS).step_by(100) {
-        let put = |number: u32| Put::new(number.to_be_bytes().to_vec(), (!number).to_be_bytes().to_vec());
+        let put =
+            |number: u32| Put::new(number.to_be_bytes().to_vec(), (!number).to_be_bytes().to_vec());
         driver.txn((first..first + 100).map(put).fold(Txn::default(), Txn::then));
     }
     driver
@@ -63,7 +64,9 @@ fn retry_of_a_large_delete_deletes_nothing() {
     let mut driver = filled();
     let write = driver.next_write(delete_all());
     driver.apply(&write);
-    ["a", "b", "c", "d"].into_iter().for_each(|key| _ = driver.put(key, vec![0; USUAL_REQUEST_BYTES]));
+    ["a", "b", "c", "d"]
+        .into_iter()
+        .for_each(|key| _ = driver.put(key, vec![0; USUAL_REQUEST_BYTES]));
     assert!(matches!(driver.begin(&write), Applied::Written { cached: true, .. }));
     assert_eq!((driver.state.is_busy(), driver.state.key_count()), (false, 4));
 }
@@ -73,15 +76,18 @@ fn pages_of_deleted_keys_are_complete_in_any_order() {
     let mut driver = filled();
     let before = driver.state.clone();
     let revision = driver.state.revision();
-    let middle = KeyRange::between(5000_u32.to_be_bytes().to_vec(), 15_000_u32.to_be_bytes().to_vec());
+    let middle =
+        KeyRange::between(5000_u32.to_be_bytes().to_vec(), 15_000_u32.to_be_bytes().to_vec());
     driver.txn(Txn::default().then(DeleteRange::new(middle)));
     let orders = [(SortTarget::Key, false), (SortTarget::Key, true), (SortTarget::Value, false)];
-    for ((sort, descending), limit) in orders.into_iter().flat_map(|order| [(order, 0), (order, 3)]) {
+    for ((sort, descending), limit) in orders.into_iter().flat_map(|order| [(order, 0), (order, 3)])
+    {
         let range = Range { revision, sort, descending, limit, ..everything() };
         let page = driver.state.range(&range).unwrap();
         let is_reversed = descending || sort == SortTarget::Value;
         let numbers = 0..if limit == 0 { MAX_SCAN_PAIRS } else { 3 };
-        let expected = numbers.map(|at| if is_reversed { KEYS - 1 - at } else { at }.to_be_bytes().to_vec());
+        let expected =
+            numbers.map(|at| if is_reversed { KEYS - 1 - at } else { at }.to_be_bytes().to_vec());
         assert!(page.pairs.iter().map(|pair| pair.key.to_vec()).eq(expected));
         assert_eq!((page.more, page.count), (true, KEYS.into()));
         assert_eq!(before.range(&range), Ok(page));
@@ -116,7 +122,8 @@ fn results_that_exceed_a_response_are_never_partial() {
         Ok(ResponseBody::Txn(_))
     ));
     let txn = Txn::default().then(everything());
-    let mut outline = TxnResult { succeeded: true, results: vec![OpResult::Range(RangeResult::default())] };
+    let mut outline =
+        TxnResult { succeeded: true, results: vec![OpResult::Range(RangeResult::default())] };
     assert_eq!(driver.state.read(&txn), Ok(ResponseBody::Outline(outline.clone())));
     outline.results.push(OpResult::Put { previous: None });
     assert_eq!(driver.txn(txn.then(Put::new("d", ""))), Outcome::Outline(outline));
@@ -126,8 +133,11 @@ fn results_that_exceed_a_response_are_never_partial() {
 #[test]
 fn compares_that_examine_too_many_keys_fail_without_writing() {
     let mut driver = filled();
-    let compare =
-        Compare { keys: KeyRange::prefix(""), relation: Relation::Equal, target: CompareTarget::Version(1) };
+    let compare = Compare {
+        keys: KeyRange::prefix(""),
+        relation: Relation::Equal,
+        target: CompareTarget::Version(1),
+    };
     let compares = vec![compare; (MAX_EXAMINED / u64::from(KEYS)) as usize + 1];
     let txn = Txn { compares, ..Txn::default() }.then(Put::new("k", ""));
     assert_eq!(driver.txn(txn), Outcome::Failed(StoreError::TooExpensive));
@@ -137,9 +147,13 @@ fn compares_that_examine_too_many_keys_fail_without_writing() {
 #[test]
 fn retry_of_a_transaction_with_thousands_of_operations_gets_its_results() {
     let mut driver = Driver::new();
-    let nested = Txn { then: vec![DeleteRange::new(KeyRange::key("k")).into(); 60], ..Txn::default() };
-    let write = driver.next_write(Operation::Txn(Txn { then: vec![nested.into(); 60], ..Txn::default() }));
-    let Applied::Written { outcome: first @ Outcome::Txn(_), .. } = driver.apply(&write) else { panic!() };
+    let nested =
+        Txn { then: vec![DeleteRange::new(KeyRange::key("k")).into(); 60], ..Txn::default() };
+    let write =
+        driver.next_write(Operation::Txn(Txn { then: vec![nested.into(); 60], ..Txn::default() }));
+    let Applied::Written { outcome: first @ Outcome::Txn(_), .. } = driver.apply(&write) else {
+        panic!()
+    };
     driver.restart();
     assert_eq!(driver.state.sessions.kept_bytes(), 64 + 1 + 60 + 60 * 60);
     assert_eq!(driver.state.recorded(&write, &mut 0).unwrap().outcome, first);
@@ -152,7 +166,10 @@ fn pages_of_the_previous_pairs_of_a_large_delete_do_not_undo_it() {
     let revision = driver.state.revision();
     let delete = DeleteRange { keys: KeyRange::prefix(""), previous: true };
     driver.run(Operation::SetHistoryLimit { max_bytes: 0 });
-    assert!(matches!(driver.txn(Txn::default().then(get("large")).then(delete)), Outcome::Outline(_)));
+    assert!(matches!(
+        driver.txn(Txn::default().then(get("large")).then(delete)),
+        Outcome::Outline(_)
+    ));
     assert_eq!(driver.state.take_revision_of_results(), Some(revision));
     assert_eq!(driver.state.oldest_revision(), revision.next());
     let mut work_bytes = 0;
@@ -179,7 +196,11 @@ fn history_stays_just_below_its_limit() {
     }
     driver.restart();
     let history = driver.state.history();
-    assert_eq!(history.age_ms, driver.state.revision().0 - history.oldest.0, "one put per millisecond");
+    assert_eq!(
+        history.age_ms,
+        driver.state.revision().0 - history.oldest.0,
+        "one put per millisecond"
+    );
 }
 
 #[test]
@@ -210,8 +231,9 @@ fn largest_change_fits_a_snapshot() {
 #[test]
 fn value_has_one_copy_in_the_store_the_history_responses_and_snapshots() {
     let mut driver = Driver::new();
-    let put =
-        |byte| (0..3).map(|key| Put::new(vec![key], vec![byte; 10_000])).fold(Txn::default(), Txn::then);
+    let put = |byte| {
+        (0..3).map(|key| Put::new(vec![key], vec![byte; 10_000])).fold(Txn::default(), Txn::then)
+    };
     driver.txn(put(1));
     let revision = driver.state.revision();
     driver.txn(put(2));
@@ -255,9 +277,14 @@ fn page_of_the_past_ends_early_instead_of_skipping_very_many_newer_keys() {
         );
     }
     for (start, key, more) in [("a", "a", true), ("a\0", "c", false)] {
-        let page =
-            driver.state.range(&Range { revision, ..Range::new(KeyRange::between(start, "z")) }).unwrap();
-        assert_eq!((page.pairs.len(), &page.pairs[0].key[..], page.more), (1, key.as_bytes(), more));
+        let page = driver
+            .state
+            .range(&Range { revision, ..Range::new(KeyRange::between(start, "z")) })
+            .unwrap();
+        assert_eq!(
+            (page.pairs.len(), &page.pairs[0].key[..], page.more),
+            (1, key.as_bytes(), more)
+        );
     }
 }
 
@@ -277,14 +304,19 @@ fn delete_or_revoke_moves_its_pairs_to_the_history_and_compacting_to_it_drops_th
         }
         let before = driver.state.stored_bytes();
         driver.run(operation);
-        assert!(driver.state.key_count() <= 1000 && driver.state.leases().keys(id).next().is_none());
+        assert!(
+            driver.state.key_count() <= 1000 && driver.state.leases().keys(id).next().is_none()
+        );
         assert!(driver.state.stored_bytes() <= before + 40, "one revision counts as 40 bytes");
 
         let revision = driver.state.revision();
         driver.compact(revision);
         driver.restart();
         let history = driver.state.changes();
-        assert_eq!((history.oldest(), history.watchable(), history.bytes()), (revision, revision.next(), 0));
+        assert_eq!(
+            (history.oldest(), history.watchable(), history.bytes()),
+            (revision, revision.next(), 0)
+        );
         assert!(driver.state.range(&Range { revision, ..everything() }).is_ok());
     }
 }
@@ -304,9 +336,15 @@ fn reallocation_moves_every_value_that_only_the_store_has() {
         while let Some(key) = next {
             next = driver.state.reallocate(&key);
         }
-        assert!(before.iter().zip(addresses(&driver)).all(|(before, after)| (*before != after) == moves));
+        assert!(
+            before
+                .iter()
+                .zip(addresses(&driver))
+                .all(|(before, after)| (*before != after) == moves)
+        );
         assert_eq!(driver.state.digest(), digest);
-        driver.state = driver.state.into_restored(ClusterId(1), Revision(revision.0 + 1 + u64::from(moves)));
+        driver.state =
+            driver.state.into_restored(ClusterId(1), Revision(revision.0 + 1 + u64::from(moves)));
     }
 }
 
@@ -328,8 +366,11 @@ fn revision_can_be_read_for_ten_minutes_after_the_next_one() {
 fn compares_and_ranges_of_a_transaction_share_one_limit() {
     let driver = filled();
     let most = (MAX_EXAMINED / u64::from(KEYS)) as usize;
-    let compare =
-        Compare { keys: KeyRange::prefix(""), relation: Relation::Equal, target: CompareTarget::Version(1) };
+    let compare = Compare {
+        keys: KeyRange::prefix(""),
+        relation: Relation::Equal,
+        target: CompareTarget::Version(1),
+    };
     let txn = Txn { compares: vec![compare; most], ..Txn::default() };
     assert!(driver.state.read(&txn).is_ok());
     let oldest = Range { sort: SortTarget::Create, limit: 1, ..everything() };
@@ -340,12 +381,19 @@ fn compares_and_ranges_of_a_transaction_share_one_limit() {
 fn sorting_counts_every_comparison_of_long_values() {
     let mut driver = Driver::new();
     for number in 0..256_u32 {
-        driver.put(number.to_be_bytes().to_vec(), [&[0; 4 << 10][..], &(!number).to_be_bytes()].concat());
+        driver.put(
+            number.to_be_bytes().to_vec(),
+            [&[0; 4 << 10][..], &(!number).to_be_bytes()].concat(),
+        );
     }
     let mut work_bytes = 0;
     driver
         .state
-        .range_counted(&Range { sort: SortTarget::Value, ..everything() }, usize::MAX, &mut work_bytes)
+        .range_counted(
+            &Range { sort: SortTarget::Value, ..everything() },
+            usize::MAX,
+            &mut work_bytes,
+        )
         .unwrap();
     assert!(work_bytes >= 8 * driver.state.data_bytes(), "{work_bytes}");
 }
@@ -364,8 +412,10 @@ fn past_read_of_one_key_stops_at_its_next_change() {
     let revision = driver.put("k", "old");
     (0..1000).for_each(|_| _ = driver.put("k", "new"));
     let mut work_bytes = 0;
-    let page =
-        driver.state.range_counted(&Range { revision, ..get("k") }, usize::MAX, &mut work_bytes).unwrap();
+    let page = driver
+        .state
+        .range_counted(&Range { revision, ..get("k") }, usize::MAX, &mut work_bytes)
+        .unwrap();
     assert_eq!((&page.pairs[0].value[..], page.count), (&b"old"[..], 1));
     assert!(work_bytes < 4 << 10, "{work_bytes}");
 }
@@ -378,7 +428,8 @@ fn page_of_the_past_equals_the_page_of_that_time_and_costs_little_more() {
     for round in 0..200_u32 {
         let key = |nth: u32| ((round * 100 + nth) * 7919 % (KEYS * 5 / 4)).to_be_bytes().to_vec();
         let txn = (0..80).map(|nth| Put::new(key(nth), "new")).fold(Txn::default(), Txn::then);
-        let txn = (80..100).map(|nth| DeleteRange::new(KeyRange::key(key(nth)))).fold(txn, Txn::then);
+        let txn =
+            (80..100).map(|nth| DeleteRange::new(KeyRange::key(key(nth)))).fold(txn, Txn::then);
         assert!(matches!(driver.txn(txn), Outcome::Txn(_)));
         (0..5).for_each(|_| _ = driver.put(5001_u32.to_be_bytes().to_vec(), "hot"));
     }
@@ -418,7 +469,10 @@ fn limited_read_stops_once_its_result_is_too_large() {
 
     driver.put("half", vec![0; 600]);
     let twice = Txn::default().then(get("half")).then(get("half"));
-    assert!(matches!(driver.state.read_counted(&twice, 1024, &mut 0), Ok(ResponseBody::Outline(_))));
+    assert!(matches!(
+        driver.state.read_counted(&twice, 1024, &mut 0),
+        Ok(ResponseBody::Outline(_))
+    ));
 }
 
 #[test]

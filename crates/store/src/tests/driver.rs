@@ -48,7 +48,10 @@ impl Driver {
     }
 
     pub(super) fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Revision {
-        assert_eq!(self.run(Operation::Put { key: key.into(), value: value.into() }), Outcome::Done);
+        assert_eq!(
+            self.run(Operation::Put { key: key.into(), value: value.into() }),
+            Outcome::Done
+        );
         self.state.revision()
     }
 
@@ -63,7 +66,10 @@ impl Driver {
 
     pub(super) fn events(&self, revision: Revision) -> Vec<Event> {
         let history = self.state.changes();
-        history.since(revision.max(history.watchable()), 0).map(|change| change.to_event(true)).collect()
+        history
+            .since(revision.max(history.watchable()), 0)
+            .map(|change| change.to_event(true))
+            .collect()
     }
 
     /// Replaces the state with one that is read from its snapshot.

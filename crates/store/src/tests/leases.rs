@@ -37,7 +37,8 @@ impl Applier {
     fn restored(&self) -> Self {
         let mut writer = SnapshotWriter::new(self.machine.clone());
         let mut reader = SnapshotReader::new(SMALL);
-        std::iter::from_fn(|| writer.next_slice(100)).for_each(|slice| reader.feed(&slice).unwrap());
+        std::iter::from_fn(|| writer.next_slice(100))
+            .for_each(|slice| reader.feed(&slice).unwrap());
         Self { machine: reader.finish().unwrap(), now_ms: self.now_ms }
     }
 }
@@ -52,8 +53,12 @@ fn restricted_write_cannot_revoke_a_lease_with_a_key_outside_its_prefixes() {
         [("other/", Outcome::Failed(StoreError::LeaseForbidden(LEASE))), ("app/", Outcome::Done)]
     {
         let write = applier.next_write(Operation::RevokeLease { id: LEASE });
-        let applied = applier.apply(Command::RestrictedWrite(Account(1), vec![prefix.into()], write));
-        assert!(matches!(&applied, Applied::Written { outcome, .. } if *outcome == expected), "{applied:?}");
+        let applied =
+            applier.apply(Command::RestrictedWrite(Account(1), vec![prefix.into()], write));
+        assert!(
+            matches!(&applied, Applied::Written { outcome, .. } if *outcome == expected),
+            "{applied:?}"
+        );
     }
 }
 
@@ -79,7 +84,10 @@ fn grant_rejects_a_used_id_and_a_ttl_out_of_range() {
     assert_eq!(applier.grant(LEASE, 900), Outcome::Failed(StoreError::LeaseExists(LEASE)));
     for ttl_ms in [0, 499, MAX_LEASE_TTL_MS + 1] {
         let grant = applier.next_write(Operation::grant_lease(LeaseId(8), ttl_ms));
-        assert_eq!(applier.write(grant), Applied::Rejected(RequestError::Store(StoreError::TtlOutOfRange)));
+        assert_eq!(
+            applier.write(grant),
+            Applied::Rejected(RequestError::Store(StoreError::TtlOutOfRange))
+        );
     }
     assert_eq!((applier.machine.leases().len(), applier.machine.revision()), (1, Revision(1)));
 }
@@ -89,7 +97,9 @@ fn retried_grant_gets_the_same_id_even_from_a_full_table() {
     let mut applier = Applier::new();
     applier.outcome(Operation::SetLeaseLimit { max_leases: 1 });
     let grant = applier.next_write(Operation::grant_lease(LeaseId::NONE, 500));
-    let Applied::Written { revision, outcome, .. } = applier.write(grant.clone()) else { panic!("rejected") };
+    let Applied::Written { revision, outcome, .. } = applier.write(grant.clone()) else {
+        panic!("rejected")
+    };
     assert_eq!(applier.write(grant), Applied::Written { revision, outcome, cached: true });
 }
 
@@ -105,7 +115,10 @@ fn lease_limit_and_shares_survive_a_snapshot() {
     assert_eq!(applier.machine.leases().len(), 225);
 
     let mut applier = applier.restored();
-    assert_eq!(applier.outcome(grant(2)), Outcome::Failed(StoreError::TooManyLeases { limit: 256 }));
+    assert_eq!(
+        applier.outcome(grant(2)),
+        Outcome::Failed(StoreError::TooManyLeases { limit: 256 })
+    );
     assert!(matches!(applier.outcome(grant(3)), Outcome::LeaseGranted { .. }));
     applier.outcome(Operation::SetLeaseLimit { max_leases: 512 });
     assert!(matches!(applier.outcome(grant(2)), Outcome::LeaseGranted { .. }));
@@ -121,7 +134,9 @@ fn key_belongs_to_the_lease_of_its_last_put() {
     }
     applier.outcome(Operation::Delete { key: "deleted".into() });
     applier.outcome(Operation::Put { key: "detached".into(), value: "".into() });
-    applier.outcome(Operation::Txn(Txn::default().then(Put { lease: None, ..Put::new("kept", "new") })));
+    applier.outcome(Operation::Txn(
+        Txn::default().then(Put { lease: None, ..Put::new("kept", "new") }),
+    ));
     applier.attach(LeaseId(8), "moved");
     assert_eq!(
         (applier.attached(LEASE), applier.attached(LeaseId(8))),
@@ -154,7 +169,10 @@ fn transaction_with_an_unknown_lease_changes_nothing() {
     let txn = Txn::default()
         .then(Put::new("a", "").with_lease(LEASE))
         .then(Put::new("b", "").with_lease(LeaseId(8)));
-    assert_eq!(applier.outcome(Operation::Txn(txn)), Outcome::Failed(StoreError::LeaseNotFound(LeaseId(8))));
+    assert_eq!(
+        applier.outcome(Operation::Txn(txn)),
+        Outcome::Failed(StoreError::LeaseNotFound(LeaseId(8)))
+    );
     assert_eq!((applier.machine.key_count(), applier.machine.revision()), (0, Revision(1)));
     assert!(applier.attached(LEASE).is_empty());
 }
@@ -183,7 +201,8 @@ fn restored_lease_keeps_its_keys_and_its_remaining_time() {
     assert_eq!(applier.machine.leases().get(LEASE), Some(&before));
     let index = applier.machine.index().next();
     let revision = applier.machine.revision();
-    let expired = applier.machine.apply(index, ClusterTime(before.deadline.0 + 1), Command::ExpireLeases);
+    let expired =
+        applier.machine.apply(index, ClusterTime(before.deadline.0 + 1), Command::ExpireLeases);
     assert_eq!(expired, Applied::LeaseExpired(Some(LEASE)));
     assert_eq!((applier.machine.key_count(), applier.machine.revision()), (0, revision.next()));
 }
@@ -240,8 +259,9 @@ fn lease_from_a_snapshot_needs_a_valid_and_unused_id() {
 fn size_of_the_leases_in_a_snapshot_is_predicted() {
     let mut applier = Applier::new();
     (1..=3).for_each(|id| drop(applier.grant(LeaseId(id), 500)));
-    let bytes =
-        |machine: &StateMachine| SnapshotWriter::new(machine.clone()).next_slice(usize::MAX).unwrap().len();
+    let bytes = |machine: &StateMachine| {
+        SnapshotWriter::new(machine.clone()).next_slice(usize::MAX).unwrap().len()
+    };
     let with_leases = bytes(&applier.machine);
     let predicted = applier.machine.leases.snapshot_bytes();
     applier.machine.leases.clear();

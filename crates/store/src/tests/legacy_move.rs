@@ -4,7 +4,8 @@ use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, Revision};
 use kvstore_protocol::client::FollowStage::{self, Copying, Ended, Following, Sealed, Switching};
 use kvstore_protocol::client::FollowStep::{self, Enter, Restart, SetLeases};
 use kvstore_protocol::client::{
-    Command, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, Operation, Outcome, Put, Range, StoreError, Txn,
+    Command, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, Operation, Outcome, Put, Range,
+    StoreError, Txn,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -25,18 +26,24 @@ impl Driver {
         driver.step(claim(SOURCE, Copying));
         driver.step(Restart { revision: Revision(10) });
         driver.step(FollowStep::Copy(vec![put("a", 5)]));
-        STAGES[1..].iter().filter(|next| **next <= stage).for_each(|next| driver.step(Enter(*next)));
+        STAGES[1..]
+            .iter()
+            .filter(|next| **next <= stage)
+            .for_each(|next| driver.step(Enter(*next)));
         driver
     }
 
     /// Sends a step of `owner`. A step that fails must change nothing.
     fn send(&mut self, owner: u64, step: FollowStep) -> Result<(), StoreError> {
-        let summary =
-            |Self { state, .. }: &Self| (state.revision(), state.live_bytes(), state.following().cloned());
+        let summary = |Self { state, .. }: &Self| {
+            (state.revision(), state.live_bytes(), state.following().cloned())
+        };
         let before = summary(self);
         let work_bytes = self.state.work_bytes();
         let write = self.next_write(Operation::Follow { owner, step });
-        let Applied::Written { revision, outcome, .. } = self.apply(&write) else { panic!("{write:?}") };
+        let Applied::Written { revision, outcome, .. } = self.apply(&write) else {
+            panic!("{write:?}")
+        };
         assert_eq!(revision, self.state.revision());
         assert!(self.state.work_bytes() >= work_bytes, "the replica subtracts earlier totals");
         let Outcome::Failed(error) = outcome else { return Ok(()) };
@@ -54,7 +61,8 @@ impl Driver {
         assert_eq!(self.send(OWNER, step.clone()), Err(StoreError::OutOfStep), "{step:?}");
     }
 
-    /// Advances the cluster time by `ms` with an `ExpireLeases` entry, and returns the lease that it ends.
+    /// Advances the cluster time by `ms` with an `ExpireLeases` entry, and returns the lease that
+    /// it ends.
     fn wait(&mut self, ms: u64) -> Option<LeaseId> {
         let index = self.state.index().next();
         let time = ClusterTime(self.state.cluster_time().0 + ms);
@@ -73,7 +81,8 @@ fn claim(source: u64, unless_after: FollowStage) -> FollowStep {
     FollowStep::Claim { source, addresses: vec!["etcd:2379".into()], unless_after }
 }
 
-/// Returns a put whose value is long enough to be shared, with metadata that the store would not compute itself.
+/// Returns a put whose value is long enough to be shared, with metadata that the store would not
+/// compute itself.
 fn put(key: &str, revision: u64) -> KeyValue {
     let value = format!("{revision:100}").into();
     KeyValue { value, create_revision: Revision(2), version: 3, ..delete(key, revision) }
@@ -143,7 +152,10 @@ fn first_claim_needs_an_empty_store_and_discards_its_history() {
     // A snapshot would look for this value among the changes of revision 2.
     driver.step(FollowStep::Copy(vec![put("a", 2)]));
     driver.restart();
-    assert_eq!((driver.state.oldest_revision(), driver.events(Revision::FIRST)), (Revision(3), Vec::new()));
+    assert_eq!(
+        (driver.state.oldest_revision(), driver.events(Revision::FIRST)),
+        (Revision(3), Vec::new())
+    );
 }
 
 #[test]
@@ -170,9 +182,15 @@ fn steps_that_contradict_the_store_are_rejected() {
         driver.assert_out_of_step(changes(10, &[pair], false));
     }
     for (after, revisions) in [(9, [11, 11]), (11, [11, 11]), (10, [11, 13]), (10, [11, 10])] {
-        driver.assert_out_of_step(changes(after, &revisions.map(|revision| put("b", revision)), false));
+        driver.assert_out_of_step(changes(
+            after,
+            &revisions.map(|revision| put("b", revision)),
+            false,
+        ));
     }
-    for lease in [(LeaseId::NONE, 1_000), (LEASE, MIN_LEASE_TTL_MS - 1), (LEASE, MAX_LEASE_TTL_MS + 1)] {
+    for lease in
+        [(LeaseId::NONE, 1_000), (LEASE, MIN_LEASE_TTL_MS - 1), (LEASE, MAX_LEASE_TTL_MS + 1)]
+    {
         driver.assert_out_of_step(SetLeases(vec![lease]));
     }
 
@@ -195,8 +213,11 @@ fn new_owner_displaces_the_old_one_and_its_incomplete_revision() {
 #[test]
 fn revisions_keep_their_metadata_even_if_they_change_nothing() {
     let mut driver = Driver::in_stage(Following);
-    let step =
-        changes(10, &[put("b", 11), put("c", 12), delete("c", 12), delete("a", 13), put("b", 13)], false);
+    let step = changes(
+        10,
+        &[put("b", 11), put("c", 12), delete("c", 12), delete("a", 13), put("b", 13)],
+        false,
+    );
     let write = driver.next_write(Operation::Follow { owner: OWNER, step: step.clone() });
     for cached in [false, true] {
         assert_eq!(
@@ -216,7 +237,8 @@ fn revisions_keep_their_metadata_even_if_they_change_nothing() {
 fn revision_in_several_parts_becomes_visible_with_the_last() {
     let mut driver = Driver::in_stage(Following);
     driver.step(changes(10, &[put("b", 11), delete("a", 12), leased("c", 12)], true));
-    // The second part repeats a change, the third repeats the second, and the fourth is only a report.
+    // The second part repeats a change, the third repeats the second, and the fourth is only a
+    // report.
     let second = changes(11, &[leased("c", 12), put("d", 12)], true);
     for step in [second.clone(), second, changes(11, &[], false)] {
         driver.restart();
@@ -257,7 +279,10 @@ fn lag_follows_the_reports_and_a_claim_is_no_report() {
     assert_eq!(report_after(changes(10, &[put("b", 11), put("b", 12)], true)), (89, true));
     assert_eq!(report_after(claim(SOURCE, Following)), (89, false));
     assert_eq!(report_after(Restart { revision: Revision(60) }), (40, true));
-    assert_eq!([Following, Switching, Sealed].map(|stage| report_after(Enter(stage)).0), [40, 40, 0]);
+    assert_eq!(
+        [Following, Switching, Sealed].map(|stage| report_after(Enter(stage)).0),
+        [40, 40, 0]
+    );
 }
 
 #[test]
@@ -295,7 +320,10 @@ fn leases_can_be_granted_after_a_source_with_more_than_the_limit() {
     driver.step(SetLeases((1..=3).map(|id| (LeaseId(id), 1_000)).collect()));
     driver.step(Enter(Sealed));
     driver.step(Enter(Ended));
-    assert!(matches!(driver.run(Operation::grant_lease(LeaseId(4), 1_000)), Outcome::LeaseGranted { .. }));
+    assert!(matches!(
+        driver.run(Operation::grant_lease(LeaseId(4), 1_000)),
+        Outcome::LeaseGranted { .. }
+    ));
     assert_eq!(driver.state.leases().limit, 6);
 }
 
@@ -313,7 +341,10 @@ fn ordinary_writes_are_rejected_until_the_end() {
             Operation::RevokeLease { id: LEASE },
             Operation::Compact { revision: Revision(11) },
         ] {
-            assert_eq!(driver.run(operation) == Outcome::Failed(StoreError::Following), stage != Ended);
+            assert_eq!(
+                driver.run(operation) == Outcome::Failed(StoreError::Following),
+                stage != Ended
+            );
         }
         assert_eq!(driver.state.revision(), Revision(if stage == Ended { 14 } else { 10 }));
         assert_eq!(driver.run(Operation::SetHistoryAge { max_age_ms: 1 }), Outcome::Done);
@@ -352,7 +383,13 @@ fn history_follows_the_source_and_ages_only_long_after_the_end() {
     driver.step(changes(10, &[put("a", 11), put("a", 12), put("a", 13)], false));
     let after = Revision(13);
     let oldest = Revision(11);
-    driver.step(FollowStep::Apply { after, changes: Vec::new(), is_partial: false, newest: after, oldest });
+    driver.step(FollowStep::Apply {
+        after,
+        changes: Vec::new(),
+        is_partial: false,
+        newest: after,
+        oldest,
+    });
     driver.wait(10 * DEFAULT_HISTORY_AGE_MS);
     driver.step(Enter(Sealed));
     driver.step(Enter(Ended));
@@ -371,7 +408,10 @@ fn restored_store_does_not_follow_and_restarts_every_ttl() {
     driver.wait(1_000_000);
     driver.state = driver.state.into_restored(ClusterId(2), Revision(50));
     driver.restart();
-    assert_eq!((driver.state.following(), driver.pairs_at(0)), (None, vec![put("a", 5), leased("b", 11)]));
+    assert_eq!(
+        (driver.state.following(), driver.pairs_at(0)),
+        (None, vec![put("a", 5), leased("b", 11)])
+    );
     assert_eq!([driver.wait(1_000), driver.wait(1)], [None, Some(LEASE)]);
     driver.put("key", "value");
 }
@@ -436,7 +476,8 @@ proptest! {
                 }
             }
         }
-        // A restart rebuilds the attachments from the pairs, and checks that they use as much of the quota as before.
+        // A restart rebuilds the attachments from the pairs, and checks that they use as much of
+        // the quota as before.
         driver.restart();
     }
 }

@@ -20,9 +20,17 @@ fn old_id_is_reported_as_unused_unless_a_newer_id_was_forgotten() {
     assert_eq!(applier.put(&ephemeral(99, 1), 1), expired(applier.now_ms, true));
     assert_eq!(applier.expire(), 1);
     for (born, unused) in [(99, false), (100, false), (101, true)] {
-        assert_eq!(applier.put(&ephemeral(born, 2), 1), expired(applier.now_ms, unused), "born at {born}");
+        assert_eq!(
+            applier.put(&ephemeral(born, 2), 1),
+            expired(applier.now_ms, unused),
+            "born at {born}"
+        );
     }
-    assert_eq!(applier.put(&used, 1), expired(applier.now_ms, false), "this id had a write applied");
+    assert_eq!(
+        applier.put(&used, 1),
+        expired(applier.now_ms, false),
+        "this id had a write applied"
+    );
 }
 
 #[test]
@@ -44,8 +52,8 @@ fn lifetime_of_a_future_id_counts_from_its_creation_time() {
 fn id_too_far_in_the_future_is_rejected_with_the_cluster_time() {
     let mut applier = Applier::new();
     for born_ms in [5001 + LIFETIME_MS, u64::MAX] {
-        // The id is not reported as unused: cluster time may catch up with it, and a delayed attempt could
-        // then still be applied.
+        // The id is not reported as unused: cluster time may catch up with it, and a delayed
+        // attempt could then still be applied.
         assert_eq!(applier.at(5000).put(&ephemeral(born_ms, 1), 1), expired(5000, false));
     }
     assert_eq!(applier.machine.session_count(), 0);
@@ -93,14 +101,19 @@ fn write_committed_after_the_eviction_of_its_session_is_not_applied_again() {
 
 #[test]
 fn id_cannot_reopen_its_session_right_after_expiry() {
-    // With a 10 s lifetime, expiry deadlines are rounded up to 10 ms. This exercises the rounding that the
-    // standard lifetime has (600 ms).
-    let limits = SessionLimits { lifetime: Duration::from_secs(10), grace: Duration::from_secs(10), ..SMALL };
+    // With a 10 s lifetime, expiry deadlines are rounded up to 10 ms. This exercises the rounding
+    // that the standard lifetime has (600 ms).
+    let limits = SessionLimits {
+        lifetime: Duration::from_secs(10),
+        grace: Duration::from_secs(10),
+        ..SMALL
+    };
     for born in 0..25 {
         let mut applier = Applier { machine: StateMachine::new(limits), now_ms: born };
         let client = ephemeral(born, 1);
         applier.put(&client, 1);
-        let expiry = (born..).find(|now_ms| applier.at(*now_ms).expire() == 1).expect("the session expires");
+        let expiry =
+            (born..).find(|now_ms| applier.at(*now_ms).expire() == 1).expect("the session expires");
         assert!(expiry > born + 10_000, "created at {born}, expired at {expiry}");
         assert_eq!(applier.put(&client, 1), expired(expiry, false), "born at {born}");
     }
@@ -111,7 +124,11 @@ fn one_entry_expires_at_most_a_thousand_sessions() {
     let mut machine = StateMachine::new(SessionLimits::STANDARD);
     let count = sessions::MAX_EXPIRED_PER_ENTRY as u64 + 1;
     for nonce in 1..=count {
-        machine.apply(LogIndex(nonce), ClusterTime::ZERO, Command::Write(put(&ephemeral(0, nonce), 1)));
+        machine.apply(
+            LogIndex(nonce),
+            ClusterTime::ZERO,
+            Command::Write(put(&ephemeral(0, nonce), 1)),
+        );
     }
     let late = ClusterTime(600_001);
     for (index, expired) in [(count + 1, sessions::MAX_EXPIRED_PER_ENTRY), (count + 2, 1)] {
@@ -172,7 +189,10 @@ fn named_session_cannot_close_itself() {
     let mut applier = Applier::new();
     let client = named("one");
     applier.put(&client, 1);
-    assert!(matches!(applier.close(&client, 2, &client), Applied::Rejected(RequestError::Malformed(_))));
+    assert!(matches!(
+        applier.close(&client, 2, &client),
+        Applied::Rejected(RequestError::Malformed(_))
+    ));
     assert_eq!(applier.put(&client, 1), cached(1));
 }
 
@@ -188,7 +208,11 @@ fn closed_ephemeral_session_rejects_late_retries() {
     assert_eq!(applier.close(&client, 2, &client), expired(0, false));
     assert_eq!(applier.close(&ephemeral(0, 2), 1, &client), not_found(1));
     assert_eq!(applier.at(LIFETIME_MS).expire(), 0);
-    assert_eq!(applier.at(LIFETIME_MS + 1).expire(), 2, "the closed id and the other session expire");
+    assert_eq!(
+        applier.at(LIFETIME_MS + 1).expire(),
+        2,
+        "the closed id and the other session expire"
+    );
     assert_eq!(applier.put(&client, 1), expired(LIFETIME_MS + 1, false));
 }
 
@@ -256,7 +280,10 @@ fn closed_id_is_evicted_first_but_only_after_its_grace_period() {
     }
     applier.close(&closed, 2, &closed);
     let now_ms = 1 + GRACE_MS;
-    assert!(applier.at(now_ms).machine.resources()[0].used == 3, "a closed id counts towards the quota");
+    assert!(
+        applier.at(now_ms).machine.resources()[0].used == 3,
+        "a closed id counts towards the quota"
+    );
     assert_eq!(
         applier.put(&ephemeral(now_ms, 4), 1),
         done(4),
@@ -265,7 +292,11 @@ fn closed_id_is_evicted_first_but_only_after_its_grace_period() {
     assert_eq!(applier.put(&idle, 1), expired(now_ms, false));
     let now_ms = 2 + GRACE_MS;
     assert_eq!(applier.at(now_ms).put(&ephemeral(now_ms, 5), 1), done(5));
-    assert_eq!(applier.put(&closed, 1), expired(now_ms, false), "the write must not be applied again");
+    assert_eq!(
+        applier.put(&closed, 1),
+        expired(now_ms, false),
+        "the write must not be applied again"
+    );
     assert_eq!(applier.put(&other, 1), cached(3));
 }
 
@@ -274,7 +305,9 @@ fn new_named_session_at_the_limit_is_busy_until_one_is_closed() {
     let mut applier = Applier::new();
     applier.put(&named("one"), 1);
     applier.put(&named("two"), 1);
-    let Applied::Rejected(RequestError::Busy(message)) = applier.put(&named("three"), 1) else { panic!() };
+    let Applied::Rejected(RequestError::Busy(message)) = applier.put(&named("three"), 1) else {
+        panic!()
+    };
     assert!(message.contains("close some sessions"), "{message}");
     assert_eq!(applier.close(&ephemeral(0, 1), 1, &named("one")), done(2));
     assert_eq!(applier.put(&named("three"), 1), done(3));
@@ -289,7 +322,11 @@ fn write_at_the_result_limit_is_busy_until_results_are_acknowledged() {
     assert_eq!(applier.machine.sessions.kept_bytes(), SMALL.ephemeral.kept_bytes);
     let error = put(&ephemeral(0, 3), 3);
     assert!(is_busy(&applier.write(error.clone())));
-    assert_eq!(applier.machine.get(error.operation.key().unwrap()), None, "a Busy write must not be applied");
+    assert_eq!(
+        applier.machine.get(error.operation.key().unwrap()),
+        None,
+        "a Busy write must not be applied"
+    );
     assert_eq!(
         applier.put(&ephemeral(0, 1), 5),
         done(11),
@@ -320,9 +357,9 @@ fn write_at_the_result_limit_evicts_only_other_idle_sessions() {
     assert_eq!(applier.put(&ephemeral(0, 3), 1), cached(9));
 }
 
-/// Simulates an hour of 10,000 new clients per second, with the rate and the quota scaled down by 1000. Half
-/// of the clients close their session, a quarter never acknowledge, and first writes are retried after a
-/// delay.
+/// Simulates an hour of 10,000 new clients per second, with the rate and the quota scaled down
+/// by 1000. Half of the clients close their session, a quarter never acknowledge, and first writes
+/// are retried after a delay.
 #[test]
 fn steady_stream_of_new_clients_is_accepted_without_duplicate_writes() {
     const CLIENTS_A_SECOND: u64 = 10;
@@ -345,7 +382,10 @@ fn steady_stream_of_new_clients_is_accepted_without_duplicate_writes() {
     for number in 0..3600 * CLIENTS_A_SECOND {
         let now_ms = number * 1000 / CLIENTS_A_SECOND;
         let (applied, expiry) = apply(now_ms, first(number));
-        assert!(matches!(applied, Applied::Written { cached: false, .. }), "client {number}: {applied:?}");
+        assert!(
+            matches!(applied, Applied::Written { cached: false, .. }),
+            "client {number}: {applied:?}"
+        );
         let next = match number % 4 {
             0 | 1 => Operation::CloseSession { client: client(number) },
             _ => Operation::Delete { key: Bytes::from_static(b"none") },
@@ -353,10 +393,14 @@ fn steady_stream_of_new_clients_is_accepted_without_duplicate_writes() {
         let next = write(&client(number), 2, next);
         let acknowledged = if number % 4 == 3 { 0 } else { 2 };
         apply(now_ms, Command::Write(acknowledging(next, acknowledged)));
-        // Retry a write from up to 90 s ago, so that some retries are within the grace period and some are
-        // not.
-        let (late, _) = apply(now_ms, first(number.saturating_sub(number * 7 % (90 * CLIENTS_A_SECOND))));
-        assert!(!matches!(late, Applied::Written { cached: false, .. }), "client {number}: {late:?}");
+        // Retry a write from up to 90 s ago, so that some retries are within the grace period and
+        // some are not.
+        let (late, _) =
+            apply(now_ms, first(number.saturating_sub(number * 7 % (90 * CLIENTS_A_SECOND))));
+        assert!(
+            !matches!(late, Applied::Written { cached: false, .. }),
+            "client {number}: {late:?}"
+        );
         if expiry <= ClusterTime(now_ms) {
             apply(now_ms, Command::ExpireSessions);
         }
@@ -393,10 +437,17 @@ fn largest_session_list_fits_in_one_response() {
     use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
     use kvstore_protocol::client::{Response, ResponseBody};
     let name = ClientName::new(&[7; ClientName::MAX_BYTES]).unwrap();
-    let info = SessionInfo { name, last_sequence: Sequence(1), kept_results: 1, last_write: Revision(1) };
+    let info =
+        SessionInfo { name, last_sequence: Sequence(1), kept_results: 1, last_write: Revision(1) };
     let body = ResponseBody::Sessions(vec![info; SessionLimits::STANDARD.named.sessions]);
     let mut out = kvstore_core::wire::Writer::new();
-    Response { id: 1, revision: Revision(1), index: LogIndex(50), term: kvstore_core::types::Term(3), body }
-        .encode(&mut out);
+    Response {
+        id: 1,
+        revision: Revision(1),
+        index: LogIndex(50),
+        term: kvstore_core::types::Term(3),
+        body,
+    }
+    .encode(&mut out);
     assert!(out.len() <= MAX_CLIENT_FRAME_BYTES as usize, "{}", out.len());
 }

@@ -1,4 +1,5 @@
-//! Tests of every response that a session can give, and property tests over random command sequences.
+//! Tests of every response that a session can give, and property tests over random command
+//! sequences.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,7 +54,10 @@ impl Applier {
     fn apply(&mut self, command: Command) -> Applied {
         let index = self.machine.index().next();
         let applied = self.machine.apply(index, ClusterTime(self.now_ms), command);
-        assert_eq!(self.machine.keyspace.store.digest(), self.machine.keyspace.store.recomputed_digest());
+        assert_eq!(
+            self.machine.keyspace.store.digest(),
+            self.machine.keyspace.store.recomputed_digest()
+        );
         assert_eq!(self.machine.sessions.digest(), self.machine.sessions.recomputed_digest());
         applied
     }
@@ -89,7 +93,12 @@ fn named(name: &str) -> ClientId {
 }
 
 fn write(client: &ClientId, sequence: u64, operation: Operation) -> Write {
-    Write { client: client.clone(), sequence: Sequence(sequence), acknowledged: Sequence(0), operation }
+    Write {
+        client: client.clone(),
+        sequence: Sequence(sequence),
+        acknowledged: Sequence(0),
+        operation,
+    }
 }
 
 /// Returns a put to a key that is unique to `client` and `sequence`.
@@ -111,7 +120,8 @@ fn compare_and_set(expected: Option<&'static str>, new: &'static str) -> Operati
     Operation::CompareAndSet { key: bytes("key"), expected: expected.map(bytes), new: bytes(new) }
 }
 
-/// Returns the result of a write after which the store has seen `changes` changes. So do the next two.
+/// Returns the result of a write after which the store has seen `changes` changes. So do the next
+/// two.
 fn done(changes: u64) -> Applied {
     Applied::Written { revision: Revision(1 + changes), outcome: Outcome::Done, cached: false }
 }
@@ -166,7 +176,10 @@ fn sequence_number_reused_for_another_write_is_rejected() {
     let key = Bytes::from_static(b"key");
     let value = Bytes::from_static(b"value");
     assert_eq!(applier.write(write(&client, 1, compare_and_set(Some(""), "value"))), REUSED);
-    assert_eq!(applier.write(write(&client, 1, Operation::Put { key: key.clone(), value })), REUSED);
+    assert_eq!(
+        applier.write(write(&client, 1, Operation::Put { key: key.clone(), value })),
+        REUSED
+    );
     assert_eq!(applier.write(write(&client, 1, Operation::Delete { key })), REUSED);
     assert_eq!(applier.write(write(&client, 1, compare_and_set(None, "value"))), cached(1));
 }
@@ -176,7 +189,8 @@ fn retried_delete_of_a_missing_key_gets_the_recorded_result() {
     let mut applier = Applier::new();
     let client = named("one");
     let delete = write(&client, 1, Operation::Delete { key: Bytes::from_static(b"key") });
-    let not_found = |cached| Applied::Written { revision: Revision(1), outcome: Outcome::NotFound, cached };
+    let not_found =
+        |cached| Applied::Written { revision: Revision(1), outcome: Outcome::NotFound, cached };
     assert_eq!(applier.write(delete.clone()), not_found(false));
     applier.write(write(&client, 2, compare_and_set(None, "value")));
     assert_eq!(applier.write(delete), not_found(true));
@@ -194,7 +208,8 @@ fn retried_compare_and_set_gets_the_recorded_mismatch() {
     let client = named("one");
     let failing = write(&client, 1, compare_and_set(Some("old"), "new"));
     let absent = Outcome::Mismatch { current: None, truncated: false };
-    let response = |cached| Applied::Written { revision: Revision(1), outcome: absent.clone(), cached };
+    let response =
+        |cached| Applied::Written { revision: Revision(1), outcome: absent.clone(), cached };
     assert_eq!(applier.write(failing.clone()), response(false));
     applier.write(write(&client, 2, compare_and_set(None, "old")));
     assert_eq!(applier.write(failing), response(true));
@@ -324,7 +339,11 @@ fn acknowledgement_raises_the_floor_permanently() {
         "the client abandoned this write, so a late first attempt is rejected"
     );
     assert_eq!(applier.put(&client, 3), cached(2), "the lowest result that is still kept");
-    assert_eq!(applier.write(acknowledging(put(&client, 5), 1)), done(4), "an older acknowledgement");
+    assert_eq!(
+        applier.write(acknowledging(put(&client, 5), 1)),
+        done(4),
+        "an older acknowledgement"
+    );
     assert_eq!(applier.put(&client, 2), FORGOTTEN);
 }
 
@@ -458,9 +477,9 @@ fn clone_does_not_see_later_data_or_session_changes() {
     assert_eq!(applied, cached(1));
 }
 
-/// Generates a delay and a command, using few clients and sequence numbers so that they repeat. Each
-/// ephemeral id holds an age in its creation time field; `dated` later converts the age to a real creation
-/// time.
+/// Generates a delay and a command, using few clients and sequence numbers so that they repeat.
+/// Each ephemeral id holds an age in its creation time field; `dated` later converts the age to a
+/// real creation time.
 fn step() -> impl Strategy<Value = (u64, Command)> {
     let client = prop_oneof![
         2 => (0..10_u64, 0..2_u64).prop_map(|(age, nonce)| ephemeral(age, nonce)),
@@ -476,7 +495,8 @@ fn step() -> impl Strategy<Value = (u64, Command)> {
     let numbers = (0..9_u64, 0..5_u64);
     let write = (0..3_u64, client.clone(), numbers, operation).prop_map(
         |(account, client, (sequence, ahead), operation)| {
-            let write = acknowledging(write(&client, sequence, operation), sequence.saturating_sub(ahead));
+            let write =
+                acknowledging(write(&client, sequence, operation), sequence.saturating_sub(ahead));
             Command::write(Account(account), write)
         },
     );
@@ -487,8 +507,8 @@ fn step() -> impl Strategy<Value = (u64, Command)> {
     (prop_oneof![4 => Just(0), 2 => 0..GRACE_MS, 1 => 0..LIFETIME_MS], command)
 }
 
-/// Converts each step's delay to a timestamp, and each id's age (in thirds of a grace period) to a creation
-/// time. The smallest ages give creation times in the future.
+/// Converts each step's delay to a timestamp, and each id's age (in thirds of a grace period) to a
+/// creation time. The smallest ages give creation times in the future.
 fn dated(steps: Vec<(u64, Command)>) -> Vec<(u64, Command)> {
     const AGE_MS: u64 = GRACE_MS / 3;
     let mut now_ms = 0;

@@ -1,4 +1,5 @@
-//! Compares the state machine with a plain model, using random requests, retries, snapshots and restores.
+//! Compares the state machine with a plain model, using random requests, retries, snapshots and
+//! restores.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kvstore_core::types::{ClusterId, LeaseId, Revision};
 use kvstore_protocol::client::{
-    Compare, CompareTarget, DeleteRange, Event, EventKind, KeyRange, KeyValue, Op, OpResult, Operation,
-    Outcome, Put, Range, RangeResult, Relation, RequestError, ResponseBody, RevisionBounds, SortTarget,
-    StoreError, Txn, TxnResult, Write,
+    Compare, CompareTarget, DeleteRange, Event, EventKind, KeyRange, KeyValue, Op, OpResult,
+    Operation, Outcome, Put, Range, RangeResult, Relation, RequestError, ResponseBody,
+    RevisionBounds, SortTarget, StoreError, Txn, TxnResult, Write,
 };
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
@@ -53,7 +54,8 @@ impl Model {
         let mut pairs = within(&self.pairs_at(range.revision)?, &range.keys);
         let count = pairs.len() as u64;
         pairs.retain(|pair| {
-            range.create.contains(pair.create_revision) && range.modified.contains(pair.mod_revision)
+            range.create.contains(pair.create_revision)
+                && range.modified.contains(pair.mod_revision)
         });
         pairs.retain(|_| !range.count_only);
         pairs.sort_by(|a, b| {
@@ -91,14 +93,15 @@ impl Model {
         range_errors: &mut Vec<StoreError>,
     ) -> Result<TxnResult, StoreError> {
         let succeeded = txn.compares.iter().all(|compare| holds(compare, before));
-        let results = if succeeded { &txn.then } else { &txn.otherwise }.iter().map(|op| match op {
-            Op::Range(range) => Ok(OpResult::Range(
-                self.range(range).map_err(|error| range_errors.push(error)).unwrap_or_default(),
-            )),
-            Op::Put(put) => self.put(put),
-            Op::Delete(delete) => Ok(self.delete(delete)),
-            Op::Txn(nested) => self.run(nested, before, range_errors).map(OpResult::Txn),
-        });
+        let results =
+            if succeeded { &txn.then } else { &txn.otherwise }.iter().map(|op| match op {
+                Op::Range(range) => Ok(OpResult::Range(
+                    self.range(range).map_err(|error| range_errors.push(error)).unwrap_or_default(),
+                )),
+                Op::Put(put) => self.put(put),
+                Op::Delete(delete) => Ok(self.delete(delete)),
+                Op::Txn(nested) => self.run(nested, before, range_errors).map(OpResult::Txn),
+            });
         Ok(TxnResult { succeeded, results: results.collect::<Result<_, _>>()? })
     }
 
@@ -112,11 +115,13 @@ impl Model {
         {
             return Err(StoreError::LeaseNotFound(lease));
         }
-        let new = KeyValue { key: put.key.clone(), create_revision: revision, ..KeyValue::default() };
+        let new =
+            KeyValue { key: put.key.clone(), create_revision: revision, ..KeyValue::default() };
         let old = previous.clone().unwrap_or(new);
         let value = put.value.clone().unwrap_or(old.value);
         let lease = put.lease.unwrap_or(old.lease);
-        let pair = KeyValue { value, lease, mod_revision: revision, version: old.version + 1, ..old };
+        let pair =
+            KeyValue { value, lease, mod_revision: revision, version: old.version + 1, ..old };
         self.pairs.insert(put.key.clone(), pair.clone());
         self.events.push(Event { kind: EventKind::Put, pair, previous: previous.clone() });
         Ok(OpResult::Put { previous: previous.filter(|_| put.previous) })
@@ -149,7 +154,9 @@ impl Model {
                 self.short(Txn::default().then(DeleteRange::new(KeyRange::key(key))))
             }
             Operation::Txn(txn) => self.txn(&txn).map_or_else(Outcome::Failed, Outcome::Txn),
-            Operation::Compact { revision } if revision <= self.compacted && self.compacted.0 > 0 => {
+            Operation::Compact { revision }
+                if revision <= self.compacted && self.compacted.0 > 0 =>
+            {
                 Outcome::Failed(StoreError::Compacted { oldest: self.oldest() })
             }
             Operation::Compact { revision } if revision > self.revision => {
@@ -164,10 +171,14 @@ impl Model {
             }
             Operation::GrantLease { id, .. } => Outcome::Failed(StoreError::LeaseExists(id)),
             Operation::RevokeLease { id } if self.leases.remove(&id) => {
-                let keys = self.pairs.values().filter(|pair| pair.lease == id).map(|pair| pair.key.clone());
-                self.short(
-                    keys.fold(Txn::default(), |txn, key| txn.then(DeleteRange::new(KeyRange::key(key)))),
-                );
+                let keys = self
+                    .pairs
+                    .values()
+                    .filter(|pair| pair.lease == id)
+                    .map(|pair| pair.key.clone());
+                self.short(keys.fold(Txn::default(), |txn, key| {
+                    txn.then(DeleteRange::new(KeyRange::key(key)))
+                }));
                 Outcome::Done
             }
             Operation::RevokeLease { id } => Outcome::Failed(StoreError::LeaseNotFound(id)),
@@ -218,7 +229,8 @@ fn writes(op: &Op) -> Vec<&Op> {
     }
 }
 
-/// Returns whether two different operations of any branch may write the same key, and one of them is a put.
+/// Returns whether two different operations of any branch may write the same key, and one of them
+/// is a put.
 fn has_duplicate(txn: &Txn) -> bool {
     let clash = |a: &Op, b: &Op| match (a, b) {
         (Op::Put(a), Op::Put(b)) => a.key == b.key,
@@ -254,7 +266,8 @@ fn key() -> impl Strategy<Value = Bytes> {
 
 /// Generates mostly short values, and some so large that they are shared.
 fn value() -> impl Strategy<Value = Bytes> {
-    (0..2_u8, select(&[0, 1, 1, 1, 3000, 9000][..])).prop_map(|(byte, size)| vec![byte; size].into())
+    (0..2_u8, select(&[0, 1, 1, 1, 3000, 9000][..]))
+        .prop_map(|(byte, size)| vec![byte; size].into())
 }
 
 fn keys() -> impl Strategy<Value = KeyRange> {
@@ -278,10 +291,38 @@ fn range() -> impl Strategy<Value = Range> {
     use SortTarget::{Create, Key, Mod, Value, Version};
     let bounds = || (age(), age()).prop_map(|(min, max)| RevisionBounds { min, max });
     let flags = (any::<bool>(), prop::bool::weighted(0.1), any::<bool>());
-    (keys(), age(), 0..4_u64, flags, select(&[Key, Key, Version, Create, Mod, Value][..]), bounds(), bounds())
-        .prop_map(|(keys, revision, limit, (keys_only, count_only, descending), sort, create, modified)| {
-            Range { keys, revision, limit, keys_only, count_only, sort, descending, create, modified }
-        })
+    (
+        keys(),
+        age(),
+        0..4_u64,
+        flags,
+        select(&[Key, Key, Version, Create, Mod, Value][..]),
+        bounds(),
+        bounds(),
+    )
+        .prop_map(
+            |(
+                keys,
+                revision,
+                limit,
+                (keys_only, count_only, descending),
+                sort,
+                create,
+                modified,
+            )| {
+                Range {
+                    keys,
+                    revision,
+                    limit,
+                    keys_only,
+                    count_only,
+                    sort,
+                    descending,
+                    create,
+                    modified,
+                }
+            },
+        )
 }
 
 fn txn(depth: u32) -> BoxedStrategy<Txn> {
@@ -292,9 +333,13 @@ fn txn(depth: u32) -> BoxedStrategy<Txn> {
         age().prop_map(CompareTarget::Mod),
         (-1..2_i64).prop_map(|id| CompareTarget::Lease(LeaseId(id))),
     ];
-    let relation = select(&[Relation::Equal, Relation::NotEqual, Relation::Less, Relation::Greater][..]);
-    let compare =
-        (keys(), relation, target).prop_map(|(keys, relation, target)| Compare { keys, relation, target });
+    let relation =
+        select(&[Relation::Equal, Relation::NotEqual, Relation::Less, Relation::Greater][..]);
+    let compare = (keys(), relation, target).prop_map(|(keys, relation, target)| Compare {
+        keys,
+        relation,
+        target,
+    });
     let lease = prop_oneof![14 => Just(Some(LeaseId::NONE)), 2 => Just(None), 6 => lease_id().prop_map(Some)];
     let put = (key(), prop::option::weighted(0.9, value()), lease, any::<bool>());
     let mut op = prop_oneof![
@@ -346,14 +391,17 @@ fn dated(revision: &mut Revision, now: Revision) {
 }
 
 fn date_range(Range { revision, create, modified, .. }: &mut Range, now: Revision) {
-    for revision in [revision, &mut create.min, &mut create.max, &mut modified.min, &mut modified.max] {
+    for revision in
+        [revision, &mut create.min, &mut create.max, &mut modified.min, &mut modified.max]
+    {
         dated(revision, now);
     }
 }
 
 fn date_txn(txn: &mut Txn, now: Revision) {
     for compare in &mut txn.compares {
-        if let CompareTarget::Create(revision) | CompareTarget::Mod(revision) = &mut compare.target {
+        if let CompareTarget::Create(revision) | CompareTarget::Mod(revision) = &mut compare.target
+        {
             dated(revision, now);
         }
     }
@@ -401,7 +449,8 @@ impl Comparison {
         );
         self.responses.push((write, Recorded { revision, outcome }));
 
-        // The model does not know sizes or times, so it accepts any automatic compaction near a limit.
+        // The model does not know sizes or times, so it accepts any automatic compaction near a
+        // limit.
         let history = self.driver.state.history();
         assert!(history.bytes <= history.max_bytes || history.oldest == revision);
         if history.oldest > self.model.oldest() {
@@ -411,7 +460,8 @@ impl Comparison {
     }
 
     fn retry(&mut self, index: Index) {
-        let Some((write, first)) = self.responses.get(index.index(self.responses.len().max(1))) else {
+        let Some((write, first)) = self.responses.get(index.index(self.responses.len().max(1)))
+        else {
             return;
         };
         let Recorded { revision, outcome } = self.driver.state.recorded(write, &mut 0).unwrap();

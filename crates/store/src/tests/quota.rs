@@ -24,7 +24,8 @@ impl Driver {
         self.state.apply_fully(index, ClusterTime(index.0), Command::SetStorageLimits(limits));
     }
 
-    /// Runs a write, and returns whether the quota rejected it. A rejected write must change no data.
+    /// Runs a write, and returns whether the quota rejected it. A rejected write must change no
+    /// data.
     fn is_rejected(&mut self, operation: Operation) -> bool {
         let before = (self.state.revision(), self.state.live_bytes());
         let Outcome::Failed(error) = self.run(operation) else { return false };
@@ -40,7 +41,9 @@ fn put(key: &'static str, bytes: usize) -> Operation {
 
 fn replace_prefix(prefix: &'static str, key: &'static str, bytes: usize) -> Operation {
     Operation::Txn(
-        Txn::default().then(Put::new(key, vec![0; bytes])).then(DeleteRange::new(KeyRange::prefix(prefix))),
+        Txn::default()
+            .then(Put::new(key, vec![0; bytes]))
+            .then(DeleteRange::new(KeyRange::prefix(prefix))),
     )
 }
 
@@ -86,7 +89,9 @@ fn retry_of_a_rejected_write_is_rejected_even_if_it_would_fit() {
 fn leases_leave_half_of_the_quota_and_return_all_that_they_took() {
     let mut driver = Driver::with_quota();
     let mut count = 0;
-    while let Outcome::LeaseGranted { .. } = driver.run(Operation::grant_lease(LeaseId(count + 1), 60_000)) {
+    while let Outcome::LeaseGranted { .. } =
+        driver.run(Operation::grant_lease(LeaseId(count + 1), 60_000))
+    {
         count += 1;
     }
     let lease_bytes = driver.state.live_bytes();

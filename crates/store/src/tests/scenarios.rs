@@ -3,8 +3,8 @@
 use kvstore_core::types::{ClusterId, LeaseId, Revision};
 use kvstore_core::wire::MAX_REQUEST_BYTES;
 use kvstore_protocol::client::{
-    Compare, DeleteRange, EventKind, KeyRange, MAX_TXN_ITEMS, Op, OpResult, Operation, Outcome, Put, Range,
-    Relation, RequestError, RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
+    Compare, DeleteRange, EventKind, KeyRange, MAX_TXN_ITEMS, Op, OpResult, Operation, Outcome,
+    Put, Range, Relation, RequestError, RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
 };
 
 use super::driver::{Driver, everything, get};
@@ -51,7 +51,10 @@ fn recreated_key_has_version_1_and_no_previous_value() {
     driver.delete("k");
     let revision = driver.put("k", "new");
     let event = driver.events(revision).remove(0);
-    assert_eq!((event.pair.version, event.pair.create_revision, event.previous), (1, revision, None));
+    assert_eq!(
+        (event.pair.version, event.pair.create_revision, event.previous),
+        (1, revision, None)
+    );
 }
 
 /// etcd#17780 and etcd#6633.
@@ -100,7 +103,8 @@ fn each_write_that_changes_a_key_gets_its_own_revision() {
 fn operation_sees_earlier_writes_but_not_later_ones() {
     let mut driver = Driver::new();
     driver.put("k", "old");
-    let outcome = driver.txn(Txn::default().then(get("k")).then(Put::new("k", "new")).then(get("k")));
+    let outcome =
+        driver.txn(Txn::default().then(get("k")).then(Put::new("k", "new")).then(get("k")));
     assert_eq!(values(outcome), [["old"], ["new"]]);
 }
 
@@ -180,7 +184,8 @@ fn count_ignores_the_limit_now_and_in_the_past() {
 
 #[test]
 fn nested_compare_sees_the_state_before_the_transaction() {
-    let nested = Txn::default().when(Compare::version("k", Relation::Equal, 0)).then(Put::new("absent", ""));
+    let nested =
+        Txn::default().when(Compare::version("k", Relation::Equal, 0)).then(Put::new("absent", ""));
     let mut driver = Driver::new();
     driver.txn(Txn::default().then(Put::new("k", "")).then(nested));
     assert_eq!(driver.state.key_count(), 2);
@@ -206,8 +211,8 @@ fn invalid_transaction_is_rejected_whichever_branch_would_run() {
     ));
 }
 
-/// A session recognizes a retry by a fingerprint that is not cryptographic, so a client can get the receipt of
-/// one transaction with another.
+/// A session recognizes a retry by a fingerprint that is not cryptographic, so a client can get the
+/// receipt of one transaction with another.
 #[test]
 fn forged_retry_reveals_no_pair_outside_its_own_keys() {
     let mut driver = Driver::new();
@@ -216,7 +221,8 @@ fn forged_retry_reveals_no_pair_outside_its_own_keys() {
     driver.apply(&write);
     driver.put("secret", "new");
     let receipt = driver.state.sessions.recorded(&write).unwrap().clone();
-    let forged = Operation::Txn(Txn::default().then(Put { previous: true, ..Put::new("mine", "") }));
+    let forged =
+        Operation::Txn(Txn::default().then(Put { previous: true, ..Put::new("mine", "") }));
     let outcome = txn::outcome(&driver.state.keyspace, &forged, receipt, &mut Budget::default());
     let results = vec![OpResult::Put { previous: None }];
     assert_eq!(outcome, Outcome::Txn(TxnResult { succeeded: true, results }));
@@ -238,17 +244,24 @@ fn compaction_fails_only_in_the_future_or_at_or_below_an_earlier_one() {
     let current = driver.put("k", "v");
     [0, 1, 2].into_iter().for_each(|revision| driver.compact(Revision(revision)));
     let compacted = StoreError::Compacted { oldest: current };
-    for (revision, error) in [(0, compacted), (2, compacted), (3, StoreError::FutureRevision { current })] {
-        assert_eq!(driver.run(Operation::Compact { revision: Revision(revision) }), Outcome::Failed(error));
+    for (revision, error) in
+        [(0, compacted), (2, compacted), (3, StoreError::FutureRevision { current })]
+    {
+        assert_eq!(
+            driver.run(Operation::Compact { revision: Revision(revision) }),
+            Outcome::Failed(error)
+        );
     }
 }
 
-/// The requests with which etcd's Go client finds the owner of a mutex, and the predecessor of a waiter.
+/// The requests with which etcd's Go client finds the owner of a mutex, and the predecessor of a
+/// waiter.
 #[test]
 fn range_in_a_transaction_is_filtered_sorted_and_limited() {
     let mut driver = Driver::new();
     let [_, _, third] = ["lock/c", "lock/b", "lock/d"].map(|key| driver.put(key, key));
-    let owner = Range { sort: SortTarget::Create, limit: 1, ..Range::new(KeyRange::prefix("lock/")) };
+    let owner =
+        Range { sort: SortTarget::Create, limit: 1, ..Range::new(KeyRange::prefix("lock/")) };
     let newest = Range { descending: true, ..owner.clone() };
     let create = RevisionBounds { max: third, ..RevisionBounds::default() };
     let predecessor = Range { create, ..newest.clone() };

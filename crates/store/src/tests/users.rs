@@ -51,11 +51,12 @@ fn verdict(applied: Applied) -> Verdict {
 }
 
 impl Driver {
-    /// Returns a store with authentication on. Each user's hash is its name. `bob` may do nothing, and `alice` may read
-    /// the prefixes `r/` and `rw/`, and write `w/` and `rw/`.
+    /// Returns a store with authentication on. Each user's hash is its name. `bob` may do nothing,
+    /// and `alice` may read the prefixes `r/` and `rw/`, and write `w/` and `rw/`.
     fn with_users() -> Self {
         let mut driver = Self::new();
-        driver.command(Command::Users(UserCommand::SetRoot { hash: Secret::new(ROOT), revision: 1 }));
+        driver
+            .command(Command::Users(UserCommand::SetRoot { hash: Secret::new(ROOT), revision: 1 }));
         for name in ["alice", "bob"] {
             driver.change(AddUser(name.into(), Some(Secret::new(name)))).unwrap();
             driver.change(AddRole(name.into())).unwrap();
@@ -86,7 +87,12 @@ impl Driver {
     }
 
     fn log_in(&mut self, name: &str, token: TokenId) -> Verdict {
-        let login = UserCommand::LogIn { name: name.into(), hash: Secret::new(name), token, ttl_ms: TTL_MS };
+        let login = UserCommand::LogIn {
+            name: name.into(),
+            hash: Secret::new(name),
+            token,
+            ttl_ms: TTL_MS,
+        };
         verdict(self.command(Command::Users(login)))
     }
 
@@ -95,14 +101,19 @@ impl Driver {
     }
 
     fn expire_tokens(&mut self, now_ms: u64) {
-        self.state.apply_fully(self.state.index().next(), ClusterTime(now_ms), Command::ExpireSessions);
+        self.state.apply_fully(
+            self.state.index().next(),
+            ClusterTime(now_ms),
+            Command::ExpireSessions,
+        );
     }
 
     fn has_token(&self, token: TokenId) -> bool {
         self.state.users.name_of(&Author::Token(token)).is_ok()
     }
 
-    /// Asserts the verdict for `alice`, that `root` may make the request, and that a caller without a user may not.
+    /// Asserts the verdict for `alice`, that `root` may make the request, and that a caller without
+    /// a user may not.
     #[track_caller]
     fn assert_alice_may(&self, body: &RequestBody, is_allowed: bool) {
         let authors = [user("alice"), user(ROOT), Author::Anonymous, Author::Token(404), user("")];
@@ -159,7 +170,8 @@ fn authentication_needs_the_root_user_with_its_role() {
 #[test]
 fn delayed_root_password_does_not_undo_a_later_change() {
     let mut driver = Driver::with_users();
-    let set_root = |revision| Command::Users(UserCommand::SetRoot { hash: Secret::new("new"), revision });
+    let set_root =
+        |revision| Command::Users(UserCommand::SetRoot { hash: Secret::new("new"), revision });
     driver.command(set_root(driver.state.users.revision() - 1));
     assert_eq!(driver.log_in(ROOT, 1), Ok(()));
     driver.command(set_root(driver.state.users.revision()));
@@ -184,7 +196,8 @@ fn each_use_of_a_key_needs_its_access_in_both_branches_and_at_every_depth() {
             (Op::Delete(delete.with_previous(true)), reads && writes),
         ] {
             let otherwise = Txn::default().otherwise(op.clone());
-            for txn in [Txn::default().then(op), Txn::default().then(otherwise.clone()), otherwise] {
+            for txn in [Txn::default().then(op), Txn::default().then(otherwise.clone()), otherwise]
+            {
                 driver.assert_alice_may(&request(Operation::Txn(txn)), is_allowed);
             }
         }
@@ -194,7 +207,13 @@ fn each_use_of_a_key_needs_its_access_in_both_branches_and_at_every_depth() {
             (RequestBody::ResultPage { range: get(key), stale: false }, reads),
             (RequestBody::Read { txn: Txn::default().otherwise(get(key)), stale: false }, reads),
             (
-                RequestBody::Watch { keys, from: Revision(0), previous: false, credit: 1, resumed: true },
+                RequestBody::Watch {
+                    keys,
+                    from: Revision(0),
+                    previous: false,
+                    credit: 1,
+                    resumed: true,
+                },
                 reads,
             ),
             (request(Operation::Put { key: key.into(), value: value.clone() }), writes),
@@ -203,7 +222,10 @@ fn each_use_of_a_key_needs_its_access_in_both_branches_and_at_every_depth() {
                 request(Operation::CompareAndSet { key: key.into(), expected: None, new: value }),
                 reads && writes,
             ),
-            (RequestBody::Write(write(&named(key), 1, Operation::Delete { key: "w/k".into() })), writes),
+            (
+                RequestBody::Write(write(&named(key), 1, Operation::Delete { key: "w/k".into() })),
+                writes,
+            ),
         ] {
             driver.assert_alice_may(&body, is_allowed);
         }
@@ -255,7 +277,8 @@ fn lease_needs_access_to_all_of_its_keys() {
     }
 }
 
-/// The bounds of random ranges. They include the lowest key, and keys with no other key between them.
+/// The bounds of random ranges. They include the lowest key, and keys with no other key between
+/// them.
 const BOUNDS: [&[u8]; 6] = [b"\0", b"a", b"a\0", b"ab", b"b", b"\xff"];
 
 fn key_range() -> impl Strategy<Value = KeyRange> {
@@ -279,7 +302,8 @@ proptest! {
             model.retain(|old| (old.0, &old.1) != (role, &keys));
             model.push((role, keys, Access::ALL[access]));
         }
-        // Access can change only at a bound or directly after one, so these keys stand for all others.
+        // Access can change only at a bound or directly after one, so these keys stand for all
+        // others.
         let all_keys = BOUNDS.map(|bound| [bound.to_vec(), [bound, b"\0"].concat()]).concat();
         for keys in ranges {
             let read = Op::Range(Range::new(keys.clone()));
@@ -299,8 +323,10 @@ fn grant_from_the_lowest_key_covers_the_empty_prefix() {
     let mut driver = Driver::with_users();
     for first in [1, 0] {
         driver.change(grant("alice", KeyRange::from_etcd(&[first], &[0]), Access::Read)).unwrap();
-        driver
-            .assert_alice_may(&RequestBody::Range { range: driver::everything(), stale: false }, first == 0);
+        driver.assert_alice_may(
+            &RequestBody::Range { range: driver::everything(), stale: false },
+            first == 0,
+        );
     }
 }
 
@@ -332,18 +358,24 @@ fn denied_write_changes_nothing_and_can_be_retried_after_a_login() {
 
 #[test]
 fn cached_result_with_a_value_is_denied_to_another_user() {
-    let compare = Operation::CompareAndSet { key: "rw/k".into(), expected: None, new: Bytes::new() };
+    let compare =
+        Operation::CompareAndSet { key: "rw/k".into(), expected: None, new: Bytes::new() };
     let txn = Operation::Txn(Txn::default().then(Put::new("rw/k", "").with_previous(true)));
     for client in [ephemeral(0, 1), named("rw/job")] {
         for operation in [&compare, &txn] {
             let mut driver = Driver::with_users();
             driver.change(grant("bob", KeyRange::prefix("rw/"), Access::Write)).unwrap();
-            driver.run_as_root(Operation::Put { key: "rw/k".into(), value: "secret".into() }).unwrap();
+            driver
+                .run_as_root(Operation::Put { key: "rw/k".into(), value: "secret".into() })
+                .unwrap();
             let first = write(&client, 1, operation.clone());
             verdict(driver.write_as(user("alice"), &first)).unwrap();
 
             assert_eq!(driver.write_as(user("bob"), &first), Applied::Rejected(Denied.into()));
-            assert_eq!(driver.state.authorize(&user("bob"), &RequestBody::Write(first.clone())), Err(Denied));
+            assert_eq!(
+                driver.state.authorize(&user("bob"), &RequestBody::Write(first.clone())),
+                Err(Denied)
+            );
             let permitted = write(&client, 1, Operation::Delete { key: "rw/k".into() });
             // A named session belongs to its user, because others can guess its id.
             let error = if matches!(client, ClientId::Named(_)) {
@@ -352,14 +384,18 @@ fn cached_result_with_a_value_is_denied_to_another_user() {
                 RequestError::SequenceReused
             };
             assert_eq!(driver.write_as(user("bob"), &permitted), Applied::Rejected(error));
-            assert!(matches!(driver.write_as(user("alice"), &first), Applied::Written { cached: true, .. }));
+            assert!(matches!(
+                driver.write_as(user("alice"), &first),
+                Applied::Written { cached: true, .. }
+            ));
         }
     }
 }
 
 #[test]
 fn full_table_rejects_growth_but_can_shrink_and_take_a_root_password() {
-    let many_names = (0..MAX_USERS_AND_ROLES).map(|number| (number.to_string(), Arc::default())).collect();
+    let many_names =
+        (0..MAX_USERS_AND_ROLES).map(|number| (number.to_string(), Arc::default())).collect();
     let large = Grant { keys: KeyRange::key(vec![1; MAX_KEY_BYTES]), access: Access::Read };
     let large = Role::new(vec![large; MAX_USER_TABLE_BYTES / MAX_KEY_BYTES]);
     let many_bytes = BTreeMap::from([("0".to_owned(), Arc::default()), ("1".to_owned(), large)]);
@@ -367,10 +403,17 @@ fn full_table_rejects_growth_but_can_shrink_and_take_a_root_password() {
         let mut driver = Driver::new();
         driver.state.users.table = Arc::new(Table::new(Content { roles, ..Content::default() }));
         assert_eq!(driver.change(AddUser("alice".into(), None)), Err(TableFull));
-        driver.command(Command::Users(UserCommand::SetRoot { hash: Secret::new(ROOT), revision: 1 }));
+        driver
+            .command(Command::Users(UserCommand::SetRoot { hash: Secret::new(ROOT), revision: 1 }));
         driver.restart();
-        assert_eq!((driver.log_in(ROOT, 1), driver.change(DeleteRole("0".into()))), (Ok(()), Ok(())));
-        assert_eq!(through_etcd_snapshot(&driver.state).users.digest(), driver.state.users.table.digest);
+        assert_eq!(
+            (driver.log_in(ROOT, 1), driver.change(DeleteRole("0".into()))),
+            (Ok(()), Ok(()))
+        );
+        assert_eq!(
+            through_etcd_snapshot(&driver.state).users.digest(),
+            driver.state.users.table.digest
+        );
     }
 }
 
@@ -379,7 +422,10 @@ fn token_ends_with_its_password_its_user_or_authentication() {
     let (alice, hash) = (|| "alice".to_owned(), || Secret::new("alice"));
     for (changes, are_kept) in [
         (vec![SetPassword(alice(), hash()), DeleteRole(alice()), Enable], [true, true]),
-        (vec![SetPassword(alice(), Secret::new("new")), SetPassword(alice(), hash())], [false, true]),
+        (
+            vec![SetPassword(alice(), Secret::new("new")), SetPassword(alice(), hash())],
+            [false, true],
+        ),
         (vec![DeleteUser(alice()), AddUser(alice(), Some(hash()))], [false, true]),
         (vec![Disable, Enable], [false, false]),
     ] {
@@ -397,7 +443,10 @@ fn login_fails_if_the_checked_hash_is_not_the_current_one() {
     driver.change(SetPassword("alice".into(), Secret::new("new"))).unwrap();
     driver.change(AddUser("carol".into(), None)).unwrap();
     driver.change(SetPassword("carol".into(), Secret::new("carol"))).unwrap();
-    assert_eq!(["alice", "carol", "dave"].map(|name| driver.log_in(name, 1)), [Err(WrongPassword); 3]);
+    assert_eq!(
+        ["alice", "carol", "dave"].map(|name| driver.log_in(name, 1)),
+        [Err(WrongPassword); 3]
+    );
     assert!(!driver.has_token(1));
 }
 
@@ -429,7 +478,8 @@ fn flood_of_logins_evicts_only_the_idle_tokens_of_its_own_user() {
     (1..limit).for_each(|token| driver.log_in("alice", token).unwrap());
     driver.renew_token(1, 2 * TTL_MS);
     driver.log_in("alice", limit).unwrap();
-    let ended = |driver: &Driver| Vec::from_iter((0..=limit).filter(|token| !driver.has_token(*token)));
+    let ended =
+        |driver: &Driver| Vec::from_iter((0..=limit).filter(|token| !driver.has_token(*token)));
     assert_eq!(ended(&driver), [2]);
     driver.expire_tokens(TTL_MS);
     assert_eq!(ended(&driver).len(), 1 + MAX_TOKENS_PER_ENTRY, "the work of one entry is limited");
@@ -456,7 +506,10 @@ fn snapshots_keep_the_users_and_only_a_restore_ends_the_tokens() {
         assert_eq!(state.users.digest(), without_tokens);
         driver.state = state;
         for key in ["r/k", "w/k"] {
-            driver.assert_alice_may(&RequestBody::Get { key: key.into(), stale: false }, key == "r/k");
+            driver.assert_alice_may(
+                &RequestBody::Get { key: key.into(), stale: false },
+                key == "r/k",
+            );
         }
     }
 }
@@ -495,9 +548,11 @@ fn named_session_from_before_authentication_belongs_to_its_next_user() {
     let mut driver = Driver::with_users();
     driver.change(grant_role("bob", "alice")).unwrap();
     driver.change(Disable).unwrap();
-    let numbered = |sequence| write(&named("w/job"), sequence, Operation::Delete { key: "w/k".into() });
+    let numbered =
+        |sequence| write(&named("w/job"), sequence, Operation::Delete { key: "w/k".into() });
     let certificate = Account::of_user("gateway");
-    verdict(driver.command(Command::write_from(certificate, Author::Anonymous, numbered(1)))).unwrap();
+    verdict(driver.command(Command::write_from(certificate, Author::Anonymous, numbered(1))))
+        .unwrap();
     driver.change(Enable).unwrap();
     assert_eq!(verdict(driver.write_as(user("alice"), &numbered(2))), Ok(()));
     assert_eq!(verdict(driver.write_as(user("bob"), &numbered(2))), Err(Denied));

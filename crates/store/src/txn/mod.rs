@@ -1,10 +1,13 @@
-//! Executes writes. Every write, from a plain put to a nested transaction, goes through three phases:
+//! Executes writes. Every write, from a plain put to a nested transaction, goes through three
+//! phases:
 //!
-//! 1. [`Plan`] reads the state before the write. It evaluates all compares, finds every error, and lists the
-//!    changes. It depends only on replicated state, so every node decides alike.
-//! 2. The state machine performs the [`Step`]s, which cannot fail. So a write is never applied in part.
-//! 3. [`results`] reads the response from the history. A retry repeats only this phase. If the pairs are too
-//!    many, the response is an outline without them, and the client reads them in pages.
+//! 1. [`Plan`] reads the state before the write. It evaluates all compares, finds every error, and
+//!    lists the changes. It depends only on replicated state, so every node decides alike.
+//! 2. The state machine performs the [`Step`]s, which cannot fail. So a write is never applied in
+//!    part.
+//! 3. [`results`] reads the response from the history. A retry repeats only this phase. If the
+//!    pairs are too many, the response is an outline without them, and the client reads them in
+//!    pages.
 
 mod plan;
 mod results;
@@ -16,8 +19,8 @@ pub(super) use results::{outcome, results};
 
 use super::store::PAIR_WORK_BYTES;
 
-/// Returns the work of validating `txn` and looking up its ranges, in the unit of `StateMachine::work_bytes`.
-/// It arises even if the transaction is rejected or finds no key.
+/// Returns the work of validating `txn` and looking up its ranges, in the unit of
+/// `StateMachine::work_bytes`. It arises even if the transaction is rejected or finds no key.
 pub(super) fn fixed_work_bytes(txn: &Txn) -> u64 {
     txn.item_count() as u64 * PAIR_WORK_BYTES
 }

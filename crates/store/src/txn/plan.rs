@@ -65,7 +65,10 @@ impl Plan {
     /// Returns whether the plan changes a key, and so creates a revision.
     pub(crate) fn changes_keys(&self) -> bool {
         self.steps.iter().any(|step| {
-            matches!(step, Step::Put { .. } | Step::Delete(_) | Step::DeleteAll(_) | Step::DeleteLeased(_))
+            matches!(
+                step,
+                Step::Put { .. } | Step::Delete(_) | Step::DeleteAll(_) | Step::DeleteLeased(_)
+            )
         })
     }
 
@@ -78,13 +81,14 @@ impl Plan {
         }
     }
 
-    /// Returns whether the plan is certain to need little work beside that for the bytes of its entry.
+    /// Returns whether the plan is certain to need little work beside that for the bytes of its
+    /// entry.
     pub(crate) fn is_small(&self) -> bool {
         !matches!(&self.steps[..], [Step::DeleteAll(_)] | [_, _, ..])
     }
 
-    /// Plans a transaction that `check_txn` has accepted. `check_lease` decides whether a put may attach its
-    /// key to a lease.
+    /// Plans a transaction that `check_txn` has accepted. `check_lease` decides whether a put may
+    /// attach its key to a lease.
     pub(crate) fn txn(
         keyspace: &Keyspace,
         txn: &Txn,
@@ -107,17 +111,24 @@ impl Plan {
                 };
                 (planner.plan, summary)
             }
-            Err(error) => (Self { budget: planner.plan.budget, ..Self::default() }, Summary::Failed(error)),
+            Err(error) => {
+                (Self { budget: planner.plan.budget, ..Self::default() }, Summary::Failed(error))
+            }
         }
     }
 
-    /// Plans the end of a lease that is revoked or has expired, which deletes its keys in key order.
+    /// Plans the end of a lease that is revoked or has expired, which deletes its keys in key
+    /// order.
     pub(crate) fn end_lease(leases: &Leases, id: LeaseId) -> Self {
         let delete = leases.keys(id).next().map(|_| Step::DeleteLeased(id));
-        Self { steps: delete.into_iter().chain([Step::RemoveLease(id)]).collect(), budget: Budget::default() }
+        Self {
+            steps: delete.into_iter().chain([Step::RemoveLease(id)]).collect(),
+            budget: Budget::default(),
+        }
     }
 
-    /// Plans a compaction, which fails if `revision` is in the future, or not after an earlier compaction.
+    /// Plans a compaction, which fails if `revision` is in the future, or not after an earlier
+    /// compaction.
     pub(crate) fn compact(keyspace: &Keyspace, revision: Revision) -> (Self, Summary) {
         let oldest = keyspace.history.oldest();
         let current = keyspace.revision();
@@ -134,8 +145,9 @@ impl Plan {
 
 /// Walks through the branches that a transaction takes.
 ///
-/// It reads only the state before the transaction. That is what compares see, also nested ones. It is enough
-/// for puts and deletes too, because no other operation of a valid transaction writes a key that is put.
+/// It reads only the state before the transaction. That is what compares see, also nested ones. It
+/// is enough for puts and deletes too, because no other operation of a valid transaction writes a
+/// key that is put.
 struct Planner<'a> {
     keyspace: &'a Keyspace,
     check_lease: &'a mut dyn FnMut(LeaseId) -> Result<(), StoreError>,
@@ -144,8 +156,8 @@ struct Planner<'a> {
     trace: Vec<u8>,
     /// The keys that earlier operations delete.
     deleted: Spans,
-    /// The error of the first range with an unavailable revision. As in etcd, the error of a put takes
-    /// precedence, even if the put comes later.
+    /// The error of the first range with an unavailable revision. As in etcd, the error of a put
+    /// takes precedence, even if the put comes later.
     range_error: Option<StoreError>,
 }
 
@@ -169,18 +181,21 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Returns whether `compare` holds for every key in its range. An empty range acts as one missing key,
-    /// whose numbers are all 0 and whose value fails every comparison.
+    /// Returns whether `compare` holds for every key in its range. An empty range acts as one
+    /// missing key, whose numbers are all 0 and whose value fails every comparison.
     fn holds(&mut self, compare: &Compare) -> Result<bool, StoreError> {
         let store = &self.keyspace.store;
         let keys = &compare.keys;
-        let compared_bytes = if let CompareTarget::Value(value) = &compare.target { value.len() } else { 0 };
+        let compared_bytes =
+            if let CompareTarget::Value(value) = &compare.target { value.len() } else { 0 };
         let is_single = keys.end == RangeEnd::Single;
         // Counting the keys first saves comparing each with the ends of the range.
         let count = if is_single { 1 } else { store.ranks(keys).len() };
         let mut is_empty = true;
-        for pair in
-            store.starting_at(&keys.start).take(count).filter(|pair| !is_single || pair.key == keys.start)
+        for pair in store
+            .starting_at(&keys.start)
+            .take(count)
+            .filter(|pair| !is_single || pair.key == keys.start)
         {
             self.plan.budget.examine_stored(pair, compared_bytes)?;
             if !holds_for(compare, pair) {
@@ -189,7 +204,8 @@ impl Planner<'_> {
             is_empty = false;
         }
         Ok(!is_empty
-            || !matches!(compare.target, CompareTarget::Value(_)) && holds_for(compare, Pair::default()))
+            || !matches!(compare.target, CompareTarget::Value(_))
+                && holds_for(compare, Pair::default()))
     }
 
     fn put(&mut self, put: &Put) -> Result<(), StoreError> {

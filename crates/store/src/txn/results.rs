@@ -3,14 +3,16 @@
 use kvstore_core::types::Revision;
 use kvstore_core::wire::MAX_RESPONSE_BYTES;
 use kvstore_protocol::client::{
-    KeyRange, KeyValue, Op, OpResult, Operation, Outcome, Range, RangeResult, StoreError, Txn, TxnResult,
+    KeyRange, KeyValue, Op, OpResult, Operation, Outcome, Range, RangeResult, StoreError, Txn,
+    TxnResult,
 };
 
 use crate::keyspace::{Budget, Change, Keyspace, PageLimits, View};
 use crate::sessions::{Receipt, Summary};
 use crate::store::{Pair, take_varint};
 
-/// The pairs of a result do not fit in a response, take too long to read, or are no longer in the history.
+/// The pairs of a result do not fit in a response, take too long to read, or are no longer in the
+/// history.
 struct Unavailable;
 
 impl From<StoreError> for Unavailable {
@@ -41,8 +43,8 @@ pub(crate) fn outcome(
     }
 }
 
-/// Returns the results of `txn`, which left the store at `revision`, or as `Err` only their outline (see
-/// [`Outcome::Outline`]). See [`Summary::Txn`] for `changed` and `trace`.
+/// Returns the results of `txn`, which left the store at `revision`, or as `Err` only their outline
+/// (see [`Outcome::Outline`]). See [`Summary::Txn`] for `changed` and `trace`.
 pub(crate) fn results(
     keyspace: &Keyspace,
     txn: &Txn,
@@ -55,22 +57,24 @@ pub(crate) fn results(
     let puts = Vec::new();
     let free_bytes = MAX_RESPONSE_BYTES.min(budget.max_result_bytes());
     let mut result = outline(txn, &mut &*trace);
-    let replayed =
-        Replay { keyspace, revision, next, done: 0, puts, free_bytes, budget }.txn(txn, &mut result);
+    let replayed = Replay { keyspace, revision, next, done: 0, puts, free_bytes, budget }
+        .txn(txn, &mut result);
     match replayed {
         Ok(()) if result.payload_bytes() <= MAX_RESPONSE_BYTES => Ok(result),
         _ => Err(outline(txn, &mut &*trace)),
     }
 }
 
-/// Returns the results of `txn` without their pairs, and advances `trace` past them. Only the trace of a different
-/// transaction can be too short.
+/// Returns the results of `txn` without their pairs, and advances `trace` past them. Only the trace
+/// of a different transaction can be too short.
 fn outline(txn: &Txn, trace: &mut &[u8]) -> TxnResult {
     let succeeded = take_varint(trace) == Some(1);
     let results = txn.branch(succeeded).iter().map(|op| match op {
         Op::Range(_) => OpResult::Range(RangeResult::default()),
         Op::Put(_) => OpResult::Put { previous: None },
-        Op::Delete(_) => OpResult::Delete { deleted: take_varint(trace).unwrap_or(0), previous: Vec::new() },
+        Op::Delete(_) => {
+            OpResult::Delete { deleted: take_varint(trace).unwrap_or(0), previous: Vec::new() }
+        }
         Op::Txn(nested) => OpResult::Txn(outline(nested, trace)),
     });
     TxnResult { succeeded, results: results.collect() }
@@ -81,7 +85,8 @@ struct Replay<'a> {
     keyspace: &'a Keyspace,
     /// The store's revision after the transaction.
     revision: Revision,
-    /// The first revision that the transaction did not see. If it changed keys, this is its own revision.
+    /// The first revision that the transaction did not see. If it changed keys, this is its own
+    /// revision.
     next: Revision,
     /// The number of changes that the operations so far made, and the pairs that they put.
     done: usize,
@@ -106,7 +111,8 @@ impl<'a> Replay<'a> {
                     *previous = self.previous_pairs(&KeyRange::key(put.key.clone()), 1)?.pop();
                 }
                 // If the history is gone, any later range fails too and does not need this pair.
-                self.puts.extend(self.changes().ok().and_then(|mut changes| changes.next()?.pair()));
+                self.puts
+                    .extend(self.changes().ok().and_then(|mut changes| changes.next()?.pair()));
                 self.done += 1;
             }
             (Op::Delete(delete), OpResult::Delete { deleted, previous }) => {
@@ -137,9 +143,14 @@ impl<'a> Replay<'a> {
 
     /// Returns the pairs that the next `count` changes replaced in `keys`.
     ///
-    /// Those changes are all in `keys`, unless a client forged a retry with the fingerprint of a different
-    /// transaction. Its permissions were checked only for `keys`, so it must see no other pair.
-    fn previous_pairs(&mut self, keys: &KeyRange, count: usize) -> Result<Vec<KeyValue>, Unavailable> {
+    /// Those changes are all in `keys`, unless a client forged a retry with the fingerprint of a
+    /// different transaction. Its permissions were checked only for `keys`, so it must see no other
+    /// pair.
+    fn previous_pairs(
+        &mut self,
+        keys: &KeyRange,
+        count: usize,
+    ) -> Result<Vec<KeyValue>, Unavailable> {
         let changes = self.changes()?.take(count).take_while(|change| keys.contains(change.key()));
         let pairs = changes.filter_map(|change| change.previous()).map(Pair::to_key_value);
         pairs.map(|pair| self.reserve(pair.payload_bytes()).map(|()| pair)).collect()
@@ -154,7 +165,8 @@ impl<'a> Replay<'a> {
             past => self.keyspace.at(past)?,
         };
         let pairs = self.free_bytes / KeyValue::default().payload_bytes() + 1;
-        let result = view.range(range, PageLimits { pairs, bytes: self.free_bytes }, self.budget)?;
+        let result =
+            view.range(range, PageLimits { pairs, bytes: self.free_bytes }, self.budget)?;
         if result.more && result.pairs.len() as u64 != range.limit {
             return Err(Unavailable);
         }

@@ -1,4 +1,5 @@
-//! The users, their roles and their tokens. All are replicated state, so every node reaches the same verdict on a write.
+//! The users, their roles and their tokens. All are replicated state, so every node reaches the
+//! same verdict on a write.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -14,16 +15,19 @@ use std::sync::Arc;
 
 use kvstore_core::time::Duration;
 use kvstore_core::types::ClusterTime;
-use kvstore_protocol::client::users::{AuthError, Author, ROOT, Secret, UserCommand, UserQuery, UserReport};
+use kvstore_protocol::client::users::{
+    AuthError, Author, ROOT, Secret, UserCommand, UserQuery, UserReport,
+};
 
 pub(super) use self::table::{Content, Role, Table, User};
 pub use self::tokens::MAX_TOKENS;
 pub(super) use self::tokens::{Token, Tokens};
 
-/// The table of users and roles, and the tokens. Cloning takes constant time, and the clone does not see later changes.
+/// The table of users and roles, and the tokens. Cloning takes constant time, and the clone does
+/// not see later changes.
 ///
-/// Invariants: there are tokens only while authentication is on. Each belongs to a user whose password has not changed
-/// since the login.
+/// Invariants: there are tokens only while authentication is on. Each belongs to a user whose
+/// password has not changed since the login.
 #[derive(Clone, Default)]
 pub struct Users {
     pub(super) table: Arc<Table>,
@@ -36,7 +40,8 @@ impl Users {
         self.table.content.is_enabled
     }
 
-    /// Returns the table's revision. It starts at 1, and rises with every change except turning authentication on.
+    /// Returns the table's revision. It starts at 1, and rises with every change except turning
+    /// authentication on.
     pub fn revision(&self) -> u64 {
         self.table.content.revision
     }
@@ -46,7 +51,8 @@ impl Users {
         self.table.digest.wrapping_add(self.tokens.digest())
     }
 
-    /// Returns a hash of who may do what. It ignores the passwords, the tokens and the table's revision.
+    /// Returns a hash of who may do what. It ignores the passwords, the tokens and the table's
+    /// revision.
     pub fn permissions_digest(&self) -> u64 {
         let mut content = Content { revision: 1, ..self.table.content.clone() };
         content.users.values_mut().for_each(|user| user.hash = None);
@@ -78,8 +84,12 @@ impl Users {
     pub fn report(&self, author: &Author, query: &UserQuery) -> Result<UserReport, AuthError> {
         let Content { is_enabled, revision, users, roles } = &self.table.content;
         Ok(match query {
-            UserQuery::Switch => UserReport::Switch { is_enabled: *is_enabled, revision: *revision },
-            UserQuery::Caller => UserReport::Names(Vec::from_iter(self.name_of(author)?.map(str::to_owned))),
+            UserQuery::Switch => {
+                UserReport::Switch { is_enabled: *is_enabled, revision: *revision }
+            }
+            UserQuery::Caller => {
+                UserReport::Names(Vec::from_iter(self.name_of(author)?.map(str::to_owned)))
+            }
             UserQuery::Users => UserReport::Names(users.keys().cloned().collect()),
             UserQuery::Roles => UserReport::Names(roles.keys().cloned().collect()),
             UserQuery::RolesOf(user) => {
@@ -103,10 +113,16 @@ impl Users {
     }
 
     /// Applies a command from an entry with this `timestamp`. A command that fails changes nothing.
-    pub(super) fn apply(&mut self, timestamp: ClusterTime, command: UserCommand) -> Result<(), AuthError> {
+    pub(super) fn apply(
+        &mut self,
+        timestamp: ClusterTime,
+        command: UserCommand,
+    ) -> Result<(), AuthError> {
         // With deadlines in whole seconds, one entry per second can expire all tokens.
         let deadline = |ttl_ms| {
-            ClusterTime(timestamp.plus(Duration::from_millis(ttl_ms)).0.div_ceil(1000).saturating_mul(1000))
+            ClusterTime(
+                timestamp.plus(Duration::from_millis(ttl_ms)).0.div_ceil(1000).saturating_mul(1000),
+            )
         };
         match command {
             UserCommand::LogIn { .. } if !self.is_enabled() => return Err(AuthError::NotEnabled),
@@ -128,9 +144,10 @@ impl Users {
             UserCommand::SetRoot { revision, .. } if revision != self.revision() => {}
             UserCommand::SetRoot { hash, .. } => {
                 let mut content = self.table.content.clone();
-                content
-                    .users
-                    .insert(ROOT.to_owned(), User { hash: Some(hash), roles: vec![ROOT.to_owned()] });
+                content.users.insert(
+                    ROOT.to_owned(),
+                    User { hash: Some(hash), roles: vec![ROOT.to_owned()] },
+                );
                 content.roles.entry(ROOT.to_owned()).or_default();
                 content.is_enabled = true;
                 content.revision = content.revision.wrapping_add(1);

@@ -1,4 +1,5 @@
-//! Decides whether a user may make a request. `docs/reference/users.md` has the same rules as a table.
+//! Decides whether a user may make a request. `docs/reference/users.md` has the same rules as a
+//! table.
 
 use bytes::Bytes;
 use kvstore_core::types::account::Account;
@@ -13,7 +14,8 @@ use crate::sessions::Sessions;
 use crate::store::{End, Spans};
 use crate::{Leases, StateMachine};
 
-/// The lowest key. No key is empty, so a grant that starts here also covers a range with an empty start.
+/// The lowest key. No key is empty, so a grant that starts here also covers a range with an empty
+/// start.
 const FIRST_KEY: &[u8] = &[0];
 
 /// The keys that several roles cover together.
@@ -30,7 +32,8 @@ impl KeySet<'_> {
         self.0.iter().find_map(|spans| spans.end_of_span(key))
     }
 
-    /// Returns whether the set contains every possible key in `keys`. For an empty range, it must contain the start.
+    /// Returns whether the set contains every possible key in `keys`. For an empty range, it must
+    /// contain the start.
     fn covers(&self, keys: &KeyRange) -> bool {
         let mut next = FIRST_KEY.max(&keys.start);
         while let Some(end) = self.end_of_span(next) {
@@ -43,7 +46,8 @@ impl KeySet<'_> {
         false
     }
 
-    /// Returns whether the set contains all keys that are attached to a lease. It examines one key for each span.
+    /// Returns whether the set contains all keys that are attached to a lease. It examines one key
+    /// for each span.
     fn covers_lease(&self, leases: &Leases, id: LeaseId) -> bool {
         let mut start = Bytes::new();
         while let Some(key) = leases.keys_from(id, start).next() {
@@ -83,13 +87,17 @@ impl StateMachine {
         if result.is_ok() || matches!(write.client, ClientId::Named(_)) {
             return result;
         }
-        // The id of an ephemeral session is random, so a write that has it comes from that session's client.
+        // The id of an ephemeral session is random, so a write that has it comes from that
+        // session's client.
         let is_exempt = match &write.operation {
             // A proxy has no user with which it could close its sessions.
-            Operation::CloseSession { client } => *client == write.client && self.sessions.is_open(client),
+            Operation::CloseSession { client } => {
+                *client == write.client && self.sessions.is_open(client)
+            }
             // These results can contain values.
             Operation::Txn(_) | Operation::CompareAndSet { .. } => false,
-            // The first attempt may have ended its own author's token, for example by changing the password.
+            // The first attempt may have ended its own author's token, for example by changing the
+            // password.
             _ => self.is_recorded(write),
         };
         if is_exempt { Ok(()) } else { result }
@@ -100,8 +108,13 @@ impl StateMachine {
         self.require(author, |_| false)
     }
 
-    /// Checks that authentication is off, or that `author` has the role `root` or permissions that pass `test`.
-    pub fn require(&self, author: &Author, test: impl FnOnce(&Permissions) -> bool) -> Result<(), AuthError> {
+    /// Checks that authentication is off, or that `author` has the role `root` or permissions that
+    /// pass `test`.
+    pub fn require(
+        &self,
+        author: &Author,
+        test: impl FnOnce(&Permissions) -> bool,
+    ) -> Result<(), AuthError> {
         let Some(name) = self.users.name_of(author)? else { return Ok(()) };
         let roles = match self.users.table.roles_by_user.get(name) {
             Some(Some(roles)) => &roles[..],
@@ -139,7 +152,9 @@ impl Permissions<'_> {
             Subject::Watch(keys) => self.may_read(keys),
             Subject::Renewal(id) => self.may_use_lease(*id),
             Subject::Lease(id, Some(_)) => self.readable.covers_lease(self.leases, *id),
-            Subject::Leases => self.leases.ids().all(|id| self.readable.covers_lease(self.leases, id)),
+            Subject::Leases => {
+                self.leases.ids().all(|id| self.readable.covers_lease(self.leases, id))
+            }
             Subject::Users(UserQuery::RolesOf(user)) => user == self.name,
             Subject::Users(UserQuery::GrantsOf(role)) => {
                 self.table.users.get(self.name).is_some_and(|user| user.has_role(role))
@@ -161,7 +176,9 @@ impl Permissions<'_> {
             Operation::Txn(txn) => self.may_run(txn),
             Operation::GrantLease { .. } => true,
             Operation::RevokeLease { id } => self.may_use_lease(*id),
-            Operation::CloseSession { client: named @ ClientId::Named(_) } => self.may_use_session(named),
+            Operation::CloseSession { client: named @ ClientId::Named(_) } => {
+                self.may_use_session(named)
+            }
             Operation::CloseSession { client } => *client == write.client,
             Operation::ChangeUsers(_)
             | Operation::Compact { .. }
@@ -172,8 +189,9 @@ impl Permissions<'_> {
         }
     }
 
-    /// Returns whether the user may write in a session. A name is protected like a key, and an open session also belongs to
-    /// the user of its last write. Another user could otherwise forge a retry, and get the recorded result.
+    /// Returns whether the user may write in a session. A name is protected like a key, and an open
+    /// session also belongs to the user of its last write. Another user could otherwise forge a
+    /// retry, and get the recorded result.
     fn may_use_session(&self, client: &ClientId) -> bool {
         let ClientId::Named(name) = client else { return true };
         // A session has no owner if its last write was made while authentication was off.
@@ -182,7 +200,8 @@ impl Permissions<'_> {
             && owner.is_none_or(|owner| owner == Account::of_owner(self.name))
     }
 
-    /// Checks both branches at every depth, so that the verdict reveals nothing about the compared keys.
+    /// Checks both branches at every depth, so that the verdict reveals nothing about the compared
+    /// keys.
     fn may_run(&self, txn: &Txn) -> bool {
         txn.compares.iter().all(|compare| self.may_read(&compare.keys))
             && txn.ops().all(|op| match op {
@@ -193,7 +212,8 @@ impl Permissions<'_> {
                         && put.lease.is_none_or(|id| self.may_use_lease(id))
                 }
                 Op::Delete(delete) => {
-                    self.writable.covers(&delete.keys) && (!delete.previous || self.may_read(&delete.keys))
+                    self.writable.covers(&delete.keys)
+                        && (!delete.previous || self.may_read(&delete.keys))
                 }
                 Op::Txn(nested) => self.may_run(nested),
             })

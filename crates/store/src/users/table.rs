@@ -1,7 +1,8 @@
 //! The table of users and roles, and the rules for changing it.
 //!
-//! Changes are rare and the table is small, so each change builds a new table. Nothing is then updated in place, and
-//! no cache can differ between a node that has applied the log and one that has loaded a snapshot.
+//! Changes are rare and the table is small, so each change builds a new table. Nothing is then
+//! updated in place, and no cache can differ between a node that has applied the log and one that
+//! has loaded a snapshot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -74,7 +75,10 @@ impl Field<BTreeMap<String, Arc<Role>>> for Role {
         });
     }
 
-    fn take(bytes: &mut Reader, name: &'static str) -> Result<BTreeMap<String, Arc<Role>>, DecodeError> {
+    fn take(
+        bytes: &mut Reader,
+        name: &'static str,
+    ) -> Result<BTreeMap<String, Arc<Role>>, DecodeError> {
         let roles: Vec<(String, Vec<Grant>)> = take(bytes, name)?;
         Ok(roles.into_iter().map(|(name, grants)| (name, Role::new(grants))).collect())
     }
@@ -82,7 +86,8 @@ impl Field<BTreeMap<String, Arc<Role>>> for Role {
 
 /// The users, the roles and the switch.
 ///
-/// Invariant: no change takes the role [`ROOT`] from the user of that name while `is_enabled` is set.
+/// Invariant: no change takes the role [`ROOT`] from the user of that name while `is_enabled` is
+/// set.
 #[derive(Clone)]
 pub(crate) struct Content {
     pub(crate) is_enabled: bool,
@@ -99,16 +104,20 @@ impl Default for Content {
     }
 }
 
-/// The roles of each user, or `None` for one that has the role [`ROOT`]. Every request needs this, and searching the two
-/// ordered maps of a [`Content`] would be most of the cost of its check.
+/// The roles of each user, or `None` for one that has the role [`ROOT`]. Every request needs this,
+/// and searching the two ordered maps of a [`Content`] would be most of the cost of its check.
 #[cfg_attr(
     not(test),
-    expect(clippy::disallowed_types, reason = "nothing iterates over this map, so its order has no effect")
+    expect(
+        clippy::disallowed_types,
+        reason = "nothing iterates over this map, so its order has no effect"
+    )
 )]
 type RolesByUser = std::collections::HashMap<String, Option<SmallVec<[Arc<Role>; 2]>>>;
 
-/// A [`Content`] that no longer changes, with its size and digest. Both are 0 for the default content, so the state of
-/// a cluster without users has the same digest and snapshot as in release 0.1.
+/// A [`Content`] that no longer changes, with its size and digest. Both are 0 for the default
+/// content, so the state of a cluster without users has the same digest and snapshot as in release
+/// 0.1.
 #[derive(Default)]
 pub(crate) struct Table {
     pub(crate) content: Content,
@@ -160,7 +169,8 @@ impl Table {
 }
 
 impl Content {
-    /// Applies `change`, and returns whether it raises the revision. After an error, the content must be discarded.
+    /// Applies `change`, and returns whether it raises the revision. After an error, the content
+    /// must be discarded.
     fn apply(&mut self, change: UserChange) -> Result<bool, AuthError> {
         match change {
             UserChange::Enable => {
@@ -218,7 +228,8 @@ impl Content {
             }
             UserChange::Revoke(name, keys) => {
                 let role = self.role(&name)?;
-                let others = Vec::from_iter(role.grants.iter().filter(|other| other.keys != keys).cloned());
+                let others =
+                    Vec::from_iter(role.grants.iter().filter(|other| other.keys != keys).cloned());
                 require(others.len() < role.grants.len(), AuthError::RangeNotGranted)?;
                 *role = Role::new(others);
             }

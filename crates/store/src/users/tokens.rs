@@ -1,8 +1,8 @@
 //! The tokens of the users that have logged in.
 //!
-//! A token is valid exactly while it is in this table, so all nodes agree on that without a shared secret or a clock.
-//! It leaves the table when an `ExpireSessions` entry finds its deadline passed. Nodes renew the tokens that are in use,
-//! because some client libraries log in only once.
+//! A token is valid exactly while it is in this table, so all nodes agree on that without a shared
+//! secret or a clock. It leaves the table when an `ExpireSessions` entry finds its deadline passed.
+//! Nodes renew the tokens that are in use, because some client libraries log in only once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,8 @@ use kvstore_protocol::client::users::{MAX_TOKENS_PER_ENTRY, TokenId};
 
 use crate::store::Hash64;
 
-/// The most tokens. At the limit, a login ends the longest unused token of the user that has the most.
+/// The most tokens. At the limit, a login ends the longest unused token of the user that has the
+/// most.
 pub const MAX_TOKENS: usize = 32_768;
 /// The seed for a token's hash.
 const TOKEN_DOMAIN: u64 = 23;
@@ -40,8 +41,8 @@ type Deadlines = BTreeSet<(ClusterTime, TokenId)>;
 
 /// All valid tokens.
 ///
-/// Invariants: `deadlines`, `by_user`, `digest` and `bytes` describe exactly the tokens in `by_id`, of which there are at
-/// most [`MAX_TOKENS`]. No set in `by_user` is empty.
+/// Invariants: `deadlines`, `by_user`, `digest` and `bytes` describe exactly the tokens in `by_id`,
+/// of which there are at most [`MAX_TOKENS`]. No set in `by_user` is empty.
 #[derive(Clone, Default)]
 pub(crate) struct Tokens {
     by_id: BTreeMap<TokenId, Token>,
@@ -81,7 +82,8 @@ impl Tokens {
         self.remove(token.id);
         if self.by_id.len() == MAX_TOKENS {
             let largest = self.by_user.values().max_by_key(|tokens| tokens.len());
-            let &(_, idlest) = largest.and_then(Deadlines::first).expect("a full table has a token");
+            let &(_, idlest) =
+                largest.and_then(Deadlines::first).expect("a full table has a token");
             self.remove(idlest);
         }
         self.deadlines.insert((token.deadline, token.id));
@@ -108,7 +110,8 @@ impl Tokens {
 
     /// Removes the tokens of the users for whose name `keep` returns `false`.
     pub(super) fn retain_users(&mut self, keep: impl Fn(&str) -> bool) {
-        let ended = self.by_user.iter().filter(|(name, _)| !keep(name)).flat_map(|(_, tokens)| tokens);
+        let ended =
+            self.by_user.iter().filter(|(name, _)| !keep(name)).flat_map(|(_, tokens)| tokens);
         for (_, id) in Vec::from_iter(ended.copied()) {
             self.remove(id);
         }
@@ -117,7 +120,8 @@ impl Tokens {
     fn remove(&mut self, id: TokenId) -> Option<Token> {
         let token = self.by_id.remove(&id)?;
         self.deadlines.remove(&(token.deadline, id));
-        let of_user = self.by_user.get_mut(&token.user).expect("every token is listed under its user");
+        let of_user =
+            self.by_user.get_mut(&token.user).expect("every token is listed under its user");
         of_user.remove(&(token.deadline, id));
         if of_user.is_empty() {
             self.by_user.remove(&token.user);

@@ -16,13 +16,13 @@
 //! | `value` | for a get, VALUE or null; for a delete, whether the key existed; for a cas, true or `{"mismatch": VALUE or null}`; otherwise null |
 //! | `rev` | the revision of the state that the response reflects, or null |
 //!
-//! Other fields are ignored, as are lines without an `op_id`, such as records of injected faults. Stale reads
-//! (`--stale`) are not linearizable and must not be recorded.
+//! Other fields are ignored, as are lines without an `op_id`, such as records of injected faults.
+//! Stale reads (`--stale`) are not linearizable and must not be recorded.
 //!
-//! **Attempts are merged into operations.** A failed attempt is dropped, which tests its error code's claim
-//! that it had no effect. The remaining attempts with the same (client, seq) form one operation, because a
-//! write is applied once. It starts at the first call and ends at the first response. Without a response, its
-//! outcome is unknown.
+//! **Attempts are merged into operations.** A failed attempt is dropped, which tests its error
+//! code's claim that it had no effect. The remaining attempts with the same (client, seq) form one
+//! operation, because a write is applied once. It starts at the first call and ends at the first
+//! response. Without a response, its outcome is unknown.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -63,15 +63,15 @@ pub enum Ending {
     Unknown { ret_ns: Option<u64> },
 }
 
-/// Operations sorted by call time. The retries of a write are merged into one `Attempt`, and failed attempts
-/// are dropped.
+/// Operations sorted by call time. The retries of a write are merged into one `Attempt`, and failed
+/// attempts are dropped.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     operations: Vec<Attempt>,
 }
 
-/// Two attempts with the same (client, seq) but different requests or responses. The store must respond to a
-/// retried write with its first result, or reject it.
+/// Two attempts with the same (client, seq) but different requests or responses. The store must
+/// respond to a retried write with its first result, or reject it.
 #[derive(Clone, Debug)]
 pub struct Contradiction {
     /// The earlier attempts of the write, merged.
@@ -119,7 +119,8 @@ impl History {
 impl Attempt {
     /// Returns whether this is a write that changed its key, or whose outcome is not known.
     pub fn may_change_key(&self) -> bool {
-        self.input != Input::Get && self.response().is_none_or(|(_, output, _)| *output == Output::Done)
+        self.input != Input::Get
+            && self.response().is_none_or(|(_, output, _)| *output == Output::Done)
     }
 
     /// Returns the time, output and revision of the response, if there was one.
@@ -147,7 +148,10 @@ impl Attempt {
             _ => true,
         };
         if !(same_write && same_response) {
-            return Err(Contradiction { operation: Box::new(self.clone()), attempt: Box::new(attempt) });
+            return Err(Contradiction {
+                operation: Box::new(self.clone()),
+                attempt: Box::new(attempt),
+            });
         }
         let ends = |attempt: &Attempt| attempt.response().map_or(u64::MAX, |(ret_ns, ..)| ret_ns);
         if ends(&attempt) < ends(self) {

@@ -21,7 +21,8 @@ pub fn parse_attempts(text: &str) -> Result<Vec<Attempt>, MalformedLine> {
     let mut attempts = Vec::new();
     for (at, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty()) {
         let malformed = |cause| MalformedLine { line: at + 1, cause };
-        let object: Json = serde_json::from_str(line).map_err(|error| malformed(error.to_string()))?;
+        let object: Json =
+            serde_json::from_str(line).map_err(|error| malformed(error.to_string()))?;
         if object.get("op_id").is_some() {
             attempts.push(attempt_from(&object).map_err(malformed)?);
         }
@@ -102,7 +103,9 @@ fn output_from(input: &Input, value: &Json) -> Result<Output, String> {
     let output = match (input, value) {
         (Input::Get, value) => text_or_absent(value).map(Output::Value),
         (Input::Put(_), Json::Null) => Some(Output::Done),
-        (Input::Delete, Json::Bool(existed)) => Some(if *existed { Output::Done } else { Output::NotFound }),
+        (Input::Delete, Json::Bool(existed)) => {
+            Some(if *existed { Output::Done } else { Output::NotFound })
+        }
         (Input::CompareAndSet { .. }, Json::Bool(true)) => Some(Output::Done),
         (Input::CompareAndSet { .. }, Json::Object(mismatch)) => {
             let current = mismatch.get("mismatch").and_then(text_or_absent);

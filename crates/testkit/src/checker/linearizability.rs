@@ -1,9 +1,10 @@
-//! A linearizability checker: searches for an order of operations that respects real time and explains every
-//! response.
+//! A linearizability checker: searches for an order of operations that respects real time and
+//! explains every response.
 //!
-//! A history is linearizable if each operation can be assigned an instant between its call and its return,
-//! such that running the operations sequentially in that order gives the same responses (Herlihy and Wing,
-//! 1990). The search is that of Wing and Gong (1993), with the cache of Lowe (2017):
+//! A history is linearizable if each operation can be assigned an instant between its call and its
+//! return, such that running the operations sequentially in that order gives the same responses
+//! (Herlihy and Wing, 1990). The search is that of Wing and Gong (1993), with the cache of Lowe
+//! (2017):
 //!
 //! ```text
 //!  client 1   |--- put a ---|                      The events form a list ordered by time: a call
@@ -11,29 +12,30 @@
 //!  client 3              |--- put b -----------    (no response)
 //! ```
 //!
-//! The search walks the list from the front. If the model allows a call to come next, the operation is
-//! *placed*: its events are removed and the walk restarts. Reaching a return means that its operation should
-//! already have been placed, so the search undoes the last placement and continues after it. It succeeds once
-//! every operation with a response is placed. Each combination of placed operations and resulting state is
-//! cached and explored only once.
+//! The search walks the list from the front. If the model allows a call to come next, the operation
+//! is *placed*: its events are removed and the walk restarts. Reaching a return means that its
+//! operation should already have been placed, so the search undoes the last placement and continues
+//! after it. It succeeds once every operation with a response is placed. Each combination of placed
+//! operations and resulting state is cached and explored only once.
 //!
-//! **Unknown outcomes.** An operation without a response has no return event. It may take effect at any time
-//! after its call, or never.
+//! **Unknown outcomes.** An operation without a response has no return event. It may take effect at
+//! any time after its call, or never.
 //!
-//! **Equal timestamps.** Intervals are closed, so two operations that share a timestamp are concurrent. Calls
-//! therefore sort before returns with the same timestamp.
+//! **Equal timestamps.** Intervals are closed, so two operations that share a timestamp are
+//! concurrent. Calls therefore sort before returns with the same timestamp.
 //!
-//! **Pruning.** Many concurrent clients or unknown outcomes allow far too many orders. These rules skip
-//! redundant ones:
+//! **Pruning.** Many concurrent clients or unknown outcomes allow far too many orders. These rules
+//! skip redundant ones:
 //! - A read-only operation is placed as soon as the state matches its response.
-//! - An operation with an unknown outcome is not placed where it changes nothing, directly before an
-//!   operation that hides its effect (a put before a put), or before an earlier one with the same input (its
-//!   *twin*). If two sets of such operations reach the same state, the subset is enough.
+//! - An operation with an unknown outcome is not placed where it changes nothing, directly before
+//!   an operation that hides its effect (a put before a put), or before an earlier one with the
+//!   same input (its *twin*). If two sets of such operations reach the same state, the subset is
+//!   enough.
 //! - A branch is abandoned when an operation needs a state that no remaining operation can produce.
 //! - Values that appear in no response are treated as equal.
 //!
-//! Linearizability is a local property, so each key is searched separately. The limit counts steps instead of
-//! time, so that the verdict does not depend on the machine.
+//! Linearizability is a local property, so each key is searched separately. The limit counts steps
+//! instead of time, so that the verdict does not depend on the machine.
 
 mod event_list;
 mod needs;
@@ -58,22 +60,28 @@ pub trait Model: Clone + Debug {
     /// A response.
     type Output: Clone + Debug + Display;
 
-    /// Returns the state after applying `input` to `state`, or `None` if that would not produce `output`.
-    /// Always returns `Some` if `output` is `None`.
-    fn step(state: &Self::State, input: &Self::Input, output: Option<&Self::Output>) -> Option<Self::State>;
+    /// Returns the state after applying `input` to `state`, or `None` if that would not produce
+    /// `output`. Always returns `Some` if `output` is `None`.
+    fn step(
+        state: &Self::State,
+        input: &Self::Input,
+        output: Option<&Self::Output>,
+    ) -> Option<Self::State>;
 
-    /// Returns the states that an operation with this input and output can produce. Used for pruning.
+    /// Returns the states that an operation with this input and output can produce. Used for
+    /// pruning.
     fn makes(_input: &Self::Input, _output: Option<&Self::Output>) -> Makes<Self::State> {
         Makes::Anything
     }
 
-    /// Returns the only state in which `input` can produce `output`, or `None` if there are several.
+    /// Returns the only state in which `input` can produce `output`, or `None` if there are
+    /// several.
     fn needs(_input: &Self::Input, _output: &Self::Output) -> Option<Self::State> {
         None
     }
 
-    /// Merges inputs that no response in the history distinguishes, to reduce the number of states. This must
-    /// not change the verdict.
+    /// Merges inputs that no response in the history distinguishes, to reduce the number of states.
+    /// This must not change the verdict.
     fn simplify(_operations: &mut [Operation<Self>]) {}
 }
 
@@ -128,14 +136,14 @@ pub enum Verdict<V> {
 
 /// An explanation of why a key's history is not linearizable.
 ///
-/// The history up to the return of `stuck` is the shortest prefix that is not linearizable, unless the step
-/// limit prevented finding a shorter one. Without that return, `order` explains it. Operations in flight at
-/// that time count as unknown.
+/// The history up to the return of `stuck` is the shortest prefix that is not linearizable, unless
+/// the step limit prevented finding a shorter one. Without that return, `order` explains it.
+/// Operations in flight at that time count as unknown.
 #[derive(Clone, Debug)]
 pub struct Violation<M: Model> {
     pub key: String,
-    /// A valid order of the operations that returned before `stuck`, including any unknown-outcome operations
-    /// that they need.
+    /// A valid order of the operations that returned before `stuck`, including any unknown-outcome
+    /// operations that they need.
     pub order: Vec<Operation<M>>,
     /// The state after `order`.
     pub state: M::State,
@@ -143,8 +151,8 @@ pub struct Violation<M: Model> {
     pub stuck: Operation<M>,
 }
 
-/// Checks each key's history in at most `step_limit` steps. Returns the first violation in key order. An
-/// undecided key is reported only if there is no violation.
+/// Checks each key's history in at most `step_limit` steps. Returns the first violation in key
+/// order. An undecided key is reported only if there is no violation.
 pub fn check<M: Model>(
     history: &BTreeMap<String, Vec<Operation<M>>>,
     step_limit: u64,
@@ -153,15 +161,17 @@ pub fn check<M: Model>(
     for (key, operations) in history {
         match Search::new(operations.clone()).run(step_limit) {
             SearchResult::Order(_) => {}
-            SearchResult::NoOrder => return Verdict::Violated(explain(key, operations, step_limit)),
+            SearchResult::NoOrder => {
+                return Verdict::Violated(explain(key, operations, step_limit));
+            }
             SearchResult::Undecided => undecided = undecided.or(Some(key)),
         }
     }
     undecided.map_or(Verdict::Holds, |key| Verdict::Unknown { key: key.clone(), steps: step_limit })
 }
 
-/// Finds the first response that no order explains, by binary search over prefixes of the history. An
-/// undecided prefix counts as explained.
+/// Finds the first response that no order explains, by binary search over prefixes of the history.
+/// An undecided prefix counts as explained.
 fn explain<M: Model>(key: &str, operations: &[Operation<M>], step_limit: u64) -> Violation<M> {
     let mut ends: Vec<usize> = (0..operations.len()).collect();
     ends.retain(|at| operations[*at].response.is_some());
@@ -181,15 +191,24 @@ fn explain<M: Model>(key: &str, operations: &[Operation<M>], step_limit: u64) ->
             }
         }
     }
-    let state = order.iter().try_fold(M::State::default(), |state, operation| operation.step(&state));
+    let state =
+        order.iter().try_fold(M::State::default(), |state, operation| operation.step(&state));
     let state = state.expect("the order was found to be valid");
-    Violation { key: key.to_owned(), order, state, stuck: operations[ends[unexplained - 1]].clone() }
+    Violation {
+        key: key.to_owned(),
+        order,
+        state,
+        stuck: operations[ends[unexplained - 1]].clone(),
+    }
 }
 
 /// Returns the history at the time when the last of the `answered` operations returned.
 fn prefix<M: Model>(operations: &[Operation<M>], answered: &[usize]) -> Vec<Operation<M>> {
-    let last =
-        answered.iter().filter_map(|at| operations[*at].response.as_ref()).map(|response| response.at).max();
+    let last = answered
+        .iter()
+        .filter_map(|at| operations[*at].response.as_ref())
+        .map(|response| response.at)
+        .max();
     let mut prefix = operations.to_vec();
     for (at, operation) in prefix.iter_mut().enumerate() {
         operation.response.take_if(|_| !answered.contains(&at));
@@ -217,7 +236,9 @@ impl<M: Model> Display for Operation<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Operation { client, input, call, response } = self;
         match response {
-            Some(Return { at, output }) => write!(f, "client {client}: {input} -> {output}  [{call}, {at}]"),
+            Some(Return { at, output }) => {
+                write!(f, "client {client}: {input} -> {output}  [{call}, {at}]")
+            }
             None => write!(f, "client {client}: {input} -> unknown  [{call}, ...]"),
         }
     }
@@ -228,7 +249,9 @@ impl<V: Display> Display for Verdict<V> {
         match self {
             Verdict::Holds => write!(f, "holds"),
             Verdict::Violated(violation) => write!(f, "violated: {violation}"),
-            Verdict::Unknown { key, steps } => write!(f, "unknown: key {key:?} not decided in {steps} steps"),
+            Verdict::Unknown { key, steps } => {
+                write!(f, "unknown: key {key:?} not decided in {steps} steps")
+            }
         }
     }
 }
@@ -244,7 +267,10 @@ impl<M: Model> Display for Violation<M> {
         for operation in &order[hidden..] {
             writeln!(f, "    {operation}")?;
         }
-        writeln!(f, "  leads to the state {state:?}, and so far all is explained; no order admits")?;
+        writeln!(
+            f,
+            "  leads to the state {state:?}, and so far all is explained; no order admits"
+        )?;
         write!(f, "    {stuck}")
     }
 }

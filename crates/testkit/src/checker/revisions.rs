@@ -1,20 +1,20 @@
 //! Checks that the revisions in a history's responses are consistent.
 //!
-//! Every response carries the revision of the state that it reflects. Revisions give the order of operations
-//! directly, so this check is much cheaper than the linearizability search:
+//! Every response carries the revision of the state that it reflects. Revisions give the order of
+//! operations directly, so this check is much cheaper than the linearizability search:
 //!
-//! 1. No two writes have the same revision. A delete or compare-and-set that changed nothing creates no
-//!    revision, so all rules treat it as a read.
-//! 2. Revisions respect real time. A read's revision is at least that of every response received before its
-//!    call, and a write's is higher.
-//! 3. Replaying the writes in revision order reproduces their responses, and a read at revision r returns the
-//!    state at r.
+//! 1. No two writes have the same revision. A delete or compare-and-set that changed nothing
+//!    creates no revision, so all rules treat it as a read.
+//! 2. Revisions respect real time. A read's revision is at least that of every response received
+//!    before its call, and a write's is higher.
+//! 3. Replaying the writes in revision order reproduces their responses, and a read at revision r
+//!    returns the state at r.
 //!
-//! For rule 3, a write with an unknown outcome may have any unclaimed revision above those known at its call.
-//! It counts as applied only if that is needed to explain a response.
+//! For rule 3, a write with an unknown outcome may have any unclaimed revision above those known at
+//! its call. It counts as applied only if that is needed to explain a response.
 //!
-//! Responses without a revision are ignored. Other operations may then appear to see a value that was never
-//! written, so a test driver must record the revision of every write.
+//! Responses without a revision are ignored. Other operations may then appear to see a value that
+//! was never written, so a test driver must record the revision of every write.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -30,8 +30,8 @@ pub enum RevisionViolation {
     Twice { revision: u64, first: Box<Attempt>, second: Box<Attempt> },
     /// An operation's revision is too low for a revision that was known before its call.
     WentBack { known: u64, operation: Box<Attempt> },
-    /// A response does not match the state at its revision. `writer` produced that state, and is `None` for
-    /// the initial state.
+    /// A response does not match the state at its revision. `writer` produced that state, and is
+    /// `None` for the initial state.
     WrongState { writer: Option<Box<Attempt>>, operation: Box<Attempt> },
 }
 
@@ -41,8 +41,11 @@ pub fn check(history: &History, step_limit: u64) -> Verdict<RevisionViolation> {
     if let Some(violation) = made_twice(&numbered).or_else(|| went_back(&numbered)) {
         return Verdict::Violated(violation);
     }
-    let made: BTreeSet<u64> =
-        numbered.iter().filter(|operation| operation.is_write()).filter_map(Numbered::revision).collect();
+    let made: BTreeSet<u64> = numbered
+        .iter()
+        .filter(|operation| operation.is_write())
+        .filter_map(Numbered::revision)
+        .collect();
     let mut keys: BTreeMap<&str, Vec<&Numbered>> = BTreeMap::new();
     for operation in &numbered {
         keys.entry(&operation.attempt.key).or_default().push(operation);
@@ -93,7 +96,9 @@ impl<'a> Numbered<'a> {
         let mut passed = 0;
         let mut known = 0;
         let number = |operation: &'a Attempt| {
-            while let Some((_, revision)) = ends.get(passed).filter(|(at, _)| *at < operation.call_ns) {
+            while let Some((_, revision)) =
+                ends.get(passed).filter(|(at, _)| *at < operation.call_ns)
+            {
                 known = known.max(*revision);
                 passed += 1;
             }
@@ -129,7 +134,10 @@ fn went_back(numbered: &[Numbered]) -> Option<RevisionViolation> {
         let least = operation.known + u64::from(operation.is_write());
         operation.revision().is_some_and(|revision| revision < least)
     })?;
-    Some(RevisionViolation::WentBack { known: late.known, operation: Box::new(late.attempt.clone()) })
+    Some(RevisionViolation::WentBack {
+        known: late.known,
+        operation: Box::new(late.attempt.clone()),
+    })
 }
 
 /// The replay of one key's operations in the order of their revisions.
@@ -146,8 +154,8 @@ struct Step<'a> {
     operation: Operation<Store>,
 }
 
-/// An operation with a known revision, and the unclaimed revisions between it and the previous operation on
-/// its key.
+/// An operation with a known revision, and the unclaimed revisions between it and the previous
+/// operation on its key.
 struct Turn<'a> {
     step: Step<'a>,
     free: Vec<u64>,
@@ -181,7 +189,8 @@ impl<'a> Replay<'a> {
         answered.sort_by_key(|step| (step.numbered.revision(), !step.numbered.is_write()));
         let mut last = 0;
         let turn = |step: Step<'a>| {
-            let revision = step.numbered.revision().expect("operations without a revision were filtered out");
+            let revision =
+                step.numbered.revision().expect("operations without a revision were filtered out");
             let free = (last + 1..=revision).filter(|revision| !made.contains(revision)).collect();
             last = revision;
             Turn { step, free }
@@ -204,8 +213,8 @@ impl<'a> Replay<'a> {
         Replayed::Wrong(RevisionViolation::WrongState { writer, operation })
     }
 
-    /// Returns whether the operations from `first` on can be explained without the unknown-outcome writes in
-    /// `used`.
+    /// Returns whether the operations from `first` on can be explained without the unknown-outcome
+    /// writes in `used`.
     fn explain_from(
         &mut self,
         first: usize,
@@ -242,11 +251,14 @@ impl<'a> Replay<'a> {
             let step = &self.unanswered[write];
             let least = last.max(step.numbered.known);
             let free = self.turns[turn].free.iter().copied().find(|free| *free > least);
-            let like = |other: &usize| self.unanswered[*other].operation.input == step.operation.input;
-            let (Some(free), false) = (free, used.contains(&write) || tried.iter().any(like)) else {
+            let like =
+                |other: &usize| self.unanswered[*other].operation.input == step.operation.input;
+            let (Some(free), false) = (free, used.contains(&write) || tried.iter().any(like))
+            else {
                 continue;
             };
-            // Among writes with equal input, the earliest can take the most revisions, so only it is tried.
+            // Among writes with equal input, the earliest can take the most revisions, so only it
+            // is tried.
             tried.push(write);
             let after = step.apply(reached).expect("a step without an output always succeeds");
             if after.state == reached.state {
@@ -269,10 +281,12 @@ impl<'a> Replay<'a> {
 }
 
 impl<'a> Step<'a> {
-    /// Returns the state after this operation, or `None` if its response is impossible in `reached`.
+    /// Returns the state after this operation, or `None` if its response is impossible in
+    /// `reached`.
     fn apply(&self, reached: &ReplayState<'a>) -> Option<ReplayState<'a>> {
         let state = self.operation.step(&reached.state)?;
-        let writer = if state == reached.state { reached.writer } else { Some(self.numbered.attempt) };
+        let writer =
+            if state == reached.state { reached.writer } else { Some(self.numbered.attempt) };
         Some(ReplayState { state, writer })
     }
 }

@@ -46,7 +46,11 @@ impl Model for Store {
     type Input = Input;
     type Output = Output;
 
-    fn step(state: &Option<Value>, input: &Input, output: Option<&Output>) -> Option<Option<Value>> {
+    fn step(
+        state: &Option<Value>,
+        input: &Input,
+        output: Option<&Output>,
+    ) -> Option<Option<Value>> {
         let (response, after) = apply(state, input);
         let explained = output.is_none_or(|output| *output == response);
         explained.then_some(after)
@@ -54,8 +58,12 @@ impl Model for Store {
 
     fn makes(input: &Input, output: Option<&Output>) -> Makes<Option<Value>> {
         match (input, output) {
-            (Input::Get, _) | (_, Some(Output::NotFound | Output::Mismatch { .. })) => Makes::Nothing,
-            (Input::Put(new) | Input::CompareAndSet { new, .. }, _) => Makes::State(Some(new.clone())),
+            (Input::Get, _) | (_, Some(Output::NotFound | Output::Mismatch { .. })) => {
+                Makes::Nothing
+            }
+            (Input::Put(new) | Input::CompareAndSet { new, .. }, _) => {
+                Makes::State(Some(new.clone()))
+            }
             (Input::Delete, _) => Makes::State(None),
         }
     }
@@ -77,13 +85,16 @@ impl Model for Store {
                 mentioned.insert(value.clone());
             }
             let output = operation.response.as_ref().map(|response| &response.output);
-            if let Some(Output::Value(Some(value)) | Output::Mismatch { current: Some(value) }) = output {
+            if let Some(Output::Value(Some(value)) | Output::Mismatch { current: Some(value) }) =
+                output
+            {
                 mentioned.insert(value.clone());
             }
         }
         let mut like_all_others = None;
         for operation in operations {
-            if let Input::Put(value) | Input::CompareAndSet { new: value, .. } = &mut operation.input
+            if let Input::Put(value) | Input::CompareAndSet { new: value, .. } =
+                &mut operation.input
                 && !mentioned.contains(value)
             {
                 value.clone_from(like_all_others.get_or_insert(value.clone()));
@@ -98,7 +109,9 @@ fn apply(state: &Option<Value>, input: &Input) -> (Output, Option<Value>) {
         Input::Put(value) => (Output::Done, Some(value.clone())),
         Input::Delete if state.is_some() => (Output::Done, None),
         Input::Delete => (Output::NotFound, None),
-        Input::CompareAndSet { expected, new } if expected == state => (Output::Done, Some(new.clone())),
+        Input::CompareAndSet { expected, new } if expected == state => {
+            (Output::Done, Some(new.clone()))
+        }
         Input::CompareAndSet { .. } => (Output::Mismatch { current: state.clone() }, state.clone()),
     }
 }
@@ -109,7 +122,9 @@ impl fmt::Display for Input {
             Input::Get => write!(f, "get"),
             Input::Put(value) => write!(f, "put {value:?}"),
             Input::Delete => write!(f, "delete"),
-            Input::CompareAndSet { expected: Some(expected), new } => write!(f, "cas {expected:?} {new:?}"),
+            Input::CompareAndSet { expected: Some(expected), new } => {
+                write!(f, "cas {expected:?} {new:?}")
+            }
             Input::CompareAndSet { expected: None, new } => write!(f, "cas --absent {new:?}"),
         }
     }

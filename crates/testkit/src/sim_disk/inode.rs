@@ -31,8 +31,8 @@ impl Inode {
         self.cache = self.durable.clone();
     }
 
-    /// Simulates a failed sync: some pending writes may be stored, none stays pending, and reads may return
-    /// either version.
+    /// Simulates a failed sync: some pending writes may be stored, none stays pending, and reads
+    /// may return either version.
     pub(super) fn fail_sync(&mut self, rng: &mut Rng) {
         let cache = self.cache.clone();
         self.lose_power(rng);

@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
-    ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, PKCS_ED25519, RevokedCertParams, SerialNumber,
-    date_time_ymd,
+    ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, PKCS_ED25519, RevokedCertParams,
+    SerialNumber, date_time_ymd,
 };
 
 use crate::{Credential, Policy, Role};
@@ -54,8 +54,8 @@ impl TestCa {
         self.0.pem()
     }
 
-    /// Returns a PEM file with a new key, and a certificate with the common name `name`. With `hosts`, it is a
-    /// member's, and otherwise a client's.
+    /// Returns a PEM file with a new key, and a certificate with the common name `name`. With
+    /// `hosts`, it is a member's, and otherwise a client's.
     pub fn issue(&self, name: &str, hosts: &[&str]) -> String {
         self.issue_with(name, hosts, |_| {})
     }
@@ -68,21 +68,23 @@ impl TestCa {
         change: impl FnOnce(&mut CertificateParams),
     ) -> String {
         let mut params =
-            CertificateParams::new(Vec::from_iter(hosts.iter().map(|host| (*host).to_owned()))).unwrap();
+            CertificateParams::new(Vec::from_iter(hosts.iter().map(|host| (*host).to_owned())))
+                .unwrap();
         params.distinguished_name.push(DnType::CommonName, name);
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
         if !hosts.is_empty() {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
-        (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2098, 1, 1));
+        (params.not_before, params.not_after) =
+            (date_time_ymd(2020, 1, 1), date_time_ymd(2098, 1, 1));
         params.serial_number = Some(new_serial());
         change(&mut params);
         let key = new_key();
         key.serialize_pem() + &params.signed_by(&key, &self.0).unwrap().pem()
     }
 
-    /// Returns the credential for `role` that trusts this CA, and has the key and the certificates in `pem`. Common
-    /// names are users.
+    /// Returns the credential for `role` that trusts this CA, and has the key and the certificates
+    /// in `pem`. Common names are users.
     pub fn credential(&self, role: Role, pem: &str) -> Credential {
         let policy = Policy { role, names_users: true, ..Policy::default() };
         Credential::parse(Some(&self.pem()), Some((pem, pem)), policy).unwrap()
@@ -103,7 +105,8 @@ impl TestCa {
         let this_update = date_time_ymd(2020, 1, 1);
         let revoke = |serial: &&str| {
             let digits = format!("{serial:0>40}");
-            let bytes = (0..40).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap());
+            let bytes =
+                (0..40).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap());
             let serial_number = Vec::from_iter(bytes).into();
             RevokedCertParams {
                 serial_number,

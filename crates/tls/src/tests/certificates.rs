@@ -1,5 +1,5 @@
-//! Tests which certificates are accepted, and how a rejection is explained. The gateway's tests compare the same rules
-//! with etcd, for certificates that OpenSSL has made.
+//! Tests which certificates are accepted, and how a rejection is explained. The gateway's tests
+//! compare the same rules with etcd, for certificates that OpenSSL has made.
 
 use rcgen::{GeneralSubtree, KeyUsagePurpose, NameConstraints};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -30,29 +30,35 @@ fn unchecked(pem: &str, key_pem: &str) -> Arc<SingleCertAndKey> {
 fn client_with(ca: &TestCa, key: Arc<SingleCertAndKey>) -> Tls {
     let mut roots = RootCertStore::empty();
     roots.add(ca.0.der().clone()).unwrap();
-    let builder =
-        ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();
+    let builder = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .unwrap();
     dial_with(builder.with_root_certificates(roots).with_client_cert_resolver(key))
 }
 
 fn server_with(key: Arc<SingleCertAndKey>) -> Tls {
-    let builder =
-        ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();
+    let builder = ServerConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .unwrap();
     accept_with(builder.with_no_client_auth().with_cert_resolver(key))
 }
 
-/// Returns what `member`, which has a certificate from `ca`, says of the holder of `pem`: when the holder dials, and
-/// when it is dialled. An empty string means that it is accepted.
+/// Returns what `member`, which has a certificate from `ca`, says of the holder of `pem`: when the
+/// holder dials, and when it is dialled. An empty string means that it is accepted.
 pub(super) fn verdicts(ca: &TestCa, member: &Credential, pem: &str) -> [String; 2] {
     let [_, as_client] = handshake_errors([client_with(ca, unchecked(pem, pem)), member.accept()]);
-    let [as_server, _] = handshake_errors([member.dial(ADDRESS).unwrap(), server_with(unchecked(pem, pem))]);
+    let [as_server, _] =
+        handshake_errors([member.dial(ADDRESS).unwrap(), server_with(unchecked(pem, pem))]);
     [as_client, as_server]
 }
 
 #[track_caller]
 pub(super) fn assert_verdicts(found: &[String; 2], expected: [&str; 2]) {
     for (said, why) in found.iter().zip(expected) {
-        assert!(said.contains(why) && said.is_empty() == why.is_empty(), "{found:?} instead of {expected:?}");
+        assert!(
+            said.contains(why) && said.is_empty() == why.is_empty(),
+            "{found:?} instead of {expected:?}"
+        );
     }
 }
 
@@ -62,7 +68,10 @@ fn certificate_must_be_current_and_for_its_side_and_a_server_for_the_dialled_hos
     let cases: [(Change, [&str; 2]); 7] = [
         (|_| {}, ["", ""]),
         (|params| params.not_after = date_time_ymd(2025, 1, 1), ["expired on 2025-01-01"; 2]),
-        (|params| params.not_before = date_time_ymd(2097, 1, 1), ["is not valid before 2097-01-01"; 2]),
+        (
+            |params| params.not_before = date_time_ymd(2097, 1, 1),
+            ["is not valid before 2097-01-01"; 2],
+        ),
         (|params| _ = params.extended_key_usages.remove(0), ["lacks clientAuth", ""]),
         (|params| _ = params.extended_key_usages.remove(1), ["", "lacks serverAuth"]),
         (|params| _ = params.subject_alt_names.remove(0), ["", "is not valid for db1.example"]),
@@ -79,7 +88,8 @@ fn certificate_must_be_current_and_for_its_side_and_a_server_for_the_dialled_hos
 #[test]
 fn dialled_host_may_be_an_address_or_match_a_wildcard() {
     let ca = TestCa::new();
-    let node = ca.credential(Role::Node, &ca.issue("node", &["*.kv.example", "10.0.0.1", "fe80::1"]));
+    let node =
+        ca.credential(Role::Node, &ca.issue("node", &["*.kv.example", "10.0.0.1", "fe80::1"]));
     for (address, is_valid) in [
         ("a.kv.example:1", true),
         ("10.0.0.1:1", true),
@@ -120,7 +130,10 @@ fn client_without_a_certificate_is_served_only_if_there_is_no_ca_file() {
         assert!(client_says.contains("requires a certificate"), "{client_says}");
     }
     assert!(
-        connect(&anonymous, &ca.node(HOST))[1].identify().unwrap_err().contains("certificate is required")
+        connect(&anonymous, &ca.node(HOST))[1]
+            .identify()
+            .unwrap_err()
+            .contains("certificate is required")
     );
 
     let policy = Policy { role: Role::Gateway, names_users: true, ..Policy::default() };
@@ -139,7 +152,8 @@ fn allowed_names_and_hosts_apply_in_both_directions() {
         ("peers", "::1", "an allowed common name"),
         ("peer", "::2", "an allowed host"),
     ] {
-        let [allowed_names, allowed_hosts] = [name, host].map(|one| vec!["other".to_owned(), one.to_owned()]);
+        let [allowed_names, allowed_hosts] =
+            [name, host].map(|one| vec!["other".to_owned(), one.to_owned()]);
         let policy = Policy { role: Role::Peer, allowed_names, allowed_hosts, ..Policy::default() };
         let member = Credential::parse(Some(&ca.pem()), Some((&pem, &pem)), policy).unwrap();
         assert_verdicts(&verdicts(&ca, &member, &pem), [why; 2]);
@@ -162,11 +176,13 @@ fn rejected_side_names_the_certificate_that_it_has_presented() {
 fn long_chain_of_a_client_is_rejected_before_path_building() {
     let ca = TestCa::new();
     // All these CAs have the same name, so any of them could have signed any other.
-    for (count, why) in
-        [(2, "an untrusted CA"), (3, "an untrusted CA"), (4, "has 4 intermediate CAs, but the limit is 2")]
-    {
-        let pem =
-            TestCa::new().issue("alice", &[]) + &String::from_iter((0..count).map(|_| TestCa::new().pem()));
+    for (count, why) in [
+        (2, "an untrusted CA"),
+        (3, "an untrusted CA"),
+        (4, "has 4 intermediate CAs, but the limit is 2"),
+    ] {
+        let pem = TestCa::new().issue("alice", &[])
+            + &String::from_iter((0..count).map(|_| TestCa::new().pem()));
         let [as_client, _] = verdicts(&ca, &ca.node(HOST), &pem);
         assert!(as_client.contains(why), "{count}: {as_client}");
     }
@@ -176,7 +192,8 @@ fn long_chain_of_a_client_is_rejected_before_path_building() {
 fn ca_in_the_certificate_file_is_not_trusted() {
     let root = TestCa::new();
     let [ours, sibling] = ["ours", "sibling"].map(|name| intermediate(&root, name, |_| {}));
-    let node = ours.credential(Role::Node, &(ours.issue("node", &[HOST]) + &ours.pem() + &root.pem()));
+    let node =
+        ours.credential(Role::Node, &(ours.issue("node", &[HOST]) + &ours.pem() + &root.pem()));
     for (issuer, why) in [(&ours, ""), (&sibling, "an untrusted CA"), (&root, "an untrusted CA")] {
         let pem = issuer.issue("peer", &[HOST]) + &issuer.pem() + &root.pem();
         assert_verdicts(&verdicts(&root, &node, &pem), [why; 2]);
@@ -191,8 +208,14 @@ fn each_signer_must_be_current_and_allowed_to_sign() {
         (|_| {}, ["", ""]),
         (|params| params.not_after = date_time_ymd(2025, 1, 1), ["which expired on 2025-01-01"; 2]),
         (|params| params.key_usages = vec![KeyUsagePurpose::DigitalSignature], ["keyCertSign"; 2]),
-        (|params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth], ["clientAuth", ""]),
-        (|params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth], ["", "serverAuth"]),
+        (
+            |params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth],
+            ["clientAuth", ""],
+        ),
+        (
+            |params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth],
+            ["", "serverAuth"],
+        ),
     ];
     for (change, expected) in cases {
         let issuer = intermediate(&root, "issuing", change);
@@ -201,7 +224,8 @@ fn each_signer_must_be_current_and_allowed_to_sign() {
         // The same holds if the signer is trusted directly.
         let local = root.issue("node", &[HOST]);
         let policy = Policy { role: Role::Peer, ..Policy::default() };
-        let trusting = Credential::parse(Some(&issuer.pem()), Some((&local, &local)), policy).unwrap();
+        let trusting =
+            Credential::parse(Some(&issuer.pem()), Some((&local, &local)), policy).unwrap();
         assert_verdicts(&verdicts(&root, &trusting, &pem), expected);
     }
 }
@@ -235,7 +259,8 @@ fn node_certificate_that_peers_would_reject_fails_to_load() {
         (&narrow, narrow.issue("node", &[HOST]), "the name constraints of its CA forbid"),
     ] {
         let policy = Policy { role: Role::Node, ..Policy::default() };
-        let error = Credential::parse(Some(&trusted.pem()), Some((&pem, &pem)), policy).unwrap_err();
+        let error =
+            Credential::parse(Some(&trusted.pem()), Some((&pem, &pem)), policy).unwrap_err();
         assert!(error.to_string().contains(why), "{error}");
     }
 }
@@ -245,8 +270,10 @@ fn client_with_a_copied_certificate_but_not_its_key_is_rejected() {
     let ca = TestCa::new();
     let alice = ca.issue("alice", &[]);
     let node_says = |key_pem: &str| {
-        let [_, said] =
-            handshake_errors([client_with(&ca, unchecked(&alice, key_pem)), ca.node(HOST).accept()]);
+        let [_, said] = handshake_errors([
+            client_with(&ca, unchecked(&alice, key_pem)),
+            ca.node(HOST).accept(),
+        ]);
         said
     };
     assert_eq!(node_says(&alice), "");
@@ -268,5 +295,7 @@ fn server_with_a_copied_certificate_but_not_its_key_is_rejected() {
         said
     };
     assert_eq!(client_says(&node), "");
-    assert!(client_says(&ca.issue("node", &[HOST])).ends_with("was presented without its private key"));
+    assert!(
+        client_says(&ca.issue("node", &[HOST])).ends_with("was presented without its private key")
+    );
 }

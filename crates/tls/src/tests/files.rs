@@ -23,15 +23,20 @@ impl OnDisk {
             Some(directory.path().join(name))
         };
         let crl = file("crl", &ca.revocation_list(&[]));
-        let files =
-            CredentialFiles { ca: file("ca", &ca.pem()), cert: file("pem", pem), key: file("pem", pem), crl };
+        let files = CredentialFiles {
+            ca: file("ca", &ca.pem()),
+            cert: file("pem", pem),
+            key: file("pem", pem),
+            crl,
+        };
         Self {
             credential: Credential::open(&files, Policy { role, ..Policy::default() }).unwrap(),
             directory,
         }
     }
 
-    /// Replaces a file, and reloads until the change has been seen. Returns the error, or an empty string.
+    /// Replaces a file, and reloads until the change has been seen. Returns the error, or an empty
+    /// string.
     fn replace(&self, name: &str, text: &str) -> String {
         fs::write(self.directory.path().join(name), text).unwrap();
         self.reload_twice()
@@ -59,9 +64,12 @@ fn every_ca_is_read_however_the_file_is_laid_out() {
         format!("{}{}", other.trim_end(), ca.trim_end()),
         format!("\u{feff}{other}\u{feff}{ca}"),
         format!(
-            "{other}# -----BEGIN CERTIFICATE-----\nBag Attributes\n  subject=CN = ENCRYPTED\n---\n{ca}done"
+            "{other}# -----BEGIN CERTIFICATE-----\nBag Attributes\n  subject=CN = \
+             ENCRYPTED\n---\n{ca}done"
         ),
-        format!("-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n{whole}"),
+        format!(
+            "-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n{whole}"
+        ),
         format!("{ca}{whole}{other}"),
         whole.replace('\n', "\r\n"),
         whole.replace('\n', "\r"),
@@ -93,7 +101,8 @@ fn part_of_a_file_that_cannot_be_used_is_an_error() {
         (ca.replace("CERTIFICATE", "CERTIFCATE"), "is not supported"),
         (String::from_utf8_lossy(second.0.der()).into_owned(), "binary data"),
     ] {
-        let error = Credential::from_pem(Some(&(first.pem() + &appended)), None).unwrap_err().to_string();
+        let error =
+            Credential::from_pem(Some(&(first.pem() + &appended)), None).unwrap_err().to_string();
         assert!(error.contains(why), "{why}: {error}");
     }
 }
@@ -102,15 +111,22 @@ fn part_of_a_file_that_cannot_be_used_is_an_error() {
 fn error_names_the_missing_or_wrong_part() {
     let ca = TestCa::new();
     let alice = ca.issue("alice", &[]);
-    let expired = ca.issue_with("alice", &[], |params| params.not_after = date_time_ymd(2025, 1, 1));
+    let expired =
+        ca.issue_with("alice", &[], |params| params.not_after = date_time_ymd(2025, 1, 1));
     for (certificate, key, why) in [
         ("", &*alice, "it has no certificate"),
         (&alice, &ca.pem(), "has no private key"),
         (&alice, &ca.issue("alice", &[]), "the private key does not match"),
-        (&alice, &alice.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY"), "the private key is encrypted"),
+        (
+            &alice,
+            &alice.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY"),
+            "the private key is encrypted",
+        ),
         (&expired, &expired, "expired on 2025-01-01"),
     ] {
-        let error = Credential::from_pem(Some(&ca.pem()), Some((certificate, key))).unwrap_err().to_string();
+        let error = Credential::from_pem(Some(&ca.pem()), Some((certificate, key)))
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(why), "{why}: {error}");
     }
     let endless = Some(PathBuf::from("/dev/zero"));
@@ -137,21 +153,32 @@ fn expiry_is_that_of_the_first_in_the_chain_including_its_newest_ca() {
     };
     let (root, renewed, unrelated) =
         (ca_until("root", 2050), ca_until("root", 2060), ca_until("other", 2030));
-    let issuing = intermediate(&root, "issuing", |params| params.not_after = date_time_ymd(2040, 1, 1));
-    let short = root.issue_with("alice", &[], |params| params.not_after = date_time_ymd(2045, 1, 1));
+    let issuing =
+        intermediate(&root, "issuing", |params| params.not_after = date_time_ymd(2040, 1, 1));
+    let short =
+        root.issue_with("alice", &[], |params| params.not_after = date_time_ymd(2045, 1, 1));
     for (cas, pem, year) in [
         (root.pem() + &unrelated.pem(), root.issue("alice", &[]), 2050),
         (root.pem() + &renewed.pem(), root.issue("alice", &[]), 2060),
         (root.pem(), issuing.issue("alice", &[]) + &issuing.pem(), 2040),
         (root.pem(), short, 2045),
     ] {
-        let first = Credential::from_pem(Some(&cas), Some((&pem, &pem))).unwrap().first_to_expire().unwrap();
+        let first = Credential::from_pem(Some(&cas), Some((&pem, &pem)))
+            .unwrap()
+            .first_to_expire()
+            .unwrap();
         assert_eq!((day(first.expires), first.is_ca), (format!("{year}-01-01"), year != 2045));
         assert_eq!(first.expiry_warning(first.expires - NOTICE_SECONDS), None);
-        assert!(first.expiry_warning(first.expires - NOTICE_SECONDS + 1).unwrap().contains("is valid until"));
+        assert!(
+            first
+                .expiry_warning(first.expires - NOTICE_SECONDS + 1)
+                .unwrap()
+                .contains("is valid until")
+        );
     }
-    let cas =
-        Credential::from_pem(Some(&(root.pem() + &renewed.pem() + &unrelated.pem())), None).unwrap().cas();
+    let cas = Credential::from_pem(Some(&(root.pem() + &renewed.pem() + &unrelated.pem())), None)
+        .unwrap()
+        .cas();
     assert_eq!(Vec::from_iter(cas.iter().map(|ca| day(ca.expires))), ["2060-01-01", "2030-01-01"]);
 }
 
@@ -163,13 +190,15 @@ fn change_applies_after_two_equal_reads() {
     let path = directory.path().join("ca");
     fs::write(&path, ca.pem()).unwrap();
     let mut loaded = Loaded::default();
-    let mut source = reload::Source::open(credential::Part::Cas, vec![path.clone()], &mut loaded).unwrap();
+    let mut source =
+        reload::Source::open(credential::Part::Cas, vec![path.clone()], &mut loaded).unwrap();
     let partial = other.pem();
     let whole = other.pem() + &ca.pem();
-    let results = [&*ca.pem(), &partial, &whole, &whole, &whole, "x", "x", "x", &whole].map(|text| {
-        fs::write(&path, text).unwrap();
-        source.reload(&loaded).ok().map(|next| next.is_some())
-    });
+    let results =
+        [&*ca.pem(), &partial, &whole, &whole, &whole, "x", "x", "x", &whole].map(|text| {
+            fs::write(&path, text).unwrap();
+            source.reload(&loaded).ok().map(|next| next.is_some())
+        });
     let kept = Some(false);
     let changed = Some(true);
     let failed = None;
@@ -184,7 +213,8 @@ fn member_keeps_its_files_if_the_new_ones_are_unusable_or_would_cut_it_off() {
         let first = ca.issue("node", &[HOST]);
         let second = ca.issue("node", &[HOST]);
         let node = OnDisk::new(role, &ca, &first);
-        let expired = ca.issue_with("node", &[HOST], |params| params.not_after = date_time_ymd(2025, 1, 1));
+        let expired =
+            ca.issue_with("node", &[HOST], |params| params.not_after = date_time_ymd(2025, 1, 1));
         for wrong in [
             "",
             &second[..second.len() / 2],
@@ -192,12 +222,17 @@ fn member_keeps_its_files_if_the_new_ones_are_unusable_or_would_cut_it_off() {
             &ca.issue("alice", &[]),
             &other.issue("node", &[HOST]),
         ] {
-            assert!(node.replace("pem", wrong).contains("the previous contents stay in force"), "{wrong}");
+            assert!(
+                node.replace("pem", wrong).contains("the previous contents stay in force"),
+                "{wrong}"
+            );
             assert_eq!(node.credential.certificate().unwrap().serial, serial(&first));
         }
         assert_eq!(node.replace("pem", &second), "");
         assert_eq!(node.credential.certificate().unwrap().serial, serial(&second));
-        assert!(node.replace("ca", &other.pem()).contains("the other members would reject this one"));
+        assert!(
+            node.replace("ca", &other.pem()).contains("the other members would reject this one")
+        );
         connect(&ca.client("alice"), &node.credential);
     }
 }
@@ -216,7 +251,8 @@ fn revocation_applies_in_both_directions_and_no_damaged_file_undoes_or_delays_it
     };
     assert_both("");
     node.replace("pem", "damaged");
-    let list = ca.revocation_list(&[&serial(&stolen)]) + &ca.revocation_list(&[&serial(&issuing.pem())]);
+    let list =
+        ca.revocation_list(&[&serial(&stolen)]) + &ca.revocation_list(&[&serial(&issuing.pem())]);
     node.replace("crl", &list);
     assert_both("was revoked");
     for wrong in ["", &list[..list.len() - 40]] {

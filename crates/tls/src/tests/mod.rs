@@ -1,6 +1,6 @@
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
-    PKCS_ED25519, date_time_ymd,
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
+    KeyPair, PKCS_ED25519, date_time_ymd,
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -21,7 +21,8 @@ fn pair(client: &Credential, node: &Credential) -> [Tls; 2] {
     [client.dial(ADDRESS).unwrap(), node.accept()]
 }
 
-/// Starts a client that is configured by `config`, and so can break the rules that a credential enforces.
+/// Starts a client that is configured by `config`, and so can break the rules that a credential
+/// enforces.
 fn dial_with(config: ClientConfig) -> Tls {
     let connection = ClientConnection::new(Arc::new(config), HOST.try_into().unwrap()).unwrap();
     let credential = TestCa::new().client("unused");
@@ -45,7 +46,8 @@ fn output(tls: &mut Tls) -> Vec<u8> {
     cipher
 }
 
-/// Delivers each side's output to the other, in chunks of `step` bytes, until neither has more to send.
+/// Delivers each side's output to the other, in chunks of `step` bytes, until neither has more to
+/// send.
 fn shake_hands([client, node]: &mut [Tls; 2], step: usize) -> Result<(), TlsError> {
     let mut nothing = BytesMut::new();
     while client.has_output() || node.has_output() {
@@ -77,7 +79,8 @@ fn handshake_identifies_both_peers_with_any_chunk_size() {
     for step in [1, usize::MAX] {
         let mut ends = pair(&ca.client("alice"), &ca.node(HOST));
         assert!(
-            ends.iter().all(|end| !end.may_seal() && end.identify().is_err() && !end.peer_serves(ADDRESS))
+            ends.iter()
+                .all(|end| !end.may_seal() && end.identify().is_err() && !end.peer_serves(ADDRESS))
         );
         shake_hands(&mut ends, step).unwrap();
         assert!(ends.iter().all(Tls::may_seal) && ends[0].peer_serves(ADDRESS));
@@ -91,7 +94,8 @@ fn channel_binding_is_shared_only_by_the_ends_of_one_session() {
     let alice = ca.client("alice");
     let node = ca.node(HOST);
     assert!(pair(&alice, &node).iter().all(|end| end.channel_binding().is_none()));
-    let [first, second] = [(); 2].map(|()| connect(&alice, &node).map(|end| end.channel_binding().unwrap()));
+    let [first, second] =
+        [(); 2].map(|()| connect(&alice, &node).map(|end| end.channel_binding().unwrap()));
     assert!(first[0] == first[1] && second[0] == second[1] && first[0] != second[0]);
 }
 
@@ -111,7 +115,11 @@ fn hello_reveals_a_node_before_any_cryptography() {
         assert_eq!(accepted.claims_to_be_node(), is_node);
         accepted.respond(&mut nothing).unwrap();
         assert!(!accepted.is_greeted() && accepted.is_costly() && accepted.has_output());
-        assert_eq!(accepted.claims_to_be_node(), is_node, "the claim is still available after responding");
+        assert_eq!(
+            accepted.claims_to_be_node(),
+            is_node,
+            "the claim is still available after responding"
+        );
     }
 }
 
@@ -179,7 +187,9 @@ fn close_notify_delivers_earlier_data_and_ignores_later_data() {
 }
 
 fn change_keys(tls: &mut Tls) {
-    let HandshakeState::Open(connection) = &mut tls.state else { panic!("expected an open connection") };
+    let HandshakeState::Open(connection) = &mut tls.state else {
+        panic!("expected an open connection")
+    };
     connection.refresh_traffic_keys().unwrap();
 }
 
@@ -261,7 +271,9 @@ fn flood_of_empty_records_is_rejected() {
     let HandshakeState::Open(client) = client.state else { panic!("expected an open connection") };
     // `rustls` never sends an empty record, so encrypt the records by hand.
     let (first, secrets) = client.dangerous_extract_secrets().unwrap().tx;
-    let ConnectionTrafficSecrets::Aes256Gcm { key, iv } = secrets else { panic!("expected AES-256-GCM") };
+    let ConnectionTrafficSecrets::Aes256Gcm { key, iv } = secrets else {
+        panic!("expected AES-256-GCM")
+    };
     let suite = ring::cipher_suite::TLS13_AES_256_GCM_SHA384.tls13().unwrap();
     let mut cipher = suite.aead_alg.encrypter(key, iv);
     let mut plain = BytesMut::new();
@@ -269,7 +281,10 @@ fn flood_of_empty_records_is_rejected() {
         let payload = OutboundChunks::Single(b"");
         let typ = ContentType::ApplicationData;
         let version = ProtocolVersion::TLSv1_2;
-        let record = cipher.encrypt(OutboundPlainMessage { typ, version, payload }, number).unwrap().encode();
+        let record = cipher
+            .encrypt(OutboundPlainMessage { typ, version, payload }, number)
+            .unwrap()
+            .encode();
         node.open(&record, &mut plain)
     });
     assert!(matches!(opened, Err(TlsError::Protocol(_))), "{opened:?}");
@@ -280,7 +295,8 @@ fn oversized_hello_is_rejected_before_it_is_fully_buffered() {
     let ca = TestCa::new();
     let mut node = ca.node(HOST).accept();
     let mut plain = BytesMut::new();
-    // Send 16 KiB records that all belong to one handshake message with a declared length of 2^24 - 1 bytes.
+    // Send 16 KiB records that all belong to one handshake message with a declared length of 2^24 -
+    // 1 bytes.
     let mut result = Ok(());
     for number in 0..5 {
         let mut record = vec![FIRST_BYTE, 3, 1, 0x40, 0];
@@ -293,8 +309,8 @@ fn oversized_hello_is_rejected_before_it_is_fully_buffered() {
     assert!(matches!(result, Err(TlsError::Protocol(_))), "{result:?}");
 }
 
-/// Runs a handshake and returns the error messages of the client and the node. A side without an error
-/// returns an empty string.
+/// Runs a handshake and returns the error messages of the client and the node. A side without an
+/// error returns an empty string.
 fn handshake_errors(mut ends: [Tls; 2]) -> [String; 2] {
     let mut said = [String::new(), String::new()];
     let mut nothing = BytesMut::new();
@@ -314,6 +330,9 @@ fn plain_text_is_distinguished_from_broken_tls() {
     let [mut client, _] = connected();
     let mut dialled = TestCa::new().client("alice").dial(ADDRESS).unwrap();
     let mut nothing = BytesMut::new();
-    assert_eq!(dialled.open(b"KV1\0 a rejection in plain text", &mut nothing), Err(TlsError::Plain));
+    assert_eq!(
+        dialled.open(b"KV1\0 a rejection in plain text", &mut nothing),
+        Err(TlsError::Plain)
+    );
     assert!(client.open(&[23, 3, 3, 0, 1, 0], &mut nothing).is_err());
 }

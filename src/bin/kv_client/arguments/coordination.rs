@@ -20,12 +20,12 @@ pub(crate) struct PutLease {
 /// The arguments of `txn`.
 #[derive(Debug, Args)]
 pub(crate) struct TxnArguments {
-    /// A condition, such as 'value(KEY) = V'. Compare value, version, create or mod with =, !=, < or >. A
-    /// missing key has version 0
+    /// A condition, such as 'value(KEY) = V'. Compare value, version, create or mod with =, !=, <
+    /// or >. A missing key has version 0
     #[arg(long = "if", value_name = "COND")]
     pub(crate) conditions: Vec<OsString>,
-    /// An operation that runs if all conditions hold: 'put KEY VALUE', 'delete KEY' or 'get KEY'. Quote KEY
-    /// and VALUE as in a shell
+    /// An operation that runs if all conditions hold: 'put KEY VALUE', 'delete KEY' or 'get KEY'.
+    /// Quote KEY and VALUE as in a shell
     #[arg(long, value_name = "OP")]
     pub(crate) then: Vec<OsString>,
     /// An operation that runs if any condition does not hold
@@ -125,10 +125,11 @@ pub(crate) struct ElectArguments {
     pub(crate) program: Vec<OsString>,
 }
 
-/// Parses a duration such as `500ms`, `10s`, `5m` or `2h`. A number that is too large saturates, so that the
-/// cluster reports it like any other TTL that is out of range.
+/// Parses a duration such as `500ms`, `10s`, `5m` or `2h`. A number that is too large saturates, so
+/// that the cluster reports it like any other TTL that is out of range.
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let (number, unit) =
+        text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let unit_ms = match unit {
         "ms" => Some(1),
         "s" => Some(1_000),
@@ -142,11 +143,13 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
     Ok(Duration::from_millis(number.parse().unwrap_or(u64::MAX).saturating_mul(unit_ms)))
 }
 
-/// Parses a lease id. Rejects zero, which means "no lease" in the protocol: `put --lease` would then write a
-/// key that never expires.
+/// Parses a lease id. Rejects zero, which means "no lease" in the protocol: `put --lease` would
+/// then write a key that never expires.
 fn lease_id(text: &str) -> Result<LeaseId, String> {
     let id = text.parse().ok().filter(|id| *id != LeaseId::NONE);
-    id.ok_or_else(|| "a lease id is 16 hexadecimal digits, not all zero, as `lease grant` prints it".into())
+    id.ok_or_else(|| {
+        "a lease id is 16 hexadecimal digits, not all zero, as `lease grant` prints it".into()
+    })
 }
 
 #[cfg(test)]
@@ -155,7 +158,8 @@ mod tests {
 
     #[test]
     fn duration_needs_a_whole_number_and_a_unit() {
-        for (text, millis) in [("500ms", 500), ("10s", 10_000), ("5m", 300_000), ("2h", 7_200_000)] {
+        for (text, millis) in [("500ms", 500), ("10s", 10_000), ("5m", 300_000), ("2h", 7_200_000)]
+        {
             assert_eq!(duration(text), Ok(Duration::from_millis(millis)));
         }
         assert_eq!(duration("99999999999999999999h"), Ok(Duration::from_millis(u64::MAX)));

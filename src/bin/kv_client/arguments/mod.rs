@@ -14,12 +14,14 @@ use std::time::Duration;
 
 use clap::error::ErrorKind;
 use clap::{Arg, Args, CommandFactory, Parser, Subcommand};
-use coordination::{ElectArguments, LeaseCommand, LockArguments, PutLease, TxnArguments, WatchArguments};
+use coordination::{
+    ElectArguments, LeaseCommand, LockArguments, PutLease, TxnArguments, WatchArguments,
+};
 use kvstore::client::nonblocking::DEFAULT_TIMEOUT;
 use kvstore::client::{Error, Options, Rejection, WriteId};
 use kvstore_cli::{
-    DialFlags, ENDPOINTS_VARIABLE, GenerateFlags, Nodes, Part, find_nodes, part_of_list, print_error,
-    removed_tls_setting,
+    DialFlags, ENDPOINTS_VARIABLE, GenerateFlags, Nodes, Part, find_nodes, part_of_list,
+    print_error, removed_tls_setting,
 };
 use kvstore_core::types::{ClientId, ClientName, ClusterTime, NodeId, Sequence};
 use kvstore_protocol::client::Txn;
@@ -67,8 +69,8 @@ fn make_global(option: Arg) -> Arg {
 #[command(arg_required_else_help = false)]
 #[command(mut_args = make_global)]
 pub(crate) struct Arguments {
-    /// Ports of nodes on --host. One live node is enough; list more to tolerate failures. Reads go to the
-    /// first reachable node
+    /// Ports of nodes on --host. One live node is enough; list more to tolerate failures. Reads go
+    /// to the first reachable node
     #[arg(long, value_name = "P[,P...]")]
     port: Vec<String>,
     /// The host that --port refers to [default: 127.0.0.1]
@@ -79,23 +81,26 @@ pub(crate) struct Arguments {
     endpoints: Vec<String>,
     #[command(flatten)]
     tls: DialFlags,
-    /// Your user, for a cluster that has authentication on. Without a password, asks for it [default: $KVSTORE_USER]
+    /// Your user, for a cluster that has authentication on. Without a password, asks for it
+    /// [default: $KVSTORE_USER]
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     user: Option<String>,
-    /// Timeout in milliseconds for the whole command, including retries and failover. It applies to each
-    /// request of a command that sends several, and does not limit a watch or the wait for a lock [default:
-    /// 20000; 60000 for `snapshot` and `backup`]
+    /// Timeout in milliseconds for the whole command, including retries and failover. It applies to
+    /// each request of a command that sends several, and does not limit a watch or the wait for a
+    /// lock [default: 20000; 60000 for `snapshot` and `backup`]
     #[arg(long, value_name = "T")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400_000))]
     timeout_ms: Option<u64>,
-    /// Client id for this write (1 to 64 bytes). Together with --seq, it makes the write safe to repeat
+    /// Client id for this write (1 to 64 bytes). Together with --seq, it makes the write safe to
+    /// repeat
     #[arg(long, value_name = "C")]
     client_id: Option<OsString>,
     /// Sequence number of this write under --client-id, 1 or more
     #[arg(long, value_name = "S")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     seq: Option<u64>,
-    /// Read KEY, PREFIX, NAME or a session ID as hexadecimal, which is how --json prints binary data
+    /// Read KEY, PREFIX, NAME or a session ID as hexadecimal, which is how --json prints binary
+    /// data
     #[arg(long)]
     hex: bool,
     /// Print one JSON object per line instead of text
@@ -103,8 +108,8 @@ pub(crate) struct Arguments {
     pub(crate) json: bool,
     #[command(subcommand)]
     pub(crate) command: ClientCommand,
-    /// The node addresses from `--port`, `--endpoints` or the environment, as `HOST:PORT` and without
-    /// duplicates
+    /// The node addresses from `--port`, `--endpoints` or the environment, as `HOST:PORT` and
+    /// without duplicates
     #[arg(skip)]
     nodes: Nodes,
     /// The credential from the options for TLS or the environment
@@ -113,7 +118,8 @@ pub(crate) struct Arguments {
     /// The name and the password from `--user`, the environment or the terminal
     #[arg(skip)]
     login: Option<(String, Secret)>,
-    /// Whether the last argument follows `--`, so that `-` is a literal dash and not a standard stream
+    /// Whether the last argument follows `--`, so that `-` is a literal dash and not a standard
+    /// stream
     #[arg(skip)]
     last_is_literal: bool,
 }
@@ -121,8 +127,8 @@ pub(crate) struct Arguments {
 /// The subcommands of `kv_client`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClientCommand {
-    /// Set a key. Prints `OK`, or `OK (cached)` if a write with this --client-id and --seq was already
-    /// applied
+    /// Set a key. Prints `OK`, or `OK (cached)` if a write with this --client-id and --seq was
+    /// already applied
     Put {
         /// The key, 1 byte to 4 KiB
         #[arg(allow_negative_numbers = true)]
@@ -161,24 +167,27 @@ pub(crate) enum ClientCommand {
     #[command(override_usage = "kv_client --port P cas KEY OLD NEW\n       \
                                 kv_client --port P cas --absent KEY NEW")]
     Cas(Cas),
-    /// Print the keys that start with a prefix and their values, one tab-separated pair per line. A key or
-    /// value that is not printable text is quoted as in bash: $'two\nlines'
+    /// Print the keys that start with a prefix and their values, one tab-separated pair per line. A
+    /// key or value that is not printable text is quoted as in bash: $'two\nlines'
     Scan(Scan),
-    /// Run a transaction: atomically check conditions, and then run one of two lists of operations. Exits
-    /// with 0 if --then ran, and with 1 if --else ran
+    /// Run a transaction: atomically check conditions, and then run one of two lists of operations.
+    /// Exits with 0 if --then ran, and with 1 if --else ran
     Txn(TxnArguments),
-    /// Print each change of a key as REVISION, put or delete, KEY and VALUE, separated by tabs. No change is
-    /// missed or repeated when nodes fail
+    /// Print each change of a key as REVISION, put or delete, KEY and VALUE, separated by tabs. No
+    /// change is missed or repeated when nodes fail
     Watch(WatchArguments),
     /// Grant, renew, inspect or revoke leases. The keys of a lease are deleted when it ends
     #[command(subcommand, arg_required_else_help = false)]
     Lease(LeaseCommand),
-    /// Run a command while holding a lock. If the lock's lease cannot be renewed, the command is ended before
-    /// the lease can expire
+    /// Run a command while holding a lock. If the lock's lease cannot be renewed, the command is
+    /// ended before the lease can expire
     Lock(LockArguments),
-    /// Run a command while being the leader of an election, and publish VALUE; or observe the election
-    #[command(override_usage = "kv_client --port P elect NAME VALUE [--ttl D] -- COMMAND...\n       \
-                                kv_client --port P elect NAME --observe")]
+    /// Run a command while being the leader of an election, and publish VALUE; or observe the
+    /// election
+    #[command(
+        override_usage = "kv_client --port P elect NAME VALUE [--ttl D] -- COMMAND...\n       \
+                                kv_client --port P elect NAME --observe"
+    )]
     Elect(ElectArguments),
     /// Drop the history below a revision
     Compact {
@@ -195,10 +204,11 @@ pub(crate) enum ClientCommand {
         #[arg(long, value_name = "N")]
         max_bytes: Option<u64>,
     },
-    /// Print a table of the nodes. LAG is the number of committed entries that a node has not applied yet
+    /// Print a table of the nodes. LAG is the number of committed entries that a node has not
+    /// applied yet
     Status,
-    /// Run a local proxy that lets a browser without a certificate show the live view of a TLS cluster. It
-    /// exposes no keys or values
+    /// Run a local proxy that lets a browser without a certificate show the live view of a TLS
+    /// cluster. It exposes no keys or values
     View,
     /// Transfer leadership to another node. Prints `OK` once that node is the leader
     Transfer {
@@ -211,17 +221,18 @@ pub(crate) enum ClientCommand {
     /// List or change the members of the cluster
     #[command(subcommand, arg_required_else_help = false)]
     Member(MemberCommand),
-    /// Benchmark the cluster, with the same exactly-once writes, retries and failover as any client. Writes
-    /// keys that start with `bench/`. Prints progress to stderr and a summary to stdout. Exits with 1 if any
-    /// request failed or had an unknown outcome
+    /// Benchmark the cluster, with the same exactly-once writes, retries and failover as any
+    /// client. Writes keys that start with `bench/`. Prints progress to stderr and a summary to
+    /// stdout. Exits with 1 if any request failed or had an unknown outcome
     Bench(BenchArguments),
-    /// Make each given node take a snapshot now. Prints one line per node once its snapshot is durable
+    /// Make each given node take a snapshot now. Prints one line per node once its snapshot is
+    /// durable
     Snapshot,
-    /// Download a backup, which is a snapshot in etcd's format, from any node. It contains every write acknowledged
-    /// before the command started
+    /// Download a backup, which is a snapshot in etcd's format, from any node. It contains every
+    /// write acknowledged before the command started
     Backup {
-        /// The file to create; it must not exist. `-` writes the backup to standard output and the result to
-        /// stderr
+        /// The file to create; it must not exist. `-` writes the backup to standard output and the
+        /// result to stderr
         file: OsString,
         /// Replace an existing file, once the new backup is complete
         #[arg(long)]
@@ -252,7 +263,9 @@ impl ClientCommand {
                 | Self::Cas(_)
                 | Self::Txn(_)
                 | Self::Lease(
-                    LeaseCommand::Grant { .. } | LeaseCommand::Revoke { .. } | LeaseCommand::Limit { .. }
+                    LeaseCommand::Grant { .. }
+                        | LeaseCommand::Revoke { .. }
+                        | LeaseCommand::Limit { .. }
                 )
                 | Self::Compact { .. }
                 | Self::History { max_bytes: Some(_), .. }
@@ -328,8 +341,8 @@ pub(crate) enum SessionCommand {
     },
 }
 
-/// The subcommands of `kv_client member`. A command returns once the requested change is committed to the
-/// log. The leader then carries out the change step by step, even across failures.
+/// The subcommands of `kv_client member`. A command returns once the requested change is committed
+/// to the log. The leader then carries out the change step by step, even across failures.
 #[derive(Debug, Subcommand)]
 pub(crate) enum MemberCommand {
     /// List the members and how many of them may fail
@@ -338,7 +351,8 @@ pub(crate) enum MemberCommand {
     Add {
         /// The id of the new node, which is not in use
         id: NodeId,
-        /// The only address from which it may join. For kv_etcd, the host and port of its peer URL are required
+        /// The only address from which it may join. For kv_etcd, the host and port of its peer URL
+        /// are required
         #[arg(long, value_name = "HOST:PORT")]
         address: Option<String>,
         /// Add a read-only member, which serves reads and never votes
@@ -394,10 +408,12 @@ pub(crate) struct Wait {
 }
 
 impl Arguments {
-    /// Parses the command line and the environment. Returns an error for invalid usage, and also for `--help`
-    /// and `--version`.
+    /// Parses the command line and the environment. Returns an error for invalid usage, and also
+    /// for `--help` and `--version`.
     pub(crate) fn from_command_line() -> Result<Self, clap::Error> {
-        if let Some(message) = removed_tls_setting("--tls", &["KVSTORE_TLS"], "--cacert, --cert and --key") {
+        if let Some(message) =
+            removed_tls_setting("--tls", &["KVSTORE_TLS"], "--cacert, --cert and --key")
+        {
             return Err(invalid(message));
         }
         let mut arguments = Self::read(env::args_os().collect(), env::var_os(ENDPOINTS_VARIABLE))?;
@@ -418,8 +434,13 @@ impl Arguments {
         if matches!(arguments.command, ClientCommand::Generate(_)) {
             return Ok(arguments);
         }
-        let nodes = find_nodes(&arguments.port, arguments.host.as_deref(), &arguments.endpoints, environment)
-            .map_err(invalid)?;
+        let nodes = find_nodes(
+            &arguments.port,
+            arguments.host.as_deref(),
+            &arguments.endpoints,
+            environment,
+        )
+        .map_err(invalid)?;
         Ok(Self { nodes, last_is_literal, ..arguments })
     }
 
@@ -427,7 +448,8 @@ impl Arguments {
     fn read_credential(&self) -> Result<Option<Credential>, String> {
         let Some(files) = self.tls.files(self.nodes.scheme)? else { return Ok(None) };
         let credential = Credential::read(&files).map_err(|error| error.to_string())?;
-        if let Some(warning) = credential.first_to_expire().and_then(|first| first.expiry_warning(unix_now()))
+        if let Some(warning) =
+            credential.first_to_expire().and_then(|first| first.expiry_warning(unix_now()))
         {
             print_error(format_args!("kv_client: note: {warning}"));
         }
@@ -437,8 +459,9 @@ impl Arguments {
     /// Returns the client options: endpoints, timeout and credential.
     pub(crate) fn options(&self) -> Options {
         let timeout = self.limit().unwrap_or(self.command.default_timeout());
-        let mut options =
-            Options::new(&self.nodes.addresses).with_timeout(timeout).with_tls(self.credential.clone());
+        let mut options = Options::new(&self.nodes.addresses)
+            .with_timeout(timeout)
+            .with_tls(self.credential.clone());
         options.user.clone_from(&self.login);
         options
     }
@@ -466,11 +489,13 @@ impl Arguments {
         let pair = |pair: &[u8]| Some((digit(&pair[0])? * 16 + digit(pair.get(1)?)?) as u8);
         let name: Option<Vec<u8>> = bytes.chunks(2).map(pair).collect();
         let shown = String::from_utf8_lossy(bytes);
-        name.ok_or_else(|| format!("--hex: {shown} does not consist of pairs of hexadecimal digits"))
+        name.ok_or_else(|| {
+            format!("--hex: {shown} does not consist of pairs of hexadecimal digits")
+        })
     }
 
-    /// Returns whether the command's last argument, `last`, stands for standard input or output: it is `-`
-    /// and does not follow `--`.
+    /// Returns whether the command's last argument, `last`, stands for standard input or output: it
+    /// is `-` and does not follow `--`.
     pub(crate) fn is_stream(&self, last: &OsString) -> bool {
         last == "-" && !self.last_is_literal
     }
@@ -482,23 +507,27 @@ impl Arguments {
         Ok(Some(WriteId { client, sequence: Sequence(sequence) }))
     }
 
-    /// Returns whether the command writes a backup to standard output, so that nothing else may be printed
-    /// there.
+    /// Returns whether the command writes a backup to standard output, so that nothing else may be
+    /// printed there.
     pub(crate) fn is_backup_to_stdout(&self) -> bool {
         matches!(&self.command, ClientCommand::Backup { file, .. } if self.is_stream(file))
     }
 
-    /// Returns an error message if the options conflict with each other or do not apply to the subcommand.
+    /// Returns an error message if the options conflict with each other or do not apply to the
+    /// subcommand.
     fn conflict(&self) -> Option<&'static str> {
         if self.hex && !self.command.has_name() {
-            return Some("--hex applies only to commands that take a key, a prefix, a name or a session id");
+            return Some(
+                "--hex applies only to commands that take a key, a prefix, a name or a session id",
+            );
         }
         if self.client_id.is_some() != self.seq.is_some() {
             return Some("--client-id and --seq must be given together");
         }
         if self.client_id.is_some() && !self.command.is_write() {
             return Some(
-                "--client-id and --seq apply only to single writes, such as put, delete, cas and txn",
+                "--client-id and --seq apply only to single writes, such as put, delete, cas and \
+                 txn",
             );
         }
         match &self.command {
@@ -506,7 +535,8 @@ impl Arguments {
                 Some("cas takes KEY OLD NEW, or --absent KEY NEW")
             }
             ClientCommand::Backup { keep: Some(_), .. } => Some(
-                "--keep was removed: give each backup its own file name, and delete old files with `find -mtime`",
+                "--keep was removed: give each backup its own file name, and delete old files with \
+                 `find -mtime`",
             ),
             ClientCommand::Bench(load) => load.conflict(),
             _ => None,
@@ -530,7 +560,10 @@ fn invalid(message: impl Display) -> clap::Error {
 
 /// Returns whether `--json` is on the command line, even if the rest of it cannot be parsed.
 pub(crate) fn asks_for_json() -> bool {
-    env::args_os().skip(1).take_while(|argument| argument != "--").any(|argument| argument == "--json")
+    env::args_os()
+        .skip(1)
+        .take_while(|argument| argument != "--")
+        .any(|argument| argument == "--json")
 }
 
 /// Returns the raw bytes of an argument.
@@ -591,7 +624,10 @@ mod tests {
     #[test]
     fn node_lists_accept_commas_spaces_and_repeats() {
         for (options, expected) in [
-            ("--port|9001,9002|--host|::1|--endpoints|h:1", &["[::1]:9001", "[::1]:9002", "h:1"][..]),
+            (
+                "--port|9001,9002|--host|::1|--endpoints|h:1",
+                &["[::1]:9001", "[::1]:9002", "h:1"][..],
+            ),
             ("--port|9001, 9002,|--host|[::1]", &["[::1]:9001", "[::1]:9002"]),
             ("--port|9001|--port|9002 9001", &["127.0.0.1:9001", "127.0.0.1:9002"]),
             ("--endpoints|h:1, [::1]:2, 3,h:1", &["h:1", "[::1]:2", "127.0.0.1:3"]),
@@ -654,7 +690,10 @@ mod tests {
     fn global_options_work_before_or_after_the_subcommand() {
         for line in ["kv_client|--port|9001|--json|get|k", "kv_client|get|k|--json|--port|9001"] {
             let arguments = read(line, None).unwrap();
-            assert!(arguments.json && arguments.options().endpoints == ["127.0.0.1:9001"], "{line}");
+            assert!(
+                arguments.json && arguments.options().endpoints == ["127.0.0.1:9001"],
+                "{line}"
+            );
         }
     }
 

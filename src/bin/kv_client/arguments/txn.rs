@@ -5,8 +5,8 @@
 //! OP   = "put" WORD WORD | "delete" WORD | "get" WORD
 //! ```
 //!
-//! A word is quoted as in a POSIX shell, with single quotes, double quotes and backslashes. Nothing is
-//! expanded.
+//! A word is quoted as in a POSIX shell, with single quotes, double quotes and backslashes. Nothing
+//! is expanded.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
@@ -34,14 +34,17 @@ fn parse_each<T>(
     texts: &[OsString],
     parse: impl Fn(Scanner<'_>) -> Result<T, String>,
 ) -> Result<Vec<T>, String> {
-    let parse = |text| parse(Scanner(text)).map_err(|why| format!("{option} {}: {why}", shell_word(text)));
+    let parse =
+        |text| parse(Scanner(text)).map_err(|why| format!("{option} {}: {why}", shell_word(text)));
     texts.iter().map(|text| parse(text.as_bytes())).collect()
 }
 
 fn condition(mut text: Scanner<'_>, decode: DecodeKey<'_>) -> Result<Compare, String> {
     let field = text.take_while(u8::is_ascii_alphabetic);
     if !matches!(field, b"value" | b"version" | b"create" | b"mod") || !text.skip(b'(') {
-        return Err("a condition starts with value(KEY), version(KEY), create(KEY) or mod(KEY)".into());
+        return Err(
+            "a condition starts with value(KEY), version(KEY), create(KEY) or mod(KEY)".into()
+        );
     }
     let key = text.word(b")")?.ok_or("the key is missing between the parentheses")?;
     if !text.skip(b')') {
@@ -57,7 +60,11 @@ fn condition(mut text: Scanner<'_>, decode: DecodeKey<'_>) -> Result<Compare, St
     let operand = match text.words()?.as_slice() {
         [operand] => operand.clone(),
         [] => return Err("nothing follows the operator; write '' for an empty value".into()),
-        _ => return Err("several words follow the operator; quote a value that contains spaces".into()),
+        _ => {
+            return Err(
+                "several words follow the operator; quote a value that contains spaces".into()
+            );
+        }
     };
     let key = decode(&key)?;
     Ok(match field {
@@ -79,7 +86,9 @@ fn operation(mut text: Scanner<'_>, decode: DecodeKey<'_>) -> Result<Op, String>
         (b"put", [key, value]) => Ok(Put::new(decode(key)?, value.clone()).into()),
         (b"delete", [key]) => Ok(DeleteRange::new(KeyRange::key(decode(key)?)).into()),
         (b"get", [key]) => Ok(Range::new(KeyRange::key(decode(key)?)).into()),
-        (b"put", _) => Err("put takes KEY and VALUE; quote them if they are empty or contain spaces".into()),
+        (b"put", _) => {
+            Err("put takes KEY and VALUE; quote them if they are empty or contain spaces".into())
+        }
         (b"delete" | b"get", _) => {
             Err(format!("{} takes one KEY; quote it if it contains spaces", name.escape_ascii()))
         }
@@ -107,16 +116,19 @@ impl<'a> Scanner<'a> {
         taken
     }
 
-    /// Consumes one word, which ends at unquoted whitespace or at an unquoted byte from `ends`. Returns
-    /// `None` if no word comes next.
+    /// Consumes one word, which ends at unquoted whitespace or at an unquoted byte from `ends`.
+    /// Returns `None` if no word comes next.
     fn word(&mut self, ends: &[u8]) -> Result<Option<Vec<u8>>, &'static str> {
         self.0 = self.0.trim_ascii_start();
         let mut word: Option<Vec<u8>> = None;
-        while self.0.first().is_some_and(|byte| !byte.is_ascii_whitespace() && !ends.contains(byte)) {
+        while self.0.first().is_some_and(|byte| !byte.is_ascii_whitespace() && !ends.contains(byte))
+        {
             let word = word.get_or_insert_default();
             match self.next_byte() {
                 Some(quote @ (b'\'' | b'"')) => self.quoted(quote, word)?,
-                Some(b'\\') => word.push(self.next_byte().ok_or("nothing follows the last backslash")?),
+                Some(b'\\') => {
+                    word.push(self.next_byte().ok_or("nothing follows the last backslash")?)
+                }
                 byte => word.extend(byte),
             }
         }

@@ -7,10 +7,12 @@ use std::io::{self, BufRead, BufReader, Write};
 use kvstore_client::Secret;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
-/// The variable that replaces `--user`. Other users of the machine can see a command line, but not the environment.
+/// The variable that replaces `--user`. Other users of the machine can see a command line, but not
+/// the environment.
 const USER_VARIABLE: &str = "KVSTORE_USER";
 
-/// Splits the `NAME[:PASSWORD]` in `flag`, or else in the environment. Asks for a missing password on the terminal.
+/// Splits the `NAME[:PASSWORD]` in `flag`, or else in the environment. Asks for a missing password
+/// on the terminal.
 pub(super) fn read(flag: Option<String>) -> io::Result<Option<(String, Secret)>> {
     let Some(text) = flag.or(env::var(USER_VARIABLE).ok()).filter(|text| !text.is_empty()) else {
         return Ok(None);
@@ -21,7 +23,8 @@ pub(super) fn read(flag: Option<String>) -> io::Result<Option<(String, Secret)>>
     }))
 }
 
-/// Reads a password without showing it. The standard input is left alone, because it may hold a value to store.
+/// Reads a password without showing it. The standard input is left alone, because it may hold a
+/// value to store.
 fn ask() -> io::Result<Secret> {
     let mut terminal = File::options().read(true).write(true).open("/dev/tty")?;
     let usual = tcgetattr(&terminal)?;
@@ -30,7 +33,8 @@ fn ask() -> io::Result<Secret> {
     hidden.local_modes.insert(LocalModes::ECHONL);
     tcsetattr(&terminal, OptionalActions::Now, &hidden)?;
     let mut line = String::new();
-    let result = write!(terminal, "Password: ").and_then(|()| BufReader::new(&terminal).read_line(&mut line));
+    let result = write!(terminal, "Password: ")
+        .and_then(|()| BufReader::new(&terminal).read_line(&mut line));
     tcsetattr(&terminal, OptionalActions::Now, &usual)?;
     result.map(|_| Secret::new(line.trim_end_matches('\n')))
 }

@@ -1,4 +1,5 @@
-//! `kv_client backup`: fetches a snapshot in etcd's format, chunk by chunk, into a file or to standard output.
+//! `kv_client backup`: fetches a snapshot in etcd's format, chunk by chunk, into a file or to
+//! standard output.
 
 mod partial_file;
 
@@ -20,7 +21,8 @@ use ring::digest::{Context, SHA256};
 
 use crate::Failure;
 
-/// How many times a download may begin. A node cancels one if several together need too much memory.
+/// How many times a download may begin. A node cancels one if several together need too much
+/// memory.
 const MAX_ATTEMPTS: usize = 20;
 /// How long each request after the download may delay the exit.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,22 +45,29 @@ struct Progress {
 
 /// Downloads a backup, reports it to the cluster for its metrics, and returns its summary.
 ///
-/// The download survives broken connections. It starts over if its node fails or cancels it, unless part of it
-/// has already gone to standard output. The client's timeout applies to each chunk.
+/// The download survives broken connections. It starts over if its node fails or cancels it, unless
+/// part of it has already gone to standard output. The client's timeout applies to each chunk.
 pub(crate) fn make(client: &Client, target: &Target<'_>) -> Result<Reply<Summary>, Failure> {
     target.check()?;
     let leftover = PartialFile::removed_if_killed().map_err(Failure::Signals)?;
     let progress = Arc::new(Progress::default());
     let reported = Arc::clone(&progress);
-    let _reporter = ProgressReporter::begin("kv_client", move || match reported.total.load(Relaxed) {
-        0 => "waiting for a snapshot".to_owned(),
-        total => format!("{} of {} MiB", reported.received.load(Relaxed) >> 20, total.div_ceil(1 << 20)),
-    });
+    let _reporter =
+        ProgressReporter::begin("kv_client", move || match reported.total.load(Relaxed) {
+            0 => "waiting for a snapshot".to_owned(),
+            total => format!(
+                "{} of {} MiB",
+                reported.received.load(Relaxed) >> 20,
+                total.div_ceil(1 << 20)
+            ),
+        });
     for _ in 0..MAX_ATTEMPTS {
-        // If an earlier attempt failed for a cause that is not limited to its node, this request reports that cause.
+        // If an earlier attempt failed for a cause that is not limited to its node, this request
+        // reports that cause.
         let first = client.export(None)?;
         let export = first.value.export;
-        let saved = target.save(&leftover, |write| download(client, first.value.clone(), &progress, write));
+        let saved =
+            target.save(&leftover, |write| download(client, first.value.clone(), &progress, write));
         if let Err(Failure::Torn) = saved
             && let Target::File { .. } = target
         {
@@ -87,7 +96,8 @@ type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), BackupError>;
 
 /// Passes the `first` chunk of an export and all later ones to `write`.
 ///
-/// The last chunk is the checksum. It is withheld unless it matches, so that a damaged output cannot be restored.
+/// The last chunk is the checksum. It is withheld unless it matches, so that a damaged output
+/// cannot be restored.
 fn download(
     client: &Client,
     first: ExportChunk,
@@ -100,7 +110,8 @@ fn download(
     let mut checksum = Context::new(&SHA256);
     while remaining_bytes > 0 {
         let offset = total_bytes - remaining_bytes;
-        // The write blocks if the output is a pipe with a slow reader, so update the progress first.
+        // The write blocks if the output is a pipe with a slow reader, so update the progress
+        // first.
         progress.received.store(offset, Relaxed);
         checksum.update(&chunk);
         write(&chunk)?;
@@ -127,12 +138,13 @@ impl Target<'_> {
                 Ok(BackupWriter::check_name(&mut disk, &name, *may_replace)?)
             }
             Target::Stdout if io::stdout().is_terminal() => {
-                let message = "cannot write a binary backup to a terminal: redirect standard output, or give a \
-                     file name";
+                let message = "cannot write a binary backup to a terminal: redirect standard \
+                     output, or give a file name";
                 Err(Failure::Place(message.to_owned()))
             }
             Target::Stdout if stdout().was_closed() => Err(Failure::Place(
-                "standard output is closed or is /dev/null: redirect it, or give a file name".to_owned(),
+                "standard output is closed or is /dev/null: redirect it, or give a file name"
+                    .to_owned(),
             )),
             Target::Stdout => Ok(()),
         }
@@ -173,7 +185,8 @@ fn place_of(path: &Path) -> Result<(FileDisk, String), Failure> {
     let unusable = |why: &str| {
         let path = path.display();
         Failure::Place(format!(
-            "cannot store a backup as {path}: {why}; give the path of a file in an existing directory"
+            "cannot store a backup as {path}: {why}; give the path of a file in an existing \
+             directory"
         ))
     };
     // Never replace a device or a directory, even with `--force`.

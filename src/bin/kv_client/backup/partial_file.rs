@@ -16,17 +16,21 @@ impl PartialFile {
     /// Installs signal handlers that remove the unfinished file before the process exits.
     pub(super) fn removed_if_killed() -> io::Result<Self> {
         let path = Arc::default();
-        // Leave out the signals that this process was started to ignore, such as SIGHUP under `nohup`.
-        let deadly = [SIGHUP, SIGINT, SIGQUIT, SIGTERM].into_iter().filter(|signal| !ignores_signal(*signal));
+        // Leave out the signals that this process was started to ignore, such as SIGHUP under
+        // `nohup`.
+        let deadly = [SIGHUP, SIGINT, SIGQUIT, SIGTERM]
+            .into_iter()
+            .filter(|signal| !ignores_signal(*signal));
         let mut signals = Signals::new(deadly)?;
         pid_one::stop_exiting_on_signal();
         let leftover = Self(Arc::clone(&path));
         thread::Builder::new().name("signals".to_owned()).spawn(move || {
             if let Some(signal) = signals.forever().next() {
-                // Hold the lock until the process exits, so that the main thread cannot create another
-                // unfinished file after the cleanup.
+                // Hold the lock until the process exits, so that the main thread cannot create
+                // another unfinished file after the cleanup.
                 let path = path.lock().unwrap_or_else(PoisonError::into_inner);
-                // If the file has already been renamed to its final name, there is nothing to remove.
+                // If the file has already been renamed to its final name, there is nothing to
+                // remove.
                 _ = path.as_ref().map(fs::remove_file);
                 pid_one::terminate(signal);
             }
@@ -34,8 +38,9 @@ impl PartialFile {
         Ok(leftover)
     }
 
-    /// Creates a file by calling `begin`, and records its path for removal on a signal. A signal that arrives
-    /// meanwhile is handled only after the path is recorded, so the file cannot be left behind.
+    /// Creates a file by calling `begin`, and records its path for removal on a signal. A signal
+    /// that arrives meanwhile is handled only after the path is recorded, so the file cannot be
+    /// left behind.
     pub(super) fn begin<T, E>(
         &self,
         begin: impl FnOnce() -> Result<T, E>,

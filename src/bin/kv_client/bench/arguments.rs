@@ -18,8 +18,8 @@ pub(crate) struct BenchArguments {
     #[arg(long, value_name = "P", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1_024))]
     pub(crate) pipeline: u32,
-    /// Open loop: schedule R evenly spaced requests per second. Latency is measured from the time a request
-    /// was due, so it includes any wait for a free session
+    /// Open loop: schedule R evenly spaced requests per second. Latency is measured from the time a
+    /// request was due, so it includes any wait for a free session
     #[arg(long, value_name = "R")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     pub(crate) rate: Option<u64>,
@@ -48,13 +48,19 @@ pub(crate) struct BenchArguments {
 impl BenchArguments {
     /// Returns an error message if an option does not apply to the chosen operation.
     pub(crate) fn conflict(&self) -> Option<&'static str> {
-        let shapes_requests = self.pipeline > 1 || self.rate.is_some() || self.idle > 0 || self.data.fill;
+        let shapes_requests =
+            self.pipeline > 1 || self.rate.is_some() || self.idle > 0 || self.data.fill;
         match self.op {
-            op if op != Op::Mixed && self.data.reads.is_some() => Some("--reads requires --op mixed"),
-            op if op != Op::Watch && self.watchers.is_some() => Some("--watchers requires --op watch"),
-            Op::Watch if (self.data.value_bytes as usize) < TIMESTAMP_BYTES => {
-                Some("--op watch needs --value-bytes 16 or more, because each value contains a timestamp")
+            op if op != Op::Mixed && self.data.reads.is_some() => {
+                Some("--reads requires --op mixed")
             }
+            op if op != Op::Watch && self.watchers.is_some() => {
+                Some("--watchers requires --op watch")
+            }
+            Op::Watch if (self.data.value_bytes as usize) < TIMESTAMP_BYTES => Some(
+                "--op watch needs --value-bytes 16 or more, because each value contains a \
+                 timestamp",
+            ),
             Op::Lock if shapes_requests => {
                 Some("--op lock does not take --pipeline, --rate, --idle or --fill")
             }
@@ -111,9 +117,11 @@ pub(crate) enum Op {
 pub(crate) enum DistributionName {
     /// Every key is equally likely
     Uniform,
-    /// The k-th most popular key has a probability proportional to 1/k^0.99; popular keys are scattered
+    /// The k-th most popular key has a probability proportional to 1/k^0.99; popular keys are
+    /// scattered
     Zipfian,
-    /// Writes cycle through the keys; reads prefer recently written keys, with a zipfian distribution
+    /// Writes cycle through the keys; reads prefer recently written keys, with a zipfian
+    /// distribution
     Latest,
 }
 

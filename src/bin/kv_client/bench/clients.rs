@@ -1,8 +1,9 @@
-//! Runs many benchmark clients on one thread. Each is a [`Driver`], like the one inside every blocking client,
-//! so the benchmark sees a failover as real users do.
+//! Runs many benchmark clients on one thread. Each is a [`Driver`], like the one inside every
+//! blocking client, so the benchmark sees a failover as real users do.
 //!
-//! The benchmark may share a machine with the nodes it measures, so requests must be cheap. In each turn of
-//! the loop, a connection's responses are read together, and its requests are written together.
+//! The benchmark may share a machine with the nodes it measures, so requests must be cheap. In each
+//! turn of the loop, a connection's responses are read together, and its requests are written
+//! together.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -21,7 +22,8 @@ use super::pace::Pace;
 use super::poll::SocketPoll;
 use super::workload::{Task, TaskKind, Workload};
 
-/// The maximum number of concurrent dials for idle connections, because a listener's accept queue is short.
+/// The maximum number of concurrent dials for idle connections, because a listener's accept queue
+/// is short.
 const MAX_CONCURRENT_DIALS: usize = 256;
 /// How long to wait for the nodes to close the benchmark's sessions.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -59,8 +61,8 @@ pub(super) struct Load<'a> {
 
 /// The benchmark's clients, and the event loop that drives them.
 ///
-/// Invariants: `free` names each working client once for every further request that it may have in flight.
-/// `next_due` is no later than any client's `due`.
+/// Invariants: `free` names each working client once for every further request that it may have in
+/// flight. `next_due` is no later than any client's `due`.
 pub(super) struct Clients {
     socket_poll: SocketPoll,
     registry: Arc<Registry>,
@@ -83,8 +85,8 @@ pub(super) struct Clients {
 }
 
 impl Clients {
-    /// Creates the clients. Each starts at a different endpoint, which spreads reads over all of the given
-    /// nodes.
+    /// Creates the clients. Each starts at a different endpoint, which spreads reads over all of
+    /// the given nodes.
     pub(super) fn new(options: &Options, working: usize, pipeline: usize) -> io::Result<Self> {
         let socket_poll = SocketPoll::new()?;
         let mut this = Self {
@@ -119,13 +121,14 @@ impl Clients {
             dispatcher.set_user(name, password, rand::random());
         }
         let driver = Driver::new(dispatcher, self.options.tls.clone(), registration);
-        let client = BenchClient { driver, requests: BTreeMap::new(), due: Instant::MAX, is_ready: false };
+        let client =
+            BenchClient { driver, requests: BTreeMap::new(), due: Instant::MAX, is_ready: false };
         self.clients.push(client);
         index
     }
 
-    /// Restricts all clients to the cluster that the first one has connected to. They start at different
-    /// nodes, and could otherwise measure different clusters.
+    /// Restricts all clients to the cluster that the first one has connected to. They start at
+    /// different nodes, and could otherwise measure different clusters.
     pub(super) fn use_one_cluster(&mut self) {
         let (first, others) = self.clients.split_first_mut().expect("there is at least one client");
         for other in others {
@@ -145,7 +148,8 @@ impl Clients {
             self.report_finished(now, load);
             let next_request = self.send_what_is_due(now, load);
             self.drive_ready(now);
-            // Extend the final interval a little, so that it includes the responses to the last requests.
+            // Extend the final interval a little, so that it includes the responses to the last
+            // requests.
             let grace = if next_request.is_none() { load.interval / 10 } else { Duration::ZERO };
             if next_interval + grace <= now {
                 (load.on_interval)(load.measurements.end_interval(now), self.leader);
@@ -164,7 +168,8 @@ impl Clients {
         }
     }
 
-    /// Opens `count` idle connections, spread over the endpoints, and returns how many the nodes accepted.
+    /// Opens `count` idle connections, spread over the endpoints, and returns how many the nodes
+    /// accepted.
     pub(super) fn open_idle(&mut self, count: usize) -> io::Result<usize> {
         let endpoints = self.options.endpoints.clone();
         let deadline = self.clock.now() + self.options.timeout;
@@ -177,7 +182,8 @@ impl Clients {
                 self.clients[index].mark_ready(index, &mut self.ready);
             }
             self.drive_ready(now);
-            while self.clock.now() < deadline && self.dispatchers(begun).any(Dispatcher::has_background_work)
+            while self.clock.now() < deadline
+                && self.dispatchers(begun).any(Dispatcher::has_background_work)
             {
                 self.turn(deadline, None)?;
             }
@@ -200,13 +206,16 @@ impl Clients {
         let now = self.clock.now();
         self.clients.iter_mut().for_each(|client| client.driver.close_sessions(now));
         let until = now + CLOSE_TIMEOUT;
-        while self.clock.now() < until && self.dispatchers(0).any(Dispatcher::has_unanswered_requests) {
+        while self.clock.now() < until
+            && self.dispatchers(0).any(Dispatcher::has_unanswered_requests)
+        {
             self.turn(until, None)?;
         }
         Ok(())
     }
 
-    /// Runs one turn of the loop: waits for socket events or a timer, and drives the clients that they concern.
+    /// Runs one turn of the loop: waits for socket events or a timer, and drives the clients that
+    /// they concern.
     fn turn(&mut self, until: Instant, next_request: Option<Instant>) -> io::Result<()> {
         let now = self.clock.now();
         let until = if self.finished.is_empty() { until.min(self.next_due) } else { now };
@@ -230,8 +239,8 @@ impl Clients {
         Ok(())
     }
 
-    /// Starts the requests that are due, as far as the clients have capacity. Returns when the next request is
-    /// due, or `None` if the run has no more requests.
+    /// Starts the requests that are due, as far as the clients have capacity. Returns when the next
+    /// request is due, or `None` if the run has no more requests.
     fn send_what_is_due(&mut self, now: Instant, load: &mut Load<'_>) -> Option<Instant> {
         if load.is_over.load(Ordering::Relaxed) {
             load.pace.stop(now);
@@ -248,7 +257,9 @@ impl Clients {
             let dispatcher = &mut client.driver.dispatcher;
             let deadline = now + self.options.timeout;
             let call = match &task.call {
-                TaskKind::Write(operation) => dispatcher.begin_write(now, deadline, operation.clone(), None),
+                TaskKind::Write(operation) => {
+                    dispatcher.begin_write(now, deadline, operation.clone(), None)
+                }
                 TaskKind::Read(body) => dispatcher.begin(now, deadline, body.clone()),
             };
             client.requests.insert(call, InFlightRequest { task, intended: due });
@@ -261,7 +272,12 @@ impl Clients {
             match result {
                 Ok(response) => {
                     let outcome = load.workload.on_response(task, response.value);
-                    load.measurements.on_response(now, now.since(intended), outcome, response.attempts);
+                    load.measurements.on_response(
+                        now,
+                        now.since(intended),
+                        outcome,
+                        response.attempts,
+                    );
                 }
                 Err(error) => load.measurements.on_error(error),
             }
@@ -276,7 +292,8 @@ impl Clients {
             client.due = client.driver.turn(now);
             self.next_due = self.next_due.min(client.due);
             while let Some((call, result)) = client.driver.next_finished() {
-                let request = client.requests.remove(&call).expect("every call belongs to a request");
+                let request =
+                    client.requests.remove(&call).expect("every call belongs to a request");
                 self.leader = client.driver.dispatcher.leader().or(self.leader);
                 self.finished.push((request, result));
                 self.free.push_back(index);

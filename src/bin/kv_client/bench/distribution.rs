@@ -1,8 +1,9 @@
 //! The key distributions of the YCSB benchmark.
 //!
-//! The zipfian distribution draws rank `k` (from 1) with a probability proportional to `1 / k^0.99`. Like
-//! YCSB, it uses the method of Gray et al., "Quickly generating billion-record synthetic databases" (SIGMOD
-//! 1994), which is exact for the first two ranks and a close approximation for the rest.
+//! The zipfian distribution draws rank `k` (from 1) with a probability proportional to
+//! `1 / k^0.99`. Like YCSB, it uses the method of Gray et al., "Quickly generating billion-record
+//! synthetic databases" (SIGMOD 1994), which is exact for the first two ranks and a close
+//! approximation for the rest.
 
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -86,8 +87,8 @@ impl Zipfian {
     }
 }
 
-/// Returns the sum of `k^-0.99` for `k` from 1 to `items`. Adds the first 100,000 terms exactly, and
-/// approximates the rest with an integral.
+/// Returns the sum of `k^-0.99` for `k` from 1 to `items`. Adds the first 100,000 terms exactly,
+/// and approximates the rest with an integral.
 fn zeta(items: u64) -> f64 {
     const EXACT: u64 = 100_000;
     let term = |rank: u64| (rank as f64).powf(-THETA);
@@ -99,12 +100,14 @@ fn zeta(items: u64) -> f64 {
     first + integral(items) - integral(EXACT) + (term(items) - term(EXACT)) / 2.0
 }
 
-/// Hashes a popularity rank with FNV-1a, as YCSB does, so that the popular keys are scattered over the key
-/// space.
+/// Hashes a popularity rank with FNV-1a, as YCSB does, so that the popular keys are scattered over
+/// the key space.
 fn fnv(rank: u64) -> u64 {
     const OFFSET: u64 = 0xCBF2_9CE4_8422_2325;
     const PRIME: u64 = 0x0000_0100_0000_01B3;
-    rank.to_le_bytes().iter().fold(OFFSET, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(PRIME))
+    rank.to_le_bytes()
+        .iter()
+        .fold(OFFSET, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(PRIME))
 }
 
 #[cfg(test)]
@@ -125,8 +128,8 @@ mod tests {
         counts
     }
 
-    /// Returns the exact zipfian probability that a draw from `items` ranks is among the `first` most popular
-    /// ones.
+    /// Returns the exact zipfian probability that a draw from `items` ranks is among the `first`
+    /// most popular ones.
     fn law(first: u64, items: u64) -> f64 {
         let sum = |upto: u64| (1..=upto).map(|rank| (rank as f64).powf(-THETA)).sum::<f64>();
         sum(first) / sum(items)
@@ -153,7 +156,11 @@ mod tests {
     fn zeta_approximation_matches_the_exact_sum() {
         for items in [1, 100_000, 100_001, 3_000_000] {
             let sum: f64 = (1..=items).map(|rank| (rank as f64).powf(-THETA)).sum();
-            assert!((zeta(items) - sum).abs() < 1e-6, "{items} items: got {}, expected {sum}", zeta(items));
+            assert!(
+                (zeta(items) - sum).abs() < 1e-6,
+                "{items} items: got {}, expected {sum}",
+                zeta(items)
+            );
         }
     }
 
@@ -185,13 +192,18 @@ mod tests {
         assert_eq!((written[0], written[999], written[1_000], written[1_300]), (0, 999, 0, 300));
         let shares = counts(keys, |rng| distribution.read(rng));
         let last_ten: f64 = shares[291..=300].iter().sum();
-        assert!((last_ten - law(10, keys)).abs() < 0.02, "got {last_ten}, expected {}", law(10, keys));
+        assert!(
+            (last_ten - law(10, keys)).abs() < 0.02,
+            "got {last_ten}, expected {}",
+            law(10, keys)
+        );
         assert!(shares[300] > shares[299] && shares[299] > shares[298]);
     }
 
     #[test]
     fn one_key_is_always_chosen_whatever_the_distribution() {
-        for name in [DistributionName::Uniform, DistributionName::Zipfian, DistributionName::Latest] {
+        for name in [DistributionName::Uniform, DistributionName::Zipfian, DistributionName::Latest]
+        {
             let mut distribution = Distribution::new(name, 1);
             let mut rng = StdRng::seed_from_u64(1);
             for _ in 0..100 {

@@ -1,7 +1,7 @@
 //! `--op lock`: clients that take turns at one lock.
 //!
-//! Each client is a thread that uses the library's blocking lock. A response is one acquisition, and its
-//! latency is the time spent waiting for the lock.
+//! Each client is a thread that uses the library's blocking lock. A response is one acquisition,
+//! and its latency is the time spent waiting for the lock.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
@@ -46,7 +46,9 @@ pub(super) fn measure(
     for client in clients {
         let turns = Arc::clone(&turns);
         let sender = sender.clone();
-        thread::Builder::new().spawn(move || contend(&client, &turns, &sender)).map_err(cannot_run)?;
+        thread::Builder::new()
+            .spawn(move || contend(&client, &turns, &sender))
+            .map_err(cannot_run)?;
     }
     drop(sender);
     let mut measurements = Measurements::new(began);

@@ -33,7 +33,8 @@ impl Latencies {
         self.0.len()
     }
 
-    /// Returns the latency in microseconds at the quantile `share` (0 to 1), or zero if there are no samples.
+    /// Returns the latency in microseconds at the quantile `share` (0 to 1), or zero if there are
+    /// no samples.
     pub(super) fn at(&self, share: f64) -> f64 {
         self.0.value_at_quantile(share) as f64 / 1e3
     }
@@ -83,7 +84,8 @@ pub(super) struct Measurements {
     last_response: Instant,
     /// When the run ended, or the time of the latest response while it is still running.
     ended: Instant,
-    /// The longest time in which no client got a response, including the gaps at the start and end of the run.
+    /// The longest time in which no client got a response, including the gaps at the start and end
+    /// of the run.
     pub(super) longest_gap: Duration,
     interval_began: Instant,
     failures_before: u64,
@@ -94,7 +96,13 @@ impl Measurements {
         Self { began: now, last_response: now, ended: now, interval_began: now, ..Self::default() }
     }
 
-    pub(super) fn on_response(&mut self, now: Instant, latency: Duration, outcome: Outcome, attempts: u32) {
+    pub(super) fn on_response(
+        &mut self,
+        now: Instant,
+        latency: Duration,
+        outcome: Outcome,
+        attempts: u32,
+    ) {
         self.responses += 1;
         self.resent += u64::from(attempts.saturating_sub(1));
         match outcome {
@@ -108,8 +116,8 @@ impl Measurements {
         self.last_response = now;
     }
 
-    /// Records `now` as the end of the run. The time since the last response counts towards the longest gap
-    /// between responses.
+    /// Records `now` as the end of the run. The time since the last response counts towards the
+    /// longest gap between responses.
     pub(super) fn on_end(&mut self, now: Instant) {
         let gap = now.since(self.last_response);
         self.longest_gap = self.longest_gap.max(gap);
@@ -204,10 +212,18 @@ mod tests {
         measurements.on_response(at(1_500), Duration::from_micros(300), Outcome::Done, 1);
         measurements.on_error(Error::unexpected_result());
         let second = measurements.end_interval(at(2_000));
-        assert_eq!((second.responses, second.failures, second.length), (1, 1, Duration::from_secs(1)));
+        assert_eq!(
+            (second.responses, second.failures, second.length),
+            (1, 1, Duration::from_secs(1))
+        );
         assert!((second.p50_us - 300.0).abs() < 0.3, "{second:?}");
         assert_eq!(
-            (measurements.responses, measurements.not_found, measurements.resent, measurements.failures()),
+            (
+                measurements.responses,
+                measurements.not_found,
+                measurements.resent,
+                measurements.failures()
+            ),
             (2, 1, 2, 2)
         );
     }

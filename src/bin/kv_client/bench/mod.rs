@@ -1,13 +1,13 @@
 //! `kv_client bench`: generates load and measures throughput and latency.
 //!
-//! The benchmark runs three phases on the same connections. A warm-up fills the pipeline of each client once,
-//! which opens the connections and sessions. With `--fill`, the second phase writes every key once. Only the
-//! third phase is measured.
+//! The benchmark runs three phases on the same connections. A warm-up fills the pipeline of each
+//! client once, which opens the connections and sessions. With `--fill`, the second phase writes
+//! every key once. Only the third phase is measured.
 //!
-//! [`arguments`] defines the options. [`workload`] and [`distribution`] generate the requests, and [`pace`]
-//! schedules them. [`clients`] sends them, and waits in [`poll`]. [`measurements`] records the
-//! results, and [`report`] prints them. [`watchers`] receives the events of `--op watch`, and [`locks`] runs
-//! `--op lock`, which has a single phase.
+//! [`arguments`] defines the options. [`workload`] and [`distribution`] generate the requests, and
+//! [`pace`] schedules them. [`clients`] sends them, and waits in [`poll`]. [`measurements`] records
+//! the results, and [`report`] prints them. [`watchers`] receives the events of `--op watch`, and
+//! [`locks`] runs `--op lock`, which has a single phase.
 
 pub(crate) mod arguments;
 mod clients;
@@ -39,8 +39,8 @@ use workload::{Task, Workload};
 
 use crate::Failure;
 
-/// The benchmark stops if no request succeeds for this many times the request timeout, because the cluster is
-/// then probably down.
+/// The benchmark stops if no request succeeds for this many times the request timeout, because the
+/// cluster is then probably down.
 const MAX_FAILED_TIMEOUTS: u32 = 12;
 
 /// How many requests the warm-up sends at a time. TLS handshakes are slow on both sides, so if all
@@ -48,18 +48,25 @@ const MAX_FAILED_TIMEOUTS: u32 = 12;
 const MAX_CONCURRENT_CONNECTS: u64 = 64;
 
 /// Runs the benchmark, and returns whether every request succeeded.
-pub(crate) fn run(arguments: &BenchArguments, options: &Options, json: bool) -> Result<bool, Failure> {
+pub(crate) fn run(
+    arguments: &BenchArguments,
+    options: &Options,
+    json: bool,
+) -> Result<bool, Failure> {
     net::raise_descriptor_limit(); // If the limit stays too low, connecting fails later with an error.
     let is_over = end_early_on_signal().map_err(cannot_run)?;
     let seconds = StopCondition::Elapsed(Duration::from_secs(arguments.seconds));
     let until = arguments.count.map_or(seconds, StopCondition::Count);
     if arguments.op == Op::Lock {
         let measurements = &locks::measure(arguments, until, options, &is_over)?;
-        print(report::Result { arguments, measurements, deliveries: None, unsent: 0, idle: 0 }, json)?;
+        print(
+            report::Result { arguments, measurements, deliveries: None, unsent: 0, idle: 0 },
+            json,
+        )?;
         return Ok(measurements.failures() == 0);
     }
-    let clients =
-        Clients::new(options, arguments.clients as usize, arguments.pipeline as usize).map_err(cannot_run)?;
+    let clients = Clients::new(options, arguments.clients as usize, arguments.pipeline as usize)
+        .map_err(cannot_run)?;
     let workload = Workload::new(arguments.op, &arguments.data, rand::random());
     let timeout = options.timeout * MAX_FAILED_TIMEOUTS;
     let mut bench = Bench { arguments, clients, workload, is_over, timeout };
@@ -68,8 +75,8 @@ pub(crate) fn run(arguments: &BenchArguments, options: &Options, json: bool) -> 
     if arguments.data.fill {
         bench.fill()?;
     }
-    let watchers =
-        (arguments.op == Op::Watch).then(|| Watchers::start(options, arguments.watchers.unwrap_or(1)));
+    let watchers = (arguments.op == Op::Watch)
+        .then(|| Watchers::start(options, arguments.watchers.unwrap_or(1)));
     let watchers = watchers.transpose()?;
     report::heading(&report::describe(arguments));
     let (mut measurements, unsent) =
@@ -77,7 +84,10 @@ pub(crate) fn run(arguments: &BenchArguments, options: &Options, json: bool) -> 
     let deliveries = watchers.map(|watchers| watchers.finish(|error| measurements.on_error(error)));
     let deliveries = deliveries.as_ref();
     let idle = bench.clients.idle();
-    print(report::Result { arguments, measurements: &measurements, deliveries, unsent, idle }, json)?;
+    print(
+        report::Result { arguments, measurements: &measurements, deliveries, unsent, idle },
+        json,
+    )?;
     bench.clients.close_sessions().map_err(cannot_run)?;
     Ok(measurements.failures() == 0)
 }
@@ -88,7 +98,8 @@ fn print(result: report::Result<'_>, json: bool) -> io::Result<()> {
     ignore_broken_pipe(printed.and_then(|()| out.flush()))
 }
 
-/// Creates `count` blocking clients. Each starts at a different endpoint, which spreads them over the nodes.
+/// Creates `count` blocking clients. Each starts at a different endpoint, which spreads them over
+/// the nodes.
 fn connect_blocking(options: &Options, count: u32) -> Result<Vec<Client>, Error> {
     let connect = |client: usize| {
         let mut options = options.clone();
@@ -110,8 +121,9 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    /// Warms up by sending as many requests as can be in flight. Capacity is used in FIFO order, so every
-    /// client opens its connections. The first request goes alone, and decides which cluster is measured.
+    /// Warms up by sending as many requests as can be in flight. Capacity is used in FIFO order, so
+    /// every client opens its connections. The first request goes alone, and decides which cluster
+    /// is measured.
     fn connect(&mut self, requests: u64) -> Result<(), Failure> {
         self.warm_up(1)?;
         self.clients.use_one_cluster();
@@ -150,7 +162,8 @@ impl Bench<'_> {
         all_answered(measurements)
     }
 
-    /// Runs one phase. Returns its measurements, and the number of requests that were due but never sent.
+    /// Runs one phase. Returns its measurements, and the number of requests that were due but never
+    /// sent.
     fn load(
         &mut self,
         rate: Option<u64>,
@@ -188,8 +201,8 @@ impl Bench<'_> {
     }
 }
 
-/// Returns an error if any request of the warm-up or fill phase failed, since the measurement would then be
-/// misleading.
+/// Returns an error if any request of the warm-up or fill phase failed, since the measurement would
+/// then be misleading.
 fn all_answered(measurements: Measurements) -> Result<(), Failure> {
     measurements.first_error.map_or(Ok(()), |error| Err(error.into()))
 }
@@ -198,8 +211,8 @@ fn cannot_run(error: io::Error) -> Failure {
     Error::out_of_resources("run the benchmark", &error).into()
 }
 
-/// Returns a flag that the first SIGINT or SIGTERM sets, so that the benchmark stops and prints its summary.
-/// A second signal exits immediately.
+/// Returns a flag that the first SIGINT or SIGTERM sets, so that the benchmark stops and prints its
+/// summary. A second signal exits immediately.
 fn end_early_on_signal() -> io::Result<Arc<AtomicBool>> {
     let is_over = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM] {

@@ -13,9 +13,9 @@ pub(super) enum StopCondition {
 
 /// The schedule of a benchmark run's requests.
 ///
-/// In a closed loop, a request is due as soon as a client has capacity for it. In an open loop (`--rate`),
-/// request n is due n / rate seconds after the start, and any wait for capacity counts towards its
-/// latency.
+/// In a closed loop, a request is due as soon as a client has capacity for it. In an open loop
+/// (`--rate`), request n is due n / rate seconds after the start, and any wait for capacity counts
+/// towards its latency.
 pub(super) struct Pace {
     began: Instant,
     /// Requests per second for an open loop, or `None` for a closed loop.
@@ -36,14 +36,15 @@ impl Pace {
         let due = self.rate.map_or(now, |rate| self.intended(rate));
         let goes_on = match self.until {
             StopCondition::Count(count) => self.taken < count,
-            // No request is sent after the run's time is up, even one that was due earlier. `unsent` counts
-            // the requests that were left out.
+            // No request is sent after the run's time is up, even one that was due earlier.
+            // `unsent` counts the requests that were left out.
             StopCondition::Elapsed(time) => due.max(now) < self.began + time,
         };
         (goes_on && now < self.stopped_at).then_some(due)
     }
 
-    /// Counts the next request as sent. Call this only once the time that `due` returned has been reached.
+    /// Counts the next request as sent. Call this only once the time that `due` returned has been
+    /// reached.
     pub(super) fn take(&mut self) {
         self.taken += 1;
     }

@@ -10,8 +10,8 @@ use mio::{Events, Poll, Registry, Token};
 const TIMER: Token = Token(usize::MAX);
 const EVENTS: usize = 1024;
 
-/// A poll with an additional timer on Linux, where its timeout has only millisecond resolution. The timeout of
-/// kqueue is precise.
+/// A poll with an additional timer on Linux, where its timeout has only millisecond resolution. The
+/// timeout of kqueue is precise.
 pub(super) struct SocketPoll {
     poll: Poll,
     events: Events,
@@ -34,8 +34,9 @@ impl SocketPoll {
         self.poll.registry()
     }
 
-    /// Waits until a socket has an event, or until the earlier of `timeout` and `exactly` has elapsed.
-    /// `timeout` has millisecond resolution, while `exactly` uses a timer with microsecond resolution. Returns the events of the sockets.
+    /// Waits until a socket has an event, or until the earlier of `timeout` and `exactly` has
+    /// elapsed. `timeout` has millisecond resolution, while `exactly` uses a timer with microsecond
+    /// resolution. Returns the events of the sockets.
     pub(super) fn wait(
         &mut self,
         timeout: Duration,
@@ -44,8 +45,8 @@ impl SocketPoll {
         let timeout = match exactly {
             #[cfg(target_os = "linux")]
             Some(exactly) if !exactly.is_zero() => {
-                // The poll rounds its timeout up to whole milliseconds, so the precise timer is needed even if
-                // `timeout` is slightly shorter than `exactly`.
+                // The poll rounds its timeout up to whole milliseconds, so the precise timer is
+                // needed even if `timeout` is slightly shorter than `exactly`.
                 if exactly < timeout + Duration::from_millis(1) {
                     self.timer.set(exactly)?;
                 }
@@ -86,8 +87,8 @@ mod timer {
             Ok(Self(timer))
         }
 
-        /// Arms the timer. It never has to be read, because the poll is edge-triggered and re-arming clears an
-        /// earlier expiry.
+        /// Arms the timer. It never has to be read, because the poll is edge-triggered and
+        /// re-arming clears an earlier expiry.
         pub(super) fn set(&self, after: Duration) -> io::Result<()> {
             let it_value = Timespec::try_from(after).map_err(io::Error::other)?;
             let once = Itimerspec { it_interval: Timespec::default(), it_value };

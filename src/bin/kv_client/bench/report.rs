@@ -59,7 +59,8 @@ impl Result<'_> {
         let max = latencies.max();
         writeln!(
             out,
-            "  latency in us: p50 {p50:.0}, p90 {p90:.0}, p99 {p99:.0}, p99.9 {p999:.0}, max {max:.0}"
+            "  latency in us: p50 {p50:.0}, p90 {p90:.0}, p99 {p99:.0}, p99.9 {p999:.0}, max \
+             {max:.0}"
         )?;
         if let Some(deliveries @ Deliveries { latencies, .. }) = self.deliveries {
             let events = latencies.count();
@@ -68,7 +69,8 @@ impl Result<'_> {
             let p99 = latencies.at(0.99);
             writeln!(
                 out,
-                "  {events} events, {rate:.0} per second; put to event in us: p50 {p50:.0}, p99 {p99:.0}"
+                "  {events} events, {rate:.0} per second; put to event in us: p50 {p50:.0}, p99 \
+                 {p99:.0}"
             )?;
         }
         let gap = measurements.longest_gap.as_secs_f64() * 1e3;
@@ -93,7 +95,8 @@ impl Result<'_> {
         let BenchArguments { op, clients, pipeline, rate, data, .. } = self.arguments;
         let measurements = self.measurements;
         let latencies = &measurements.latencies;
-        let curve = curve_shares().map(|share| json!([share, latencies.at(share)])).collect::<Value>();
+        let curve =
+            curve_shares().map(|share| json!([share, latencies.at(share)])).collect::<Value>();
         let intervals = measurements.intervals.iter().map(|interval| {
             json!({
                 "at_s": interval.at.as_secs_f64(),
@@ -141,8 +144,8 @@ impl Result<'_> {
         writeln!(out, "{object}")
     }
 
-    /// Returns additional counters with their labels. The labels also become JSON keys, with underscores for
-    /// spaces.
+    /// Returns additional counters with their labels. The labels also become JSON keys, with
+    /// underscores for spaces.
     fn remarks(&self) -> [(&'static str, u64); 5] {
         [
             ("not found", self.measurements.not_found),
@@ -154,7 +157,8 @@ impl Result<'_> {
     }
 }
 
-/// Returns the quantiles of the latency curve in `--json`: every percentile, plus finer steps in the tail.
+/// Returns the quantiles of the latency curve in `--json`: every percentile, plus finer steps in
+/// the tail.
 fn curve_shares() -> impl Iterator<Item = f64> {
     let hundredths = (0..100).map(|hundredth| f64::from(hundredth) / 100.0);
     hundredths.chain([0.995, 0.998, 0.999, 0.9995, 0.9999, 1.0])
@@ -166,9 +170,11 @@ pub(super) fn describe(arguments: &BenchArguments) -> String {
     if *op == Op::Lock {
         return format!("lock, {clients} clients that contend for one lock");
     }
-    let rate = rate.map_or("closed loop".to_owned(), |rate| format!("open loop at {rate} per second"));
+    let rate =
+        rate.map_or("closed loop".to_owned(), |rate| format!("open loop at {rate} per second"));
     format!(
-        "{}, {clients} clients with {pipeline} in flight each, {rate}, {} keys ({}), values of {} bytes",
+        "{}, {clients} clients with {pipeline} in flight each, {rate}, {} keys ({}), values of {} \
+         bytes",
         name_of(*op),
         data.keys,
         name_of(data.distribution),

@@ -1,7 +1,7 @@
 //! `--op watch`: watchers that receive the events of the benchmark's puts.
 //!
-//! Each watcher is a thread with its own connection. A put carries the time at which it was sent in its
-//! value, so a watcher can measure the delay of its event.
+//! Each watcher is a thread with its own connection. A put carries the time at which it was sent in
+//! its value, so a watcher can measure the delay of its event.
 
 use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::thread::{self, JoinHandle};
@@ -66,13 +66,16 @@ struct Shared {
 }
 
 impl Watchers {
-    /// Starts `count` watchers of the benchmark's keys, and returns once all of them are established.
+    /// Starts `count` watchers of the benchmark's keys, and returns once all of them are
+    /// established.
     pub(super) fn start(options: &Options, count: u32) -> Result<Self, Failure> {
         let clients = connect_blocking(options, count)?;
-        let watch = |client: &Client| client.watch(KeyRange::prefix("bench/"), WatchOptions::default());
+        let watch =
+            |client: &Client| client.watch(KeyRange::prefix("bench/"), WatchOptions::default());
         let watchers: Vec<Watcher> = clients.iter().map(watch).collect::<Result<_, _>>()?;
         let (deliveries, last) = Default::default();
-        let shared = Arc::new(Shared { began: Instant::now(), deliveries, last, timeout: options.timeout });
+        let shared =
+            Arc::new(Shared { began: Instant::now(), deliveries, last, timeout: options.timeout });
         let start = |watcher| {
             let shared = Arc::clone(&shared);
             thread::Builder::new().spawn(move || shared.receive(watcher)).map_err(cannot_run)
@@ -81,8 +84,8 @@ impl Watchers {
         Ok(Self { client: clients[0].clone(), shared, threads })
     }
 
-    /// Waits until every watcher has received all events so far. Passes the error of each watcher that has
-    /// not to `on_error`.
+    /// Waits until every watcher has received all events so far. Passes the error of each watcher
+    /// that has not to `on_error`.
     pub(super) fn finish(self, mut on_error: impl FnMut(Error)) -> Deliveries {
         let last = self.client.get("bench/").map(|reply| reply.revision).map_err(&mut on_error);
         _ = self.shared.last.set(last.unwrap_or(Revision(0)));
@@ -100,7 +103,9 @@ impl Shared {
             if let Some(changes) = watcher.next_timeout(CHECK_INTERVAL)? {
                 active_at = Instant::now();
                 let mut deliveries = self.deliveries.lock().expect("a watcher does not panic");
-                for sent in changes.events.iter().filter_map(|event| timestamp_of(&event.pair.value)) {
+                for sent in
+                    changes.events.iter().filter_map(|event| timestamp_of(&event.pair.value))
+                {
                     deliveries.latencies.record((active_at - *ORIGIN).saturating_sub(sent));
                 }
                 deliveries.duration = deliveries.duration.max(active_at - self.began);

@@ -13,7 +13,8 @@ use super::arguments::{DataArguments, Op};
 use super::distribution::Distribution;
 use super::watchers::with_timestamp;
 
-/// The number of distinct values. Each is a slice at a different offset into one block of random letters.
+/// The number of distinct values. Each is a slice at a different offset into one block of random
+/// letters.
 const VALUES: usize = 4096;
 
 /// One benchmark request.
@@ -101,8 +102,8 @@ impl Workload {
         Task { key, call: TaskKind::Write(operation) }
     }
 
-    /// Returns the outcome of a finished request. After a compare-and-set, also remembers the key's current
-    /// value.
+    /// Returns the outcome of a finished request. After a compare-and-set, also remembers the key's
+    /// current value.
     pub(super) fn on_response(&mut self, task: Task, body: ResponseBody) -> Outcome {
         match (task.call, body) {
             (TaskKind::Read(_), ResponseBody::Value(None)) => Outcome::NotFound,
@@ -131,8 +132,9 @@ impl Workload {
         self.block.slice(start..start + self.value_bytes)
     }
 
-    /// Reconstructs a key's full value from the possibly truncated value that a failed compare-and-set
-    /// returned. Returns `None` for a truncated value that this benchmark did not write.
+    /// Reconstructs a key's full value from the possibly truncated value that a failed
+    /// compare-and-set returned. Returns `None` for a truncated value that this benchmark did not
+    /// write.
     fn whole(&self, current: &[u8], truncated: bool) -> Option<Bytes> {
         if !truncated {
             return Some(Bytes::copy_from_slice(current));
@@ -171,7 +173,8 @@ mod tests {
     #[test]
     fn mixed_load_has_the_requested_share_of_reads() {
         let mut workload = workload(Op::Mixed, 64);
-        let reads = (0..10_000).filter(|_| matches!(workload.next().call, TaskKind::Read(_))).count();
+        let reads =
+            (0..10_000).filter(|_| matches!(workload.next().call, TaskKind::Read(_))).count();
         assert!((1_800..2_200).contains(&reads), "{reads} of 10,000");
     }
 
@@ -186,7 +189,9 @@ mod tests {
         assert_eq!(workload.on_response(first, response), mismatch);
         let second = workload.next();
         assert_eq!(expected_of(&second), Some(workload.block.slice(17..17 + 5_000)));
-        let TaskKind::Write(Operation::CompareAndSet { new, .. }) = &second.call else { unreachable!() };
+        let TaskKind::Write(Operation::CompareAndSet { new, .. }) = &second.call else {
+            unreachable!()
+        };
         let new = new.clone();
         let response = ResponseBody::Written { outcome: Outcome::Done, cached: false };
         assert_eq!(workload.on_response(second, response), Outcome::Done);

@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use kvstore_cli::print_error;
 
-/// How long a command may be without contact before it says so. An ordinary failover is much shorter.
+/// How long a command may be without contact before it says so. An ordinary failover is much
+/// shorter.
 pub(super) const REPORT_AFTER: Duration = Duration::from_secs(3);
 
 /// The state of a command's contact with the cluster. Each outage prints at most two lines.
@@ -25,7 +26,9 @@ impl Contact {
         let is_lost = self.lost_at.is_some_and(|at| REPORT_AFTER <= at.elapsed());
         if is_lost != std::mem::replace(&mut self.is_reported, is_lost) {
             print_error(match is_lost {
-                true => "kv_client: no contact with the cluster; still trying (see `kv_client status`)",
+                true => {
+                    "kv_client: no contact with the cluster; still trying (see `kv_client status`)"
+                }
                 false => "kv_client: contact with the cluster is back",
             });
         }

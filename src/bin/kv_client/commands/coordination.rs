@@ -20,7 +20,8 @@ use crate::arguments::coordination::{
 };
 use crate::lock::{self, Claim};
 
-/// `lease keep-alive` renews this many times per TTL, so that one renewal can fail or be late without harm.
+/// `lease keep-alive` renews this many times per TTL, so that one renewal can fail or be late
+/// without harm.
 const RENEWALS_PER_TTL: u32 = 3;
 /// The pause before `lease keep-alive` repeats a renewal that failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -34,8 +35,8 @@ impl Runner<'_> {
         ended(if reply.value.succeeded { DONE } else { NO }, self.output.txn(&reply))
     }
 
-    /// Runs a transaction under `--client-id` and `--seq` if they were given, and otherwise in an ephemeral
-    /// session.
+    /// Runs a transaction under `--client-id` and `--seq` if they were given, and otherwise in an
+    /// ephemeral session.
     pub(super) fn transact(&self, txn: Txn) -> Result<Reply<TxnResult>, Error> {
         match self.arguments.identity()? {
             Some(identity) => self.client.with_write_id(identity).txn(txn),
@@ -43,8 +44,8 @@ impl Runner<'_> {
         }
     }
 
-    /// Grants a lease and attaches one key to it. The two are separate writes, and only the put has the id
-    /// from `--client-id` and `--seq`.
+    /// Grants a lease and attaches one key to it. The two are separate writes, and only the put has
+    /// the id from `--client-id` and `--seq`.
     pub(super) fn put_with_ttl(
         &mut self,
         key: Vec<u8>,
@@ -58,8 +59,8 @@ impl Runner<'_> {
         };
         let lease = granted.map_err(|error| Failure::before("the key was not written", error))?;
         let result = self.transact(Txn::default().then(Put::new(key, value).with_lease(lease)));
-        // All runs with the same write id share one lease. Whichever of them granted it, another may have attached
-        // the key, so that lease is left to expire.
+        // All runs with the same write id share one lease. Whichever of them granted it, another
+        // may have attached the key, so that lease is left to expire.
         if identity.is_none()
             && result.as_ref().is_err_and(|error| error.is_definite() && !error.is_transient())
         {
@@ -72,9 +73,14 @@ impl Runner<'_> {
         }
     }
 
-    /// Grants a lease whose id is derived from the arguments, because a repeated `put --ttl` counts as the
-    /// same write only if it names the same lease.
-    fn grant_repeatably(&self, write: &WriteId, key: &[u8], ttl: Duration) -> Result<LeaseId, Error> {
+    /// Grants a lease whose id is derived from the arguments, because a repeated `put --ttl` counts
+    /// as the same write only if it names the same lease.
+    fn grant_repeatably(
+        &self,
+        write: &WriteId,
+        key: &[u8],
+        ttl: Duration,
+    ) -> Result<LeaseId, Error> {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         let prefix = format!("{} {} {ttl_ms} ", write.client, write.sequence);
         // FNV-1a, which unlike the standard library's hash is the same in every release.
@@ -86,7 +92,8 @@ impl Runner<'_> {
                 Err(Error::Store(StoreError::LeaseExists(_))) => {}
                 granted => return granted.map(|_| id),
             }
-            // The earlier command may have failed before its put, and the key must still get its full TTL.
+            // The earlier command may have failed before its put, and the key must still get its
+            // full TTL.
             match self.client.renew_lease(id) {
                 Err(Error::Store(StoreError::LeaseNotFound(_))) => {}
                 renewed => return renewed.map(|_| id),
@@ -134,7 +141,8 @@ impl Runner<'_> {
             LeaseCommand::KeepAlive { id, once } => self.keep_alive(id, once),
             LeaseCommand::Ttl { id } => {
                 let reply = self.client.lease_info(id, false)?;
-                let info = reply.value.as_ref().ok_or(Error::Store(StoreError::LeaseNotFound(id)))?;
+                let info =
+                    reply.value.as_ref().ok_or(Error::Store(StoreError::LeaseNotFound(id)))?;
                 done(self.output.lease_info(info, &reply))
             }
             LeaseCommand::Revoke { id } => {
@@ -148,23 +156,28 @@ impl Runner<'_> {
         }
     }
 
-    /// Renews a lease until it is gone. Prints only the first renewal, so that a full pipe cannot delay the
-    /// later ones.
+    /// Renews a lease until it is gone. Prints only the first renewal, so that a full pipe cannot
+    /// delay the later ones.
     fn keep_alive(&mut self, id: LeaseId, once: bool) -> Result<u8, Failure> {
         let mut sent = Instant::now();
         let reply = self.client.renew_lease(id)?;
-        ignore_broken_pipe(self.output.lease_renewed(id, &reply).and_then(|()| self.output.flush()))?;
+        ignore_broken_pipe(
+            self.output.lease_renewed(id, &reply).and_then(|()| self.output.flush()),
+        )?;
         if once {
             return Ok(DONE);
         }
-        // A failed renewal is repeated, so a long timeout only delays the report. But slow disks can delay every
-        // renewal, which does no harm up to half of the TTL.
-        self.client.set_timeout(self.arguments.options().timeout.min(REPORT_AFTER.max(reply.value / 2)));
+        // A failed renewal is repeated, so a long timeout only delays the report. But slow disks
+        // can delay every renewal, which does no harm up to half of the TTL.
+        self.client
+            .set_timeout(self.arguments.options().timeout.min(REPORT_AFTER.max(reply.value / 2)));
         // Report an outage once, not once per renewal.
         self.client.on_retryable_error(|_| {});
         let mut contact = Contact::default();
         loop {
-            thread::sleep((reply.value / RENEWALS_PER_TTL).saturating_sub(sent.elapsed()).max(RETRY_PAUSE));
+            thread::sleep(
+                (reply.value / RENEWALS_PER_TTL).saturating_sub(sent.elapsed()).max(RETRY_PAUSE),
+            );
             let now = Instant::now();
             match self.client.renew_lease(id) {
                 Ok(_) => {
@@ -179,14 +192,20 @@ impl Runner<'_> {
 
     pub(super) fn lock(&mut self, arguments: &LockArguments) -> Result<u8, Failure> {
         let LockArguments { name, ttl, no_wait, program } = arguments;
-        let claim = Claim { name: self.arguments.name(name)?, value: Vec::new(), ttl: *ttl, waits: !no_wait };
+        let claim = Claim {
+            name: self.arguments.name(name)?,
+            value: Vec::new(),
+            ttl: *ttl,
+            waits: !no_wait,
+        };
         lock::run(&self.client, &claim, program)
     }
 
     pub(super) fn elect(&mut self, arguments: &ElectArguments) -> Result<u8, Failure> {
         let ElectArguments { name, value, ttl, program, .. } = arguments;
         let Some(value) = value else { return self.observe(name) };
-        let claim = Claim { name: self.arguments.name(name)?, value: bytes(value), ttl: *ttl, waits: true };
+        let claim =
+            Claim { name: self.arguments.name(name)?, value: bytes(value), ttl: *ttl, waits: true };
         lock::run(&self.client, &claim, program)
     }
 

@@ -1,4 +1,5 @@
-//! The commands of `kv_client`. Each sends its requests, prints the result, and returns the exit status.
+//! The commands of `kv_client`. Each sends its requests, prints the result, and returns the exit
+//! status.
 
 mod contact;
 mod coordination;
@@ -52,8 +53,8 @@ pub(crate) fn run(arguments: &Arguments, output: &mut Output) -> Result<u8, Fail
     }
     if matches!(arguments.command, ClientCommand::View) {
         let Options { endpoints, tls, .. } = arguments.options();
-        // Report authentication errors here, since a browser would not show them. Ignore other errors: the
-        // nodes may start later.
+        // Report authentication errors here, since a browser would not show them. Ignore other
+        // errors: the nodes may start later.
         if tls.is_some()
             && let Err(unauthenticated @ Error::Unauthenticated(_)) =
                 Client::connect(arguments.options())?.cluster_status()
@@ -75,7 +76,9 @@ pub(crate) fn run(arguments: &Arguments, output: &mut Output) -> Result<u8, Fail
     {
         // A slow member looks like a stopped one from here. Only the nodes know the difference.
         runner.client.set_timeout((arguments.options().timeout / 10).min(MAX_DIAGNOSIS_TIME));
-        warning_lines(&runner.client.cluster_status().unwrap_or_default()).iter().for_each(print_error);
+        warning_lines(&runner.client.cluster_status().unwrap_or_default())
+            .iter()
+            .for_each(print_error);
     }
     result
 }
@@ -91,7 +94,9 @@ impl Runner<'_> {
     fn run(&mut self) -> Result<u8, Failure> {
         match &self.arguments.command {
             ClientCommand::Put { key, value, lease } => self.put(key, value, lease),
-            ClientCommand::Get { key, stale, raw, revision } => self.get(key, *stale, *raw, *revision),
+            ClientCommand::Get { key, stale, raw, revision } => {
+                self.get(key, *stale, *raw, *revision)
+            }
             ClientCommand::Delete { key, prefix: false } => self.delete(key),
             ClientCommand::Delete { key, prefix: true } => self.delete_prefix(key),
             ClientCommand::Cas(cas) => self.compare_and_set(cas),
@@ -101,21 +106,24 @@ impl Runner<'_> {
             ClientCommand::Lease(command) => self.lease(command),
             ClientCommand::Lock(lock) => self.lock(lock),
             ClientCommand::Elect(elect) => self.elect(elect),
-            ClientCommand::Compact { revision } => {
-                done(self.output.done(&self.write(Operation::Compact { revision: Revision(*revision) })?))
-            }
+            ClientCommand::Compact { revision } => done(
+                self.output
+                    .done(&self.write(Operation::Compact { revision: Revision(*revision) })?),
+            ),
             ClientCommand::History { max_age, max_bytes } => self.history(*max_age, *max_bytes),
             ClientCommand::Status => self.status(),
             ClientCommand::Snapshot => self.snapshots(),
-            ClientCommand::View | ClientCommand::Generate(_) => unreachable!("these need no runner"),
+            ClientCommand::View | ClientCommand::Generate(_) => {
+                unreachable!("these need no runner")
+            }
             ClientCommand::Backup { file, force, .. } => {
                 let target = match self.arguments.is_stream(file) {
                     true => Target::Stdout,
                     false => Target::File { path: Path::new(file), may_replace: *force },
                 };
                 match backup::make(&self.client, &target) {
-                    // The program that reads the backup closed the pipe, and is expected to print its reason.
-                    // Print nothing here, but exit with a failure status.
+                    // The program that reads the backup closed the pipe, and is expected to print
+                    // its reason. Print nothing here, but exit with a failure status.
                     Err(Failure::Backup(BackupError::File { cause, .. }))
                         if cause.kind() == ErrorKind::BrokenPipe =>
                     {
@@ -136,15 +144,16 @@ impl Runner<'_> {
             ClientCommand::Member(command) => self.member(command),
             ClientCommand::Bench(load) => {
                 self.check_one_cluster()?;
-                let all_answered = bench::run(load, &self.arguments.options(), self.arguments.json)?;
+                let all_answered =
+                    bench::run(load, &self.arguments.options(), self.arguments.json)?;
                 Ok(if all_answered { DONE } else { NO })
             }
         }
     }
 
-    /// Prints the cluster's status. If no node responds, the exit status is 1, the same as for no leader. An
-    /// authentication failure is an error instead, so that a script does not mistake it for a cluster without
-    /// a leader.
+    /// Prints the cluster's status. If no node responds, the exit status is 1, the same as for no
+    /// leader. An authentication failure is an error instead, so that a script does not mistake it
+    /// for a cluster without a leader.
     fn status(&mut self) -> Result<u8, Failure> {
         match self.client.cluster_status() {
             Ok(nodes) => {
@@ -155,9 +164,10 @@ impl Runner<'_> {
                 }
                 ended(if cluster.has_leader() { DONE } else { NO }, self.output.status(&cluster))
             }
-            Err(error @ (Error::Rejected { reason: Rejection::Invalid, .. } | Error::Unauthenticated(_))) => {
-                Err(error.into())
-            }
+            Err(
+                error @ (Error::Rejected { reason: Rejection::Invalid, .. }
+                | Error::Unauthenticated(_)),
+            ) => Err(error.into()),
             Err(error) => {
                 self.output.failure(&error.into());
                 Ok(NO)
@@ -165,9 +175,9 @@ impl Runner<'_> {
         }
     }
 
-    /// Returns an error if the endpoints belong to different clusters. `bench` and `snapshot` need this check
-    /// because they open separate connections. Other errors are ignored here, since those commands report
-    /// them later.
+    /// Returns an error if the endpoints belong to different clusters. `bench` and `snapshot` need
+    /// this check because they open separate connections. Other errors are ignored here, since
+    /// those commands report them later.
     fn check_one_cluster(&mut self) -> Result<(), Error> {
         let Options { endpoints, timeout, .. } = self.arguments.options();
         if endpoints.len() == 1 {
@@ -198,23 +208,27 @@ impl Runner<'_> {
         done(self.output.members(&reply))
     }
 
-    /// Requests a membership change. With `--wait`, waits for it to complete, with no time limit unless
-    /// `--timeout-ms` is given. A removal is always awaited, because the leader cancels one that it cannot complete.
+    /// Requests a membership change. With `--wait`, waits for it to complete, with no time limit
+    /// unless `--timeout-ms` is given. A removal is always awaited, because the leader cancels one
+    /// that it cannot complete.
     fn change_members(&mut self, change: &MemberChange, waits: bool) -> Result<u8, Failure> {
-        let limit = if waits { self.arguments.limit() } else { Some(self.arguments.options().timeout) };
+        let limit =
+            if waits { self.arguments.limit() } else { Some(self.arguments.options().timeout) };
         let deadline = limit.map(|limit| Instant::now() + limit);
         let newcomer = Newcomer::of(change, &self.client)?;
         let mut reply = self.client.change_members(change)?;
         // The change is committed, so a failure to list the members costs only the advice.
-        if let Some(advice) =
-            newcomer.and_then(|newcomer| newcomer.advice(&self.client.members().ok()?.value.members))
+        if let Some(advice) = newcomer
+            .and_then(|newcomer| newcomer.advice(&self.client.members().ok()?.value.members))
         {
             reply.value = format!("{}. {advice}", reply.value);
         }
-        // Print the text result before waiting, because it may name a step that the operator must take for
-        // the change to complete. JSON output is a single object, printed after the wait.
+        // Print the text result before waiting, because it may name a step that the operator must
+        // take for the change to complete. JSON output is a single object, printed after the wait.
         if !self.arguments.json {
-            ignore_broken_pipe(self.output.members_changed(&reply).and_then(|()| self.output.flush()))?;
+            ignore_broken_pipe(
+                self.output.members_changed(&reply).and_then(|()| self.output.flush()),
+            )?;
         }
         if waits || matches!(change, MemberChange::Remove { .. }) {
             goal::wait_for(&mut self.client, change, reply.index, deadline)?;
@@ -228,7 +242,8 @@ impl Runner<'_> {
         match *lease {
             PutLease { ttl: Some(ttl), .. } => self.put_with_ttl(key, value, ttl),
             PutLease { lease: Some(lease), .. } => {
-                let reply = self.transact(Txn::default().then(Put::new(key, value).with_lease(lease)))?;
+                let reply =
+                    self.transact(Txn::default().then(Put::new(key, value).with_lease(lease)))?;
                 done(self.output.put(&reply, Some(lease)))
             }
             PutLease { .. } => {
@@ -243,7 +258,13 @@ impl Runner<'_> {
         if self.arguments.is_stream(last) { read_value() } else { Ok(bytes(last)) }
     }
 
-    fn get(&mut self, key: &OsString, stale: bool, raw: bool, revision: Option<u64>) -> Result<u8, Failure> {
+    fn get(
+        &mut self,
+        key: &OsString,
+        stale: bool,
+        raw: bool,
+        revision: Option<u64>,
+    ) -> Result<u8, Failure> {
         let key = self.arguments.name(key)?;
         let reply = match revision {
             None if stale => self.client.with_consistency(Consistency::Stale).get_pair(key)?,
@@ -292,12 +313,13 @@ impl Runner<'_> {
         }
     }
 
-    /// Takes a snapshot on every given node, in parallel and independently. Returns the exit status of the
-    /// first node that failed.
+    /// Takes a snapshot on every given node, in parallel and independently. Returns the exit status
+    /// of the first node that failed.
     fn snapshots(&mut self) -> Result<u8, Failure> {
         self.check_one_cluster()?;
         let options = self.arguments.options();
-        let _progress = ProgressReporter::begin("kv_client", || "waiting for a snapshot".to_owned());
+        let _progress =
+            ProgressReporter::begin("kv_client", || "waiting for a snapshot".to_owned());
         let take = |endpoint: &String| {
             let mut options = options.clone();
             options.endpoints = vec![endpoint.clone()];
@@ -315,16 +337,20 @@ impl Runner<'_> {
                     Ok(reply) => {
                         reported.push((reply.node, reply.value));
                         let reply = reply.map(|id| (id.index, id.bytes));
-                        ignore_broken_pipe(self.output.snapshot(&reply).and_then(|()| self.output.flush()))?;
+                        ignore_broken_pipe(
+                            self.output.snapshot(&reply).and_then(|()| self.output.flush()),
+                        )?;
                     }
                     Err(error) => {
-                        // These two kinds of error already include the node's address, so do not prefix it
-                        // again.
-                        let names_it = matches!(error, Error::Unreachable { .. } | Error::Unauthenticated(_));
-                        let failed = self.output.failure(&match names_it || options.endpoints.len() == 1 {
-                            true => Failure::Client(error),
-                            false => Failure::Node { endpoint: endpoint.clone(), error },
-                        });
+                        // These two kinds of error already include the node's address, so do not
+                        // prefix it again.
+                        let names_it =
+                            matches!(error, Error::Unreachable { .. } | Error::Unauthenticated(_));
+                        let failed =
+                            self.output.failure(&match names_it || options.endpoints.len() == 1 {
+                                true => Failure::Client(error),
+                                false => Failure::Node { endpoint: endpoint.clone(), error },
+                            });
                         status = if status == DONE { failed } else { status };
                     }
                 }
@@ -333,7 +359,8 @@ impl Runner<'_> {
         })
     }
 
-    /// Prints a scan page by page. All pages come from one revision, and the timeout applies to each.
+    /// Prints a scan page by page. All pages come from one revision, and the timeout applies to
+    /// each.
     fn scan(&mut self, scan: &Scan) -> Result<u8, Failure> {
         let range = Range::new(KeyRange::prefix(self.arguments.name(&scan.prefix)?))
             .with_revision(Revision(scan.revision.unwrap_or(0)))
@@ -351,8 +378,8 @@ impl Runner<'_> {
         Ok(DONE)
     }
 
-    /// Performs a write under `--client-id` and `--seq` if they were given, and otherwise in an ephemeral
-    /// session.
+    /// Performs a write under `--client-id` and `--seq` if they were given, and otherwise in an
+    /// ephemeral session.
     fn write(&self, operation: Operation) -> Result<Reply<Outcome>, Failure> {
         Ok(match self.arguments.identity()? {
             Some(identity) => self.client.with_write_id(identity).write(operation)?,
@@ -370,15 +397,16 @@ fn read_value() -> Result<Vec<u8>, Failure> {
     }
     if io::stdin().is_terminal() {
         print_error(
-            "kv_client: reading the value from the terminal; press Ctrl-D at the start of a line to \
-             finish",
+            "kv_client: reading the value from the terminal; press Ctrl-D at the start of a line \
+             to finish",
         );
     }
     let mut value = Vec::new();
     let limit = MAX_VALUE_BYTES as u64 + 1;
     stdin().take(limit).read_to_end(&mut value).map_err(Failure::Input)?;
     if MAX_VALUE_BYTES < value.len() {
-        let message = format!("standard input has more than {MAX_VALUE_BYTES} bytes: split the value");
+        let message =
+            format!("standard input has more than {MAX_VALUE_BYTES} bytes: split the value");
         return Err(Rejection::TooLarge.error(message).into());
     }
     Ok(value)

@@ -11,8 +11,8 @@ use kvstore_cli::print_error;
 use kvstore_core::types::Revision;
 use rustix::io::retry_on_intr;
 use rustix::process::{
-    Pid, Signal, WaitId, WaitIdOptions, WaitIdStatus, getpid, getppid, kill_process, kill_process_group,
-    waitid,
+    Pid, Signal, WaitId, WaitIdOptions, WaitIdStatus, getpid, getppid, kill_process,
+    kill_process_group, waitid,
 };
 
 use super::platform::{is_running, set_parent_process_death_signal, this_program};
@@ -22,7 +22,8 @@ use super::schedule::now;
 pub(super) const LAUNCHER_NAME: &str = "lock-launcher";
 /// The environment variable that gives the command its fencing token.
 const TOKEN_VARIABLE: &str = "KVSTORE_LOCK_TOKEN";
-/// How often a group that is being ended is checked for running processes. No event reports an empty group.
+/// How often a group that is being ended is checked for running processes. No event reports an
+/// empty group.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Returns the exit status that a shell reports for a process that `signal` has killed.
@@ -50,7 +51,8 @@ impl Group {
         while is_running(self.0, kill_at) {
             thread::sleep(POLL_INTERVAL.min(kill_at.saturating_sub(now())));
         }
-        // Send this even if the group looks empty: `is_running` can miss a process that was just forked.
+        // Send this even if the group looks empty: `is_running` can miss a process that was just
+        // forked.
         self.signal(Signal::KILL);
     }
 }
@@ -63,16 +65,18 @@ pub(super) enum Change {
 
 /// The command's main process. Dropping it kills its process group and waits for the group to exit.
 ///
-/// Invariant: the process is not reaped before the drop. Its id, which is also the group's, can therefore not
-/// be reused by an unrelated process.
+/// Invariant: the process is not reaped before the drop. Its id, which is also the group's, can
+/// therefore not be reused by an unrelated process.
 pub(super) struct Leader(Child);
 
 impl Leader {
-    /// Creates the process, stopped before it executes `program`. It continues when its group gets SIGCONT.
+    /// Creates the process, stopped before it executes `program`. It continues when its group gets
+    /// SIGCONT.
     pub(super) fn prepare(program: &[OsString], token: Revision) -> io::Result<Self> {
         let mut launcher = Command::new(this_program()?);
         launcher.arg0(LAUNCHER_NAME).arg(std::process::id().to_string()).args(program);
-        let leader = Self(launcher.env(TOKEN_VARIABLE, token.to_string()).process_group(0).spawn()?);
+        let leader =
+            Self(launcher.env(TOKEN_VARIABLE, token.to_string()).process_group(0).spawn()?);
         leader.wait(WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)?;
         Ok(leader)
     }
@@ -83,15 +87,19 @@ impl Leader {
 
     /// Returns whether the process has exited, or has stopped since the last call.
     pub(super) fn change(&self) -> io::Result<Option<Change>> {
-        // Waiting only for a stop fails if the process has already exited, which the second call reports.
+        // Waiting only for a stop fails if the process has already exited, which the second call
+        // reports.
         let stopped = self.wait(WaitIdOptions::STOPPED | WaitIdOptions::NOHANG).ok().flatten();
-        let exited = self.wait(WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT)?;
+        let exited =
+            self.wait(WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT)?;
         if let Some(status) = exited {
             let code = status.exit_status().and_then(|code| u8::try_from(code).ok());
             let killed = status.terminating_signal().map(status_for_signal);
             return Ok(code.or(killed).map(Change::Exited));
         }
-        Ok(stopped.and_then(|status| Signal::from_named_raw(status.stopping_signal()?)).map(Change::Stopped))
+        Ok(stopped
+            .and_then(|status| Signal::from_named_raw(status.stopping_signal()?))
+            .map(Change::Stopped))
     }
 
     fn wait(&self, options: WaitIdOptions) -> io::Result<Option<WaitIdStatus>> {
@@ -102,7 +110,8 @@ impl Leader {
 impl Drop for Leader {
     fn drop(&mut self) {
         self.group().signal(Signal::KILL);
-        // A killed process may still be finishing a system call, such as a write to the protected resource.
+        // A killed process may still be finishing a system call, such as a write to the protected
+        // resource.
         while is_running(self.group().0, Duration::MAX) {
             thread::sleep(POLL_INTERVAL);
         }
@@ -112,21 +121,23 @@ impl Drop for Leader {
     }
 }
 
-/// Runs in the command's process: stops until `kv_client` is ready, and then executes the command. Without
-/// this step, `kv_client` could be killed after starting the command and before the watchdog knows about it.
+/// Runs in the command's process: stops until `kv_client` is ready, and then executes the command.
+/// Without this step, `kv_client` could be killed after starting the command and before the
+/// watchdog knows about it.
 ///
 /// The arguments are the process id of `kv_client`, the program, and the program's arguments.
 pub(super) fn launcher_main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let parent = arguments.next().and_then(|id| Pid::from_raw(id.to_str()?.parse().ok()?));
     let Some(program) = arguments.next() else { return ExitCode::FAILURE };
-    // Until it is continued, this process must die with `kv_client`. Afterwards the watchdog ends the group.
-    // It may be killed too, so Linux also sends SIGTERM. SIGKILL would leave no time to clean up.
+    // Until it is continued, this process must die with `kv_client`. Afterwards the watchdog ends
+    // the group. It may be killed too, so Linux also sends SIGTERM. SIGKILL would leave no time to
+    // clean up.
     let is_continued = set_parent_process_death_signal(Some(Signal::KILL)).is_ok()
         && getppid() == parent
         && kill_process(getpid(), Signal::STOP).is_ok()
         && set_parent_process_death_signal(Some(Signal::TERM)).is_ok();
-    // If `kv_client` exits, the kernel sends this stopped process SIGHUP and SIGCONT. Under `nohup` on macOS,
-    // nothing kills it then, so check the parent again.
+    // If `kv_client` exits, the kernel sends this stopped process SIGHUP and SIGCONT. Under `nohup`
+    // on macOS, nothing kills it then, so check the parent again.
     if !is_continued || getppid() != parent {
         return ExitCode::FAILURE;
     }

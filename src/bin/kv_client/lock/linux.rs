@@ -1,4 +1,5 @@
-//! The process operations that differ between systems, for Linux. `macos.rs` has the same functions.
+//! The process operations that differ between systems, for Linux. `macos.rs` has the same
+//! functions.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,13 +10,15 @@ pub(super) use rustix::process::set_parent_process_death_signal;
 
 use super::schedule::now;
 
-/// Returns the path of the running executable. It works even after an upgrade has replaced the file.
+/// Returns the path of the running executable. It works even after an upgrade has replaced the
+/// file.
 pub(super) fn this_program() -> io::Result<PathBuf> {
     Ok("/proc/self/exe".into())
 }
 
-/// Returns whether the group has a process that is not a zombie. Sending signal 0 would count zombies.
-/// Returns `false` at `deadline`, because the search can be slow on a machine with many processes.
+/// Returns whether the group has a process that is not a zombie. Sending signal 0 would count
+/// zombies. Returns `false` at `deadline`, because the search can be slow on a machine with many
+/// processes.
 pub(super) fn is_running(group: Pid, deadline: Duration) -> bool {
     let group = group.as_raw_nonzero().to_string();
     let is_member = |process: fs::DirEntry| {

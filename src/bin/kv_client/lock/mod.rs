@@ -1,11 +1,12 @@
 //! `kv_client lock` and `kv_client elect`: run a command only while a lock is held.
 //!
-//! The guarantee is that no process in the command's process group runs once the lease can expire. Three
-//! processes take part, each in a separate process group:
+//! The guarantee is that no process in the command's process group runs once the lease can expire.
+//! Three processes take part, each in a separate process group:
 //!
 //! - `kv_client` renews the lease. Its [`supervisor`] forwards signals to the command, lends it the
 //!   [`terminal`], and ends it when the [`schedule`] says so.
-//! - The [`watchdog`] has a copy of that schedule, and follows it if `kv_client` is killed or stopped.
+//! - The [`watchdog`] has a copy of that schedule, and follows it if `kv_client` is killed or
+//!   stopped.
 //! - The command leads its process [`group`]. It starts only once the watchdog has the schedule.
 
 mod group;
@@ -75,8 +76,8 @@ enum Acquisition {
     Interrupted(Signal),
 }
 
-/// Runs the watchdog or the command's launcher if this process was started as one of them. They are selected
-/// by the program name, so that they are not part of the command-line interface.
+/// Runs the watchdog or the command's launcher if this process was started as one of them. They are
+/// selected by the program name, so that they are not part of the command-line interface.
 pub(crate) fn run_helper() -> Option<ExitCode> {
     let mut arguments = env::args_os();
     match arguments.next()?.to_str()? {
@@ -94,7 +95,9 @@ pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Resul
         match acquire(client, claim, &sender, &events) {
             // A standby that was cut off for a while should remain a standby.
             Err(Error::LockLost) if claim.waits => {
-                print_error("kv_client: note: the lease ended while waiting; joining the queue again");
+                print_error(
+                    "kv_client: note: the lease ended while waiting; joining the queue again",
+                );
             }
             result => break result.map_err(|error| Failure::before(NOT_RUN, error))?,
         }
@@ -120,8 +123,8 @@ pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Resul
             Ok(status)
         }
         Ok(Ending::Lost(why)) => {
-            // The cluster is probably unreachable, and the lease is about to expire anyway. So try to release
-            // the lock, but do not let that delay the exit by a whole timeout.
+            // The cluster is probably unreachable, and the lease is about to expire anyway. So try
+            // to release the lock, but do not let that delay the exit by a whole timeout.
             let (finished, released) = mpsc::channel();
             thread::spawn(move || finished.send(lock.release()));
             _ = released.recv_timeout(schedule::grace(claim.ttl));
@@ -130,8 +133,8 @@ pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Resul
     }
 }
 
-/// Waits for the lock or for a signal. After a signal or an error, leaves the queue, so that later waiters do not
-/// have to wait for the lease to expire.
+/// Waits for the lock or for a signal. After a signal or an error, leaves the queue, so that later
+/// waiters do not have to wait for the lease to expire.
 fn acquire(
     client: &Client,
     claim: &Claim,
@@ -140,7 +143,9 @@ fn acquire(
 ) -> Result<Acquisition, Error> {
     if !claim.waits {
         let lock = client.try_lock(&claim.name, claim.ttl)?;
-        return Ok(lock.map_or(Acquisition::HeldByAnother, |lock| Acquisition::Acquired(Box::new(lock))));
+        return Ok(
+            lock.map_or(Acquisition::HeldByAnother, |lock| Acquisition::Acquired(Box::new(lock)))
+        );
     }
     let lease_id = Arc::new(OnceLock::new());
     let waiter = client.clone();
@@ -149,8 +154,9 @@ fn acquire(
     let sender = sender.clone();
     thread::spawn(move || {
         let lease = waiter.lease(claim.ttl).inspect(|lease| _ = granted.set(lease.id()));
-        let result =
-            lease.and_then(|lease| waiter.campaign_with(lease, claim.name, claim.value, &Deadline::never()));
+        let result = lease.and_then(|lease| {
+            waiter.campaign_with(lease, claim.name, claim.value, &Deadline::never())
+        });
         _ = sender.send(Event::Acquired(Box::new(result)));
     });
     let result = loop {
@@ -159,7 +165,8 @@ fn acquire(
                 Ok(lock) => return Ok(Acquisition::Acquired(Box::new(lock))),
                 Err(error) => break Err(error),
             },
-            // This process can have children before it starts the command: it inherits them through `exec`, or as PID 1.
+            // This process can have children before it starts the command: it inherits them through
+            // `exec`, or as PID 1.
             Event::Signal(Signal::CHILD | Signal::CONT | Signal::WINCH) => {}
             Event::Signal(Signal::TSTP) => _ = kill_process(getpid(), terminal::SUSPEND),
             Event::Signal(signal) => break Ok(Acquisition::Interrupted(signal)),
@@ -172,8 +179,9 @@ fn acquire(
 /// Starts a thread that turns SIGCHLD and the forwarded signals into events.
 fn receive_signals(events: Sender<Event>) -> io::Result<()> {
     // A handler would undo `nohup`, both for this process and for the command.
-    let forwarded =
-        FORWARDED.into_iter().filter(|signal| *signal != Signal::HUP || !ignores_signal(signal.as_raw()));
+    let forwarded = FORWARDED
+        .into_iter()
+        .filter(|signal| *signal != Signal::HUP || !ignores_signal(signal.as_raw()));
     let mut signals = Signals::new(forwarded.chain([Signal::CHILD]).map(Signal::as_raw))?;
     pid_one::stop_exiting_on_signal();
     thread::Builder::new().name("signals".into()).spawn(move || {

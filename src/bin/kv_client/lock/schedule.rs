@@ -16,9 +16,11 @@ use std::time::{Duration, Instant};
 use kvstore::client::Lock;
 use rustix::time::{ClockId, clock_gettime};
 
-/// Returns the time on the system's monotonic clock. Unlike an `Instant`, it can be sent to another process.
+/// Returns the time on the system's monotonic clock. Unlike an `Instant`, it can be sent to another
+/// process.
 pub(super) fn now() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::Monotonic)).expect("the monotonic clock is not negative")
+    Duration::try_from(clock_gettime(ClockId::Monotonic))
+        .expect("the monotonic clock is not negative")
 }
 
 /// Returns how long the command has between SIGTERM and SIGKILL.
@@ -26,7 +28,8 @@ pub(super) fn grace(ttl: Duration) -> Duration {
     ttl * 3 / 20
 }
 
-/// The times, on the clock of [`now`], at which the command's process group gets SIGTERM and SIGKILL.
+/// The times, on the clock of [`now`], at which the command's process group gets SIGTERM and
+/// SIGKILL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Schedule {
     pub(super) terminate_at: Duration,
@@ -36,14 +39,16 @@ pub(super) struct Schedule {
 impl Schedule {
     /// Returns the schedule for a lock whose [deadline](Lock::deadline) is `deadline`.
     pub(super) fn before(deadline: Instant, ttl: Duration) -> Self {
-        // Read `now()` first: a pause between the two clock readings then makes the schedule early, not late.
+        // Read `now()` first: a pause between the two clock readings then makes the schedule early,
+        // not late.
         let deadline = now() + deadline.saturating_duration_since(Instant::now());
         let kill_at = deadline.saturating_sub(ttl / 20);
         Self { terminate_at: kill_at.saturating_sub(grace(ttl)), kill_at }
     }
 
-    /// Waits until `lock` leaves a command time to start, and returns the schedule. Returns `None` if the
-    /// lock is lost first. A lock that was acquired just after an outage may still need its overdue renewal.
+    /// Waits until `lock` leaves a command time to start, and returns the schedule. Returns `None`
+    /// if the lock is lost first. A lock that was acquired just after an outage may still need its
+    /// overdue renewal.
     pub(super) fn first(lock: &Lock, ttl: Duration) -> Option<Self> {
         let mut wait = Duration::ZERO;
         while !lock.wait_lost(wait) {
@@ -56,8 +61,8 @@ impl Schedule {
         None
     }
 
-    /// Returns the watchdog's version of this schedule. Its SIGTERM is a little later, so that a command gets
-    /// the signal only once while `kv_client` is running.
+    /// Returns the watchdog's version of this schedule. Its SIGTERM is a little later, so that a
+    /// command gets the signal only once while `kv_client` is running.
     pub(super) fn for_watchdog(self) -> Self {
         Self { terminate_at: self.terminate_at + self.grace() / 6, ..self }
     }

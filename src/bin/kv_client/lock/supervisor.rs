@@ -31,11 +31,12 @@ pub(super) enum Ending {
 
 /// The processes that belong to one run of a command.
 ///
-/// Invariant: the watchdog's schedule is never earlier than `schedule`. So if the watchdog has signalled the
-/// command, `schedule` has run out, and the command's exit is not mistaken for a normal one.
+/// Invariant: the watchdog's schedule is never earlier than `schedule`. So if the watchdog has
+/// signalled the command, `schedule` has run out, and the command's exit is not mistaken for a
+/// normal one.
 ///
-/// The fields are dropped in order: the watchdog must be gone before this process briefly joins the command's
-/// group to take back the terminal, and that group must exist until then.
+/// The fields are dropped in order: the watchdog must be gone before this process briefly joins the
+/// command's group to take back the terminal, and that group must exist until then.
 struct Supervisor<'a> {
     watchdog: Watchdog,
     terminal: Terminal,
@@ -47,7 +48,8 @@ struct Supervisor<'a> {
     schedule: Schedule,
 }
 
-/// Runs `program` under `lock`. When this returns, even with an error, its whole process group has exited.
+/// Runs `program` under `lock`. When this returns, even with an error, its whole process group has
+/// exited.
 pub(super) fn run(
     lock: &Lock,
     ttl: Duration,
@@ -57,8 +59,11 @@ pub(super) fn run(
     let leader = Leader::prepare(program, lock.token())?;
     let watchdog = Watchdog::start(leader.group())?;
     let terminal = Terminal::open(leader.group());
-    let Some(schedule) = Schedule::first(lock, ttl) else { return Ok(Ending::Lost(loss_reason(lock))) };
-    let mut supervisor = Supervisor { watchdog, terminal, leader, lock, ttl, deadline: None, schedule };
+    let Some(schedule) = Schedule::first(lock, ttl) else {
+        return Ok(Ending::Lost(loss_reason(lock)));
+    };
+    let mut supervisor =
+        Supervisor { watchdog, terminal, leader, lock, ttl, deadline: None, schedule };
     let ending = supervisor.supervise(events);
     supervisor.end_group();
     ending
@@ -70,8 +75,8 @@ impl Supervisor<'_> {
         let mut should_continue = true;
         loop {
             let change = self.leader.change()?;
-            // Check the lock before acting on anything else, because this process may have been stopped for a
-            // long time.
+            // Check the lock before acting on anything else, because this process may have been
+            // stopped for a long time.
             if let Err(why) = self.check_lock() {
                 return Ok(Ending::Lost(why));
             }
@@ -87,7 +92,9 @@ impl Supervisor<'_> {
                 }
                 None => {}
             }
-            match events.recv_timeout(CHECK_INTERVAL.min(self.schedule.terminate_at.saturating_sub(now()))) {
+            match events
+                .recv_timeout(CHECK_INTERVAL.min(self.schedule.terminate_at.saturating_sub(now())))
+            {
                 Ok(Event::Signal(Signal::CONT)) => should_continue = true,
                 Ok(Event::Signal(Signal::CHILD) | Event::Acquired(_)) | Err(_) => {}
                 Ok(Event::Signal(signal)) => self.leader.group().signal(signal),
@@ -95,7 +102,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Extends the schedule if the lease was renewed. Returns the reason if the command must not go on.
+    /// Extends the schedule if the lease was renewed. Returns the reason if the command must not go
+    /// on.
     fn check_lock(&mut self) -> Result<(), &'static str> {
         let deadline = self.lock.deadline();
         let mut next = self.schedule;
@@ -104,8 +112,8 @@ impl Supervisor<'_> {
             next = Schedule::before(deadline, self.ttl);
             sent = self.watchdog.send(next.for_watchdog());
         }
-        // Compare with the old schedule after sending the new one, which may have reached the watchdog too
-        // late.
+        // Compare with the old schedule after sending the new one, which may have reached the
+        // watchdog too late.
         if self.schedule.terminate_at <= now() {
             return Err(NOT_RENEWED);
         }
@@ -119,11 +127,12 @@ impl Supervisor<'_> {
         Ok(())
     }
 
-    /// Ends whatever is left of the command's process group. This also applies after a normal exit, because a
-    /// background process of the command would otherwise go on without the lock.
+    /// Ends whatever is left of the command's process group. This also applies after a normal exit,
+    /// because a background process of the command would otherwise go on without the lock.
     fn end_group(mut self) {
         let kill_at = self.schedule.kill_time_from_now();
-        // The watchdog need not repeat the SIGTERM, but must still send SIGKILL if this process is stopped.
+        // The watchdog need not repeat the SIGTERM, but must still send SIGKILL if this process is
+        // stopped.
         _ = self.watchdog.send(Schedule { terminate_at: kill_at, kill_at });
         self.leader.group().terminate(kill_at);
     }

@@ -1,23 +1,25 @@
 //! Job control: lends the controlling terminal to the command.
 //!
-//! Only the terminal's foreground process group may read from it, and the command has a group of its own. So
-//! `kv_client` acts like a small shell: it moves the command to the foreground, stops when the command stops,
-//! and takes the terminal back at the end.
+//! Only the terminal's foreground process group may read from it, and the command has a group of
+//! its own. So `kv_client` acts like a small shell: it moves the command to the foreground, stops
+//! when the command stops, and takes the terminal back at the end.
 
 use std::fs::File;
 use std::io::{self, IsTerminal};
 
-use rustix::process::{Pid, Signal, getpgrp, getpid, kill_current_process_group, kill_process, setpgid};
+use rustix::process::{
+    Pid, Signal, getpgrp, getpid, kill_current_process_group, kill_process, setpgid,
+};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 
 use super::group::Group;
 
-/// The signal with which `kv_client` suspends itself. SIGTSTP would run its handler. Unlike SIGSTOP, this
-/// signal is discarded if there is no shell that could continue the process.
+/// The signal with which `kv_client` suspends itself. SIGTSTP would run its handler. Unlike
+/// SIGSTOP, this signal is discarded if there is no shell that could continue the process.
 pub(super) const SUSPEND: Signal = Signal::TTIN;
 
-/// The controlling terminal of `kv_client`, if it has one. Dropping this takes the terminal back from the
-/// command, which works only while the command's process group exists.
+/// The controlling terminal of `kv_client`, if it has one. Dropping this takes the terminal back
+/// from the command, which works only while the command's process group exists.
 pub(super) struct Terminal {
     device: Option<File>,
     command: Group,
@@ -27,8 +29,8 @@ pub(super) struct Terminal {
 
 impl Terminal {
     pub(super) fn open(command: Group) -> Self {
-        // In a pipeline or a script's background job, another process in the group of `kv_client` may be
-        // using the terminal. The command then gets it only when it tries to use it.
+        // In a pipeline or a script's background job, another process in the group of `kv_client`
+        // may be using the terminal. The command then gets it only when it tries to use it.
         let is_wanted = io::stdin().is_terminal() && io::stdout().is_terminal();
         Self { device: File::open("/dev/tty").ok(), command, is_wanted }
     }
@@ -41,8 +43,9 @@ impl Terminal {
         self.command.signal(Signal::CONT);
     }
 
-    /// Reacts to the command being stopped by `signal`. May suspend this process until it is continued.
-    /// Returns whether the command should continue now, as opposed to when `kv_client` next gets SIGCONT.
+    /// Reacts to the command being stopped by `signal`. May suspend this process until it is
+    /// continued. Returns whether the command should continue now, as opposed to when `kv_client`
+    /// next gets SIGCONT.
     pub(super) fn on_command_stopped(&mut self, signal: Signal) -> bool {
         let needs_terminal = matches!(signal, Signal::TTIN | Signal::TTOU);
         self.is_wanted |= needs_terminal;
@@ -50,7 +53,8 @@ impl Terminal {
             return true;
         }
         if needs_terminal || self.foreground() == Some(self.command.0) {
-            // The shell knows only the group of `kv_client`, and waits until all of that group has stopped.
+            // The shell knows only the group of `kv_client`, and waits until all of that group has
+            // stopped.
             _ = kill_current_process_group(SUSPEND);
         } else if signal == Signal::TSTP {
             _ = kill_process(getpid(), SUSPEND);
@@ -78,9 +82,9 @@ impl Drop for Terminal {
         if self.foreground() != Some(self.command.0) {
             return;
         }
-        // A background process that changes the foreground group is stopped by SIGTTOU, and blocking that
-        // signal needs unsafe code. So join the foreground group for this one call. A session leader cannot,
-        // but its terminal is released when it exits.
+        // A background process that changes the foreground group is stopped by SIGTTOU, and
+        // blocking that signal needs unsafe code. So join the foreground group for this one call. A
+        // session leader cannot, but its terminal is released when it exits.
         let original = getpgrp();
         if setpgid(None, Some(self.command.0)).is_ok() {
             self.give_to(original);

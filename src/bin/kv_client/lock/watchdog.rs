@@ -1,7 +1,7 @@
 //! The watchdog: a process that ends the command if `kv_client` is killed or stopped.
 //!
-//! `kv_client` writes a new [`Schedule`] to the watchdog's standard input after each renewal. If it is
-//! killed, the pipe closes. If it is stopped, the last schedule runs out.
+//! `kv_client` writes a new [`Schedule`] to the watchdog's standard input after each renewal. If it
+//! is killed, the pipe closes. If it is stopped, the last schedule runs out.
 
 use std::ffi::OsString;
 use std::fs;
@@ -21,8 +21,8 @@ use super::group::Group;
 use super::platform::this_program;
 use super::schedule::{Schedule, now};
 
-/// The watchdog's program name. It does not contain `kv_client`, so that `pkill kv_client` spares the
-/// watchdog.
+/// The watchdog's program name. It does not contain `kv_client`, so that `pkill kv_client` spares
+/// the watchdog.
 pub(super) const NAME: &str = "lock-watchdog";
 
 /// A schedule in the pipe: two times in nanoseconds. A pipe never splits a write of this size.
@@ -35,8 +35,8 @@ pub(super) struct Watchdog {
 }
 
 impl Watchdog {
-    /// Starts a watchdog for `group`. It gets a separate process group, so that a signal to the group of
-    /// `kv_client` or of the command does not reach it.
+    /// Starts a watchdog for `group`. It gets a separate process group, so that a signal to the
+    /// group of `kv_client` or of the command does not reach it.
     pub(super) fn start(group: Group) -> io::Result<Self> {
         let mut command = Command::new(this_program()?);
         command.arg0(NAME).arg(group.0.as_raw_nonzero().to_string()).process_group(0);
@@ -72,7 +72,8 @@ impl Drop for Watchdog {
 pub(super) fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let group = arguments.next().and_then(|id| Pid::from_raw(id.to_str()?.parse().ok()?));
     let Some(group) = group.map(Group) else { return ExitCode::FAILURE };
-    // A service manager signals all processes of a service, and the command may take a while to exit.
+    // A service manager signals all processes of a service, and the command may take a while to
+    // exit.
     for signal in [SIGHUP, SIGINT, SIGQUIT, SIGTERM] {
         _ = signal_hook::flag::register(signal, Arc::default());
     }
@@ -85,11 +86,13 @@ pub(super) fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Waits for the next schedule. Returns `None` if the `current` one runs out first, or if the pipe is closed.
+/// Waits for the next schedule. Returns `None` if the `current` one runs out first, or if the pipe
+/// is closed.
 fn receive(current: Option<Schedule>) -> Option<Schedule> {
     let pipe = io::stdin();
     loop {
-        let timeout = current.map(|schedule| Timespec::try_from(schedule.terminate_at.saturating_sub(now())));
+        let timeout =
+            current.map(|schedule| Timespec::try_from(schedule.terminate_at.saturating_sub(now())));
         match poll(&mut [PollFd::new(&pipe, PollFlags::IN)], timeout.transpose().ok()?.as_ref()) {
             Err(Errno::INTR) => {}
             Ok(0) | Err(_) => return None,
@@ -98,6 +101,7 @@ fn receive(current: Option<Schedule>) -> Option<Schedule> {
     }
     let mut message = Message::default();
     let length = retry_on_intr(|| read(&pipe, message.as_flattened_mut())).ok()?;
-    let [terminate_at, kill_at] = message.map(|nanos| Duration::from_nanos_u128(u128::from_ne_bytes(nanos)));
+    let [terminate_at, kill_at] =
+        message.map(|nanos| Duration::from_nanos_u128(u128::from_ne_bytes(nanos)));
     (length == size_of::<Message>()).then_some(Schedule { terminate_at, kill_at })
 }

@@ -21,7 +21,11 @@ impl Output {
             let mut object = fields(reply);
             object["succeeded"] = json!(succeeded);
             object["results"] = results.iter().map(result_object).collect();
-            return self.object(if *succeeded { object } else { no_fields(object, "mismatch", summary) });
+            return self.object(if *succeeded {
+                object
+            } else {
+                no_fields(object, "mismatch", summary)
+            });
         }
         writeln!(self.out, "{summary}{}", if reply.cached { " (cached)" } else { "" })?;
         results.iter().try_for_each(|result| match (result, result.pairs()) {
@@ -50,7 +54,12 @@ impl Output {
             }
             self.object(object)?;
         } else if is_put {
-            writeln!(self.out, "{revision}\t{name}\t{}\t{}", scan_field(&pair.key), scan_field(&pair.value))?;
+            writeln!(
+                self.out,
+                "{revision}\t{name}\t{}\t{}",
+                scan_field(&pair.key),
+                scan_field(&pair.value)
+            )?;
         } else {
             writeln!(self.out, "{revision}\t{name}\t{}", scan_field(&pair.key))?;
         }
@@ -60,7 +69,11 @@ impl Output {
     /// Prints the value that the leader of an election has published, and flushes it.
     pub(crate) fn leader(&mut self, leader: &KeyValue) -> io::Result<()> {
         if self.json {
-            self.object(with_pair(json!({ "ok": true, "token": leader.create_revision.0 }), leader, true))?;
+            self.object(with_pair(
+                json!({ "ok": true, "token": leader.create_revision.0 }),
+                leader,
+                true,
+            ))?;
         } else {
             writeln!(self.out, "{}", scan_field(&leader.value))?;
         }
@@ -85,13 +98,17 @@ impl Output {
     /// Prints the TTL and the remaining time of a lease.
     pub(crate) fn lease_info<T>(&mut self, info: &LeaseInfo, reply: &Reply<T>) -> io::Result<()> {
         let LeaseInfo { id, ttl_ms, remaining_ms, .. } = info;
-        let more = json!({ "lease": id.to_string(), "ttl_ms": ttl_ms, "remaining_ms": remaining_ms });
+        let more =
+            json!({ "lease": id.to_string(), "ttl_ms": ttl_ms, "remaining_ms": remaining_ms });
         self.print_result(reply, more, format_args!("ttl_ms={ttl_ms} remaining_ms={remaining_ms}"))
     }
 
     /// Prints one line per lease.
     pub(crate) fn leases(&mut self, reply: &Reply<Vec<LeaseId>>) -> io::Result<()> {
-        reply.value.iter().try_for_each(|id| self.print_result(reply, json!({ "lease": id.to_string() }), id))
+        reply
+            .value
+            .iter()
+            .try_for_each(|id| self.print_result(reply, json!({ "lease": id.to_string() }), id))
     }
 
     /// Prints the range of revisions in the history, and its size and age.
@@ -106,8 +123,8 @@ impl Output {
         });
         let revision = reply.revision;
         let words = format_args!(
-            "oldest_revision={oldest} revision={revision} bytes={bytes} max_bytes={max_bytes} age_ms={age_ms} \
-             max_age_ms={max_age_ms}"
+            "oldest_revision={oldest} revision={revision} bytes={bytes} max_bytes={max_bytes} \
+             age_ms={age_ms} max_age_ms={max_age_ms}"
         );
         self.print_result(reply, more, words)
     }
@@ -125,7 +142,9 @@ fn operation_name(result: &OpResult) -> &'static str {
 fn result_object(result: &OpResult) -> Value {
     let name = operation_name(result);
     match (result, result.pairs()) {
-        (OpResult::Range(_), [pair]) => with_pair(json!({ "type": name, "found": true }), pair, true),
+        (OpResult::Range(_), [pair]) => {
+            with_pair(json!({ "type": name, "found": true }), pair, true)
+        }
         (OpResult::Range(_), _) => json!({ "type": name, "found": false }),
         (OpResult::Delete { deleted, .. }, _) => json!({ "type": name, "deleted": deleted }),
         _ => json!({ "type": name }),

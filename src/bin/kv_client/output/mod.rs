@@ -1,9 +1,10 @@
 //! Formats results as text, or as one JSON object per line.
 //!
-//! Results and JSON objects go to standard output, or to stderr if a backup is being written to standard
-//! output. In both formats, an error is also printed as one line on stderr. A single value is printed
-//! unchanged, and [`scan_field`] quotes anything that would break a line of a scan. In JSON, bytes are a
-//! string if they are valid UTF-8. Otherwise they are hexadecimal, and the field name gets the suffix `_hex`.
+//! Results and JSON objects go to standard output, or to stderr if a backup is being written to
+//! standard output. In both formats, an error is also printed as one line on stderr. A single value
+//! is printed unchanged, and [`scan_field`] quotes anything that would break a line of a scan. In
+//! JSON, bytes are a string if they are valid UTF-8. Otherwise they are hexadecimal, and the field
+//! name gets the suffix `_hex`.
 
 mod coordination;
 
@@ -16,7 +17,9 @@ use kvstore::status_json;
 use kvstore_cli::{print_error, shell_word, write_table};
 use kvstore_core::types::{ClientId, LeaseId};
 use kvstore_process::{stderr, stdout};
-use kvstore_protocol::client::{KeyValue, MemberList, Outcome, RangeResult, SessionInfo, StoreError};
+use kvstore_protocol::client::{
+    KeyValue, MemberList, Outcome, RangeResult, SessionInfo, StoreError,
+};
 use serde_json::{Value, json};
 
 use crate::backup::Summary;
@@ -30,8 +33,8 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    /// Creates an output that writes to standard output, or to stderr if `is_taken` says that a backup is
-    /// being written to standard output.
+    /// Creates an output that writes to standard output, or to stderr if `is_taken` says that a
+    /// backup is being written to standard output.
     pub(crate) fn new(json: bool, is_taken: bool) -> Self {
         let out: Box<dyn Write> = if is_taken { Box::new(stderr()) } else { Box::new(stdout()) };
         Self { out: BufWriter::new(out), json }
@@ -42,16 +45,22 @@ impl Output {
         self.out.flush()
     }
 
-    /// Prints a successful result. Text output is `words`; JSON output is the common fields of `reply` plus
-    /// the fields in `more`.
-    fn print_result<T>(&mut self, reply: &Reply<T>, more: Value, words: impl Display) -> io::Result<()> {
+    /// Prints a successful result. Text output is `words`; JSON output is the common fields of
+    /// `reply` plus the fields in `more`.
+    fn print_result<T>(
+        &mut self,
+        reply: &Reply<T>,
+        more: Value,
+        words: impl Display,
+    ) -> io::Result<()> {
         if !self.json {
             return writeln!(self.out, "{words}");
         }
         self.object(with_fields(fields(reply), more))
     }
 
-    /// Prints `OK` for a put, or `OK (cached)` if it had already been applied. JSON also has the key's lease.
+    /// Prints `OK` for a put, or `OK (cached)` if it had already been applied. JSON also has the
+    /// key's lease.
     pub(crate) fn put<T>(&mut self, reply: &Reply<T>, lease: Option<LeaseId>) -> io::Result<()> {
         let more = lease.map_or(json!({}), |lease| json!({ "lease": lease.to_string() }));
         self.print_result(reply, more, if reply.cached { "OK (cached)" } else { "OK" })
@@ -59,7 +68,11 @@ impl Output {
 
     /// Prints how many keys `delete --prefix` deleted.
     pub(crate) fn deleted<T>(&mut self, deleted: u64, reply: &Reply<T>) -> io::Result<()> {
-        self.print_result(reply, json!({ "deleted": deleted }), format_args!("OK deleted={deleted}"))
+        self.print_result(
+            reply,
+            json!({ "deleted": deleted }),
+            format_args!("OK deleted={deleted}"),
+        )
     }
 
     /// Prints the number of keys in a range.
@@ -83,7 +96,12 @@ impl Output {
     }
 
     /// Prints a key's value. With `raw`, omits the trailing newline.
-    pub(crate) fn value<T>(&mut self, pair: &KeyValue, raw: bool, reply: &Reply<T>) -> io::Result<()> {
+    pub(crate) fn value<T>(
+        &mut self,
+        pair: &KeyValue,
+        raw: bool,
+        reply: &Reply<T>,
+    ) -> io::Result<()> {
         if self.json {
             return self.object(with_pair(fields(reply), pair, true));
         }
@@ -102,8 +120,8 @@ impl Output {
         }
     }
 
-    /// Prints the result of a failed compare-and-set, including the key's current value, quoted as in `scan`
-    /// output.
+    /// Prints the result of a failed compare-and-set, including the key's current value, quoted as
+    /// in `scan` output.
     pub(crate) fn mismatch<T>(
         &mut self,
         current: Option<&[u8]>,
@@ -126,7 +144,9 @@ impl Output {
             None => writeln!(self.out, "mismatch: {shown}")?,
         }
         if truncated {
-            print_error("kv_client: note: the current value is truncated; only its beginning is shown");
+            print_error(
+                "kv_client: note: the current value is truncated; only its beginning is shown",
+            );
         }
         Ok(())
     }
@@ -181,7 +201,11 @@ impl Output {
     /// Prints the result of a membership change that was committed or was not needed.
     pub(crate) fn members_changed(&mut self, reply: &Reply<String>) -> io::Result<()> {
         let colon = if reply.value.is_empty() { "" } else { ": " };
-        self.print_result(reply, json!({ "message": reply.value }), format_args!("OK{colon}{}", reply.value))
+        self.print_result(
+            reply,
+            json!({ "message": reply.value }),
+            format_args!("OK{colon}{}", reply.value),
+        )
     }
 
     /// Prints the log index and size of a snapshot that a node has saved, or of a completed backup.
@@ -221,26 +245,28 @@ impl Output {
         let mut message = failure.to_string();
         let mut object = details(failure);
         if let Failure::Client(error) | Failure::LeasedPutUnknown { error, .. } = failure
-            && let Error::Unknown { reason, identity: Some(WriteId { client, sequence }), .. } = error
+            && let Error::Unknown { reason, identity: Some(WriteId { client, sequence }), .. } =
+                error
         {
             let client = client_id_bytes(client);
             put_bytes(&mut object, "client_id", &client);
             object["seq"] = json!(sequence.0);
             message = format!(
-                "outcome unknown: {reason}; to retry, send the same command with --client-id {} --seq {sequence}",
+                "outcome unknown: {reason}; to retry, send the same command with --client-id {} \
+                 --seq {sequence}",
                 shell_word(&client)
             );
             if let Failure::LeasedPutUnknown { lease, .. } = failure {
                 message += &format!(", and --lease {lease} in place of --ttl");
             }
         }
-        // The message may contain text from a node, which must not be able to send escape sequences to the
-        // terminal.
+        // The message may contain text from a node, which must not be able to send escape sequences
+        // to the terminal.
         let message = message.replace(char::is_control, " ");
         print_error(format_args!("kv_client: {message}"));
         if self.json {
-            // Ignore a failure to write the JSON object, because the error has already been printed on
-            // stderr.
+            // Ignore a failure to write the JSON object, because the error has already been printed
+            // on stderr.
             _ = self.object(no_fields(object, word, &message)).and_then(|()| self.flush());
         }
         status
@@ -253,8 +279,9 @@ impl Output {
 
 /// Formats a key or value for one line of `scan` output.
 ///
-/// Printable text is unchanged, including its backslashes. Anything else is quoted as `$'...'`, which bash
-/// can parse. Text that starts with `$'` is quoted too, so that different bytes never print the same.
+/// Printable text is unchanged, including its backslashes. Anything else is quoted as `$'...'`,
+/// which bash can parse. Text that starts with `$'` is quoted too, so that different bytes never
+/// print the same.
 fn scan_field(bytes: &[u8]) -> Cow<'_, str> {
     // Escape Unicode's line and paragraph separators too, because some tools split lines at them.
     let needs_escape = |c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}');
@@ -273,11 +300,13 @@ fn session_row(session: &SessionInfo) -> Vec<String> {
     ]
 }
 
-/// Returns 2 for invalid arguments, 3 for an unknown outcome or lost results, and 4 for a request that was
-/// certainly not applied.
+/// Returns 2 for invalid arguments, 3 for an unknown outcome or lost results, and 4 for a request
+/// that was certainly not applied.
 fn exit_status(error: &Error) -> u8 {
     match error {
-        Error::Rejected { reason: Rejection::Invalid, .. } | Error::Store(StoreError::EmptyKey) => 2,
+        Error::Rejected { reason: Rejection::Invalid, .. } | Error::Store(StoreError::EmptyKey) => {
+            2
+        }
         _ if error.is_definite() => 4,
         _ => 3,
     }

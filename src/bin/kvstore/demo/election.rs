@@ -1,8 +1,8 @@
 //! Finds out when a node won an election.
 //!
-//! The log cannot show that. A node logs at the end of a turn, and the line then passes through two threads
-//! and a pipe, so a response to a client can overtake it. The event stream of the live view has the time of
-//! the event itself.
+//! The log cannot show that. A node logs at the end of a turn, and the line then passes through two
+//! threads and a pipe, so a response to a client can overtake it. The event stream of the live view
+//! has the time of the event itself.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -12,7 +12,8 @@ use anyhow::{Context, Result, bail};
 use kvstore_local_cluster::{Cluster, LogLine, TIMEOUT};
 use serde_json::Value;
 
-/// Returns the time at which a node won the election that it reports in `line`, an `elected leader` line.
+/// Returns the time at which a node won the election that it reports in `line`, an `elected leader`
+/// line.
 ///
 /// # Errors
 /// Fails if the node cannot be reached, or does not report that election within [`TIMEOUT`].

@@ -1,8 +1,8 @@
-//! `kvstore demo`: demonstrates and checks failover on three real processes, or starts an interactive
-//! cluster.
+//! `kvstore demo`: demonstrates and checks failover on three real processes, or starts an
+//! interactive cluster.
 
-/// Prints a line on standard output. Unlike `println!`, returns an error instead of panicking if the pipe is
-/// closed.
+/// Prints a line on standard output. Unlike `println!`, returns an error instead of panicking if
+/// the pipe is closed.
 macro_rules! say {
     ($($line:tt)*) => {
         $crate::demo::print(format_args!("{}\n", format_args!($($line)*)))
@@ -29,8 +29,8 @@ use thiserror::Error;
 /// The arguments of `kvstore demo`.
 #[derive(Debug, Args)]
 pub(crate) struct DemoFlags {
-    /// Runs an interactive three-node cluster: watch it in a browser, and kill, stop or partition nodes from
-    /// the terminal.
+    /// Runs an interactive three-node cluster: watch it in a browser, and kill, stop or partition
+    /// nodes from the terminal.
     #[arg(long)]
     view: bool,
     /// Makes heartbeats and election timeouts N times as long, so that you can follow them by eye.
@@ -53,8 +53,8 @@ pub(crate) fn run(flags: &DemoFlags) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             let output = error.downcast_ref::<OutputError>();
-            // If standard output is a closed pipe, print no error. Still exit with a failure, because not all
-            // of the demo's checks have run.
+            // If standard output is a closed pipe, print no error. Still exit with a failure,
+            // because not all of the demo's checks have run.
             if output.is_none_or(|OutputError(cause)| cause.kind() != ErrorKind::BrokenPipe) {
                 print_error(format_args!("kvstore demo: {}", chain_with_hint(&error)));
             }

@@ -1,5 +1,5 @@
-//! The default demo: checks eight requirements of a replicated store on a real three-node cluster, and then
-//! that a lock and a watch survive a failover.
+//! The default demo: checks eight requirements of a replicated store on a real three-node cluster,
+//! and then that a lock and a watch survive a failover.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant, SystemTime};
@@ -17,8 +17,8 @@ use super::{current_program, election};
 
 /// The time within which a new leader must be elected after the old one is killed.
 const ELECTION_LIMIT: Duration = Duration::from_millis(500);
-/// The demo ignores stalls of the whole machine up to this length, because they are too short to cause an
-/// election or a client retry.
+/// The demo ignores stalls of the whole machine up to this length, because they are too short to
+/// cause an election or a client retry.
 const PAUSE: Duration = Duration::from_millis(75);
 
 /// The demo's cluster and the measurements taken so far.
@@ -69,8 +69,8 @@ impl Quest {
         }
         let leader = self.cluster.wait_until_whole()?;
         let took = start.elapsed().as_millis();
-        // Wait for the first leader's election to appear in its log, so that the line is not mistaken for the
-        // election of the first failover.
+        // Wait for the first leader's election to appear in its log, so that the line is not
+        // mistaken for the election of the first failover.
         self.cluster.wait_for_line(leader, start, |line| line.contains("elected leader"))?;
         if leader != 0 {
             let instead = format!(
@@ -84,16 +84,17 @@ impl Quest {
         Ok(leader)
     }
 
-    /// Returns the unexpected event `what` as an error, unless the whole machine has stalled since `since`. A
-    /// stall makes nodes and clients appear unresponsive to each other, so the event is then only printed.
+    /// Returns the unexpected event `what` as an error, unless the whole machine has stalled since
+    /// `since`. A stall makes nodes and clients appear unresponsive to each other, so the event is
+    /// then only printed.
     fn blame_the_machine(&mut self, since: Instant, what: &str) -> Result<()> {
         let pause = self.pause_between(since, Instant::now());
         ensure!(!pause.is_zero(), "{what}");
         say!("      the machine stood still for {:.1} ms: {what}", millis(pause))
     }
 
-    /// Returns the longest stall of the whole machine between `since` and `until`, or zero if none exceeded
-    /// `PAUSE`.
+    /// Returns the longest stall of the whole machine between `since` and `until`, or zero if none
+    /// exceeded `PAUSE`.
     fn pause_between(&mut self, since: Instant, until: Instant) -> Duration {
         Some(self.stalls.longest(since, until)).filter(|gap| *gap > PAUSE).unwrap_or_default()
     }
@@ -110,11 +111,16 @@ impl Quest {
         let next = self.fail_over(leader, Signal::KILL, "SIGKILL")?;
         self.cluster.wait_for_exit(leader)?;
         seen(3, "the leader is killed", format_args!("SIGKILL to node {}", leader + 1))?;
-        let Failover { struck, elected, .. } = *self.failovers.last().context("no failover was measured")?;
+        let Failover { struck, elected, .. } =
+            *self.failovers.last().context("no failover was measured")?;
         if elected > ELECTION_LIMIT {
             let pause = self.pause_between(struck, struck + elected);
-            let late = format!("the election took {elected:?}, but the limit is {ELECTION_LIMIT:?}");
-            ensure!(elected <= ELECTION_LIMIT + pause, "{late}; the machine stood still for {pause:?}");
+            let late =
+                format!("the election took {elected:?}, but the limit is {ELECTION_LIMIT:?}");
+            ensure!(
+                elected <= ELECTION_LIMIT + pause,
+                "{late}; the machine stood still for {pause:?}"
+            );
             self.blame_the_machine(struck, &late)?;
         }
         let what = "within 500 ms a follower becomes a candidate and wins";
@@ -127,8 +133,8 @@ impl Quest {
         Ok(next)
     }
 
-    /// Sends `signal` to the leader while a client is connected, and measures the time until another node
-    /// wins the election, and until it acknowledges a write. Returns the new leader.
+    /// Sends `signal` to the leader while a client is connected, and measures the time until
+    /// another node wins the election, and until it acknowledges a write. Returns the new leader.
     fn fail_over(&mut self, leader: usize, signal: Signal, what: &'static str) -> Result<usize> {
         let client = self.cluster.client()?;
         client.put("connected", what)?;
@@ -137,15 +143,21 @@ impl Quest {
         self.cluster.signal(leader, signal)?;
         // The old leader may still acknowledge a write before the signal takes effect.
         while place_of(client.put("failed over", what)?.node)? == leader {
-            ensure!(struck.elapsed() < TIMEOUT, "node {} still leads {TIMEOUT:?} after {what}", leader + 1);
+            ensure!(
+                struck.elapsed() < TIMEOUT,
+                "node {} still leads {TIMEOUT:?} after {what}",
+                leader + 1
+            );
         }
         let first_write = struck.elapsed();
         let line = self.cluster.wait_for(struck, |line| line.text.contains("elected leader"))?;
         let next = line.node;
         ensure!(next != leader, "node {} was elected again", leader + 1);
-        let elected = election::won_at(&self.cluster, &line)?
-            .duration_since(struck_on_wall_clock)
-            .context("the election is dated before the signal; if the system clock was changed, try again")?;
+        let elected =
+            election::won_at(&self.cluster, &line)?.duration_since(struck_on_wall_clock).context(
+                "the election is dated before the signal; if the system clock was changed, try \
+                 again",
+            )?;
         self.failovers.push(Failover { what, struck, elected, first_write });
         Ok(next)
     }
@@ -159,20 +171,24 @@ impl Quest {
 
     fn check_all_keys(&mut self, node: usize) -> Result<()> {
         for number in 1..=5 {
-            // Repeat until `node` serves the read itself. Another node may serve it, because the client tries
-            // other nodes after 250 ms without a response.
+            // Repeat until `node` serves the read itself. Another node may serve it, because the
+            // client tries other nodes after 250 ms without a response.
             while !self.responds_itself(node, number)? {}
         }
         Ok(())
     }
 
-    /// Reads a key through `node` and checks its value. Returns whether that node served the read. A response
-    /// from another node is an error, unless the machine stalled during the read.
+    /// Reads a key through `node` and checks its value. Returns whether that node served the read.
+    /// A response from another node is an error, unless the machine stalled during the read.
     fn responds_itself(&mut self, node: usize, number: u32) -> Result<bool> {
         let asked = Instant::now();
         let expected = format!("value{number}");
         let reply = self.cluster.client_of(node)?.get(format!("key{number}"))?;
-        ensure!(reply.value.as_deref() == Some(expected.as_bytes()), "key{number} is {:?}", reply.value);
+        ensure!(
+            reply.value.as_deref() == Some(expected.as_bytes()),
+            "key{number} is {:?}",
+            reply.value
+        );
         let is_same = place_of(reply.node)? == node;
         if !is_same {
             self.blame_the_machine(asked, &format!("node {} responded instead", reply.node))?;
@@ -180,8 +196,8 @@ impl Quest {
         Ok(is_same)
     }
 
-    /// Sends the same write twice, with a different write to the same key in between. If the duplicate were
-    /// applied, it would overwrite the second value.
+    /// Sends the same write twice, with a different write to the same key in between. If the
+    /// duplicate were applied, it would overwrite the second value.
     fn write_twice(&mut self) -> Result<()> {
         let name = ClientName::new(b"demo").context("invalid client name")?;
         let identity = WriteId { client: ClientId::Named(name), sequence: Sequence(1) };
@@ -189,9 +205,22 @@ impl Quest {
         let first = client.with_write_id(identity.clone()).put("once", "first")?;
         client.put("once", "second")?;
         let again = self.cluster.client()?.with_write_id(identity).put("once", "first")?;
-        ensure!(!first.cached && again.cached, "cached: first {}, again {}", first.cached, again.cached);
-        ensure!(first.revision == again.revision, "revisions {} and {}", first.revision, again.revision);
-        ensure!(client.get("once")?.value.as_deref() == Some(b"second"), "the duplicate was applied again");
+        ensure!(
+            !first.cached && again.cached,
+            "cached: first {}, again {}",
+            first.cached,
+            again.cached
+        );
+        ensure!(
+            first.revision == again.revision,
+            "revisions {} and {}",
+            first.revision,
+            again.revision
+        );
+        ensure!(
+            client.get("once")?.value.as_deref() == Some(b"second"),
+            "the duplicate was applied again"
+        );
         let what = "a duplicate write gets the cached result, applied once";
         seen(7, what, format_args!("revision {} both times", first.revision))
     }
@@ -202,7 +231,8 @@ impl Quest {
         self.cluster.wait_for_line(old, since, |line| line.contains("stepping down"))?;
         let now = self.cluster.wait_until_whole()?;
         if now != leader {
-            let moved = format!("node {} led, node {} leads after the restart", leader + 1, now + 1);
+            let moved =
+                format!("node {} led, node {} leads after the restart", leader + 1, now + 1);
             self.blame_the_machine(since, &moved)?;
         }
         self.check_all_keys(old)?;

@@ -47,7 +47,8 @@ struct Playground {
 pub(super) fn play(slow: u32) -> Result<()> {
     let proxy_ports = free_ports(NODES)?;
     let endpoints: Vec<String> = proxy_ports.iter().map(Port::address).collect();
-    let (cluster, _cleaner) = prepare(&current_program()?, NODES, |node, _| flags(node, &endpoints, slow))?;
+    let (cluster, _cleaner) =
+        prepare(&current_program()?, NODES, |node, _| flags(node, &endpoints, slow))?;
     let mut stage = Playground { cluster, proxy_ports, proxies: Default::default() };
     for node in 0..NODES {
         stage.start(node)?;
@@ -71,8 +72,8 @@ pub(super) fn play(slow: u32) -> Result<()> {
     Ok(())
 }
 
-/// Returns the flags that route a node's traffic through `proxies`, and set its heartbeat and election timeouts to
-/// `slow` times their defaults.
+/// Returns the flags that route a node's traffic through `proxies`, and set its heartbeat and
+/// election timeouts to `slow` times their defaults.
 fn flags(node: usize, proxies: &[String], slow: u32) -> Vec<String> {
     let mut peers = proxies.to_vec();
     let address = peers.remove(node);
@@ -91,8 +92,8 @@ fn is_cut(node: usize) -> bool {
 /// Writes continuously at a low rate, so that the live view has activity to show.
 fn write_all_the_time(endpoints: &[String], slow: u32) {
     let options = Options::new(endpoints).with_timeout(TIMEOUT * slow);
-    // Writes fail while no majority of the nodes is available. The live view already shows that state, so
-    // ignore the error and reconnect.
+    // Writes fail while no majority of the nodes is available. The live view already shows that
+    // state, so ignore the error and reconnect.
     while let Ok(client) = Client::connect(options.clone()) {
         for number in 0_u64.. {
             if client.put(format!("key{}", number % 100), number.to_string()).is_err() {
@@ -105,12 +106,16 @@ fn write_all_the_time(endpoints: &[String], slow: u32) {
 
 impl Playground {
     fn act(&mut self, act: &str, node: &str) -> Result<()> {
-        let Ok(id @ 1..=NODES) = node.parse() else { bail!("there is no node {node}: use 1, 2 or 3") };
+        let Ok(id @ 1..=NODES) = node.parse() else {
+            bail!("there is no node {node}: use 1, 2 or 3")
+        };
         let node = id - 1;
         let is_dead = self.proxies[node].is_none();
         match act {
             "start" if !is_dead => {
-                bail!("node {id} is already running; if it is paused or cut off, type: continue {id}")
+                bail!(
+                    "node {id} is already running; if it is paused or cut off, type: continue {id}"
+                )
             }
             "kill" | "stop" | "cut" | "continue" if is_dead => {
                 bail!("node {id} is not running; type: start {id}")
@@ -135,7 +140,8 @@ impl Playground {
 
     fn start(&mut self, node: usize) -> Result<()> {
         let is_link_cut = move |dialler| is_cut(dialler) || is_cut(node);
-        let proxy = Proxy::open(self.proxy_ports[node].address(), self.cluster.endpoint(node), is_link_cut);
+        let proxy =
+            Proxy::open(self.proxy_ports[node].address(), self.cluster.endpoint(node), is_link_cut);
         self.proxies[node] = Some(proxy.context("cannot listen on a free port")?);
         self.cluster.start(node)
     }

@@ -1,7 +1,7 @@
 //! Reads a backup, verifies all of it, and prints a summary.
 //!
-//! A backup is a snapshot in etcd's format. The snapshot file of a data directory is accepted too, because it may be
-//! all that is left of a node. Release 0.1.0 wrote such files as its backups.
+//! A backup is a snapshot in etcd's format. The snapshot file of a data directory is accepted too,
+//! because it may be all that is left of a node. Release 0.1.0 wrote such files as its backups.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
@@ -39,8 +39,8 @@ pub(crate) struct BackupFile {
 }
 
 impl BackupFile {
-    /// Reads and verifies a whole file, or standard input if `path` is [`STDIN_PATH`]. A file in etcd's format
-    /// must have a checksum, unless `skip_hash_check` is set.
+    /// Reads and verifies a whole file, or standard input if `path` is [`STDIN_PATH`]. A file in
+    /// etcd's format must have a checksum, unless `skip_hash_check` is set.
     pub(crate) fn read(path: &Path, skip_hash_check: bool) -> anyhow::Result<Self> {
         let _progress = watch_reading();
         let mut input = open(path)?;
@@ -51,7 +51,8 @@ impl BackupFile {
             return Self::read_node_snapshot(input);
         }
         // etcd's format cannot be read from front to back.
-        let file = if path == Path::new(STDIN_PATH) { temporary_copy(input)? } else { File::open(path)? };
+        let file =
+            if path == Path::new(STDIN_PATH) { temporary_copy(input)? } else { File::open(path)? };
         let EtcdSnapshot { cluster, state, file_bytes, has_checksum, warnings, .. } =
             EtcdSnapshot::read(file)?;
         anyhow::ensure!(has_checksum || skip_hash_check, EtcdSnapshotError::NoChecksum);
@@ -78,8 +79,8 @@ impl BackupFile {
 
     /// Returns the lines to add to the report of a restore, each after a line break.
     pub(crate) fn notes(&self) -> String {
-        let lacking = "\netcd's format has no history limit, lease limit or named sessions. Set the limits again if \
-                       you had changed them.";
+        let lacking = "\netcd's format has no history limit, lease limit or named sessions. Set \
+             the limits again if you had changed them.";
         format!("{}{}", if self.format == ETCD { lacking } else { "" }, self.warning_lines())
     }
 
@@ -121,7 +122,8 @@ impl BackupFile {
         let warnings = self.warning_lines();
         writeln!(
             out,
-            "{warnings}\nthe snapshot is complete: `kvstore restore` can create a new cluster from it"
+            "{warnings}\nthe snapshot is complete: `kvstore restore` can create a new cluster from \
+             it"
         )
     }
 }
@@ -143,16 +145,23 @@ fn open(path: &Path) -> anyhow::Result<Box<dyn Read>> {
 
 /// Copies `input`, which is standard input, to an unnamed file in the temporary directory.
 fn temporary_copy(mut input: impl Read) -> Result<File, BackupError> {
-    let copy = tempfile::tempfile().and_then(|mut file| io::copy(&mut input, &mut file).map(|_| file));
+    let copy =
+        tempfile::tempfile().and_then(|mut file| io::copy(&mut input, &mut file).map(|_| file));
     copy.map_err(|cause| {
-        let path =
-            format!("standard input to {} (set TMPDIR to use another)", std::env::temp_dir().display());
+        let path = format!(
+            "standard input to {} (set TMPDIR to use another)",
+            std::env::temp_dir().display()
+        );
         BackupError::File { action: "copy", path, cause }
     })
 }
 
 fn name_of(path: &Path) -> String {
-    if path == Path::new(STDIN_PATH) { "standard input".to_owned() } else { path.display().to_string() }
+    if path == Path::new(STDIN_PATH) {
+        "standard input".to_owned()
+    } else {
+        path.display().to_string()
+    }
 }
 
 /// Returns the error message for an invalid backup or a failed restore.
@@ -167,11 +176,14 @@ pub(crate) fn rejection(path: &Path, error: &anyhow::Error) -> String {
     } else if error.is::<EtcdSnapshotError>() {
         format!("cannot use etcd's snapshot in {name}: {error}")
     } else if is_other_version {
-        format!("{name} was written by another version of kvstore: {error}. Use the version that wrote it")
+        format!(
+            "{name} was written by another version of kvstore: {error}. Use the version that wrote \
+             it"
+        )
     } else if let Some(SnapshotFileError::NotASnapshot) = error.downcast_ref() {
         format!(
-            "{name} is not a backup. Use the output of `kv_client backup` or `etcdctl snapshot save`, decompressed and \
-             decrypted"
+            "{name} is not a backup. Use the output of `kv_client backup` or `etcdctl snapshot \
+             save`, decompressed and decrypted"
         )
     } else {
         format!("{name} is not a complete backup: {error:#}")

@@ -5,13 +5,15 @@ use std::ops::RangeInclusive;
 use kvstore_core::types::{LeaseId, in_words};
 use kvstore_core::wire::entry::{Entry, Payload};
 use kvstore_protocol::client::{
-    Command, Compare, CompareTarget, KeyRange, Op, Operation, RangeEnd, Relation, StorageLimits, Txn, Write,
+    Command, Compare, CompareTarget, KeyRange, Op, Operation, RangeEnd, Relation, StorageLimits,
+    Txn, Write,
 };
 use serde_json::{Value, json};
 
 /// The maximum number of bytes of a key or value that is printed. Longer ones are truncated.
 const SHOWN_BYTES: usize = 40;
-/// The maximum number of compares, or of operations in one branch, that is printed for a transaction.
+/// The maximum number of compares, or of operations in one branch, that is printed for a
+/// transaction.
 const SHOWN_ITEMS: usize = 4;
 
 /// An inclusive range of log indexes.
@@ -54,7 +56,9 @@ pub(super) fn describe(entry: &Entry) -> Value {
             Ok(Command::Users(command)) => ("users", format!("{command:?}")),
             Ok(Command::ExpireSessions) => ("expire sessions", String::new()),
             Ok(Command::RenewLeases(ids)) => ("renew leases", in_words(&ids)),
-            Ok(Command::ExpireLeases | Command::ExpireLeasesBefore(_)) => ("expire leases", String::new()),
+            Ok(Command::ExpireLeases | Command::ExpireLeasesBefore(_)) => {
+                ("expire leases", String::new())
+            }
             Ok(Command::SetStorageLimits(limits)) => ("set limits", storage_limits(limits)),
             Err(error) => ("unknown", format!("a command of another version: {error}")),
         },
@@ -76,7 +80,8 @@ fn operation(write: &Write) -> (&'static str, String) {
         Operation::Put { key, value } => ("put", format!("{} = {}", shown(key), shown(value))),
         Operation::Delete { key } => ("delete", shown(key)),
         Operation::CompareAndSet { key, expected, new } => {
-            let expected = expected.as_ref().map_or_else(|| "absent".to_owned(), |value| shown(value));
+            let expected =
+                expected.as_ref().map_or_else(|| "absent".to_owned(), |value| shown(value));
             ("cas", format!("{}: {expected} -> {}", shown(key), shown(new)))
         }
         Operation::CloseSession { client } => ("close session", client.to_string()),
@@ -84,7 +89,9 @@ fn operation(write: &Write) -> (&'static str, String) {
         Operation::GrantLease { id: LeaseId::NONE, ttl_ms, .. } => {
             ("grant lease", format!("TTL {ttl_ms} ms"))
         }
-        Operation::GrantLease { id, ttl_ms, .. } => ("grant lease", format!("{id}, TTL {ttl_ms} ms")),
+        Operation::GrantLease { id, ttl_ms, .. } => {
+            ("grant lease", format!("{id}, TTL {ttl_ms} ms"))
+        }
         Operation::RevokeLease { id } => ("revoke lease", id.to_string()),
         Operation::Compact { revision } => ("compact", format!("below revision {revision}")),
         Operation::SetLeaseLimit { max_leases } => ("lease limit", max_leases.to_string()),
@@ -97,12 +104,16 @@ fn operation(write: &Write) -> (&'static str, String) {
 
 /// Formats a transaction on one line, and omits its empty parts.
 fn transaction(txn: &Txn) -> String {
-    let parts =
-        [list("if", &txn.compares, compare), list("then", &txn.then, op), list("else", &txn.otherwise, op)];
+    let parts = [
+        list("if", &txn.compares, compare),
+        list("then", &txn.then, op),
+        list("else", &txn.otherwise, op),
+    ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
 
-/// Formats the first [`SHOWN_ITEMS`] of `items` after `keyword`. Returns `None` if there are no items.
+/// Formats the first [`SHOWN_ITEMS`] of `items` after `keyword`. Returns `None` if there are no
+/// items.
 fn list<T>(keyword: &str, items: &[T], format: fn(&T) -> String) -> Option<String> {
     let mut parts: Vec<String> = items.iter().take(SHOWN_ITEMS).map(format).collect();
     if items.len() > SHOWN_ITEMS {
@@ -132,7 +143,8 @@ fn op(op: &Op) -> String {
     match op {
         Op::Range(range) => format!("get {}", key_range(&range.keys)),
         Op::Put(put) => {
-            let value = put.value.as_ref().map_or_else(|| "its value".to_owned(), |value| shown(value));
+            let value =
+                put.value.as_ref().map_or_else(|| "its value".to_owned(), |value| shown(value));
             let lease = match put.lease {
                 Some(LeaseId::NONE) => String::new(),
                 Some(lease) => format!(" with lease {lease}"),
@@ -156,7 +168,11 @@ fn key_range(keys: &KeyRange) -> String {
 /// Formats bytes as escaped, quoted text. Long input is truncated and followed by its size.
 fn shown(bytes: &[u8]) -> String {
     let cut = &bytes[..bytes.len().min(SHOWN_BYTES)];
-    let more = if cut.len() < bytes.len() { format!("... ({} bytes)", bytes.len()) } else { String::new() };
+    let more = if cut.len() < bytes.len() {
+        format!("... ({} bytes)", bytes.len())
+    } else {
+        String::new()
+    };
     format!("\"{}\"{more}", cut.escape_ascii())
 }
 
@@ -178,7 +194,10 @@ mod tests {
             r#"if version("k") = 0 then put "k" = "v" with lease 0000000000000007 else (then delete "a/".."a0")"#
         );
         let long = (0..9).fold(Txn::default(), |txn, _| txn.then(Range::new(KeyRange::key("k"))));
-        assert_eq!(transaction(&long), r#"then get "k", get "k", get "k", get "k", ... (9 in all)"#);
+        assert_eq!(
+            transaction(&long),
+            r#"then get "k", get "k", get "k", get "k", ... (9 in all)"#
+        );
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! `kvstore inspect`: shows the contents of a backup or a data directory, and whether a node could start from
-//! that directory. It never writes anything.
+//! `kvstore inspect`: shows the contents of a backup or a data directory, and whether a node could
+//! start from that directory. It never writes anything.
 
 mod backup;
 mod entries;
@@ -29,7 +29,8 @@ use crate::after_printing;
 /// The arguments of `kvstore inspect`.
 #[derive(Debug, Args)]
 pub(crate) struct InspectFlags {
-    /// A node's data directory, or a backup, which is a snapshot in etcd's format. `-` reads a backup from standard input.
+    /// A node's data directory, or a backup, which is a snapshot in etcd's format. `-` reads a
+    /// backup from standard input.
     #[arg(value_name = "DIR|FILE")]
     path: PathBuf,
     /// Also prints the log entries in this inclusive range of indexes. Either end may be omitted.
@@ -43,15 +44,16 @@ pub(crate) struct InspectFlags {
     json: bool,
 }
 
-/// Inspects a data directory or a backup, and prints the report. For a directory, succeeds only if a node
-/// could start from it.
+/// Inspects a data directory or a backup, and prints the report. For a directory, succeeds only if
+/// a node could start from it.
 pub(crate) fn run(flags: &InspectFlags) -> ExitCode {
     if flags.path == Path::new(STDIN_PATH) || flags.path.is_file() {
         return run_on_backup(flags);
     }
     if flags.path.exists() && !flags.path.is_dir() {
         print_error(format_args!(
-            "kvstore: {} is neither a directory nor a file: give a node's data directory or a backup",
+            "kvstore: {} is neither a directory nor a file: give a node's data directory or a \
+             backup",
             flags.path.display()
         ));
         return ExitCode::FAILURE;
@@ -73,7 +75,10 @@ pub(crate) fn run(flags: &InspectFlags) -> ExitCode {
         true => writeln!(stdout(), "{}", report.json()),
         false => report.print(&mut stdout()),
     };
-    after_printing(printed, if findings.rejection.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    after_printing(
+        printed,
+        if findings.rejection.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE },
+    )
 }
 
 /// Inspects a backup and prints the report. Succeeds only if the backup is complete and intact.
@@ -85,7 +90,8 @@ fn run_on_backup(flags: &InspectFlags) -> ExitCode {
         Ok(backup) => (backup.print(path, &mut out), ExitCode::SUCCESS),
         Err(error) => {
             let rejection = rejection(path, &error);
-            let object = json!({ "file": path.display().to_string(), "whole": false, "message": rejection });
+            let object =
+                json!({ "file": path.display().to_string(), "whole": false, "message": rejection });
             let line = if flags.json { object.to_string() } else { rejection };
             (writeln!(out, "{line}"), ExitCode::FAILURE)
         }
@@ -96,8 +102,8 @@ fn run_on_backup(flags: &InspectFlags) -> ExitCode {
 /// The results of inspecting a data directory.
 struct Findings {
     inspection: Inspection,
-    /// The state machine decoded from the snapshot, or the decoding error. `None` if no snapshot was
-    /// recovered.
+    /// The state machine decoded from the snapshot, or the decoding error. `None` if no snapshot
+    /// was recovered.
     state: Option<Result<StateMachine, String>>,
     /// Why a node would fail to start from this directory, or `None` if it would start.
     rejection: Option<String>,
@@ -116,9 +122,13 @@ impl Findings {
         let writable = FileDisk::check_writable(path, used_files(&inspection));
         let rejections = [
             inspection.verdict.as_ref().err().map(|error| with_advice(error)),
-            recovered.and_then(|found| StartError::of_removed(found, path)).map(|error| with_advice(&error)),
+            recovered
+                .and_then(|found| StartError::of_removed(found, path))
+                .map(|error| with_advice(&error)),
             state.as_ref().and_then(|state| state.as_ref().err().cloned()),
-            recovered.and_then(|found| check_commands(&found.entries).err()).map(|error| error.to_string()),
+            recovered
+                .and_then(|found| check_commands(&found.entries).err())
+                .map(|error| error.to_string()),
             writable.err().map(|error| error.to_string()),
         ];
         Ok(Self { inspection, state, rejection: rejections.into_iter().flatten().next() })

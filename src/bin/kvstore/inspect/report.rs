@@ -23,7 +23,8 @@ pub(super) struct Report<'a> {
     pub(super) span: Option<Span>,
 }
 
-/// A named session's last sequence number in the snapshot, and its writes in the log after the snapshot.
+/// A named session's last sequence number in the snapshot, and its writes in the log after the
+/// snapshot.
 #[derive(Debug, Default)]
 struct Named {
     in_snapshot: Option<u64>,
@@ -40,8 +41,8 @@ impl<'a> Report<'a> {
         self.inspection().recovered.as_ref()
     }
 
-    /// Returns the latest cluster configuration (member list) in the node's log or snapshot, whether or not
-    /// it is committed.
+    /// Returns the latest cluster configuration (member list) in the node's log or snapshot,
+    /// whether or not it is committed.
     fn configuration(&self) -> Option<&'a Configuration> {
         let recovered = self.recovered()?;
         let in_log = recovered.entries.iter().rev().find_map(|entry| match &entry.payload {
@@ -65,20 +66,25 @@ impl<'a> Report<'a> {
             count => format!("{count} entries"),
         };
         let begins = match &recovered.snapshot {
-            Some(found) => format!("the snapshot at index {} and {entries} after it", found.snapshot.index),
+            Some(found) => {
+                format!("the snapshot at index {} and {entries} after it", found.snapshot.index)
+            }
             None => entries,
         };
         let node = recovered.node;
         let boot = recovered.boot;
-        let mut words =
-            format!("would start as node {node}, with a boot number above {boot}, at index {last}: {begins}");
+        let mut words = format!(
+            "would start as node {node}, with a boot number above {boot}, at index {last}: \
+             {begins}"
+        );
         if let Ok(Some(TornTail { path, offset, bytes })) = &self.inspection().verdict {
             words += &format!(
                 "; dropping a torn tail of {bytes} bytes at {path}:{offset}, which was never \
                      acknowledged"
             );
         }
-        let removed = self.inspection().files.iter().filter(|file| file.used_as == FileUse::Removed);
+        let removed =
+            self.inspection().files.iter().filter(|file| file.used_as == FileUse::Removed);
         let removed: Vec<&str> = removed.map(|file| file.name.as_str()).collect();
         if !removed.is_empty() {
             words += &format!("; removing {}", removed.join(", "));
@@ -115,7 +121,8 @@ impl<'a> Report<'a> {
     }
 
     fn cluster(&self) -> Option<ClusterId> {
-        let of_header = self.inspection().segments.iter().flatten().find_map(|segment| segment.cluster);
+        let of_header =
+            self.inspection().segments.iter().flatten().find_map(|segment| segment.cluster);
         self.configuration().map(|configuration| configuration.cluster).or(of_header)
     }
 
@@ -143,12 +150,13 @@ json!({ "id": status_json::id(member.id), "boot": seen.boot.0, "index": seen.ind
         })
     }
 
-    /// Returns the report as JSON. Random ids of 64 bits or more are strings, because many JSON parsers round
-    /// large numbers.
+    /// Returns the report as JSON. Random ids of 64 bits or more are strings, because many JSON
+    /// parsers round large numbers.
     pub(super) fn json(&self) -> Value {
         let header = self.inspection().segments.iter().flatten().next();
         let recovered = self.recovered();
-        let member = |m: Member| json!({ "id": status_json::id(m.id), "incarnation": hex(m.incarnation) });
+        let member =
+            |m: Member| json!({ "id": status_json::id(m.id), "incarnation": hex(m.incarnation) });
         let members = self.configuration().map(|all| all.members().map(member).collect::<Value>());
         let file = |file: &FileReport| json!({ "name": file.name, "size_bytes": file.size_bytes, "state": word(file.used_as) });
         let mut object = json!({
@@ -171,8 +179,12 @@ json!({ "id": status_json::id(member.id), "boot": seen.boot.0, "index": seen.ind
             "named_sessions": self.named_sessions(),
         });
         if let Some(span) = &self.span {
-            object["entries"] =
-                self.entries().iter().filter(|entry| span.contains(&entry.index.0)).map(describe).collect();
+            object["entries"] = self
+                .entries()
+                .iter()
+                .filter(|entry| span.contains(&entry.index.0))
+                .map(describe)
+                .collect();
         }
         object
     }
@@ -183,7 +195,9 @@ json!({ "id": status_json::id(member.id), "boot": seen.boot.0, "index": seen.ind
         write_table(out, &[], facts(&reported))?;
         writeln!(out)?;
         let segments = each(&reported["segments"]).map(|segment| match segment.get("error") {
-            Some(error) => ["-", "damaged", "-", "-", "-", "-", &cell(error)].map(str::to_owned).into(),
+            Some(error) => {
+                ["-", "damaged", "-", "-", "-", "-", &cell(error)].map(str::to_owned).into()
+            }
             None => vec![
                 cell(&segment["name"]),
                 "live".to_owned(),
@@ -194,15 +208,20 @@ json!({ "id": status_json::id(member.id), "boot": seen.boot.0, "index": seen.ind
                 range(&segment["first_term"], &segment["last_term"]),
             ],
         });
-        let files =
-            each(&reported["files"]).map(|file| row(file, &["name", "state", "size_bytes", "", "", "", ""]));
+        let files = each(&reported["files"])
+            .map(|file| row(file, &["name", "state", "size_bytes", "", "", "", ""]));
         let heads = ["FILE", "STATE", "BYTES", "USED", "RECORDS", "INDEXES", "TERMS"];
         write_table(out, &heads, segments.chain(files))?;
         if each(&reported["named_sessions"]).next().is_some() {
-            let heads = ["NAMED SESSION", "LAST SEQ IN SNAPSHOT", "WRITES IN LOG", "LAST SEQ IN LOG"];
+            let heads =
+                ["NAMED SESSION", "LAST SEQ IN SNAPSHOT", "WRITES IN LOG", "LAST SEQ IN LOG"];
             let fields = ["name", "last_seq", "writes_in_log", "last_seq_in_log"];
             writeln!(out)?;
-            write_table(out, &heads, each(&reported["named_sessions"]).map(|session| row(session, &fields)))?;
+            write_table(
+                out,
+                &heads,
+                each(&reported["named_sessions"]).map(|session| row(session, &fields)),
+            )?;
         }
         if self.span.is_some() {
             writeln!(out)?;
@@ -211,8 +230,8 @@ json!({ "id": status_json::id(member.id), "boot": seen.boot.0, "index": seen.ind
         writeln!(out, "\n{}", cell(&reported["verdict"]))
     }
 
-    /// Prints the log entries that `--entries` selected. If the log has none of them, prints the range of
-    /// indexes that it does have.
+    /// Prints the log entries that `--entries` selected. If the log has none of them, prints the
+    /// range of indexes that it does have.
     fn write_entries(&self, entries: &Value, out: &mut impl Write) -> io::Result<()> {
         if each(entries).next().is_some() {
             let heads = ["INDEX", "TERM", "KIND", "CLIENT", "SEQ", "CONTENT"];
@@ -241,10 +260,12 @@ fn facts(reported: &Value) -> Vec<Vec<String>> {
         facts.push(("vote", cell(&reported["vote"])));
     }
     facts.push(("cluster", cell(&reported["cluster"])));
-    let member = |member: &Value| format!("{} ({})", cell(&member["id"]), cell(&member["incarnation"]));
+    let member =
+        |member: &Value| format!("{} ({})", cell(&member["id"]), cell(&member["incarnation"]));
     let members: Vec<String> = each(&reported["members"]).map(member).collect();
-    let high_water_mark =
-        |peer: &Value| format!("node {}: boot {}, index {}", cell(&peer["id"]), peer["boot"], peer["index"]);
+    let high_water_mark = |peer: &Value| {
+        format!("node {}: boot {}, index {}", cell(&peer["id"]), peer["boot"], peer["index"])
+    };
     let peers: Vec<String> = each(&reported["peers_reached"]).map(high_water_mark).collect();
     let lists = [("members", members.join(", ")), ("peers had reached", peers.join("; "))];
     facts.extend(lists.into_iter().filter(|(_, list)| !list.is_empty()));

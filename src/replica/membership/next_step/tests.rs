@@ -18,7 +18,8 @@ fn cluster(voters: &[u64]) -> Configuration {
     Configuration::bootstrap(ClusterId(1), 1, voters).unwrap()
 }
 
-/// Returns the view of leader 1, in which the given nodes are responsive, up to date and fully connected.
+/// Returns the view of leader 1, in which the given nodes are responsive, up to date and fully
+/// connected.
 fn facts(now: &Configuration, answering: &[u64]) -> ClusterFacts {
     let links: Vec<Member> = now.members().collect();
     let fact = |id: &u64| {
@@ -32,12 +33,23 @@ fn facts(now: &Configuration, answering: &[u64]) -> ClusterFacts {
         (member(*id), fact)
     };
     let members = answering.iter().map(fact).collect();
-    let program = Program { versions: VersionRange { lowest: 1, highest: 1 }, runs_for: Duration::ZERO };
+    let program =
+        Program { versions: VersionRange { lowest: 1, highest: 1 }, runs_for: Duration::ZERO };
     let upgrade = Upgrade { local: program, next: None, after: Duration::ZERO };
-    ClusterFacts { local: member(1), local_address: None, members, join_requests: BTreeMap::new(), upgrade }
+    ClusterFacts {
+        local: member(1),
+        local_address: None,
+        members,
+        join_requests: BTreeMap::new(),
+        upgrade,
+    }
 }
 
-fn wish(now: &Configuration, answering: &[u64], change: &MemberChange) -> Result<Configuration, String> {
+fn wish(
+    now: &Configuration,
+    answering: &[u64],
+    change: &MemberChange,
+) -> Result<Configuration, String> {
     match plan(now, &facts(now, answering), change)? {
         ChangePlan::Change(next) => Ok(next),
         ChangePlan::Nothing => Ok(now.clone()),
@@ -52,8 +64,8 @@ fn replace(old: u64, new: Option<u64>) -> MemberChange {
     MemberChange::Replace { old: NodeId(old), new: new.map(NodeId) }
 }
 
-/// Returns the leader's view when the given nodes are responsive, and every invited node asks to join and
-/// then keeps up.
+/// Returns the leader's view when the given nodes are responsive, and every invited node asks to
+/// join and then keeps up.
 fn come(now: &Configuration, answering: &[u64]) -> ClusterFacts {
     let mut known = facts(now, answering);
     let awaited = now.records().iter().filter(|record| record.is_awaited());
@@ -78,8 +90,8 @@ fn come(now: &Configuration, answering: &[u64]) -> ClusterFacts {
     known
 }
 
-/// Takes steps until none is left, with invited nodes joining as early as possible. Returns each successive
-/// set of voters, and whether the leader finally transfers leadership.
+/// Takes steps until none is left, with invited nodes joining as early as possible. Returns each
+/// successive set of voters, and whether the leader finally transfers leadership.
 fn run(mut now: Configuration, answering: &[u64]) -> (Vec<Vec<u64>>, bool) {
     let voters = |all: &Configuration| all.voters().map(|voter| voter.id.0).collect::<Vec<_>>();
     let mut seen = vec![voters(&now)];
@@ -125,7 +137,8 @@ fn leaving_leader_completes_a_pending_replacement_first() {
 
 #[test]
 fn removal_of_the_last_voter_is_cancelled() {
-    let leaving = with_record(&cluster(&[1]), NodeId(1), |record| record.goal = Some(Goal::Leave)).unwrap();
+    let leaving =
+        with_record(&cluster(&[1]), NodeId(1), |record| record.goal = Some(Goal::Leave)).unwrap();
     assert_eq!(next_step(&leaving, &facts(&leaving, &[])), None);
     assert_eq!(cancel_removals(&leaving), Some(MembershipStep::Change(cluster(&[1]))));
 }
@@ -133,7 +146,8 @@ fn removal_of_the_last_voter_is_cancelled() {
 #[test]
 fn successor_whose_directory_is_lost_is_replaced_under_its_id() {
     let goal = wish(&cluster(&[1, 2]), &[2], &replace(2, Some(3))).unwrap();
-    let come = with_record(&goal, NodeId(3), |record| record.directory = Some(Incarnation(3))).unwrap();
+    let come =
+        with_record(&goal, NodeId(3), |record| record.directory = Some(Incarnation(3))).unwrap();
     let again = wish(&come, &[2], &replace(3, None)).unwrap();
     assert_eq!(run(again, &[2]).0, [vec![1, 2], vec![1, 2, 3], vec![1, 3]]);
 }
@@ -148,8 +162,8 @@ fn replaced_reader_is_not_promoted_and_leaves_once_its_successor_is_ready() {
         promoted,
         Err("node 3 is replacing node 2. Promote the new node instead: member promote 3".to_owned())
     );
-    // `member promote` is rejected for a node that is being replaced, but an existing log could still contain
-    // such a promotion, so test both roles.
+    // `member promote` is rejected for a node that is being replaced, but an existing log could
+    // still contain such a promotion, so test both roles.
     for role in [MemberRole::Reader, MemberRole::Joining] {
         let mut now = with_record(&goal, NodeId(2), |record| record.role = role).unwrap();
         while let Some(MembershipStep::Change(next)) = next_step(&now, &come(&now, &[])) {
@@ -180,16 +194,21 @@ fn replaced_voter_leaves_before_the_promotion_only_if_unresponsive() {
 fn replacements_can_be_chained_but_cannot_form_a_cycle() {
     let third = wish(&cluster(&[1, 2]), &[2], &replace(2, Some(3))).unwrap();
     let circle = wish(&third, &[2], &replace(3, Some(2)));
-    assert_eq!(circle, Err("node 2 is already a voter. To remove node 3, run: member remove 3".to_owned()));
+    assert_eq!(
+        circle,
+        Err("node 2 is already a voter. To remove node 3, run: member remove 3".to_owned())
+    );
     let fourth = wish(&third, &[2], &replace(3, Some(4))).unwrap();
     assert_eq!(run(fourth, &[2]), (vec![vec![1, 2], vec![1, 2, 4], vec![1, 4]], false));
     // A cycle between two nodes that are not voters yet is rejected too.
-    let two = wish(&cluster(&[1]), &[], &MemberChange::Add { id: NodeId(2), read_only: false }).unwrap();
+    let two =
+        wish(&cluster(&[1]), &[], &MemberChange::Add { id: NodeId(2), read_only: false }).unwrap();
     let third = wish(&two, &[], &replace(2, Some(3))).unwrap();
     let circle = wish(&third, &[], &replace(3, Some(2)));
     assert_eq!(
         circle,
-        Err("node 2 is itself being replaced by node 3. Use a free id: member replace 3 4".to_owned())
+        Err("node 2 is itself being replaced by node 3. Use a free id: member replace 3 4"
+            .to_owned())
     );
 }
 
@@ -198,8 +217,9 @@ fn successor_inherits_the_role_of_the_replaced_member() {
     let add = MemberChange::Add { id: NodeId(4), read_only: true };
     let with_reader = |directory: bool| {
         let invited = wish(&cluster(&[1, 2, 3]), &[2, 3], &add).unwrap();
-        let come =
-            with_record(&invited, NodeId(4), |record| record.directory = directory.then_some(Incarnation(4)));
+        let come = with_record(&invited, NodeId(4), |record| {
+            record.directory = directory.then_some(Incarnation(4))
+        });
         come.unwrap()
     };
     for replaced in [replace(4, None), replace(4, Some(5))] {
@@ -209,7 +229,9 @@ fn successor_inherits_the_role_of_the_replaced_member() {
     let next = wish(&with_reader(true), &[2, 3, 4], &replace(3, Some(4))).unwrap();
     assert_eq!(run(next, &[2, 3, 4]).0, [vec![1, 2, 3], vec![1, 2, 3, 4], vec![1, 2, 4]]);
     assert!(
-        wish(&cluster(&[1, 2, 3]), &[2, 3], &replace(3, Some(2))).unwrap_err().contains("is already a voter")
+        wish(&cluster(&[1, 2, 3]), &[2, 3], &replace(3, Some(2)))
+            .unwrap_err()
+            .contains("is already a voter")
     );
 }
 
@@ -232,7 +254,11 @@ fn verified_addresses_are_recorded_and_duplicates_are_cleared() {
     assert_eq!(noted(Some("db9:9001"), &[(2, "db2:9001")]), ["db9:9001", "db2:9001", "db3:9001"]);
     let rotated = noted(Some("db2:9001"), &[(2, "db3:9001"), (3, "db1:9001")]);
     assert_eq!(rotated, ["db2:9001", "db3:9001", "db1:9001"], "all addresses change in one step");
-    assert_eq!(noted(None, &[(2, "db3:9001")]), ["db1:9001", "db3:9001", ""], "node 3 has moved or is dead");
+    assert_eq!(
+        noted(None, &[(2, "db3:9001")]),
+        ["db1:9001", "db3:9001", ""],
+        "node 3 has moved or is dead"
+    );
 }
 
 #[test]
@@ -243,11 +269,15 @@ fn new_node_takes_the_address_of_a_member_only_once_it_is_verified() {
     let Some(MembershipStep::Change(filled)) = next_step(&goal, &known) else {
         panic!("the new node was not accepted")
     };
-    let addresses = |all: &Configuration| [3, 4].map(|id| all.record(NodeId(id)).unwrap().address.clone());
+    let addresses =
+        |all: &Configuration| [3, 4].map(|id| all.record(NodeId(id)).unwrap().address.clone());
     assert_eq!(addresses(&filled), ["db3:9001", "db3:9001"], "without a key, it needs an address");
     let mut known = facts(&filled, &[2]);
-    let found =
-        MemberFacts { is_responsive: true, address: Some("db3:9001".to_owned()), ..MemberFacts::default() };
+    let found = MemberFacts {
+        is_responsive: true,
+        address: Some("db3:9001".to_owned()),
+        ..MemberFacts::default()
+    };
     known.members.insert(filled.member(NodeId(4)).unwrap(), found);
     let Some(MembershipStep::Change(noted)) = next_step(&filled, &known) else {
         panic!("the address was not recorded")
@@ -264,11 +294,15 @@ fn leaving_members_do_not_count_as_remaining_voters() {
 
 #[test]
 fn lost_directory_can_be_replaced_or_removed_while_the_others_leave_and_one_joins() {
-    let four = wish(&cluster(&[1, 2, 3]), &[2, 3], &MemberChange::Add { id: NodeId(4), read_only: false });
     let four =
-        with_record(&four.unwrap(), NodeId(4), |record| record.directory = Some(Incarnation(4))).unwrap();
+        wish(&cluster(&[1, 2, 3]), &[2, 3], &MemberChange::Add { id: NodeId(4), read_only: false });
+    let four =
+        with_record(&four.unwrap(), NodeId(4), |record| record.directory = Some(Incarnation(4)))
+            .unwrap();
     let leaving = wish(&four, &[2, 3, 4], &remove(&[1, 3], true)).unwrap();
-    for (change, last) in [(replace(2, None), vec![1, 2, 4]), (remove(&[2, 1, 3], true), vec![1, 4])] {
+    for (change, last) in
+        [(replace(2, None), vec![1, 2, 4]), (remove(&[2, 1, 3], true), vec![1, 4])]
+    {
         let (voters, gives_way) = run(wish(&leaving, &[3, 4], &change).unwrap(), &[3, 4]);
         assert_eq!((voters.last().unwrap(), gives_way), (&last, true), "{change:?}: {voters:?}");
     }
@@ -278,10 +312,13 @@ fn lost_directory_can_be_replaced_or_removed_while_the_others_leave_and_one_join
 fn removal_check_ignores_joining_and_leaving_members() {
     let three = cluster(&[1, 2, 3]);
     let come = |now: &Configuration, role| {
-        with_record(now, NodeId(4), |record| (record.directory, record.role) = (Some(Incarnation(4)), role))
-            .unwrap()
+        with_record(now, NodeId(4), |record| {
+            (record.directory, record.role) = (Some(Incarnation(4)), role)
+        })
+        .unwrap()
     };
-    let added = wish(&three, &[2, 3], &MemberChange::Add { id: NodeId(4), read_only: false }).unwrap();
+    let added =
+        wish(&three, &[2, 3], &MemberChange::Add { id: NodeId(4), read_only: false }).unwrap();
     let replaced = wish(&three, &[2, 3], &replace(3, Some(4))).unwrap();
     let rejected = |now: &Configuration| {
         wish(now, &[2, 3, 4], &remove(&[2], false)).expect_err("the change is rejected")
@@ -313,7 +350,8 @@ fn forced_removal_names_all_voters_that_leave() {
         .expect_err("the earlier --force only agreed to two voters");
     assert_eq!(
         reported,
-        "other voters are already being removed. To keep node 1, add it again first. To remove them all, run: member remove 3 1 --force"
+        "other voters are already being removed. To keep node 1, add it again first. To remove \
+         them all, run: member remove 3 1 --force"
     );
     assert!(wish(&leaving, &[2, 3], &remove(&[1, 3], true)).is_ok());
     assert!(
@@ -324,8 +362,10 @@ fn forced_removal_names_all_voters_that_leave() {
 
 #[test]
 fn promotion_waits_until_every_voter_reaches_the_new_node() {
-    let now = wish(&cluster(&[1, 2]), &[2], &MemberChange::Add { id: NodeId(3), read_only: false }).unwrap();
-    let now = with_record(&now, NodeId(3), |record| record.directory = Some(Incarnation(3))).unwrap();
+    let now = wish(&cluster(&[1, 2]), &[2], &MemberChange::Add { id: NodeId(3), read_only: false })
+        .unwrap();
+    let now =
+        with_record(&now, NodeId(3), |record| record.directory = Some(Incarnation(3))).unwrap();
     let mut known = facts(&now, &[2, 3]);
     assert!(next_step(&now, &known).is_some());
     known.members.get_mut(&member(2)).unwrap().links.clear();
@@ -335,7 +375,8 @@ fn promotion_waits_until_every_voter_reaches_the_new_node() {
 
 #[test]
 fn reader_never_votes_unless_it_is_promoted() {
-    let now = wish(&cluster(&[1]), &[], &MemberChange::Add { id: NodeId(2), read_only: true }).unwrap();
+    let now =
+        wish(&cluster(&[1]), &[], &MemberChange::Add { id: NodeId(2), read_only: true }).unwrap();
     assert_eq!(run(now.clone(), &[]).0, [vec![1]]);
     let promoted = wish(&now, &[], &MemberChange::Promote { id: NodeId(2) }).unwrap();
     assert_eq!(run(promoted, &[]).0, [vec![1], vec![1, 2]]);
@@ -404,8 +445,9 @@ fn unsafe_membership_change_is_rejected_with_a_hint() {
 fn conflicting_membership_change_is_rejected_with_a_hint() {
     let three = cluster(&[1, 2, 3]);
     let add = |id, read_only| MemberChange::Add { id: NodeId(id), read_only };
-    let rejected =
-        |now: &Configuration, change| wish(now, &[2, 3], &change).expect_err("the change is rejected");
+    let rejected = |now: &Configuration, change| {
+        wish(now, &[2, 3], &change).expect_err("the change is rejected")
+    };
     let replaced = wish(&three, &[2, 3], &replace(3, Some(4))).unwrap();
     assert_eq!(
         rejected(&replaced, replace(2, Some(4))),
@@ -419,8 +461,8 @@ fn conflicting_membership_change_is_rejected_with_a_hint() {
     let undone = wish(&replaced, &[2, 3], &remove(&[4], false)).unwrap();
     assert_eq!(plan(&undone, &facts(&undone, &[2, 3]), &add(3, false)), Ok(ChangePlan::Nothing));
     assert_eq!(run(undone, &[2, 3]).0, [vec![1, 2, 3]]);
-    // A replacement can also be cancelled after the successor became a voter, as long as the old node is
-    // still a member.
+    // A replacement can also be cancelled after the successor became a voter, as long as the old
+    // node is still a member.
     let votes = |record: &mut MemberRecord| {
         (record.directory, record.role) = (Some(Incarnation(4)), MemberRole::Voter)
     };
@@ -447,7 +489,9 @@ fn conflicting_membership_change_is_rejected_with_a_hint() {
         assert_eq!(wish(&leaving, &[2, 3], &stays), Ok(three.clone()));
     }
     let leaving = wish(&with_reader, &[2, 3], &remove(&[4], false)).unwrap();
-    assert!(rejected(&leaving, add(4, false)).contains("To make it a voter, run: member promote 4"));
+    assert!(
+        rejected(&leaving, add(4, false)).contains("To make it a voter, run: member promote 4")
+    );
     let promoted = wish(&leaving, &[2, 3], &MemberChange::Promote { id: NodeId(4) }).unwrap();
     assert_eq!(run(promoted, &[2, 3]).0, [vec![1, 2, 3], vec![1, 2, 3, 4]]);
 }
@@ -475,14 +519,14 @@ fn already_satisfied_command_changes_nothing() {
     }
     let goal = wish(&three, &[2], &replace(3, None)).unwrap();
     assert_eq!(plan(&goal, &known, &replace(3, None)), Ok(ChangePlan::Nothing));
-    // Node 3 has rejoined with a new data directory and is responsive, so repeating `member replace` must not
-    // replace it again.
+    // Node 3 has rejoined with a new data directory and is responsive, so repeating
+    // `member replace` must not replace it again.
     let come = with_record(&three, NodeId(3), |record| record.role = MemberRole::Joining).unwrap();
     assert_eq!(plan(&come, &facts(&come, &[2, 3]), &replace(3, None)), Ok(ChangePlan::Nothing));
 }
 
-/// For any combination of pending removals and replacements, a step changes at most one voter and leaves a
-/// responsive majority.
+/// For any combination of pending removals and replacements, a step changes at most one voter and
+/// leaves a responsive majority.
 #[test]
 fn every_step_from_every_state_of_five_nodes_leaves_a_majority() {
     let goals = [None, Some(Goal::Leave), Some(Goal::ReplacedBy(NodeId(5)))];
@@ -491,7 +535,9 @@ fn every_step_from_every_state_of_five_nodes_leaves_a_majority() {
         let records = (1..=5_u64).map(|id| {
             let place = (id as u32).saturating_sub(2);
             let kind = if id == 1 { 0 } else { digit(place, 4, 1) };
-            let role = [MemberRole::Voter, MemberRole::Voter, MemberRole::Joining, MemberRole::Reader][kind];
+            let role =
+                [MemberRole::Voter, MemberRole::Voter, MemberRole::Joining, MemberRole::Reader]
+                    [kind];
             let goal = if id == 1 { None } else { goals[digit(place, 3, 256)] };
             MemberRecord { role, goal, ..cluster(&[id]).records()[0].clone() }
         });
@@ -499,7 +545,10 @@ fn every_step_from_every_state_of_five_nodes_leaves_a_majority() {
         let answering: Vec<u64> = (2..=5).filter(|id| (code >> id) % 3 != 0).collect();
         let known = facts(&now, &answering);
         if let Some(MembershipStep::Change(next)) = next_step(&now, &known) {
-            let differing = now.voters().filter(|voter| !next.voters().any(|other| other == *voter)).count()
+            let differing = now
+                .voters()
+                .filter(|voter| !next.voters().any(|other| other == *voter))
+                .count()
                 + next.voters().filter(|voter| !now.voters().any(|other| other == *voter)).count();
             assert!(differing <= 1, "{now:?} to {next:?}");
             assert!(differing == 0 || known.has_majority(&next), "{now:?} to {next:?}");
@@ -514,7 +563,9 @@ fn blocked_removal_does_not_delay_other_removals() {
     for behind in [3, 4] {
         known.members.get_mut(&member(behind)).unwrap().is_current = false;
     }
-    let Some(MembershipStep::Change(next)) = next_step(&now, &known) else { panic!("no member was removed") };
+    let Some(MembershipStep::Change(next)) = next_step(&now, &known) else {
+        panic!("no member was removed")
+    };
     assert_eq!(next.voters().map(|voter| voter.id.0).collect::<Vec<_>>(), [1, 2, 4]);
 }
 
@@ -561,7 +612,9 @@ fn new_directory_takes_the_id_of_a_member_only_after_a_replace_command() {
     let now = cluster(&[1, 2, 3]);
     let mut known = facts(&now, &[2]);
     let newcomer = Member { id: NodeId(3), incarnation: Incarnation(103) };
-    known.join_requests.insert(NodeId(3), JoinRequest { member: newcomer, address: "new3:9001".to_owned() });
+    known
+        .join_requests
+        .insert(NodeId(3), JoinRequest { member: newcomer, address: "new3:9001".to_owned() });
     assert_eq!(next_step(&now, &known), None);
     let step = next_step(&with_goal(&now, 3, Goal::ReplacedBy(NodeId(3))), &known);
     let Some(MembershipStep::Change(next)) = step else { panic!("{step:?}") };
@@ -573,8 +626,12 @@ fn new_directory_takes_the_id_of_a_member_only_after_a_replace_command() {
 fn removal_of_a_dead_voter_must_name_a_healthy_one_that_would_leave_with_it() {
     let pending = wish(&cluster(&[1, 2, 3]), &[2, 3], &remove(&[2], true)).unwrap();
     let error = wish(&pending, &[2], &remove(&[3], true)).unwrap_err();
-    assert!(error.contains("To keep node 2") && error.ends_with("member remove 3 2 --force"), "{error}");
+    assert!(
+        error.contains("To keep node 2") && error.ends_with("member remove 3 2 --force"),
+        "{error}"
+    );
     assert!(wish(&pending, &[2], &remove(&[3, 2], true)).is_ok());
-    let kept = wish(&pending, &[2], &MemberChange::Add { id: NodeId(2), read_only: false }).unwrap();
+    let kept =
+        wish(&pending, &[2], &MemberChange::Add { id: NodeId(2), read_only: false }).unwrap();
     assert!(wish(&kept, &[2], &remove(&[3], false)).is_ok());
 }

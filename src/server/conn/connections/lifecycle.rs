@@ -22,13 +22,13 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to stop accepting connections after running out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// The maximum number of sockets closed per turn. Each close takes some microseconds, and tens of thousands
-/// of connections may end together.
+/// The maximum number of sockets closed per turn. Each close takes some microseconds, and tens of
+/// thousands of connections may end together.
 const CLOSES_PER_TURN: usize = 1024;
 
 impl<S: Socket> Connections<S> {
-    /// Returns the ID that the next connection will get. A socket is registered with the poll under its ID,
-    /// so the ID is needed before the connection exists.
+    /// Returns the ID that the next connection will get. A socket is registered with the poll under
+    /// its ID, so the ID is needed before the connection exists.
     pub(crate) fn next_id(&self) -> ConnectionId {
         let slot = u32::try_from(self.slots.vacant_key())
             .expect("the connection limits keep slot numbers far below 2^32");
@@ -42,16 +42,21 @@ impl<S: Socket> Connections<S> {
         id
     }
 
-    /// Starts a non-blocking connect to `address`. A later readiness event signals that it has succeeded or
-    /// failed.
-    pub(crate) fn dial(&mut self, address: SocketAddr, kind: ConnectionKind) -> io::Result<ConnectionId> {
+    /// Starts a non-blocking connect to `address`. A later readiness event signals that it has
+    /// succeeded or failed.
+    pub(crate) fn dial(
+        &mut self,
+        address: SocketAddr,
+        kind: ConnectionKind,
+    ) -> io::Result<ConnectionId> {
         let id = self.next_id();
         let stream = Stream::dialled(S::dial(&mut self.driver, id, address)?);
         Ok(self.insert(stream, kind))
     }
 
-    /// Adds a client's connection from elsewhere in this process, which `register` registers under the given ID. It does
-    /// not count as unidentified, so it neither evicts the connections to the node's port nor is evicted by them.
+    /// Adds a client's connection from elsewhere in this process, which `register` registers under
+    /// the given ID. It does not count as unidentified, so it neither evicts the connections to the
+    /// node's port nor is evicted by them.
     pub(crate) fn adopt(
         &mut self,
         adopted: Adopted,
@@ -95,8 +100,8 @@ impl<S: Socket> Connections<S> {
         }
     }
 
-    /// Accepts one waiting connection, if possible, and starts its handshake timer. Returns its ID and the
-    /// listener that accepted it.
+    /// Accepts one waiting connection, if possible, and starts its handshake timer. Returns its ID
+    /// and the listener that accepted it.
     pub(crate) fn accept(&mut self) -> Option<(ConnectionId, ListenerKind)> {
         while !self.is_paused
             && let Some(&listener) = self.waiting.front()
@@ -109,21 +114,33 @@ impl<S: Socket> Connections<S> {
                     self.waiting.rotate_left(1); // Alternate between the listeners.
                     self.set_timer(id, self.now + HANDSHAKE_TIMEOUT);
                     if listener == ListenerKind::Main {
-                        self.note_unknown(id, "evicted because too many connections have not sent a hello");
+                        self.note_unknown(
+                            id,
+                            "evicted because too many connections have not sent a hello",
+                        );
                     }
                     return Some((id, listener));
                 }
-                Err(error) if error.kind() == ErrorKind::WouldBlock => drop(self.waiting.pop_front()),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    drop(self.waiting.pop_front())
+                }
                 // This connection was aborted while it waited, but others may be waiting behind it.
                 Err(error)
-                    if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::Interrupted) => {}
-                // The process is out of file descriptors or memory. Connections that are already waiting raise no new
-                // event, so accepting is retried after a pause, or as soon as a socket is closed.
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::ConnectionAborted | ErrorKind::Interrupted
+                    ) => {}
+                // The process is out of file descriptors or memory. Connections that are already
+                // waiting raise no new event, so accepting is retried after a pause, or as soon as
+                // a socket is closed.
                 Err(error) => {
                     self.is_paused = true;
                     self.timers.insert(self.now + ACCEPT_PAUSE, ConnectionTimer::Accept);
-                    let hint =
-                        if net::is_exhausted(&error) { " (raise the limit on open files)" } else { "" };
+                    let hint = if net::is_exhausted(&error) {
+                        " (raise the limit on open files)"
+                    } else {
+                        ""
+                    };
                     self.warn(format!("cannot accept connections, will retry: {error}{hint}"));
                 }
             }
@@ -136,16 +153,16 @@ impl<S: Socket> Connections<S> {
         self.is_paused = false;
     }
 
-    /// Counts a connection as unidentified or closing. If there are too many, closes an old one with the
-    /// reason `why`.
+    /// Counts a connection as unidentified or closing. If there are too many, closes an old one
+    /// with the reason `why`.
     fn note_unknown(&mut self, id: ConnectionId, why: &'static str) {
         if let Some(oldest) = self.limits.on_unknown(id) {
             self.close(oldest, &CloseCause::Local(why));
         }
     }
 
-    /// Sets a connection's kind and priority once its remote end is identified. The connection no longer
-    /// counts as unidentified, and may send larger frames.
+    /// Sets a connection's kind and priority once its remote end is identified. The connection no
+    /// longer counts as unidentified, and may send larger frames.
     pub(crate) fn recognise(&mut self, id: ConnectionId, kind: ConnectionKind, rank: Priority) {
         let Some(connection) = self.get_mut(id) else { return };
         (connection.kind, connection.rank) = (kind, rank);
@@ -153,21 +170,27 @@ impl<S: Socket> Connections<S> {
         self.enlist(id);
     }
 
-    /// Marks an unidentified connection as a client, and charges it to `account`. The caller must release
-    /// it from `limits` once it is closed.
+    /// Marks an unidentified connection as a client, and charges it to `account`. The caller must
+    /// release it from `limits` once it is closed.
     ///
     /// # Errors
     /// Fails if the client limit, or the account's share of it, is reached.
-    pub(crate) fn recognise_client(&mut self, id: ConnectionId, account: Account) -> Result<(), Reject> {
+    pub(crate) fn recognise_client(
+        &mut self,
+        id: ConnectionId,
+        account: Account,
+    ) -> Result<(), Reject> {
         if !self.limits.accept_client(account) {
             let most = self.limits.max.clients;
             let message = if self.limits.clients() < most {
                 format!(
-                    "this identity has used its share of the node's {most} client connections; close \
-                     some of its connections"
+                    "this identity has used its share of the node's {most} client connections; \
+                     close some of its connections"
                 )
             } else {
-                format!("the node has reached its limit of {most} client connections; try again later")
+                format!(
+                    "the node has reached its limit of {most} client connections; try again later"
+                )
             };
             return Err(Reject::new(RejectReason::Busy, message));
         }
@@ -175,24 +198,32 @@ impl<S: Socket> Connections<S> {
         Ok(())
     }
 
-    /// Stops reading a connection that claims to be a node, and gives it `timeout` to be verified. If too
-    /// many connections await verification, returns the oldest, which the caller must close.
-    pub(crate) fn recognise_claimant(&mut self, id: ConnectionId, timeout: Duration) -> Option<ConnectionId> {
+    /// Stops reading a connection that claims to be a node, and gives it `timeout` to be verified.
+    /// If too many connections await verification, returns the oldest, which the caller must close.
+    pub(crate) fn recognise_claimant(
+        &mut self,
+        id: ConnectionId,
+        timeout: Duration,
+    ) -> Option<ConnectionId> {
         let connection = self.get_mut(id)?;
         (connection.kind, connection.rank) = (ConnectionKind::Claimant, Priority::Never);
         self.set_timer(id, self.now + timeout);
         self.limits.on_claim(id)
     }
 
-    /// Marks an HTTP connection as the most recently used. If there are too many HTTP connections, closes the
-    /// one that has been idle longest.
+    /// Marks an HTTP connection as the most recently used. If there are too many HTTP connections,
+    /// closes the one that has been idle longest.
     pub(crate) fn on_http_activity(&mut self, id: ConnectionId) {
         if let Some(idle) = self.limits.on_http(id) {
-            self.close(idle, &CloseCause::Local("evicted as the longest idle of too many HTTP connections"));
+            self.close(
+                idle,
+                &CloseCause::Local("evicted as the longest idle of too many HTTP connections"),
+            );
         }
     }
 
-    /// Queues a connection for closing. The message bus closes it and notifies the module that serves it.
+    /// Queues a connection for closing. The message bus closes it and notifies the module that
+    /// serves it.
     pub(crate) fn fail(&mut self, id: ConnectionId, cause: CloseCause) {
         self.failed.push((id, cause));
     }
@@ -202,8 +233,9 @@ impl<S: Socket> Connections<S> {
         self.failed.pop()
     }
 
-    /// Closes a connection, first sending the reason to the remote end if there is one to send. Returns the
-    /// connection's kind and the cause, which the caller passes to the module that served it.
+    /// Closes a connection, first sending the reason to the remote end if there is one to send.
+    /// Returns the connection's kind and the cause, which the caller passes to the module that
+    /// served it.
     pub(crate) fn end(
         &mut self,
         id: ConnectionId,
@@ -213,9 +245,12 @@ impl<S: Socket> Connections<S> {
             CloseCause::Frame(error @ FrameError::TooLarge { .. }) => {
                 Reject::new(RejectReason::FrameTooLarge, error.to_string()).into()
             }
-            CloseCause::Frame(error) if error.header_was_sound() => malformed(error.to_string()).into(),
-            // The remote node does not use TLS yet, which is allowed during a migration to TLS. Report the
-            // error as an early close, because that makes the next dial to this address use plain text.
+            CloseCause::Frame(error) if error.header_was_sound() => {
+                malformed(error.to_string()).into()
+            }
+            // The remote node does not use TLS yet, which is allowed during a migration to TLS.
+            // Report the error as an early close, because that makes the next dial to this address
+            // use plain text.
             _ if cause.tls_error() == Some(&TlsError::Plain) && self.encryption.takes_plain() => {
                 CloseCause::Io(ErrorKind::UnexpectedEof.into())
             }
@@ -234,11 +269,11 @@ impl<S: Socket> Connections<S> {
         Some((kind?, cause))
     }
 
-    /// Closes a connection gracefully: sends the queued output, discards further input, and waits for the
-    /// remote end to close. Returns the connection's previous kind.
+    /// Closes a connection gracefully: sends the queued output, discards further input, and waits
+    /// for the remote end to close. Returns the connection's previous kind.
     ///
-    /// The output is flushed immediately, because the connection may reach end of file and be closed before
-    /// this turn's flush.
+    /// The output is flushed immediately, because the connection may reach end of file and be
+    /// closed before this turn's flush.
     pub(crate) fn dismiss(&mut self, id: ConnectionId) -> Option<ConnectionKind> {
         let connection = self.get_mut(id)?;
         let kind = std::mem::replace(&mut connection.kind, ConnectionKind::Closing);
@@ -250,13 +285,16 @@ impl<S: Socket> Connections<S> {
         if self.is_adopted(id) {
             self.limits.forget(id);
         } else {
-            self.note_unknown(id, "evicted because too many connections are unidentified or closing");
+            self.note_unknown(
+                id,
+                "evicted because too many connections are unidentified or closing",
+            );
         }
         Some(kind)
     }
 
-    /// Closes a connection immediately, dropping unsent output. Returns its kind, or `None` if it was already
-    /// closed.
+    /// Closes a connection immediately, dropping unsent output. Returns its kind, or `None` if it
+    /// was already closed.
     pub(crate) fn close(&mut self, id: ConnectionId, cause: &CloseCause) -> Option<ConnectionKind> {
         self.get(id)?;
         let ConnectionSlot { stream, kind, timer, .. } = self.slots.remove(id.slot as usize);
@@ -281,14 +319,14 @@ impl<S: Socket> Connections<S> {
         self.log.warn(self.now, line);
     }
 
-    /// Logs a warning that an unauthenticated peer can cause. Such warnings have a separate rate limit, so
-    /// that a flood of them cannot suppress other warnings.
+    /// Logs a warning that an unauthenticated peer can cause. Such warnings have a separate rate
+    /// limit, so that a flood of them cannot suppress other warnings.
     pub(crate) fn warn_of_unauthenticated(&mut self, line: String) {
         self.log.warn_of_unauthenticated(self.now, line);
     }
 
-    /// Logs a rejection that this node sends. Rejections on outgoing connections are left to the `links`
-    /// module, which knows the dialled address.
+    /// Logs a rejection that this node sends. Rejections on outgoing connections are left to the
+    /// `links` module, which knows the dialled address.
     fn log_rejecting(&mut self, id: ConnectionId, rejection: &Reject) {
         let line = format!("rejected a connection{}: {}", self.from(id), rejection.message);
         match self.kind(id) {
@@ -296,13 +334,16 @@ impl<S: Socket> Connections<S> {
             Some(ConnectionKind::Claimant | ConnectionKind::Peer) => {
                 self.log_rejection(Some(rejection.reason), line)
             }
-            _ if rejection.reason == RejectReason::Early => self.log_rejection(Some(rejection.reason), line),
+            _ if rejection.reason == RejectReason::Early => {
+                self.log_rejection(Some(rejection.reason), line)
+            }
             _ => self.warn_of_unauthenticated(line),
         }
     }
 
-    /// Logs a rejection between nodes as a warning. A rejection with the reason `Early` (for example, a node
-    /// has not joined yet) is usually transient, so it is logged only if it persists.
+    /// Logs a rejection between nodes as a warning. A rejection with the reason `Early` (for
+    /// example, a node has not joined yet) is usually transient, so it is logged only if it
+    /// persists.
     pub(crate) fn log_rejection(&mut self, reason: Option<RejectReason>, line: String) {
         match reason {
             Some(RejectReason::Early) => self.log.warn_if_it_lasts(self.now, line),
@@ -326,7 +367,8 @@ impl<S: Socket> Connections<S> {
             }
             TlsError::Rejected(why) => {
                 format!(
-                    "a TLS client{from} rejected this node: {why}; check the credential files on both sides"
+                    "a TLS client{from} rejected this node: {why}; check the credential files on \
+                     both sides"
                 )
             }
             error => format!("rejected a connection{from}: {error}"),
@@ -334,7 +376,8 @@ impl<S: Socket> Connections<S> {
         self.warn_of_unauthenticated(line);
     }
 
-    /// Returns " from IP" for use in a log line, or an empty string if the remote address is unknown.
+    /// Returns " from IP" for use in a log line, or an empty string if the remote address is
+    /// unknown.
     fn from(&self, id: ConnectionId) -> String {
         let from = self.get(id).and_then(|connection| connection.stream.socket().peer_address());
         from.map_or_else(String::new, |from| format!(" from {}", from.ip()))

@@ -1,8 +1,8 @@
-//! The table of a node's connections, which tracks those that have input, have output, or have stalled.
-//! `lifecycle` opens and closes connections, and `certificates` applies the TLS policy.
+//! The table of a node's connections, which tracks those that have input, have output, or have
+//! stalled. `lifecycle` opens and closes connections, and `certificates` applies the TLS policy.
 //!
-//! No action of an unauthenticated peer causes a scan of all connections. There may be tens of thousands, so
-//! an attacker who could trigger scans repeatedly could stall the node.
+//! No action of an unauthenticated peer causes a scan of all connections. There may be tens of
+//! thousands, so an attacker who could trigger scans repeatedly could stall the node.
 
 mod certificates;
 mod lifecycle;
@@ -28,7 +28,8 @@ use super::listener::ListenerRole;
 use crate::server::encryption::Encryption;
 use crate::server::metrics::HandshakeCounts;
 
-/// The size of the read buffer. All connections share it, so that an idle connection needs no buffer.
+/// The size of the read buffer. All connections share it, so that an idle connection needs no
+/// buffer.
 const SCRATCH_BYTES: usize = 256 << 10;
 
 /// What to do when a timer fires.
@@ -42,11 +43,11 @@ pub(crate) enum ConnectionTimer {
     WaitingClients,
     /// Dial this address book entry again.
     Redial(usize),
-    /// Start a delayed dial-back, which asks the node at this address book entry to confirm incoming
-    /// connections.
+    /// Start a delayed dial-back, which asks the node at this address book entry to confirm
+    /// incoming connections.
     DialBack(usize),
-    /// Advance the bootstrap delay, log why there is no cluster yet, and resend the configuration to new
-    /// members.
+    /// Advance the bootstrap delay, log why there is no cluster yet, and resend the configuration
+    /// to new members.
     Bootstrap,
 }
 
@@ -54,9 +55,10 @@ pub(crate) enum ConnectionTimer {
 ///
 /// Invariants:
 ///
-/// * An ID refers to the connection that it was assigned to, or to nothing once that connection is closed.
-/// * A connection that may have input is in the ready queue for its priority, unless the module that serves
-///   it has paused reading.
+/// * An ID refers to the connection that it was assigned to, or to nothing once that connection is
+///   closed.
+/// * A connection that may have input is in the ready queue for its priority, unless the module
+///   that serves it has paused reading.
 /// * A connection with new output is in a `dirty` list until the next flush.
 pub(crate) struct Connections<S: Socket> {
     driver: S::Driver,
@@ -80,12 +82,13 @@ pub(crate) struct Connections<S: Socket> {
     /// Whether accepting is paused because the process ran out of file descriptors.
     is_paused: bool,
     scratch: Box<[u8]>,
-    /// The sum of the costs of all calls to [`Connections::read`], including failed ones, in bytes. The message bus
-    /// resets it before it reads a connection.
+    /// The sum of the costs of all calls to [`Connections::read`], including failed ones, in bytes.
+    /// The message bus resets it before it reads a connection.
     pub(crate) work: usize,
     pub(crate) limits: ConnectionLimits,
     encryption: Encryption,
-    /// Connections that must still be closed because their certificate or its CA is no longer accepted.
+    /// Connections that must still be closed because their certificate or its CA is no longer
+    /// accepted.
     unwanted: Vec<(ConnectionId, &'static str)>,
     /// The [generation](kvstore_tls::generation) for which `unwanted` was collected.
     tls_generation: u64,
@@ -94,9 +97,14 @@ pub(crate) struct Connections<S: Socket> {
 }
 
 impl<S: Socket> Connections<S> {
-    /// Creates an empty table. The main listener starts out ready, because connections may have arrived
-    /// before it was polled.
-    pub(crate) fn new(driver: S::Driver, limits: Limits, encryption: Encryption, now: Instant) -> Self {
+    /// Creates an empty table. The main listener starts out ready, because connections may have
+    /// arrived before it was polled.
+    pub(crate) fn new(
+        driver: S::Driver,
+        limits: Limits,
+        encryption: Encryption,
+        now: Instant,
+    ) -> Self {
         Self {
             driver,
             port_role: ListenerRole::Both,
@@ -121,8 +129,8 @@ impl<S: Socket> Connections<S> {
         }
     }
 
-    /// Returns the current time, as last passed in by the caller. This type never reads a clock, so that it
-    /// also runs under simulated time.
+    /// Returns the current time, as last passed in by the caller. This type never reads a clock, so
+    /// that it also runs under simulated time.
     pub(crate) fn now(&self) -> Instant {
         self.now
     }
@@ -159,7 +167,8 @@ impl<S: Socket> Connections<S> {
         self.note_output(id);
     }
 
-    /// Adds a connection to the ready queue for its priority if it may have input and is not queued yet.
+    /// Adds a connection to the ready queue for its priority if it may have input and is not queued
+    /// yet.
     pub(crate) fn enlist(&mut self, id: ConnectionId) {
         let Some(connection) = self.get_mut(id) else { return };
         let has_input = connection.has_input() || !connection.stream.is_connected();
@@ -194,8 +203,8 @@ impl<S: Socket> Connections<S> {
         Some(id)
     }
 
-    /// Reads at most `most` bytes from a connection with one system call. Returns the cost in bytes: the
-    /// number read, or more if TLS had to decrypt many small records.
+    /// Reads at most `most` bytes from a connection with one system call. Returns the cost in
+    /// bytes: the number read, or more if TLS had to decrypt many small records.
     pub(crate) fn read(&mut self, id: ConnectionId, most: usize) -> io::Result<usize> {
         let Some(connection) = self.slots.get_mut(id.slot as usize) else { return Ok(0) };
         let window = most.min(self.scratch.len());
@@ -205,8 +214,8 @@ impl<S: Socket> Connections<S> {
         let work = (work(&connection.stream) - before).max(*result.as_ref().unwrap_or(&0));
         self.work += work;
         if result? > 0 {
-            // If this input arrived later than expected, the remote end no longer sends regularly, so stop
-            // expecting input at that interval.
+            // If this input arrived later than expected, the remote end no longer sends regularly,
+            // so stop expecting input at that interval.
             let pause = self.now.since(connection.heard_at);
             connection.due_within = connection.due_within.filter(|within| pause <= *within);
             connection.heard_at = self.now;
@@ -214,14 +223,15 @@ impl<S: Socket> Connections<S> {
         Ok(work)
     }
 
-    /// Updates a connection's queues and stall timer after a read. `has_taken` is whether a complete frame or
-    /// request was consumed from its input.
+    /// Updates a connection's queues and stall timer after a read. `has_taken` is whether a
+    /// complete frame or request was consumed from its input.
     pub(crate) fn on_read(&mut self, id: ConnectionId, has_taken: bool) {
         let now = self.now;
         let Some(connection) = self.get_mut(id) else { return };
         connection.stream.compact();
         let steps = connection.stream.arriving() / PROGRESS_BYTES;
-        let has_progressed = std::mem::replace(&mut connection.input_steps, steps) < steps || has_taken;
+        let has_progressed =
+            std::mem::replace(&mut connection.input_steps, steps) < steps || has_taken;
         let since = if has_progressed { now } else { connection.input_since.unwrap_or(now) };
         connection.input_since = (connection.stream.arriving() > 0).then_some(since);
         self.enlist(id);
@@ -229,16 +239,26 @@ impl<S: Socket> Connections<S> {
         self.watch(id);
     }
 
-    /// Queues a frame on a connection, unless the connection is closed or closing. If that leaves too much
-    /// unsent output, queues the connection for closing.
-    pub(crate) fn queue(&mut self, id: ConnectionId, kind: FrameKind, write: impl FnOnce(&mut Writer)) {
-        let Some(ConnectionSlot { stream, kind: connection_kind, .. }) = self.get_mut(id) else { return };
+    /// Queues a frame on a connection, unless the connection is closed or closing. If that leaves
+    /// too much unsent output, queues the connection for closing.
+    pub(crate) fn queue(
+        &mut self,
+        id: ConnectionId,
+        kind: FrameKind,
+        write: impl FnOnce(&mut Writer),
+    ) {
+        let Some(ConnectionSlot { stream, kind: connection_kind, .. }) = self.get_mut(id) else {
+            return;
+        };
         if matches!(connection_kind, ConnectionKind::Closing) {
             return;
         }
         frame::encode(kind, stream.output(), write);
         if stream.unsent() > self.limits.max.peer_output_bytes {
-            self.fail(id, CloseCause::Local("too much unsent output; the remote end is not reading"));
+            self.fail(
+                id,
+                CloseCause::Local("too much unsent output; the remote end is not reading"),
+            );
         } else {
             self.note_output(id);
         }
@@ -249,8 +269,8 @@ impl<S: Socket> Connections<S> {
         std::mem::take(&mut self.dirty[rank as usize])
     }
 
-    /// Writes as much of a connection's queued output as its socket accepts. Returns the number of bytes
-    /// written.
+    /// Writes as much of a connection's queued output as its socket accepts. Returns the number of
+    /// bytes written.
     pub(crate) fn flush(&mut self, id: ConnectionId) -> u64 {
         let now = self.now;
         let Some(connection) = self.get_mut(id) else { return 0 };
@@ -266,8 +286,8 @@ impl<S: Socket> Connections<S> {
         written
     }
 
-    /// Sets a connection's timer to the time at which it times out for lack of progress, unless the timer
-    /// already fires sooner.
+    /// Sets a connection's timer to the time at which it times out for lack of progress, unless the
+    /// timer already fires sooner.
     fn watch(&mut self, id: ConnectionId) {
         let Some(connection) = self.get(id) else { return };
         if let Some(at) = connection.stalls_at()
@@ -279,7 +299,8 @@ impl<S: Socket> Connections<S> {
 
     /// Sets a connection's timer to fire at `at`, replacing any previous timer.
     pub(crate) fn set_timer(&mut self, id: ConnectionId, at: Instant) {
-        let connection = self.slots.get_mut(id.slot as usize).filter(|connection| connection.id == id);
+        let connection =
+            self.slots.get_mut(id.slot as usize).filter(|connection| connection.id == id);
         let Some(connection) = connection else { return };
         let timer = self.timers.insert(at, ConnectionTimer::Connection(id));
         if let Some((_, old)) = connection.timer.replace((at, timer)) {
@@ -287,10 +308,12 @@ impl<S: Socket> Connections<S> {
         }
     }
 
-    /// Clears a connection's timer after it has fired. Returns `false` if the timer is obsolete, because the
-    /// connection was closed or its timer was replaced.
+    /// Clears a connection's timer after it has fired. Returns `false` if the timer is obsolete,
+    /// because the connection was closed or its timer was replaced.
     pub(crate) fn on_timer(&mut self, id: ConnectionId, key: TimerKey) -> bool {
-        self.get_mut(id).and_then(|connection| connection.timer.take_if(|(_, timer)| *timer == key)).is_some()
+        self.get_mut(id)
+            .and_then(|connection| connection.timer.take_if(|(_, timer)| *timer == key))
+            .is_some()
     }
 
     /// Starts a timer that [`Connections::advance_timers`] returns once `at` has passed.
@@ -308,12 +331,17 @@ impl<S: Socket> Connections<S> {
     }
 
     /// Sets the time, and appends the timers that are due to `fired`.
-    pub(crate) fn advance_timers(&mut self, now: Instant, fired: &mut Vec<(TimerKey, ConnectionTimer)>) {
+    pub(crate) fn advance_timers(
+        &mut self,
+        now: Instant,
+        fired: &mut Vec<(TimerKey, ConnectionTimer)>,
+    ) {
         self.now = now;
         self.timers.advance(now, fired);
     }
 
-    /// Returns whether work is pending that no poll event will announce. Unread client input does not count.
+    /// Returns whether work is pending that no poll event will announce. Unread client input does
+    /// not count.
     pub(crate) fn has_work(&self) -> bool {
         let is_idle = self.ready[0].is_empty() && self.dirty.iter().all(Vec::is_empty);
         let may_accept = !self.waiting.is_empty() && !self.is_paused;
@@ -339,7 +367,8 @@ mod tests {
         }
     }
 
-    const ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 9001);
+    const ADDRESS: SocketAddr =
+        SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 9001);
 
     fn connections() -> Connections<ScriptedSocket> {
         Connections::new((), Limits::for_descriptors(1024, 2), Encryption::default(), Instant::ZERO)
@@ -370,7 +399,9 @@ mod tests {
         assert!(fired.is_empty());
         connections.advance_timers(Instant::from_millis(25), &mut fired);
         let (key, _) = fired[0];
-        assert!(fired.len() == 1 && connections.on_timer(id, key) && !connections.on_timer(id, key));
+        assert!(
+            fired.len() == 1 && connections.on_timer(id, key) && !connections.on_timer(id, key)
+        );
     }
 
     #[test]

@@ -18,7 +18,9 @@ fn client_connects_sends_a_request_and_receives_the_response() {
     client.send_get(5);
     world.settle();
     let inbound = world.inbound(1);
-    assert!(matches!(&inbound[..], [Inbound::Request(from, request)] if *from == name && request.id == 5));
+    assert!(
+        matches!(&inbound[..], [Inbound::Request(from, request)] if *from == name && request.id == 5)
+    );
     world.node(1).bus.reply(name, &response(5, 3));
     world.node(1).bus.flush();
     assert_eq!(client.receive()[0].kind, FrameKind::Response);
@@ -56,8 +58,11 @@ fn malformed_request_gets_an_error_and_the_connection_stays_open() {
     client.send(FrameKind::Request, |out| request.encode(out));
     client.send_get(9);
     world.settle();
-    let responses: Vec<Response> =
-        client.receive().into_iter().map(|frame| Response::decode(frame.payload).unwrap()).collect();
+    let responses: Vec<Response> = client
+        .receive()
+        .into_iter()
+        .map(|frame| Response::decode(frame.payload).unwrap())
+        .collect();
     assert_eq!((responses[0].id, responses[1].id), (7, 8));
     assert!(matches!(responses[0].body, ResponseBody::Error(RequestError::Malformed(_))));
     assert!(matches!(responses[1].body, ResponseBody::Error(RequestError::TooLarge(_))));
@@ -140,14 +145,22 @@ fn entry_from_a_newer_version_stops_the_node_and_is_not_delivered() {
         let prev_log_index = LogIndex(1);
         let prev_log_term = Term(0);
         let term = Term(1);
-        let append =
-            AppendEntries { term, prev_log_index, prev_log_term, entries, leader_commit: LogIndex(1) };
+        let append = AppendEntries {
+            term,
+            prev_log_index,
+            prev_log_term,
+            entries,
+            leader_commit: LogIndex(1),
+        };
         let mut world = World::bootstrapped(2);
         world.node(2).bus.send(member(1), &PeerMessage::Raft(Message::AppendEntries(append)));
         world.node(2).bus.flush();
         world.settle();
         let inbound = world.inbound(1);
-        assert!(matches!(&inbound[0], Inbound::Unfit(reported) if reported.contains(hint)), "{inbound:?}");
+        assert!(
+            matches!(&inbound[0], Inbound::Unfit(reported) if reported.contains(hint)),
+            "{inbound:?}"
+        );
         assert!(inbound.iter().all(|inbound| !matches!(inbound, Inbound::Message(..))));
     }
 }
@@ -181,7 +194,10 @@ fn connections_without_a_hello_are_evicted_and_time_out() {
     world.pass(2_001);
     for client in &mut idle {
         client.receive();
-        assert!(client.is_closed, "a connection without a hello is closed after the handshake timeout");
+        assert!(
+            client.is_closed,
+            "a connection without a hello is closed after the handshake timeout"
+        );
     }
 }
 
@@ -317,7 +333,11 @@ fn client_at_the_request_limit_is_paused_until_half_are_complete() {
     (1..1_500).for_each(|id| client.send_get(id));
     world.pass(20);
     assert_eq!(world.inbound(1).len(), 1_024);
-    assert_eq!(world.node(1).bus.ready_clients(), 0, "a paused client does not keep the loop awake");
+    assert_eq!(
+        world.node(1).bus.ready_clients(),
+        0,
+        "a paused client does not keep the loop awake"
+    );
     for id in 0..512 {
         world.node(1).bus.reply(name, &response(id, 1));
     }
@@ -381,7 +401,8 @@ fn responses_over_the_withheld_limit_become_busy_errors() {
         for frame in client.receive() {
             let response = Response::decode(frame.payload).unwrap();
             ids.push(response.id);
-            busy += usize::from(matches!(response.body, ResponseBody::Error(RequestError::Busy(_))));
+            busy +=
+                usize::from(matches!(response.body, ResponseBody::Error(RequestError::Busy(_))));
         }
     }
     assert!(ids.into_iter().eq(0..100));
@@ -405,8 +426,9 @@ fn read_responses(world: &mut World, client: &mut TestClient, count: usize) -> V
     while bodies.len() < count {
         assert!(!client.is_closed, "the connection was closed after {} responses", bodies.len());
         world.settle();
-        bodies
-            .extend(client.receive().into_iter().map(|frame| Response::decode(frame.payload).unwrap().body));
+        bodies.extend(
+            client.receive().into_iter().map(|frame| Response::decode(frame.payload).unwrap().body),
+        );
     }
     bodies
 }
@@ -416,7 +438,8 @@ fn write_response_over_the_withheld_limit_is_sent_or_retried_but_never_rejected(
     let (mut world, mut clients) = small_node(1);
     let (client, name) = &mut clients[0];
     let bus = &mut world.node(1).bus;
-    // The first response fills the output buffer, and the next four use up the limit on withheld responses.
+    // The first response fills the output buffer, and the next four use up the limit on withheld
+    // responses.
     bus.reply(*name, &response(0, 1 << 20));
     (1..5).for_each(|id| bus.reply(*name, &response(id, (1 << 20) - 64)));
     let small = ResponseBody::Written { outcome: Outcome::Done, cached: false };
@@ -428,7 +451,8 @@ fn write_response_over_the_withheld_limit_is_sent_or_retried_but_never_rejected(
     assert_eq!(bodies[5..], [small, ResponseBody::Error(RequestError::LeadershipLost)]);
 }
 
-/// Returns a request of more than `bytes` bytes that the message bus itself responds to, because it is malformed.
+/// Returns a request of more than `bytes` bytes that the message bus itself responds to, because it
+/// is malformed.
 fn large_frame(bytes: usize) -> Writer {
     let mut frame = Writer::new();
     frame::encode(FrameKind::Request, &mut frame, |out| {
@@ -449,7 +473,8 @@ fn large_frames_over_the_input_limit_take_turns_and_close_no_connection() {
         for _ in 0..2000 {
             for ((client, _), unsent) in clients.iter_mut().zip(&mut unsent) {
                 if !unsent.is_empty() {
-                    *unsent = &unsent[client.socket.write(&unsent[..unsent.len().min(step)]).unwrap_or(0)..];
+                    *unsent = &unsent
+                        [client.socket.write(&unsent[..unsent.len().min(step)]).unwrap_or(0)..];
                 }
             }
             if !world.turn_of(0) && world.node(1).bus.ready_clients() == 0 {
@@ -488,7 +513,8 @@ fn client_that_has_stopped_reading_is_closed_when_a_response_needs_its_memory() 
     for (millis, closed) in [(900, 0), (200, 1)] {
         world.pass(millis);
         world.node(1).bus.reply(name, &response(1, 1_500_000));
-        let is_served = matches!(read_responses(&mut world, &mut healthy, 1)[..], [ResponseBody::Value(_)]);
+        let is_served =
+            matches!(read_responses(&mut world, &mut healthy, 1)[..], [ResponseBody::Value(_)]);
         assert_eq!((usize::from(is_served), world.inbound(1).len()), (closed, closed));
     }
 }
@@ -508,7 +534,8 @@ fn large_responses_over_the_output_limit_become_busy_errors_and_close_no_connect
 fn flush_to_clients_is_limited_and_continues_in_order() {
     const RESPONSE_BYTES: usize = 200 << 10;
     let mut world = World { limits: Limits { clients: 50, ..LIMITS }, ..World::new() }.bootstrap(2);
-    let mut clients: Vec<(TestClient, ClientConnection)> = (0..50).map(|_| world.connected(1)).collect();
+    let mut clients: Vec<(TestClient, ClientConnection)> =
+        (0..50).map(|_| world.connected(1)).collect();
     for (id, (client, name)) in clients.iter_mut().enumerate() {
         client.receive();
         world.node(1).bus.reply(*name, &response(id as u64, RESPONSE_BYTES));
@@ -574,7 +601,11 @@ fn partial_frame_is_timed_from_its_first_byte() {
     world.pass(50);
     client.send_bytes(b"\x06");
     world.settle();
-    assert_eq!(partial(&mut world), (began, 4), "the frame keeps the arrival time of its first byte");
+    assert_eq!(
+        partial(&mut world),
+        (began, 4),
+        "the frame keeps the arrival time of its first byte"
+    );
     let mut out = Writer::new();
     frame::encode(FrameKind::Request, &mut out, |out| request(1).encode(out));
     let rest = out.into_bytes().split_off(4);
@@ -594,7 +625,11 @@ fn withheld_responses_are_released_when_the_client_disconnects() {
     }
     let withheld = |world: &mut World| {
         let resources = world.node(1).bus.resources();
-        resources.iter().find(|resource| resource.name == "all_clients_withheld_bytes").unwrap().used
+        resources
+            .iter()
+            .find(|resource| resource.name == "all_clients_withheld_bytes")
+            .unwrap()
+            .used
     };
     assert!(withheld(&mut world) > 0);
     drop(client);
@@ -622,12 +657,18 @@ fn link_has_a_higher_output_limit_than_a_client() {
     assert_ne!(world.node(1).bus.link(member(2)), Some(link), "a link's output is limited too");
 }
 
-/// Pretends that other connections of `account` have buffered `bytes` of input, in frames of a usual size.
+/// Pretends that other connections of `account` have buffered `bytes` of input, in frames of a
+/// usual size.
 fn use_input_elsewhere(world: &mut World, account: Account, bytes: usize) {
     const FRAME_BYTES: usize = 1 << 20;
     for (generation, used) in (0..).zip((0..bytes).step_by(FRAME_BYTES)) {
         let id = ConnectionId { generation, ..ELSEWHERE };
-        world.node(1).bus.clients.input_pool().update(account, id, &mut 0, FRAME_BYTES.min(bytes - used));
+        world.node(1).bus.clients.input_pool().update(
+            account,
+            id,
+            &mut 0,
+            FRAME_BYTES.min(bytes - used),
+        );
     }
 }
 
@@ -675,9 +716,12 @@ fn withheld_responses_of_all_clients_share_a_limit() {
     let mut responses = Vec::new();
     while responses.len() < 3 {
         world.settle();
-        responses.extend(client.receive().into_iter().map(|frame| Response::decode(frame.payload).unwrap()));
+        responses.extend(
+            client.receive().into_iter().map(|frame| Response::decode(frame.payload).unwrap()),
+        );
     }
-    let is_busy = |reply: &Response| matches!(reply.body, ResponseBody::Error(RequestError::Busy(_)));
+    let is_busy =
+        |reply: &Response| matches!(reply.body, ResponseBody::Error(RequestError::Busy(_)));
     let busy: Vec<bool> = responses.iter().map(is_busy).collect();
     assert_eq!(
         busy,
@@ -747,14 +791,17 @@ fn response_does_not_overtake_withheld_responses() {
 fn flushing_and_closing_many_clients_is_spread_over_several_turns() {
     const CROWD: usize = 3_000;
     let mut world =
-        World { limits: Limits { clients: CROWD, unknown: 256, ..LIMITS }, ..World::new() }.bootstrap(1);
-    let mut clients: Vec<(TestClient, ClientConnection)> = (0..CROWD).map(|_| world.connected(1)).collect();
+        World { limits: Limits { clients: CROWD, unknown: 256, ..LIMITS }, ..World::new() }
+            .bootstrap(1);
+    let mut clients: Vec<(TestClient, ClientConnection)> =
+        (0..CROWD).map(|_| world.connected(1)).collect();
     for (client, name) in &mut clients {
         client.receive();
         world.node(1).bus.reply(*name, &response(1, 1));
     }
     world.node(1).bus.flush();
-    let answered = clients.iter_mut().filter_map(|(client, _)| (!client.receive().is_empty()).then_some(()));
+    let answered =
+        clients.iter_mut().filter_map(|(client, _)| (!client.receive().is_empty()).then_some(()));
     assert_eq!(answered.count(), 1_024, "one flush writes to at most 1,024 clients");
     assert!(world.node(1).bus.has_work());
     (0..2).for_each(|_| world.node(1).bus.flush());
@@ -773,8 +820,8 @@ fn flushing_and_closing_many_clients_is_spread_over_several_turns() {
 fn closing_a_client_releases_its_withheld_responses_once() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
-    // The first response fills the output buffer, so the others are held back. Frames of watches are never
-    // withheld, so the connection is closed when they exceed the limit on its output.
+    // The first response fills the output buffer, so the others are held back. Frames of watches
+    // are never withheld, so the connection is closed when they exceed the limit on its output.
     for id in 0..3 {
         world.node(1).bus.reply(name, &response(id, 1 << 20));
     }
@@ -825,7 +872,11 @@ fn one_identity_cannot_take_the_last_client_connection() {
         let mut client = world.tls_client(1, name);
         client.send(FrameKind::ClientHello, |_| {});
         world.talk(&mut client);
-        assert_eq!(matches!(world.inbound(1)[..], [Inbound::ClientHello(..)]), is_accepted, "{name}");
+        assert_eq!(
+            matches!(world.inbound(1)[..], [Inbound::ClientHello(..)]),
+            is_accepted,
+            "{name}"
+        );
         clients.push(client);
     }
 }
@@ -840,12 +891,16 @@ fn withheld_errors_and_mismatches_count_with_their_contents() {
     let malformed = ResponseBody::Error(RequestError::Malformed("x".repeat(1000)));
     for body in [malformed, ResponseBody::Written { outcome, cached: false }] {
         let before = bus.clients.withheld_pool().sum();
-        bus.reply(name, &Response { id: 1, revision: Revision(1), index: LogIndex(50), term: Term(3), body });
+        bus.reply(
+            name,
+            &Response { id: 1, revision: Revision(1), index: LogIndex(50), term: Term(3), body },
+        );
         assert!(bus.clients.withheld_pool().sum() >= before + 1000);
     }
 }
 
-/// Makes node 1 adopt a connection on which a hello and then `more` have arrived. It reports no later events.
+/// Makes node 1 adopt a connection on which a hello and then `more` have arrived. It reports no
+/// later events.
 fn adopt(world: &mut World, adopted: Adopted, more: &[u8]) -> (TestClient, ClientConnection) {
     let mut listener = world.network.listen(address(9));
     let mut client = world.client(9);
@@ -853,7 +908,8 @@ fn adopt(world: &mut World, adopted: Adopted, more: &[u8]) -> (TestClient, Clien
     if !more.is_empty() {
         client.send_bytes(more);
     }
-    let accept = |id| MemorySocket::accept(&mut listener, ListenerKind::Main, id).map(Stream::connected);
+    let accept =
+        |id| MemorySocket::accept(&mut listener, ListenerKind::Main, id).map(Stream::connected);
     world.node(1).bus.adopt(adopted, accept);
     world.settle();
     let hello = world.inbound(1).pop();
@@ -864,7 +920,8 @@ fn adopt(world: &mut World, adopted: Adopted, more: &[u8]) -> (TestClient, Clien
 #[test]
 fn client_that_was_passed_to_the_node_is_closed_after_ten_minutes_without_a_request() {
     let mut world = World::bootstrapped(1);
-    let (_client, name) = adopt(&mut world, Adopted::Passed { is_confined: false, _slot: Box::new(()) }, &[]);
+    let (_client, name) =
+        adopt(&mut world, Adopted::Passed { is_confined: false, _slot: Box::new(()) }, &[]);
     world.now += Duration::from_secs(599);
     world.pass(1);
     assert_eq!(world.inbound(1), []);
@@ -898,16 +955,26 @@ fn responses_to_a_pipe_are_withheld_although_other_clients_have_used_up_the_shar
     let mut world = World::bootstrapped(1);
     let (mut pipe, name) = adopt(&mut world, Adopted::Pipe, &[]);
     let bus = &mut world.node(1).bus;
-    bus.clients.withheld_pool().update(Account::ANONYMOUS, ELSEWHERE, &mut 0, LIMITS.budget.withheld_bytes);
+    bus.clients.withheld_pool().update(
+        Account::ANONYMOUS,
+        ELSEWHERE,
+        &mut 0,
+        LIMITS.budget.withheld_bytes,
+    );
     // The first response fills the output buffer.
     let sent = [0, 1, 2].map(|id| response(id, 1 << 20));
     sent.iter().for_each(|response| bus.reply(name, response));
     assert_eq!(bus.clients.withheld_pool().sum(), LIMITS.budget.withheld_bytes);
     let mut received = Vec::new();
     for _ in 0..1000 {
-        bus.on_event(ConnectionId::from_u64(name.0), Readiness { writable: true, ..Readiness::default() });
+        bus.on_event(
+            ConnectionId::from_u64(name.0),
+            Readiness { writable: true, ..Readiness::default() },
+        );
         bus.flush();
-        received.extend(pipe.receive().into_iter().map(|frame| Response::decode(frame.payload).unwrap()));
+        received.extend(
+            pipe.receive().into_iter().map(|frame| Response::decode(frame.payload).unwrap()),
+        );
     }
     assert!(received == sent, "a response was lost, or replaced with an error");
 }

@@ -24,19 +24,22 @@ pub(super) fn hello_of(node: u64, boot: u64, dial: u64) -> PeerHello {
 }
 
 impl World {
-    /// Connects to node 1 with a forged hello, and proves the key of the node that it names, as a clone could.
+    /// Connects to node 1 with a forged hello, and proves the key of the node that it names, as a
+    /// clone could.
     fn clone_of(&mut self, hello: &PeerHello) -> TestClient {
         let mut clone = self.client(1);
         clone.send(FrameKind::PeerHello, |out| hello.encode(out));
         self.settle();
         let challenge =
-            Proof::decode(&mut kvstore_core::wire::Reader::new(clone.receive().remove(0).payload)).unwrap();
+            Proof::decode(&mut kvstore_core::wire::Reader::new(clone.receive().remove(0).payload))
+                .unwrap();
         let response = key_of(hello.node.0).respond(hello, &challenge, None).unwrap();
         clone.send(FrameKind::Proof, |out| response.encode(out));
         clone
     }
 
-    /// Connects to node 1 with a forged hello and immediately sends a heartbeat in the name of that node.
+    /// Connects to node 1 with a forged hello and immediately sends a heartbeat in the name of that
+    /// node.
     fn forger(&mut self, hello: &PeerHello) -> TestClient {
         let mut forger = self.clone_of(hello);
         forger.send(FrameKind::Message, |out| heartbeat(666).encode(out));
@@ -46,8 +49,8 @@ impl World {
 
 #[test]
 fn forged_or_replayed_hello_does_not_disturb_an_existing_link() {
-    // Send the forged hello while the link is new enough for it to pass as a simultaneous dial, and also
-    // later.
+    // Send the forged hello while the link is new enough for it to pass as a simultaneous dial, and
+    // also later.
     for age in [0, 4_000] {
         for boot in [1, 2, u64::MAX] {
             let mut world = World::bootstrapped(2);
@@ -64,8 +67,12 @@ fn forged_or_replayed_hello_does_not_disturb_an_existing_link() {
             world.nodes.retain(|node| node.id != 2);
             world.start(2, 2, &[1, 2], Some(cluster_of(&[1, 2])));
             world.pass(10);
-            let up =
-                Inbound::LinkUp(member(2), BootNumber(2), address(2).to_string(), VersionRange::SUPPORTED);
+            let up = Inbound::LinkUp(
+                member(2),
+                BootNumber(2),
+                address(2).to_string(),
+                VersionRange::SUPPORTED,
+            );
             let mut inbound = world.inbound(1);
             // If both nodes dial each other simultaneously, `LinkUp` may be reported twice.
             inbound.dedup();
@@ -91,7 +98,8 @@ fn forged_hello_of_a_dead_node_is_rejected_and_the_real_node_links_on_return() {
     forgers = [1, 2, 9].iter().map(|boot| world.forger(&hello_of(2, *boot, 200 + boot))).collect();
     world.start(2, 2, &[1, 2], Some(cluster_of(&[1, 2])));
     world.pass(300);
-    let up = Inbound::LinkUp(member(2), BootNumber(2), address(2).to_string(), VersionRange::SUPPORTED);
+    let up =
+        Inbound::LinkUp(member(2), BootNumber(2), address(2).to_string(), VersionRange::SUPPORTED);
     assert_eq!(world.inbound(1), [up]);
     drop(forgers);
 }
@@ -110,7 +118,8 @@ fn flood_of_forged_hellos_neither_breaks_nor_blocks_links() {
         world.pass(1);
         assert!(world.node(1).bus.connections.len() <= 2 + LIMITS.unknown + LIMITS.claims + 2);
     }
-    let up = Inbound::LinkUp(member(2), BootNumber(2), address(2).to_string(), VersionRange::SUPPORTED);
+    let up =
+        Inbound::LinkUp(member(2), BootNumber(2), address(2).to_string(), VersionRange::SUPPORTED);
     let mut inbound = world.inbound(1);
     inbound.dedup();
     assert_eq!(inbound, [Inbound::LinkDown(member(2)), Inbound::PeerDead(member(2)), up]);

@@ -56,7 +56,10 @@ fn next_http_request_is_read_after_the_previous_response_is_sent() {
     assert_eq!(show(&mut world), [HttpRoute::Ready]);
     world.settle();
     let last = read(&mut client);
-    assert!(last.ends_with("Connection: close\r\nContent-Length: 6\r\n\r\n") && client.is_closed, "{last}");
+    assert!(
+        last.ends_with("Connection: close\r\nContent-Length: 6\r\n\r\n") && client.is_closed,
+        "{last}"
+    );
     assert_eq!(world.node(1).bus.connections.len(), 0);
 }
 
@@ -181,7 +184,8 @@ fn viewer_that_does_not_read_has_limited_output_and_is_closed() {
         world.node(1).bus.flush();
     }
     let resources = world.node(1).bus.resources();
-    let resource = resources.iter().find(|resource| resource.name == "viewer_output_bytes").unwrap();
+    let resource =
+        resources.iter().find(|resource| resource.name == "viewer_output_bytes").unwrap();
     assert!(resource.used > 50 << 10 && resource.used <= resource.limit, "{resource:?}");
     world.pass(10_001);
     assert!(world.node(1).bus.connections.limits.viewers.is_empty());

@@ -39,7 +39,8 @@ fn configuration_is_resent_until_the_node_has_joined() {
     world.start(1, 1, &[1, 2], Some(cluster_of(&[1, 2])));
     world.start(2, 1, &[1, 2], None);
     world.pass(1_000);
-    let is_reported = |inbound: &Inbound| matches!(inbound, Inbound::Message(_, PeerMessage::JoinAccept(_)));
+    let is_reported =
+        |inbound: &Inbound| matches!(inbound, Inbound::Message(_, PeerMessage::JoinAccept(_)));
     assert!(world.inbound(2).iter().filter(|inbound| is_reported(inbound)).count() >= 3);
     world.node(2).bus.set_membership(membership_of(&cluster_of(&[1, 2])));
     world.settle();
@@ -82,8 +83,8 @@ fn blocked_link_does_not_delay_heartbeats_to_other_nodes() {
     assert!(unsent(&mut world) > Some(before), "the blocked link stays open and its output grows");
 }
 
-/// Delivers the next `bytes` bytes of a large frame from node 1 to node 2. Returns whether node 2 counts the
-/// link as having unread input.
+/// Delivers the next `bytes` bytes of a large frame from node 1 to node 2. Returns whether node 2
+/// counts the link as having unread input.
 fn drip(world: &mut World, bytes: usize) -> bool {
     let link = world.node(2).bus.link(member(1)).unwrap();
     let mut frame = Writer::new();
@@ -104,7 +105,10 @@ fn partial_frame_counts_as_unread_while_bytes_keep_arriving() {
         assert!(world.node(2).bus.has_unread(member(1)));
     }
     world.pass(1);
-    assert!(!world.node(2).bus.has_unread(member(1)), "no bytes arrived for one heartbeat interval");
+    assert!(
+        !world.node(2).bus.has_unread(member(1)),
+        "no bytes arrived for one heartbeat interval"
+    );
     assert!(drip(&mut world, 1));
     (0..world.network.pipes()).for_each(|pipe| world.network.reset(pipe));
     world.turn_of(1);
@@ -116,10 +120,16 @@ fn trickling_frame_counts_as_unread_for_a_limited_time() {
     let mut world = World::bootstrapped(2);
     let began = world.now;
     while drip(&mut world, 1) {
-        assert!(world.now.since(began) < Duration::from_secs(1), "a trickling frame is awaited for too long");
+        assert!(
+            world.now.since(began) < Duration::from_secs(1),
+            "a trickling frame is awaited for too long"
+        );
         world.pass(10);
     }
-    assert!(world.now.since(began) >= Duration::from_millis(840), "the wait must allow 1 MiB at 10 Mbit/s");
+    assert!(
+        world.now.since(began) >= Duration::from_millis(840),
+        "the wait must allow 1 MiB at 10 Mbit/s"
+    );
 }
 
 #[test]
@@ -197,8 +207,8 @@ fn bootstrap_with_restarts_and_broken_links_creates_one_cluster() {
                 2..5 if step < 40 && world.network.pipes() > 0 => {
                     world.network.reset(rng.random_range(0..world.network.pipes()));
                 }
-                // Persist configurations only now and then, so that a node can crash before its configuration
-                // is durable.
+                // Persist configurations only now and then, so that a node can crash before its
+                // configuration is durable.
                 5..7 => {
                     for node in &mut world.nodes {
                         let reported = node.inbound.drain(..).find_map(|inbound| match inbound {
@@ -267,7 +277,8 @@ fn restarted_node_is_linked_again_and_its_previous_boot_reported_dead() {
 fn nodes_of_different_clusters_reject_each_other() {
     let mut world = World::new();
     let other =
-        Configuration::bootstrap(ClusterId(8), 1, [1, 2].map(|id| (member(id), String::new()))).unwrap();
+        Configuration::bootstrap(ClusterId(8), 1, [1, 2].map(|id| (member(id), String::new())))
+            .unwrap();
     world.start(1, 1, &[1, 2], Some(cluster_of(&[1, 2])));
     world.start(2, 1, &[1, 2], Some(other));
     world.pass(3_000);
@@ -285,7 +296,10 @@ fn unresponsive_node_times_out_without_delaying_other_links() {
     world.start(1, 1, &[1, 2, 3], Some(cluster_of(&[1, 2, 3])));
     world.start(3, 1, &[1, 2, 3], Some(cluster_of(&[1, 2, 3])));
     world.pass(10);
-    assert!(matches!(world.inbound(1)[..], [Inbound::LinkUp(Member { id: NodeId(3), .. }, ..), ..]));
+    assert!(matches!(
+        world.inbound(1)[..],
+        [Inbound::LinkUp(Member { id: NodeId(3), .. }, ..), ..]
+    ));
     world.pass(10_000);
     assert!(world.node(1).bus.connections.len() <= 3);
 }
@@ -313,8 +327,8 @@ fn orders(ids: &[u64]) -> Vec<Vec<u64>> {
 fn nodes_that_swap_addresses_find_each_other() {
     let ids = [1, 2, 3, 4];
     for order in orders(&ids) {
-        // `stays` is whether nodes that keep their address also keep running. `dead` is a node that is not
-        // started again, or 0 for none.
+        // `stays` is whether nodes that keep their address also keep running. `dead` is a node that
+        // is not started again, or 0 for none.
         for (stays, dead) in [(false, 0), (true, 0), (false, 1), (true, 4)] {
             let mut world = World::bootstrapped(4);
             let moved = ids.into_iter().zip(&order).filter(|(id, place)| !stays || id != *place);
@@ -330,7 +344,8 @@ fn nodes_that_swap_addresses_find_each_other() {
     }
 }
 
-/// Starts node 1, the only voter, at address 2 although its log records address 1. `list` is its `--peers`.
+/// Starts node 1, the only voter, at address 2 although its log records address 1. `list` is its
+/// `--peers`.
 fn only_voter_elsewhere(world: &mut World, list: &[u64]) {
     world.start_at(2, 1, 2, list, Some(cluster_of(&[1])));
     world.nodes.last_mut().unwrap().id = 2;
@@ -347,9 +362,13 @@ fn clone_of_the_only_voter_exits_while_the_original_runs() {
         world.pass(10);
         let inbound = world.inbound(2);
         let is_reported = |reported: &str| {
-            reported.contains("node 1 is already running at 10.0.0.1:9000") && reported.contains("is a clone")
+            reported.contains("node 1 is already running at 10.0.0.1:9000")
+                && reported.contains("is a clone")
         };
-        assert!(matches!(&inbound[..], [Inbound::Unfit(reported)] if is_reported(reported)), "{inbound:?}");
+        assert!(
+            matches!(&inbound[..], [Inbound::Unfit(reported)] if is_reported(reported)),
+            "{inbound:?}"
+        );
         assert_eq!(world.inbound(1), [], "the original node keeps running");
     }
 }

@@ -1,4 +1,5 @@
-//! Tests that back-pressure works with frames that finish no request, and requests that get no response.
+//! Tests that back-pressure works with frames that finish no request, and requests that get no
+//! response.
 
 use kvstore_protocol::client::{Event, EventKind, KeyValue};
 
@@ -15,7 +16,14 @@ fn events(bytes: usize) -> Response {
 }
 
 fn requests_in_flight(world: &mut World) -> u64 {
-    world.node(1).bus.resources().iter().find(|resource| resource.name == "client_requests").unwrap().used
+    world
+        .node(1)
+        .bus
+        .resources()
+        .iter()
+        .find(|resource| resource.name == "client_requests")
+        .unwrap()
+        .used
 }
 
 #[test]
@@ -33,7 +41,9 @@ fn credit_and_cancellations_are_never_in_flight() {
     let mut world = World::bootstrapped(1);
     let (mut client, _) = world.connected(1);
     for id in 0..1_100 {
-        for body in [RequestBody::WatchCredit { watch: 1, bytes: 1 }, RequestBody::CancelWatch { watch: 1 }] {
+        for body in
+            [RequestBody::WatchCredit { watch: 1, bytes: 1 }, RequestBody::CancelWatch { watch: 1 }]
+        {
             client.send(FrameKind::Request, |out| Request { body, ..request(id) }.encode(out));
         }
     }
@@ -68,14 +78,19 @@ fn large_responses_and_a_stream_on_one_connection_do_not_starve_each_other() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
     (100..120).for_each(|id| world.node(1).bus.reply(name, &response(id, 1 << 20)));
-    world.node(1).bus.reply(name, &frame_of(1, ResponseBody::WatchCreated { oldest: Revision::FIRST }));
+    world
+        .node(1)
+        .bus
+        .reply(name, &frame_of(1, ResponseBody::WatchCreated { oldest: Revision::FIRST }));
     let mut received = Vec::new();
     for _ in 0..1_000 {
         while world.node(1).bus.may_stream(name) {
             world.node(1).bus.stream(name, &events(300_000));
         }
         world.settle();
-        received.extend(client.receive().into_iter().map(|frame| Response::decode(frame.payload).unwrap()));
+        received.extend(
+            client.receive().into_iter().map(|frame| Response::decode(frame.payload).unwrap()),
+        );
         if received.iter().any(|response| response.id == 119) {
             break;
         }
@@ -117,7 +132,9 @@ fn streams_pause_at_half_of_the_output_memory_and_only_clients_that_do_not_read_
                 }
             }
             world.pass(50);
-            clients[stalled..].iter_mut().for_each(|(client, _)| received += client.receive().len());
+            clients[stalled..]
+                .iter_mut()
+                .for_each(|(client, _)| received += client.receive().len());
             for inbound in world.inbound(1) {
                 match inbound {
                     Inbound::ClientDrained(name) => {

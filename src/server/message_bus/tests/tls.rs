@@ -35,7 +35,8 @@ impl Files {
     }
 }
 
-/// Returns a cluster whose node 1 follows its files, and trusts a second CA besides that of the cluster.
+/// Returns a cluster whose node 1 follows its files, and trusts a second CA besides that of the
+/// cluster.
 fn with_files(nodes: u64) -> (World, Files) {
     let world = World { limits: Limits { unknown: 100, clients: 100, ..LIMITS }, ..secured(false) };
     let directory = TempDir::new().unwrap();
@@ -45,9 +46,14 @@ fn with_files(nodes: u64) -> (World, Files) {
     };
     let cert = file("pem", world.ca().issue("node", &["10.0.0.1"]));
     let ca = file("ca", world.ca().pem() + &TestCa::new().pem());
-    let files =
-        CredentialFiles { ca, key: cert.clone(), cert, crl: file("crl", world.ca().revocation_list(&[])) };
-    let credential = Credential::open(&files, Policy { role: Role::Node, ..Policy::default() }).unwrap();
+    let files = CredentialFiles {
+        ca,
+        key: cert.clone(),
+        cert,
+        crl: file("crl", world.ca().revocation_list(&[])),
+    };
+    let credential =
+        Credential::open(&files, Policy { role: Role::Node, ..Policy::default() }).unwrap();
     let world = World { first_credential: Some(credential.clone()), ..world };
     (world.bootstrap(nodes), Files { directory, credential })
 }
@@ -141,13 +147,15 @@ fn nodes_with_certificates_link_and_messages_pass() {
     let mut world = secured(false).bootstrap(3);
     for (from, to) in [(1, 2), (2, 3), (3, 1)] {
         assert!(world.node(from).bus.link(member(to)).is_some(), "from {from} to {to}");
-        world
-            .node(from)
-            .bus
-            .send(member(to), &PeerMessage::Raft(Message::TimeoutNow(TimeoutNow { term: Term(7) })));
+        world.node(from).bus.send(
+            member(to),
+            &PeerMessage::Raft(Message::TimeoutNow(TimeoutNow { term: Term(7) })),
+        );
         world.node(from).bus.flush();
         world.settle();
-        assert!(matches!(world.inbound(to)[..], [Inbound::Message(sender, _)] if sender == member(from)));
+        assert!(
+            matches!(world.inbound(to)[..], [Inbound::Message(sender, _)] if sender == member(from))
+        );
     }
 }
 
@@ -164,7 +172,10 @@ fn rolling_migration_to_tls_restores_all_links_after_each_restart() {
             world.start(id, 2 + u64::from(!takes_plain), &[1, 2, 3], Some(cluster_of(&[1, 2, 3])));
             world.pass(1_000);
             for (from, to) in [(1, 2), (2, 3), (3, 1), (2, 1), (3, 2), (1, 3)] {
-                assert!(world.node(from).bus.link(member(to)).is_some(), "{from} to {to} after {id} moved");
+                assert!(
+                    world.node(from).bus.link(member(to)).is_some(),
+                    "{from} to {to} after {id} moved"
+                );
             }
         }
     }
@@ -226,7 +237,8 @@ fn plain_text_client_is_rejected_unless_plain_text_is_allowed() {
         let mut client = world.client(1);
         client.send(FrameKind::ClientHello, |_| {});
         world.settle();
-        let is_in = world.inbound(1).iter().any(|inbound| matches!(inbound, Inbound::ClientHello(..)));
+        let is_in =
+            world.inbound(1).iter().any(|inbound| matches!(inbound, Inbound::ClientHello(..)));
         assert_eq!(is_in, takes_plain);
         if !takes_plain {
             assert_eq!(client.rejection(), RejectReason::Certificate);
@@ -248,12 +260,16 @@ fn node_without_tls_rejects_a_tls_client_in_plain_text() {
 fn peer_hello_with_the_certificate_of_a_client_or_of_another_host_is_rejected() {
     let mut world = secured(false).bootstrap(1);
     let ca = world.ca();
-    let for_clients = ca.issue_with(ALICE, &["10.0.0.2"], |params| params.extended_key_usages.truncate(1));
+    let for_clients =
+        ca.issue_with(ALICE, &["10.0.0.2"], |params| params.extended_key_usages.truncate(1));
     let anonymous = Credential::from_pem(Some(&ca.pem()), None).unwrap();
     for (credential, why) in [
         (ca.node("10.0.0.3"), "needs a certificate with serverAuth for that host"),
         (ca.client("10.0.0.2"), "needs a certificate with serverAuth for that host"),
-        (ca.credential(Role::Client, &for_clients), "needs a certificate with serverAuth for that host"),
+        (
+            ca.credential(Role::Client, &for_clients),
+            "needs a certificate with serverAuth for that host",
+        ),
         (anonymous, "certificate is required"),
     ] {
         let mut client = world.begin_tls(1, &credential);
@@ -293,15 +309,21 @@ fn certificate_for_its_own_host_does_not_let_a_process_replace_a_member_that_is_
     let credential = world.ca().node("10.0.0.6");
     let hello = PeerHello { advertise: address(6).to_string(), ..super::forged::hello_of(2, 2, 7) };
     // With the member's key, only the dial-back is missing.
-    for (key, why) in [(key_of(66), "does not have the key"), (key_of(2), "cannot verify a connection")] {
+    for (key, why) in
+        [(key_of(66), "does not have the key"), (key_of(2), "cannot verify a connection")]
+    {
         let mut attacker = world.begin_tls(1, &credential);
         attacker.send(FrameKind::PeerHello, |out| hello.encode(out));
         world.talk(&mut attacker);
         let challenge = attacker.next_frame().unwrap().expect("a proof has arrived");
         let challenge = Proof::decode(&mut Reader::new(challenge.payload)).unwrap();
-        assert!(key.respond(&hello, &challenge, None).is_err(), "the proof is bound to the TLS session");
-        let response =
-            key.respond(&hello, &challenge, attacker.stream.tls().unwrap().channel_binding()).unwrap();
+        assert!(
+            key.respond(&hello, &challenge, None).is_err(),
+            "the proof is bound to the TLS session"
+        );
+        let response = key
+            .respond(&hello, &challenge, attacker.stream.tls().unwrap().channel_binding())
+            .unwrap();
         attacker.send(FrameKind::Proof, |out| response.encode(out));
         world.talk(&mut attacker);
         world.pass(1_001);
@@ -329,13 +351,20 @@ fn https_metrics_require_a_certificate() {
     let mut client = world.tls_client(1, ALICE);
     client.stream.output().put(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n");
     world.talk(&mut client);
-    assert!(matches!(world.inbound(1)[..], [Inbound::Http(_, crate::server::http::HttpRoute::Metrics)]));
+    assert!(matches!(
+        world.inbound(1)[..],
+        [Inbound::Http(_, crate::server::http::HttpRoute::Metrics)]
+    ));
 
-    let mut client = world.begin_tls(1, &Credential::from_pem(Some(&world.ca().pem()), None).unwrap());
+    let mut client =
+        world.begin_tls(1, &Credential::from_pem(Some(&world.ca().pem()), None).unwrap());
     client.stream.output().put(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n");
     world.talk(&mut client);
     let response = String::from_utf8_lossy(&client.stream.input);
-    assert!(response.contains("403 Forbidden") && response.contains("certificate is required"), "{response}");
+    assert!(
+        response.contains("403 Forbidden") && response.contains("certificate is required"),
+        "{response}"
+    );
 }
 
 #[test]
@@ -347,7 +376,10 @@ fn request_that_arrives_with_the_last_handshake_step_and_a_close_is_read() {
     client.turn();
     client.stream.socket().close_half();
     world.settle();
-    assert!(matches!(world.inbound(1)[..], [Inbound::Http(_, crate::server::http::HttpRoute::Metrics)]));
+    assert!(matches!(
+        world.inbound(1)[..],
+        [Inbound::Http(_, crate::server::http::HttpRoute::Metrics)]
+    ));
 }
 
 #[test]
@@ -376,10 +408,13 @@ fn revocation_closes_only_connections_with_that_certificate() {
 #[test]
 fn revocation_of_a_node_closes_its_link_and_prevents_another() {
     let (mut world, files) = with_files(3);
-    let stolen = world.node(2).bus.connections.encryption().credential().unwrap().certificate().unwrap();
+    let stolen =
+        world.node(2).bus.connections.encryption().credential().unwrap().certificate().unwrap();
     files.replace("crl", &world.ca().revocation_list(&[&stolen.serial]));
     world.pass(2_000);
-    assert!(world.node(1).bus.link(member(2)).is_none() && world.node(2).bus.link(member(1)).is_none());
+    assert!(
+        world.node(1).bus.link(member(2)).is_none() && world.node(2).bus.link(member(1)).is_none()
+    );
     assert!(world.node(1).bus.link(member(3)).is_some());
 }
 
@@ -398,7 +433,8 @@ fn removing_a_ca_closes_existing_tls_connections() {
         world.settle();
         world.inbound(1).len()
     };
-    let more = std::fs::read_to_string(files.directory.path().join("ca")).unwrap() + &TestCa::new().pem();
+    let more =
+        std::fs::read_to_string(files.directory.path().join("ca")).unwrap() + &TestCa::new().pem();
     assert_eq!(trust(&mut world, more), 0, "adding a CA closes no connection");
     let fewer = world.ca().pem();
     assert_eq!(trust(&mut world, fewer), 1);
@@ -421,7 +457,10 @@ fn evictions_after_removing_a_ca_are_spread_over_several_turns() {
     for left in [90 - EVICTIONS_PER_TURN, 0] {
         world.turn_of(0);
         assert_eq!(world.node(1).bus.connections.len(), left);
-        assert!(left == 0 || world.node(1).bus.has_work(), "the remaining evictions count as pending work");
+        assert!(
+            left == 0 || world.node(1).bus.has_work(),
+            "the remaining evictions count as pending work"
+        );
     }
     world.settle();
     assert!(world.inbound(1).iter().all(|inbound| matches!(inbound, Inbound::ClientGone(_))));
@@ -448,7 +487,8 @@ fn turn_serves_the_newest_eight_handshakes_plus_those_of_nodes() {
     world.turn_of(0);
     let answered: Vec<bool> = crowd.iter_mut().map(TlsClient::is_answered).collect();
     assert!(
-        answered[22..].iter().all(|answered| *answered) && answered[..22].iter().all(|answered| !answered)
+        answered[22..].iter().all(|answered| *answered)
+            && answered[..22].iter().all(|answered| !answered)
     );
     assert!(!node.is_answered(), "the node was accepted too late in the turn for a handshake step");
     world.turn_of(0);

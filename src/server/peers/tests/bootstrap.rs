@@ -7,8 +7,8 @@ fn bootstraps(peers: &mut Peers) -> bool {
     peers.take_effects().iter().any(|effect| matches!(effect, Effect::Bootstrap(_)))
 }
 
-/// Delivers `hello` on an incoming connection. The node does not know the sender's address, so it rejects the
-/// connection.
+/// Delivers `hello` on an incoming connection. The node does not know the sender's address, so it
+/// rejects the connection.
 fn dial_with(peers: &mut Peers, hello: PeerHello) {
     peers.on_hello(at(1), connection(7), None, dialling(7, hello)).unwrap_err();
 }
@@ -41,13 +41,19 @@ fn node_that_a_cluster_has_dialled_never_bootstraps() {
     let mut peers = just_started(1, Vec::new(), None);
     dial_with(&mut peers, hello(7, 1));
     pass_bootstrap_delay(&mut peers);
-    assert_eq!(peers.take_effects(), [], "an unverified dial must not store anything or stop the node");
+    assert_eq!(
+        peers.take_effects(),
+        [],
+        "an unverified dial must not store anything or stop the node"
+    );
     assert_eq!(peers.waiting(), Some(WaitReason::Veto(Veto::Dialled(NodeId(7), ClusterId(9)))));
 }
 
 #[test]
 fn dial_of_a_node_without_a_durable_cluster_does_not_prevent_a_bootstrap() {
-    for hello in [hello_before_bootstrap(7, &[]), PeerHello { last_index: LogIndex::ZERO, ..hello(7, 1) }] {
+    for hello in
+        [hello_before_bootstrap(7, &[]), PeerHello { last_index: LogIndex::ZERO, ..hello(7, 1) }]
+    {
         let mut peers = just_started(1, Vec::new(), None);
         dial_with(&mut peers, hello);
         pass_bootstrap_delay(&mut peers);

@@ -1,5 +1,5 @@
-//! Tests that an invited node's join request is passed on only after the node has responded at its advertised
-//! address.
+//! Tests that an invited node's join request is passed on only after the node has responded at its
+//! advertised address.
 
 use super::*;
 
@@ -22,8 +22,8 @@ fn say_hello(peers: &mut Peers, now: Instant, advertise: &str) -> String {
     peers.on_hello(now, connection(1), None, dialling(1, hello)).unwrap_err().message
 }
 
-/// Completes the pending dial-back with a response from `node`, or with a refused connection if `node` is
-/// `None`.
+/// Completes the pending dial-back with a response from `node`, or with a refused connection if
+/// `node` is `None`.
 fn respond(peers: &mut Peers, now: Instant, node: Option<u64>) {
     assert!(peers.take_effects().contains(&Effect::DialBack(CLAIMED)));
     peers.on_dial_back_started(CLAIMED);

@@ -1,5 +1,5 @@
-//! Tests that a member is known by its key or, until that is recorded, by its address, and that a lagging node still finds
-//! new members.
+//! Tests that a member is known by its key or, until that is recorded, by its address, and that a
+//! lagging node still finds new members.
 
 use kvstore_core::wire::entry::Goal;
 
@@ -7,7 +7,8 @@ use super::*;
 
 const ATTACKER: &str = "192.0.2.66:9";
 
-/// Returns node 1. It was started with nodes 2, 3 and 4 as its peers, which are the entries 0, 1 and 2.
+/// Returns node 1. It was started with nodes 2, 3 and 4 as its peers, which are the entries 0, 1
+/// and 2.
 fn first_node(configuration: Configuration) -> Peers {
     peers(1, &[2, 3, 4], Some(configuration))
 }
@@ -33,7 +34,12 @@ fn changed(change: impl FnOnce(&mut Vec<MemberRecord>)) -> Configuration {
 }
 
 fn refuse(peers: &mut Peers, entry: usize) {
-    peers.on_dial_failed(at(0), entry, connection(1000 + entry as u32), DialFailure::ConnectionRefused);
+    peers.on_dial_failed(
+        at(0),
+        entry,
+        connection(1000 + entry as u32),
+        DialFailure::ConnectionRefused,
+    );
 }
 
 /// Dials `entry`, where a node responds with `hello`. Returns whether that node then has a link.
@@ -57,7 +63,10 @@ fn reported_keys(peers: &mut Peers) -> Option<Vec<(Member, PublicKey)>> {
 
 fn vouch_for(peers: &mut Peers, id: u64) {
     let vouched = [member(id)].into();
-    peers.set_membership(at(1), MembershipView { vouched, ..membership_of(&cluster_of(&[1, 2, 3])) });
+    peers.set_membership(
+        at(1),
+        MembershipView { vouched, ..membership_of(&cluster_of(&[1, 2, 3])) },
+    );
 }
 
 #[test]
@@ -69,7 +78,8 @@ fn process_without_the_key_is_rejected_even_at_the_members_address() {
         let claim = peers.on_hello(at(1), connection(1), None, dialling(1, forged.clone()));
         assert_eq!(reason(claim), RejectReason::NotConfirmed);
         for (sender, expected) in [(forged, None), (hello(2, 1), Some(LogIndex(9)))] {
-            let removal = Reject { sender: Some(Box::new(sender)), ..Reject::of_removal(LogIndex(9), "") };
+            let removal =
+                Reject { sender: Some(Box::new(sender)), ..Reject::of_removal(LogIndex(9), "") };
             assert_eq!(peers.on_rejection(at(2), connection(2), Some(0), &removal), expected);
         }
         assert!(links_at(&mut peers, 0, hello(2, 1)));
@@ -80,8 +90,16 @@ fn process_without_the_key_is_rejected_even_at_the_members_address() {
 fn dead_member_is_sought_at_the_address_in_a_hello_only_if_that_has_its_recorded_key() {
     for (configuration, hello, is_sought) in [
         (cluster_of(&[1, 2, 3]), hello(2, 2), true),
-        (cluster_of(&[1, 2, 3]), PeerHello { key: Some(key_of(66).public()), ..hello(2, 2) }, false),
-        (cluster_of(&[1, 2, 3]), PeerHello { incarnation: Incarnation(666), ..newer_member(2) }, false),
+        (
+            cluster_of(&[1, 2, 3]),
+            PeerHello { key: Some(key_of(66).public()), ..hello(2, 2) },
+            false,
+        ),
+        (
+            cluster_of(&[1, 2, 3]),
+            PeerHello { incarnation: Incarnation(666), ..newer_member(2) },
+            false,
+        ),
         (cluster_of(&[1, 2, 3]), newer_member(9), false),
         (without_keys(), hello(2, 2), false),
     ] {
@@ -89,14 +107,16 @@ fn dead_member_is_sought_at_the_address_in_a_hello_only_if_that_has_its_recorded
         (0..2).for_each(|entry| refuse(&mut peers, entry));
         let vouched = [hello.member()].into();
         peers.set_membership(at(1), MembershipView { vouched, ..membership_of(&configuration) });
-        let claim = dialling(1, PeerHello { advertise: ATTACKER.to_owned(), is_endorsed: false, ..hello });
+        let claim =
+            dialling(1, PeerHello { advertise: ATTACKER.to_owned(), is_endorsed: false, ..hello });
         let _ = peers.on_hello(at(1), connection(1), None, claim.clone());
         assert_eq!(peers.book.find(ATTACKER).is_some(), is_sought, "{claim:?}");
     }
 }
 
 #[test]
-fn dead_member_without_a_recorded_key_is_not_trusted_at_the_address_of_another_or_a_former_member() {
+fn dead_member_without_a_recorded_key_is_not_trusted_at_the_address_of_another_or_a_former_member()
+{
     let mut peers = first_node(without_keys());
     peers.set_has_leader(at(0), true);
     (0..2).for_each(|entry| refuse(&mut peers, entry));
@@ -134,9 +154,14 @@ fn link_is_dropped_when_the_configuration_arrives_with_another_key() {
 #[test]
 fn member_is_trusted_at_both_of_its_addresses_whatever_it_advertises() {
     for address in ["10.0.0.2:9", "10.0.0.22:9"] {
-        let mut peers = first_node(changed(|records| records[1].next_address = "10.0.0.22:9".to_owned()));
+        let mut peers =
+            first_node(changed(|records| records[1].next_address = "10.0.0.22:9".to_owned()));
         let entry = peers.book.find(address).unwrap();
-        assert!(links_at(&mut peers, entry, PeerHello { advertise: "10.0.0.1:9".to_owned(), ..hello(2, 1) }));
+        assert!(links_at(
+            &mut peers,
+            entry,
+            PeerHello { advertise: "10.0.0.1:9".to_owned(), ..hello(2, 1) }
+        ));
     }
 }
 
@@ -146,7 +171,8 @@ fn invitation_goes_to_the_node_at_its_address_despite_a_forged_hello() {
     let invitation = MemberRecord::invited(NodeId(4), MemberRole::Joining, address.clone());
     let mut peers = first_node(changed(|records| records.push(invitation)));
     let real = hello_before_bootstrap(4, &[]);
-    let forged = PeerHello { advertise: ATTACKER.to_owned(), incarnation: Incarnation(666), ..real.clone() };
+    let forged =
+        PeerHello { advertise: ATTACKER.to_owned(), incarnation: Incarnation(666), ..real.clone() };
     for (number, hello) in [(1, real), (2, forged)] {
         assert_eq!(
             reason(peers.on_hello(at(0), connection(number), None, dialling(number, hello))),
@@ -157,11 +183,15 @@ fn invitation_goes_to_the_node_at_its_address_despite_a_forged_hello() {
     peers.on_dial_back_started(2);
     peers.dial_back(2);
     peers.on_confirmation(at(1), 2, &confirmation(4, 1, &[]));
-    assert_eq!(peers.take_effects(), [Effect::JoinRequest(JoinRequest { member: member(4), address })]);
+    assert_eq!(
+        peers.take_effects(),
+        [Effect::JoinRequest(JoinRequest { member: member(4), address })]
+    );
 }
 
 #[test]
-fn lagging_node_links_to_the_successor_of_a_member_at_the_same_address_once_most_members_are_gone() {
+fn lagging_node_links_to_the_successor_of_a_member_at_the_same_address_once_most_members_are_gone()
+{
     let mut peers = first_node(cluster_of(&[1, 2, 3]));
     let successor = PeerHello { advertise: "10.0.0.2:9".to_owned(), ..newer_member(9) };
     assert!(!links_at(&mut peers, 0, successor.clone()));
@@ -252,7 +282,11 @@ fn introduced_address_is_trusted_while_the_member_is_vouched_for_and_there_is_no
     }
     let entry = peers.book.find("10.0.0.9:9").unwrap();
     assert!(peers.take_effects().contains(&Effect::Dial(entry)));
-    assert!(!links_at(&mut peers, entry, PeerHello { key: Some(key_of(66).public()), ..newer_member(9) }));
+    assert!(!links_at(
+        &mut peers,
+        entry,
+        PeerHello { key: Some(key_of(66).public()), ..newer_member(9) }
+    ));
     assert!(links_at(&mut peers, entry, newer_member(9)));
 }
 
@@ -295,7 +329,8 @@ fn removed_member_is_trusted_after_a_restart_only_if_its_removal_may_be_uncommit
 #[test]
 fn impostor_that_a_new_node_has_dialled_loses_its_link_before_it_is_sent_the_secret() {
     let mut peers = peers(4, &[1, 2, 3], None);
-    let impostor = PeerHello { advertise: "10.0.0.2:9".to_owned(), is_endorsed: false, ..newer_member(9) };
+    let impostor =
+        PeerHello { advertise: "10.0.0.2:9".to_owned(), is_endorsed: false, ..newer_member(9) };
     assert!(links_at(&mut peers, 1, impostor));
     assert!(links_at(&mut peers, 0, hello(1, 1)));
     peers.set_membership(at(2), at_index_7(vec![cluster_of(&[1, 2, 3, 4])]));
@@ -331,7 +366,8 @@ fn removed_member_cannot_keep_its_link_by_claiming_to_have_joined_later() {
 fn process_without_the_key_cannot_pose_as_the_node_that_has_dialled_it() {
     for key in [None, Some(key_of(66).public())] {
         let mut peers = bootstrapped(1);
-        let result = peers.on_hello(at(1), connection(1000), Some(0), PeerHello { key, ..hello(1, 1) });
+        let result =
+            peers.on_hello(at(1), connection(1000), Some(0), PeerHello { key, ..hello(1, 1) });
         assert_eq!(reason(result), RejectReason::NotConfirmed);
         assert_eq!(peers.take_effects(), []);
     }

@@ -24,7 +24,10 @@ fn removal_on_a_link_counts_only_while_the_sender_is_a_current_member() {
     peers.on_hello(at(0), link, Some(0), hello(2, 1)).unwrap();
     assert_eq!(peers.on_rejection(at(0), link, None, &removal_by(None)), Some(LogIndex(7)));
     let configurations = vec![cluster_of(&[1, 2, 3]), cluster_of(&[1, 3])];
-    peers.set_membership(at(1), MembershipView { configurations, ..membership_of(&cluster_of(&[1, 2, 3])) });
+    peers.set_membership(
+        at(1),
+        MembershipView { configurations, ..membership_of(&cluster_of(&[1, 2, 3])) },
+    );
     assert_eq!(peers.on_rejection(at(1), link, None, &removal_by(None)), None);
 }
 
@@ -36,7 +39,10 @@ fn only_a_sole_voter_suspects_itself_when_an_unknown_node_claims_a_later_join() 
     assert_eq!(reason(sole.may_link(None, &joined_at(1))), RejectReason::Removed);
     assert_eq!(reason(bootstrapped(1).may_link(None, &joined_at(2))), RejectReason::Early);
     let configurations = vec![cluster_of(&[1, 2]), cluster_of(&[1])];
-    sole.set_membership(at(0), MembershipView { configurations, ..membership_of(&cluster_of(&[1, 2])) });
+    sole.set_membership(
+        at(0),
+        MembershipView { configurations, ..membership_of(&cluster_of(&[1, 2])) },
+    );
     assert_eq!(reason(sole.may_link(None, &joined_at(2))), RejectReason::Early);
 }
 

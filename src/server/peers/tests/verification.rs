@@ -1,4 +1,5 @@
-//! Tests for dial-backs, which verify that an incoming connection comes from the node that it names.
+//! Tests for dial-backs, which verify that an incoming connection comes from the node that it
+//! names.
 
 use kvstore_protocol::hello::VotersAt;
 
@@ -11,7 +12,11 @@ fn unverified_claim_does_not_affect_the_existing_link() {
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     peers.take_effects();
     peers.on_hello(at(5), connection(2), None, dialling(2, hello(2, 9))).unwrap();
-    assert_eq!(peers.take_effects(), [Effect::DialBack(0)], "only node 2's address is dialled back");
+    assert_eq!(
+        peers.take_effects(),
+        [Effect::DialBack(0)],
+        "only node 2's address is dialled back"
+    );
     assert!(peers.is_claim(connection(2)) && !peers.is_handshaken(connection(2)));
     assert_eq!(peers.node_behind(connection(2)), None);
     assert_eq!(peers.link(member(2)), Some(connection(1)));
@@ -137,7 +142,9 @@ fn flood_of_claims_causes_three_dial_backs_per_heartbeat() {
     let mut number = 2;
     for millis in 0..1000 {
         for _ in 0..10 {
-            peers.on_hello(at(millis), connection(number), None, dialling(number, hello(2, 9))).unwrap();
+            peers
+                .on_hello(at(millis), connection(number), None, dialling(number, hello(2, 9)))
+                .unwrap();
             number += 1;
         }
         peers.on_dial_back_timer(at(millis), 0);
@@ -169,19 +176,26 @@ fn node_confirms_only_its_open_dials() {
     assert_eq!(peers.confirmation(&dial_back).dials, []);
 }
 
-/// Makes every address in the log refuse connections, so that the members may be at the addresses in `--peers`.
+/// Makes every address in the log refuse connections, so that the members may be at the addresses
+/// in `--peers`.
 fn refuse_logged_addresses(peers: &mut Peers) {
     for entry in peers.book.entries() {
         if peers.book[entry].has_logged_member() {
             peers.on_dial(entry, connection(entry as u32));
-            peers.on_dial_failed(at(1), entry, connection(entry as u32), DialFailure::ConnectionRefused);
+            peers.on_dial_failed(
+                at(1),
+                entry,
+                connection(entry as u32),
+                DialFailure::ConnectionRefused,
+            );
         }
     }
 }
 
 #[test]
 fn dial_forwarded_to_a_different_member_is_not_confirmed() {
-    // Node 1 was seen at entry 0. An attacker then takes over that address and forwards the redial to node 3.
+    // Node 1 was seen at entry 0. An attacker then takes over that address and forwards the redial
+    // to node 3.
     let mut peers = bootstrapped_behind_proxies(2);
     peers.on_hello(at(0), connection(1000), Some(0), hello(1, 1)).unwrap_err();
     peers.on_dial_failed(at(1), 0, connection(1000), DialFailure::Rejected);
@@ -198,12 +212,13 @@ fn dial_forwarded_to_a_different_member_is_not_confirmed() {
     );
 }
 
-/// A joining node has no log entry yet, and may never receive a newer configuration. So it must accept a
-/// member that has since moved to another member's address.
+/// A joining node has no log entry yet, and may never receive a newer configuration. So it must
+/// accept a member that has since moved to another member's address.
 #[test]
 fn joining_node_links_to_a_member_at_another_members_address() {
     let mut peers = peers(4, &[1], None);
-    let membership = MembershipView { join_record: None, ..membership_of(&cluster_of(&[1, 2, 3, 4])) };
+    let membership =
+        MembershipView { join_record: None, ..membership_of(&cluster_of(&[1, 2, 3, 4])) };
     peers.set_membership(at(1), membership);
     let entry = entry_at(&peers, "10.0.0.2:9");
     peers.on_dial(entry, connection(5));
@@ -224,7 +239,8 @@ fn dial_forwarded_to_a_member_listed_at_another_entry_is_not_confirmed() {
     assert_eq!(peers.confirmation(&dial_back_of(3, &third, &[to_first])).dials, []);
     let to_third = peers.hello(connection(1001)).dial;
     assert_eq!(peers.confirmation(&dial_back_of(3, &third, &[to_third])).dials, [to_third]);
-    // Behind proxies, node 3's advertised address is not in `--peers`, so nothing contradicts the dial-back.
+    // Behind proxies, node 3's advertised address is not in `--peers`, so nothing contradicts the
+    // dial-back.
     assert_eq!(peers.confirmation(&dial_back_of(3, "else:3", &[to_first])).dials, [to_first]);
 }
 
@@ -232,9 +248,14 @@ fn dial_forwarded_to_a_member_listed_at_another_entry_is_not_confirmed() {
 fn claim_timeout_names_the_address_that_was_dialled_back() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(2), None, dialling(2, hello(2, 1))).unwrap();
-    let message =
-        peers.rejection_of_overdue(connection(2)).expect("an unconfirmed claim has a rejection").message;
-    assert!(message.contains("node 2 does not respond at its advertised address 10.0.0.2:9"), "{message}");
+    let message = peers
+        .rejection_of_overdue(connection(2))
+        .expect("an unconfirmed claim has a rejection")
+        .message;
+    assert!(
+        message.contains("node 2 does not respond at its advertised address 10.0.0.2:9"),
+        "{message}"
+    );
     peers.on_hello(at(0), connection(3), Some(1), hello(3, 1)).unwrap();
     assert_eq!(peers.rejection_of_overdue(connection(3)), None);
 }
@@ -274,7 +295,10 @@ fn new_address_is_dialled_back_only_after_the_old_one_refuses_connections() {
 #[test]
 fn clone_at_a_listed_address_is_rejected_while_the_member_is_at_its_logged_address() {
     let mut peers = bootstrapped_behind_proxies(1);
-    assert_eq!(reason(peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1))), RejectReason::Early);
+    assert_eq!(
+        reason(peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1))),
+        RejectReason::Early
+    );
     assert_eq!(peers.link(member(2)), None);
     let local = (0..9).find(|entry| peers.address(*entry) == "10.0.0.2:9").unwrap();
     peers.on_dial(local, connection(7));
@@ -293,17 +317,24 @@ fn unresponsive_members_are_trusted_at_listed_addresses_only_without_a_leader() 
                 peers.on_dial_failed(at(1), entry, connection(entry as u32), DialFailure::Other);
             }
         }
-        assert_eq!(peers.on_hello(at(2), connection(1000), Some(0), moved(2, 0)).is_err(), has_leader);
+        assert_eq!(
+            peers.on_hello(at(2), connection(1000), Some(0), moved(2, 0)).is_err(),
+            has_leader
+        );
         assert_eq!(peers.link(member(2)).is_some(), !has_leader);
     }
 }
 
-/// A process at the listed address relays the handshakes of node 2, which has restarted since its address refused.
+/// A process at the listed address relays the handshakes of node 2, which has restarted since its
+/// address refused.
 #[test]
 fn member_that_advertises_its_logged_address_is_not_trusted_at_another() {
     let mut peers = bootstrapped_behind_proxies(1);
     refuse_logged_addresses(&mut peers);
-    assert_eq!(reason(peers.on_hello(at(2), connection(1000), Some(0), hello(2, 2))), RejectReason::Early);
+    assert_eq!(
+        reason(peers.on_hello(at(2), connection(1000), Some(0), hello(2, 2))),
+        RejectReason::Early
+    );
     peers.on_hello(at(3), connection(9), None, dialling(9, hello(2, 2))).unwrap();
     respond_at(&mut peers, at(4), "192.0.2.2:9", Some(confirmation(2, 2, &[9])));
     assert_eq!(peers.link(member(2)), None);
@@ -315,15 +346,26 @@ fn member_that_advertises_its_logged_address_is_not_trusted_at_another() {
 fn unknown_node_is_rejected_until_a_member_introduces_it_and_vouches_for_it() {
     let mut peers = bootstrapped(1);
     let outsider = PeerHello { joined: LogIndex(u64::MAX), ..dialling(1, hello(9, 1)) };
-    assert_eq!(reason(peers.on_hello(at(0), connection(1), None, outsider.clone())), RejectReason::Early);
+    assert_eq!(
+        reason(peers.on_hello(at(0), connection(1), None, outsider.clone())),
+        RejectReason::Early
+    );
     assert_eq!(peers.take_effects(), []);
     peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1)).unwrap();
     peers.on_introduction(at(0), connection(1000), cluster_of(&[1, 2, 3, 9]));
-    assert_eq!(reason(peers.on_hello(at(0), connection(1), None, outsider.clone())), RejectReason::Early);
+    assert_eq!(
+        reason(peers.on_hello(at(0), connection(1), None, outsider.clone())),
+        RejectReason::Early
+    );
     let vouched = [member(9)].into();
-    peers.set_membership(at(1), MembershipView { vouched, ..membership_of(&cluster_of(&[1, 2, 3])) });
+    peers.set_membership(
+        at(1),
+        MembershipView { vouched, ..membership_of(&cluster_of(&[1, 2, 3])) },
+    );
     peers.take_effects();
-    peers.on_hello(at(2), connection(2), None, PeerHello { dial: DialNumber(2), ..outsider }).unwrap();
+    peers
+        .on_hello(at(2), connection(2), None, PeerHello { dial: DialNumber(2), ..outsider })
+        .unwrap();
     assert_eq!(asked(&mut peers), ["10.0.0.9:9"]);
 }
 
@@ -354,19 +396,21 @@ fn clone_running_beside_its_original_is_reported_as_a_clone() {
     peers.on_confirmation(at(201), 0, &confirmation(2, 1, &[]));
     let effects = peers.take_effects();
     let [Effect::Reject(_, rejection)] = &effects[..] else { panic!("{effects:?}") };
-    let expected = "node 2 is already running at 10.0.0.2:9 with the same data directory, so the process at \
-         10.0.0.9:9 is a clone";
+    let expected = "node 2 is already running at 10.0.0.2:9 with the same data directory, so the \
+         process at 10.0.0.9:9 is a clone";
     assert!(rejection.message.contains(expected), "{}", rejection.message);
 }
 
-/// Nodes start one after another, so a dial from before the bootstrap says nothing about whether a member has
-/// moved.
+/// Nodes start one after another, so a dial from before the bootstrap says nothing about whether a
+/// member has moved.
 #[test]
 fn dial_results_from_before_bootstrap_do_not_let_a_clone_in() {
     for has_answered in [false, true] {
         let mut peers = peers(1, &[2, 3], None);
         if has_answered {
-            peers.on_hello(at(0), connection(1000), Some(0), hello_before_bootstrap(2, &[])).unwrap();
+            peers
+                .on_hello(at(0), connection(1000), Some(0), hello_before_bootstrap(2, &[]))
+                .unwrap();
         } else {
             peers.on_dial_failed(at(0), 0, connection(1000), DialFailure::ConnectionRefused);
         }
@@ -388,8 +432,8 @@ fn found_at(peers: &mut Peers) -> Vec<String> {
     found.collect()
 }
 
-/// Returns node 1 and its entry for `listed`, another address of node 2. Node 2's address in the log refuses
-/// connections.
+/// Returns node 1 and its entry for `listed`, another address of node 2. Node 2's address in the
+/// log refuses connections.
 fn with_node_2_elsewhere(listed: &str, leads_to: &str) -> (Peers, usize) {
     let mut peers = bootstrapped(1);
     peers.on_dial_failed(at(0), 0, connection(1000), DialFailure::ConnectionRefused);
@@ -423,18 +467,26 @@ fn advertised_address_is_reported_once_any_connection_verifies_it() {
     peers.on_dial_back_started(local);
     peers.dial_back(local);
     peers.on_confirmation(at(3), local, &confirmation(2, 1, &[8]));
-    assert_eq!(peers.link(member(2)), Some(connection(7)), "the connection dialled by the lower ID is kept");
+    assert_eq!(
+        peers.link(member(2)),
+        Some(connection(7)),
+        "the connection dialled by the lower ID is kept"
+    );
     assert_eq!(found_at(&mut peers), ["10.0.9.2:9"]);
 }
 
 #[test]
 fn new_node_advertising_another_nodes_address_is_rejected_with_a_hint() {
     let mut peers = peers(1, &[2, 3], None);
-    let hello =
-        |id, place: u64| PeerHello { cluster: None, advertise: format!("10.0.0.{place}:9"), ..hello(id, 1) };
+    let hello = |id, place: u64| PeerHello {
+        cluster: None,
+        advertise: format!("10.0.0.{place}:9"),
+        ..hello(id, 1)
+    };
     peers.on_hello(at(0), connection(1000), Some(0), hello(2, 2)).unwrap();
     for (place, other) in [(1, 1), (2, 2)] {
-        let rejection = peers.on_hello(at(1), connection(1001), Some(1), hello(3, place)).unwrap_err();
+        let rejection =
+            peers.on_hello(at(1), connection(1001), Some(1), hello(3, place)).unwrap_err();
         let expected = format!("nodes {other} and 3 both advertise 10.0.0.{place}:9");
         assert!(rejection.message.contains(&expected), "{rejection:?}");
     }
@@ -442,7 +494,8 @@ fn new_node_advertising_another_nodes_address_is_rejected_with_a_hint() {
 }
 
 #[test]
-fn member_follows_a_move_from_a_silent_address_only_if_a_newer_log_records_it_and_there_is_no_leader() {
+fn member_follows_a_move_from_a_silent_address_only_if_a_newer_log_records_it_and_there_is_no_leader()
+ {
     let voters = |ids: &[u64]| {
         Some(VotersAt { index: LogIndex(5), voters: ids.iter().map(|id| member(*id)).collect() })
     };
@@ -503,7 +556,11 @@ fn member_receives_each_configuration_once_however_long_its_log_is() {
         peers.resend_join_accepts();
         assert_eq!(reported(&mut peers), 0);
         peers.set_membership(at(2), moved(6));
-        assert_eq!(reported(&mut peers), 1, "a new configuration is sent, because the leader may have moved");
+        assert_eq!(
+            reported(&mut peers),
+            1,
+            "a new configuration is sent, because the leader may have moved"
+        );
     }
 }
 
@@ -511,8 +568,8 @@ fn entry_at(peers: &Peers, address: &str) -> usize {
     peers.book.find(address).unwrap()
 }
 
-/// Completes the dial-back to `address` with the given response, or with a refused connection if that is
-/// `None`.
+/// Completes the dial-back to `address` with the given response, or with a refused connection if
+/// that is `None`.
 fn respond_at(peers: &mut Peers, now: Instant, address: &str, response: Option<Confirmation>) {
     let entry = entry_at(peers, address);
     peers.on_dial_back_timer(now, entry);
@@ -555,12 +612,18 @@ fn clone_waits_for_a_fresh_lookup_of_the_originals_name() {
 fn vouching_does_not_cover_a_node_that_has_moved() {
     let mut peers = bootstrapped(1);
     let vouched = [member(9)].into();
-    peers.set_membership(at(0), MembershipView { vouched, ..membership_of(&cluster_of(&[1, 2, 3])) });
+    peers.set_membership(
+        at(0),
+        MembershipView { vouched, ..membership_of(&cluster_of(&[1, 2, 3])) },
+    );
     let clone = PeerHello { joined: LogIndex(50), has_moved: true, ..moved(9, 1) };
     assert_eq!(reason(peers.on_hello(at(1), connection(1), None, clone)), RejectReason::Early);
     assert!(!peers.hello(connection(2)).has_moved);
-    let identity =
-        LocalIdentity { advertise: "10.0.9.1:9".to_owned(), key: key_of(1), ..*peers.view.identity() };
+    let identity = LocalIdentity {
+        advertise: "10.0.9.1:9".to_owned(),
+        key: key_of(1),
+        ..*peers.view.identity()
+    };
     peers.view = ClusterView::new(identity, peers.view.membership().clone(), &[]);
     assert!(peers.hello(connection(2)).has_moved);
 }
@@ -578,7 +641,8 @@ fn rejection_at_a_members_address_triggers_a_dial_back() {
 fn dial_back_after_a_rejection_tries_every_address_of_the_name() {
     let records = vec![voter(1, "10.0.0.1:9"), voter(2, "two:9")];
     let mut peers = peers_at(1, Vec::new(), Some(configuration_of(records)));
-    let found: Vec<SocketAddr> = ["[::2]:9", "10.0.0.2:9"].map(|address| address.parse().unwrap()).into();
+    let found: Vec<SocketAddr> =
+        ["[::2]:9", "10.0.0.2:9"].map(|address| address.parse().unwrap()).into();
     peers.on_looked_up(at(0), "two:9", &Ok(found.clone()));
     let entry = entry_at(&peers, "two:9");
     peers.identify_rejecting_node(at(0), entry);
@@ -606,7 +670,9 @@ fn listed_address_is_redialled_with_a_pause_after_a_rejection() {
     peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1)).unwrap_err();
     peers.take_effects();
     peers.on_dial_failed(at(0), 0, connection(1000), DialFailure::Rejected);
-    assert!(matches!(peers.take_effects()[..], [Effect::DialAfter(0, pause)] if pause > Duration::ZERO));
+    assert!(
+        matches!(peers.take_effects()[..], [Effect::DialAfter(0, pause)] if pause > Duration::ZERO)
+    );
 }
 
 #[test]

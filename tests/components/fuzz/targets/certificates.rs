@@ -1,4 +1,5 @@
-//! The verification of a client's certificate, including the two kinds that `webpki` does not judge.
+//! The verification of a client's certificate, including the two kinds that `webpki` does not
+//! judge.
 
 use std::sync::LazyLock;
 
@@ -19,10 +20,11 @@ static TRUSTING: LazyLock<Credential> = LazyLock::new(|| {
 
 /// Checks that a certificate is accepted only if the CA has signed its contents.
 ///
-/// The input is tried as a certificate. Its first byte also selects one of [`ACCEPTED`], and each three of the next
-/// twelve bytes change one byte in that.
+/// The input is tried as a certificate. Its first byte also selects one of [`ACCEPTED`], and each
+/// three of the next twelve bytes change one byte in that.
 pub fn certificates(input: &[u8]) {
-    let is_signed = |der: &[u8]| ACCEPTED.iter().any(|original| contains(der, signed_part(original)));
+    let is_signed =
+        |der: &[u8]| ACCEPTED.iter().any(|original| contains(der, signed_part(original)));
     assert!(!TRUSTING.accepts_client(input, NOW) || is_signed(input));
 
     let Some((which, changes)) = input.split_first() else { return };
@@ -38,7 +40,8 @@ pub fn certificates(input: &[u8]) {
     }
 }
 
-/// Returns the first element in a certificate of more than 255 bytes, which is what its CA has signed.
+/// Returns the first element in a certificate of more than 255 bytes, which is what its CA has
+/// signed.
 fn signed_part(der: &[u8]) -> &[u8] {
     let length = match der[5..] {
         [0x81, length, ..] => 3 + usize::from(length),

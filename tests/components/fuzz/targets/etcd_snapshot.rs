@@ -1,4 +1,5 @@
-//! Fuzz target: any bbolt file is read or rejected without a panic, and what is read can be written and read again.
+//! Fuzz target: any bbolt file is read or rejected without a panic, and what is read can be written
+//! and read again.
 
 use std::io::Cursor;
 use std::sync::OnceLock;
@@ -12,7 +13,8 @@ use super::source::Source;
 
 const PAGE_BYTES: usize = 4096;
 
-/// Runs the target. The input describes changes to a valid database. That has no checksum, which would catch them all.
+/// Runs the target. The input describes changes to a valid database. That has no checksum, which
+/// would catch them all.
 pub fn etcd_snapshot(data: &[u8]) {
     static DATABASE: OnceLock<Vec<u8>> = OnceLock::new();
     let mut file = DATABASE.get_or_init(database).clone();
@@ -21,18 +23,30 @@ pub fn etcd_snapshot(data: &[u8]) {
     for _ in 0..=source.choice(8) {
         // The header and the elements are at the start of a page.
         let page = PAGE_BYTES * source.choice(file.len() / PAGE_BYTES);
-        let at =
-            page + if source.flag() { source.choice(256) } else { usize::from(source.u16()) % PAGE_BYTES };
+        let at = page
+            + if source.flag() {
+                source.choice(256)
+            } else {
+                usize::from(source.u16()) % PAGE_BYTES
+            };
         let bytes = source.number(u64::from(file[at])).to_le_bytes();
-        file[at..].iter_mut().zip(bytes).take(1 << source.choice(4)).for_each(|(old, new)| *old = new);
+        file[at..]
+            .iter_mut()
+            .zip(bytes)
+            .take(1 << source.choice(4))
+            .for_each(|(old, new)| *old = new);
     }
     if let Ok(EtcdSnapshot { state, .. }) = EtcdSnapshot::read(Cursor::new(file)) {
-        let again =
-            EtcdSnapshot::read(Cursor::new(write(state.clone()))).expect("a written snapshot is valid");
-        let summary =
-            |state: &StateMachine| (state.data_bytes(), state.leases().len(), state.users().digest());
+        let again = EtcdSnapshot::read(Cursor::new(write(state.clone())))
+            .expect("a written snapshot is valid");
+        let summary = |state: &StateMachine| {
+            (state.data_bytes(), state.leases().len(), state.users().digest())
+        };
         assert_eq!(summary(&again.state), summary(&state));
-        assert_eq!(again.state.revision().0, state.revision().next().0.min(i64::MAX.cast_unsigned()));
+        assert_eq!(
+            again.state.revision().0,
+            state.revision().next().0.min(i64::MAX.cast_unsigned())
+        );
     }
 }
 
@@ -43,11 +57,12 @@ fn database() -> Vec<u8> {
         builder.add_lease(LeaseId(id), 5000).expect("a valid lease");
     }
     for number in 0..9_u8 {
-        let pair = KeyValue::new(vec![number].into(), vec![7; if number == 4 { 5000 } else { 3 }].into())
-            .with_create_revision(Revision(2))
-            .with_mod_revision(Revision(2 + u64::from(number / 2)))
-            .with_version(1)
-            .with_lease(LeaseId(i64::from(number % 3) - 1));
+        let pair =
+            KeyValue::new(vec![number].into(), vec![7; if number == 4 { 5000 } else { 3 }].into())
+                .with_create_revision(Revision(2))
+                .with_mod_revision(Revision(2 + u64::from(number / 2)))
+                .with_version(1)
+                .with_lease(LeaseId(i64::from(number % 3) - 1));
         builder.add_pair(&pair).expect("a valid pair");
     }
     let mut file = write(with_users(builder.finish()));

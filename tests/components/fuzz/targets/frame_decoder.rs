@@ -8,11 +8,13 @@ use super::source::Source;
 
 const LIMIT: u32 = 300;
 
-/// Runs the target. The first byte selects whether the rest is a raw stream or the payloads of valid frames.
+/// Runs the target. The first byte selects whether the rest is a raw stream or the payloads of
+/// valid frames.
 pub fn frame_decoder(data: &[u8]) {
     let mut source = Source::new(data);
     let choice = source.byte();
-    let stream = if choice & 1 == 1 { frames(&mut source) } else { source.bytes(usize::MAX).to_vec() };
+    let stream =
+        if choice & 1 == 1 { frames(&mut source) } else { source.bytes(usize::MAX).to_vec() };
     let whole = decode(&stream, stream.len().max(1));
     for piece in [1, 2, 7, 13, usize::from(choice) + 1] {
         assert_eq!(decode(&stream, piece), whole, "in pieces of {piece}");
@@ -52,7 +54,11 @@ fn decode(stream: &[u8], piece: usize) -> (Vec<Frame>, Option<FrameError>) {
                 Ok(Some(frame)) => frames.push(frame),
                 Ok(None) => break,
                 Err(error) => {
-                    assert_eq!(frame::cut(&mut received, LIMIT), Err(error), "a decoding error is permanent");
+                    assert_eq!(
+                        frame::cut(&mut received, LIMIT),
+                        Err(error),
+                        "a decoding error is permanent"
+                    );
                     return (frames, Some(error));
                 }
             }

@@ -1,5 +1,5 @@
-//! Fuzz target: for any bytes on the listening port, no message is delivered before a valid handshake, and
-//! each connect and disconnect is reported once.
+//! Fuzz target: for any bytes on the listening port, no message is delivered before a valid
+//! handshake, and each connect and disconnect is reported once.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -97,9 +97,12 @@ fn member(id: u64) -> Member {
 
 fn bus(outside: Outside, is_bootstrapped: bool) -> MessageBus<Scripted> {
     let address = |id: u64| SocketAddr::from(([10, 0, 0, id as u8], 9000));
-    let configuration =
-        Configuration::bootstrap(CLUSTER, 1, (1..=3).map(|id| (member(id), address(id).to_string())))
-            .expect("distinct members");
+    let configuration = Configuration::bootstrap(
+        CLUSTER,
+        1,
+        (1..=3).map(|id| (member(id), address(id).to_string())),
+    )
+    .expect("distinct members");
     let others = [1, 3];
     let entries = others.map(|id| PeerEntry { node: None, address: address(id).to_string() });
     let identity = LocalIdentity {
@@ -116,7 +119,8 @@ fn bus(outside: Outside, is_bootstrapped: bool) -> MessageBus<Scripted> {
         Duration::from_millis(30),
         entries.to_vec(),
         if is_bootstrapped {
-            let join_record = Some(JoinRecord { cluster: CLUSTER, index: LogIndex(1), removed: None });
+            let join_record =
+                Some(JoinRecord { cluster: CLUSTER, index: LogIndex(1), removed: None });
             let configurations = vec![configuration];
             MembershipView {
                 join_record,
@@ -135,8 +139,8 @@ fn bus(outside: Outside, is_bootstrapped: bool) -> MessageBus<Scripted> {
     MessageBus::new(outside, peers, limits, Encryption::default(), Instant::ZERO)
 }
 
-/// Runs the target. The first byte selects whether the cluster is bootstrapped, and the rest describes
-/// connections and their input.
+/// Runs the target. The first byte selects whether the cluster is bootstrapped, and the rest
+/// describes connections and their input.
 pub fn handshake(data: &[u8]) {
     let mut source = Source::new(data);
     let is_bootstrapped = source.flag();
@@ -199,7 +203,9 @@ fn next_move(source: &mut Source<'_>) -> Move {
         }
         6 => {
             let heartbeat = Heartbeat { term: Term(1), commit: LogIndex(1), round: source.u64() };
-            frame::encode(FrameKind::Message, &mut out, |out| Message::Heartbeat(heartbeat).encode(out));
+            frame::encode(FrameKind::Message, &mut out, |out| {
+                Message::Heartbeat(heartbeat).encode(out)
+            });
         }
         _ => {
             let id = source.u64();
@@ -218,7 +224,8 @@ fn next_move(source: &mut Source<'_>) -> Move {
 
 fn hello(source: &mut Source<'_>) -> PeerHello {
     let node = source.number(2);
-    let incarnation = if source.byte() > 30 { member(node.min(9)).incarnation } else { Incarnation(1) };
+    let incarnation =
+        if source.byte() > 30 { member(node.min(9)).incarnation } else { Incarnation(1) };
     let cluster = match source.byte() {
         0..60 => None,
         60..240 => Some(CLUSTER),
@@ -231,9 +238,13 @@ fn hello(source: &mut Source<'_>) -> PeerHello {
     let dial = DialNumber(u64::from(source.byte()));
     let joined = LogIndex(source.number(4));
     let node = NodeId(node);
-    // A script cannot sign the node's challenge, so only a hello of release 0.1 reaches the rules for links.
-    let versions =
-        if dial.0 % 8 == 5 { VersionRange::SUPPORTED } else { VersionRange { lowest: 1, highest: 1 } };
+    // A script cannot sign the node's challenge, so only a hello of release 0.1 reaches the rules
+    // for links.
+    let versions = if dial.0 % 8 == 5 {
+        VersionRange::SUPPORTED
+    } else {
+        VersionRange { lowest: 1, highest: 1 }
+    };
     let has_moved = dial.0 % 4 == 3;
     PeerHello {
         cluster,
@@ -277,7 +288,9 @@ impl Heard {
                 self.linked.insert(node, true);
             }
             Inbound::UnrecordedKeys(..) => panic!("a cluster of version 0.1 records no keys"),
-            Inbound::JoinRequest(_) => assert!(is_bootstrapped, "only a member receives join requests"),
+            Inbound::JoinRequest(_) => {
+                assert!(is_bootstrapped, "only a member receives join requests")
+            }
             Inbound::Removed(_) | Inbound::Unfit(_) => {
                 assert!(is_bootstrapped, "only members can stop a node")
             }
@@ -297,11 +310,17 @@ impl Heard {
                 );
             }
             Inbound::ClientGone(client) => {
-                assert_eq!(self.clients.insert(client.0, false), Some(true), "a client disconnects once");
+                assert_eq!(
+                    self.clients.insert(client.0, false),
+                    Some(true),
+                    "a client disconnects once"
+                );
             }
             // A connection whose first byte is a letter that starts no frame is treated as HTTP.
             Inbound::Http(..) => {}
-            Inbound::PeerDead(node) => assert_ne!(self.linked.get(&node), Some(&true), "{node} is linked"),
+            Inbound::PeerDead(node) => {
+                assert_ne!(self.linked.get(&node), Some(&true), "{node} is linked")
+            }
             Inbound::Bootstrap(configuration) => {
                 assert!(!is_bootstrapped, "bootstrapped twice: {configuration:?}")
             }

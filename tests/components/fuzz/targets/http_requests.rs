@@ -9,7 +9,8 @@ pub fn http_requests(data: &[u8]) {
     let Some((at, bytes)) = data.split_first() else { return };
     let (first, second) = bytes.split_at(usize::from(*at).min(bytes.len()));
     for is_loopback in [false, true] {
-        let entrance = RequestOrigin { listener: ListenerKind::Main, is_loopback, unauthenticated: None };
+        let entrance =
+            RequestOrigin { listener: ListenerKind::Main, is_loopback, unauthenticated: None };
         assert_eq!(requests(&[first, second], entrance), requests(&[bytes], entrance));
     }
 }

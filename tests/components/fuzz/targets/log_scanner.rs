@@ -1,11 +1,14 @@
-//! Fuzz target: a damaged log is recovered in full, recovered without its unsynced tail, or rejected.
+//! Fuzz target: a damaged log is recovered in full, recovered without its unsynced tail, or
+//! rejected.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use kvstore_core::types::{BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
+use kvstore_core::types::{
+    BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term,
+};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Entry, HardState, HighWaterMark, Member, Payload};
 use kvstore_storage::{Batch, Disk, OpenError, Recovered, Storage, StorageOptions};
@@ -29,9 +32,9 @@ struct Log {
     states: Vec<(HardState, Vec<Entry>)>,
 }
 
-/// Applies the input as a list of changes to a log of several segments, then opens the log. If a change
-/// repairs a record's checksums, the recovered content is not checked: the only failures are a panic or a
-/// different result on the second open.
+/// Applies the input as a list of changes to a log of several segments, then opens the log. If a
+/// change repairs a record's checksums, the recovered content is not checked: the only failures are
+/// a panic or a different result on the second open.
 pub fn log_scanner(data: &[u8]) {
     static LOG: OnceLock<Log> = OnceLock::new();
     let log = LOG.get_or_init(write_log);
@@ -43,13 +46,14 @@ pub fn log_scanner(data: &[u8]) {
         let number = at as u64 + 1;
         is_forged |= change(&mut segments[at].1, number, &mut source);
     }
-    let disk = segments.iter().fold(Memory::default(), |disk, (name, content)| disk.with(name, content));
+    let disk =
+        segments.iter().fold(Memory::default(), |disk, (name, content)| disk.with(name, content));
     match Storage::open(disk.clone(), NODE, OPTIONS, INCARNATION) {
         Ok((_, found)) => {
             let state = (found.hard_state, found.entries.clone());
             assert!(is_forged || log.states.contains(&state), "never written: {state:?}");
-            let (_, again) =
-                Storage::open(disk, NODE, OPTIONS, INCARNATION).expect("a log that opened once opens again");
+            let (_, again) = Storage::open(disk, NODE, OPTIONS, INCARNATION)
+                .expect("a log that opened once opens again");
             assert_eq!(again, Recovered { boot: found.boot.next(INCARNATION.0), ..found });
         }
         Err(
@@ -69,18 +73,27 @@ fn write_log() -> Log {
     let voter = |id| (Member { id: NodeId(id), incarnation: Incarnation(id) }, String::new());
     let configuration =
         Configuration::bootstrap(ClusterId(7), 1, (1..=3).map(voter)).expect("distinct members");
-    let mut entries =
-        vec![Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, Payload::Configuration(configuration))];
+    let mut entries = vec![Entry::new(
+        LogIndex(1),
+        Term::ZERO,
+        ClusterTime::ZERO,
+        Payload::Configuration(configuration),
+    )];
     let mut states = vec![(HardState::default(), Vec::new())];
-    storage.persist(&Batch { entries: &entries, ..Batch::default() }).expect("a disk without faults");
+    storage
+        .persist(&Batch { entries: &entries, ..Batch::default() })
+        .expect("a disk without faults");
     states.push((HardState::default(), entries.clone()));
     for turn in 2..=TURNS {
-        let hard_state = HardState { term: Term(turn / 10 + 1), voted_for: (turn % 3 == 0).then_some(VOTE) };
-        let hard_state = HardState { voted_for: Some(hard_state.voted_for.unwrap_or(VOTE)), ..hard_state };
+        let hard_state =
+            HardState { term: Term(turn / 10 + 1), voted_for: (turn % 3 == 0).then_some(VOTE) };
+        let hard_state =
+            HardState { voted_for: Some(hard_state.voted_for.unwrap_or(VOTE)), ..hard_state };
         // Every seventh turn replaces the last entry.
         let index = LogIndex(entries.len() as u64 + u64::from(turn % 7 != 0));
         let content = Bytes::from(vec![turn as u8; 300 + 37 * (turn as usize % 9)]);
-        let entry = Entry::new(index, hard_state.term, ClusterTime(turn), Payload::Command(content));
+        let entry =
+            Entry::new(index, hard_state.term, ClusterTime(turn), Payload::Command(content));
         let peers = [(VOTE, HighWaterMark { boot: BootNumber(turn), ..HighWaterMark::default() })];
         let batch = Batch {
             hard_state: Some(hard_state),
@@ -103,8 +116,11 @@ fn write_log() -> Log {
 /// Applies one change. Returns whether it repaired the checksums, which makes it undetectable.
 fn change(segment: &mut Vec<u8>, number: u64, source: &mut Source<'_>) -> bool {
     let records = records(segment);
-    let Some(record) = records.get(source.choice(records.len().max(1))).cloned() else { return false };
-    let at = (record.start + usize::from(source.u16()) % (record.len() + 64)).min(segment.len() - 1);
+    let Some(record) = records.get(source.choice(records.len().max(1))).cloned() else {
+        return false;
+    };
+    let at =
+        (record.start + usize::from(source.u16()) % (record.len() + 64)).min(segment.len() - 1);
     match source.choice(7) {
         0 => segment[at] ^= source.byte() | 1,
         1 => {

@@ -1,4 +1,5 @@
-//! Fuzz target: anything that decodes encodes back to the same bytes, so each value has one encoding.
+//! Fuzz target: anything that decodes encodes back to the same bytes, so each value has one
+//! encoding.
 
 use std::fmt::Debug;
 
@@ -50,7 +51,8 @@ fn whole<T: PartialEq + Debug, E: Debug>(
     assert_eq!(encoded, bytes, "{value:?}");
 }
 
-/// Checks the round trip of a server hello, whose decoder skips the bytes after the fields that it knows.
+/// Checks the round trip of a server hello, whose decoder skips the bytes after the fields that it
+/// knows.
 fn server_hello(bytes: &Bytes) {
     let Ok(hello) = ServerHello::decode(&mut Reader::new(bytes.clone())) else { return };
     let mut out = Writer::new();

@@ -1,7 +1,7 @@
 //! The fuzz targets: functions that accept arbitrary bytes and panic if an invariant is violated.
 //!
-//! `cargo fuzz` runs each as a separate target. On a stable toolchain, `tests/components/fuzz` runs them
-//! all on the checked-in corpora and on mutations of those.
+//! `cargo fuzz` runs each as a separate target. On a stable toolchain, `tests/components/fuzz` runs
+//! them all on the checked-in corpora and on mutations of those.
 
 mod certificates;
 mod etcd_snapshot;

@@ -1,13 +1,13 @@
-//! Fuzz target: a Raft core in a five-node cluster receives arbitrary messages. It must not panic, its
-//! invariants must hold, and monotonic values must never decrease.
+//! Fuzz target: a Raft core in a five-node cluster receives arbitrary messages. It must not panic,
+//! its invariants must hold, and monotonic values must never decrease.
 
 use bytes::Bytes;
 use kvstore_core::raft::invariants::check;
 use kvstore_core::raft::test_util::{InvariantState, check_step};
 use kvstore_core::raft::{
-    AppendEntries, AppendEntriesResponse, AppendResult, Config, Heartbeat, HeartbeatResponse, InstallResult,
-    InstallSnapshot, InstallSnapshotResponse, Message, PreVote, PreVoteResponse, Raft, ReadIndex,
-    ReadIndexResponse, RequestVote, RequestVoteResponse, TimeoutNow,
+    AppendEntries, AppendEntriesResponse, AppendResult, Config, Heartbeat, HeartbeatResponse,
+    InstallResult, InstallSnapshot, InstallSnapshotResponse, Message, PreVote, PreVoteResponse,
+    Raft, ReadIndex, ReadIndexResponse, RequestVote, RequestVoteResponse, TimeoutNow,
 };
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
@@ -29,14 +29,20 @@ pub fn raft_step(data: &[u8]) {
     roles_taken(data);
 }
 
-/// Runs the target and returns the roles that the core had, so that a test can check the corpus's coverage.
+/// Runs the target and returns the roles that the core had, so that a test can check the corpus's
+/// coverage.
 pub fn roles_taken(data: &[u8]) -> Vec<RoleName> {
     let mut roles = Vec::new();
     let mut source = Source::new(data);
     let voters = (1..=5).map(|id| (node(id), String::new()));
-    let configuration = Configuration::bootstrap(ClusterId(7), 1, voters).expect("distinct members");
-    let bootstrap =
-        Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, Payload::Configuration(configuration));
+    let configuration =
+        Configuration::bootstrap(ClusterId(7), 1, voters).expect("distinct members");
+    let bootstrap = Entry::new(
+        LogIndex(1),
+        Term::ZERO,
+        ClusterTime::ZERO,
+        Payload::Configuration(configuration),
+    );
     let mut now = Instant::ZERO;
     let mut raft = Raft::new(Config::new(LOCAL, 1), HardState::default(), vec![bootstrap], now);
     let mut asked: Vec<(Member, Message)> = Vec::new();
@@ -107,9 +113,11 @@ fn over_the_wire(message: &Message) -> Option<Message> {
 /// Returns a cooperative peer's response, so that the core can reach every role.
 fn fair_response(question: &Message) -> Option<Message> {
     Some(match question {
-        Message::PreVote(m) => {
-            Message::PreVoteResponse(PreVoteResponse { term: m.term, round: m.round, vote_granted: true })
-        }
+        Message::PreVote(m) => Message::PreVoteResponse(PreVoteResponse {
+            term: m.term,
+            round: m.round,
+            vote_granted: true,
+        }),
         Message::RequestVote(m) => {
             Message::RequestVoteResponse(RequestVoteResponse { term: m.term, vote_granted: true })
         }
@@ -182,12 +190,14 @@ fn message(raft: &Raft, source: &mut Source<'_>) -> Message {
         11 => {
             let offset = source.number(0);
             let chunk = Bytes::from_static(b"chunk");
-            let snapshot = SnapshotId { index, term: index_term, bytes: source.number(9000), checksum: 1 };
+            let snapshot =
+                SnapshotId { index, term: index_term, bytes: source.number(9000), checksum: 1 };
             Message::InstallSnapshot(InstallSnapshot { term, snapshot, offset, chunk })
         }
         12 => {
             let snapshot = SnapshotId { index, term: index_term, bytes: 9000, checksum: 1 };
-            let received = InstallResult::Received { chunk: source.number(0), offset: source.number(0) };
+            let received =
+                InstallResult::Received { chunk: source.number(0), offset: source.number(0) };
             let result = if flag { InstallResult::Installed } else { received };
             Message::InstallSnapshotResponse(InstallSnapshotResponse { term, snapshot, result })
         }

@@ -1,5 +1,5 @@
-//! Fuzz target: a snapshot file, and the state in it, is accepted or rejected in the same way however it is
-//! split into chunks.
+//! Fuzz target: a snapshot file, and the state in it, is accepted or rejected in the same way
+//! however it is split into chunks.
 
 use std::sync::OnceLock;
 
@@ -8,8 +8,12 @@ use kvstore_core::types::{
     ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Sequence, Term,
 };
 use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::entry::{Configuration, Entry, HardState, Member, Payload, Snapshot, SnapshotId};
-use kvstore_protocol::client::users::{Access, Author, Grant, ROOT, Secret, UserChange, UserCommand};
+use kvstore_core::wire::entry::{
+    Configuration, Entry, HardState, Member, Payload, Snapshot, SnapshotId,
+};
+use kvstore_protocol::client::users::{
+    Access, Author, Grant, ROOT, Secret, UserChange, UserCommand,
+};
 use kvstore_protocol::client::{Command, KeyRange, Operation, Write};
 use kvstore_storage::{Batch, SnapshotCheck, Storage, StorageEvent, StorageOptions};
 use kvstore_store::{SessionLimits, SnapshotReader, SnapshotWriter, StateMachine};
@@ -21,7 +25,8 @@ const OPTIONS: StorageOptions =
     StorageOptions { segment_bytes: 16 << 10, sync: true, versions: VersionRange::SUPPORTED };
 const INDEX: u64 = 9;
 
-/// Runs the target. The first byte selects whether the rest mutates a snapshot file or the state in it.
+/// Runs the target. The first byte selects whether the rest mutates a snapshot file or the state in
+/// it.
 pub fn snapshot_reader(data: &[u8]) {
     static STATE: OnceLock<Vec<u8>> = OnceLock::new();
     static FILE: OnceLock<Vec<u8>> = OnceLock::new();
@@ -52,7 +57,8 @@ fn write_state() -> Vec<u8> {
             2 => Operation::CloseSession { client: closed },
             _ => Operation::Delete { key },
         };
-        let write = Write { client, sequence: Sequence(number), acknowledged: Sequence(0), operation };
+        let write =
+            Write { client, sequence: Sequence(number), acknowledged: Sequence(0), operation };
         state.apply(LogIndex(number), ClusterTime(number), Command::Write(write));
     }
     let mut writer = SnapshotWriter::new(with_users(state));
@@ -66,8 +72,13 @@ pub(super) fn with_users(mut state: StateMachine) -> StateMachine {
     for command in [UserCommand::SetRoot { hash, revision: 1 }, login] {
         state.apply(state.index().next(), state.cluster_time(), Command::Users(command));
     }
-    let grant = UserChange::Grant(ROOT.into(), Grant { keys: KeyRange::prefix("k"), access: Access::Write });
-    state.apply_imported(&Author::Token(1), Operation::ChangeUsers(Box::new(grant))).expect("a valid grant");
+    let grant = UserChange::Grant(
+        ROOT.into(),
+        Grant { keys: KeyRange::prefix("k"), access: Access::Write },
+    );
+    state
+        .apply_imported(&Author::Token(1), Operation::ChangeUsers(Box::new(grant)))
+        .expect("a valid grant");
     state
 }
 
@@ -85,13 +96,24 @@ fn write_file(state: &[u8]) -> Vec<u8> {
     let bootstrap = Payload::Configuration(configuration.clone());
     let mut entries = vec![Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, bootstrap)];
     let command = |index| {
-        Entry::new(LogIndex(index), Term(1), ClusterTime::ZERO, Payload::Command(Bytes::from_static(b"x")))
+        Entry::new(
+            LogIndex(index),
+            Term(1),
+            ClusterTime::ZERO,
+            Payload::Command(Bytes::from_static(b"x")),
+        )
     };
     entries.extend((2..=INDEX).map(command));
     let hard_state = Some(HardState { term: Term(1), voted_for: None });
-    storage.persist(&Batch { hard_state, entries: &entries, ..Batch::default() }).expect("a good disk");
-    let snapshot =
-        Snapshot { index: LogIndex(INDEX), term: Term(1), timestamp: ClusterTime::ZERO, configuration };
+    storage
+        .persist(&Batch { hard_state, entries: &entries, ..Batch::default() })
+        .expect("a good disk");
+    let snapshot = Snapshot {
+        index: LogIndex(INDEX),
+        term: Term(1),
+        timestamp: ClusterTime::ZERO,
+        configuration,
+    };
     let slices: Vec<Bytes> = state.chunks(50).map(Bytes::copy_from_slice).collect();
     storage.write_snapshot(snapshot, state.len() as u64, slices.into_iter());
     assert_eq!(storage.next_event().expect("a good disk"), Some(StorageEvent::SnapshotWritten));
@@ -125,10 +147,12 @@ fn changed(original: &[u8], source: &mut Source<'_>) -> Vec<u8> {
     bytes
 }
 
-/// Checks that only the intact file is accepted, and that the result does not depend on the chunk size.
+/// Checks that only the intact file is accepted, and that the result does not depend on the chunk
+/// size.
 fn read_file(bytes: &[u8], intact: &[u8]) {
     let checksum = intact.last_chunk().map_or(0, |end| u32::from_le_bytes(*end));
-    let id = SnapshotId { index: LogIndex(INDEX), term: Term(1), bytes: bytes.len() as u64, checksum };
+    let id =
+        SnapshotId { index: LogIndex(INDEX), term: Term(1), bytes: bytes.len() as u64, checksum };
     let read = |piece: usize| {
         let mut storage = storage();
         storage.begin_receive(id);
@@ -149,8 +173,8 @@ fn read_file(bytes: &[u8], intact: &[u8]) {
     for piece in [1, 7, 1000] {
         let pieces = read(piece);
         assert_eq!(pieces.1, whole.1, "in pieces of {piece}");
-        // Small chunks yield the intact slices before an error. A single chunk yields data only if all of it
-        // is intact.
+        // Small chunks yield the intact slices before an error. A single chunk yields data only if
+        // all of it is intact.
         assert!(pieces.0.starts_with(&whole.0) || whole.1.is_err(), "in pieces of {piece}");
     }
     assert!(bytes.is_empty() || whole.1.is_ok() == (bytes == intact));

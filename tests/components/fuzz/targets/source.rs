@@ -40,8 +40,8 @@ impl<'a> Source<'a> {
         bytes
     }
 
-    /// Returns a number that is likely to expose bugs: usually close to `near`, and otherwise small, a
-    /// boundary value, or arbitrary.
+    /// Returns a number that is likely to expose bugs: usually close to `near`, and otherwise
+    /// small, a boundary value, or arbitrary.
     pub fn number(&mut self, near: u64) -> u64 {
         const ENDS: [u64; 8] =
             [1 << 31, 1 << 32, (1 << 32) + 1, 1 << 63, u64::MAX - 1, u64::MAX, 1 << 16, 255];

@@ -12,7 +12,8 @@ const NS_PER_TICK: u64 = 1_000_000;
 /// Distances, in ticks, at the boundaries between the wheel's levels.
 const BORDERS: [u64; 8] = [0, 1, 63, 64, 4095, 4096, 1 << 18, 1 << 24];
 
-/// Runs the target. The first two bytes select the start time, and the rest is a list of operations.
+/// Runs the target. The first two bytes select the start time, and the rest is a list of
+/// operations.
 pub fn timer_wheel(data: &[u8]) {
     let mut source = Source::new(data);
     let start = BORDERS[source.choice(BORDERS.len())] << source.choice(20);
@@ -73,7 +74,11 @@ fn step(source: &mut Source<'_>, now: Instant) -> Instant {
 }
 
 /// Advances the wheel to `now`, and checks that exactly the due timers fire.
-fn advance(wheel: &mut TimerWheel<u32>, model: &mut Vec<(TimerKey, u64, u32)>, now: Instant) -> Instant {
+fn advance(
+    wheel: &mut TimerWheel<u32>,
+    model: &mut Vec<(TimerKey, u64, u32)>,
+    now: Instant,
+) -> Instant {
     let mut fired = Vec::new();
     wheel.advance(now, &mut fired);
     let is_due = |tick: u64| tick <= now.as_nanos() / NS_PER_TICK;
@@ -86,7 +91,11 @@ fn advance(wheel: &mut TimerWheel<u32>, model: &mut Vec<(TimerKey, u64, u32)>, n
         !due_now
     });
     for (key, value) in fired {
-        assert_eq!(due.remove(&value).map(|(key, _)| key), Some(key), "{value} fired, and was not due");
+        assert_eq!(
+            due.remove(&value).map(|(key, _)| key),
+            Some(key),
+            "{value} fired, and was not due"
+        );
     }
     assert!(due.is_empty(), "not fired: {due:?}");
     now

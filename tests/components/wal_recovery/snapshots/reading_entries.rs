@@ -9,7 +9,9 @@ fn read_from(storage: &mut Storage<SimDisk>, from: LogIndex) -> Result<Vec<Entry
     let mut all = Vec::new();
     loop {
         storage.read_entries(from.plus(all.len() as u64));
-        let Some(StorageEvent::EntriesRead(entries)) = storage.next_event()? else { return Ok(all) };
+        let Some(StorageEvent::EntriesRead(entries)) = storage.next_event()? else {
+            return Ok(all);
+        };
         all.extend(entries);
     }
 }

@@ -82,7 +82,11 @@ fn power_cut_while_large_segments_are_released_leaves_no_gap() {
         storage.release_log(LogIndex(11));
         let segments =
             disk.names().into_iter().filter(|name| name.starts_with('0') && name.ends_with(".wal"));
-        assert!(segments.count() <= 2, "the next process releases what is left: {:?}", disk.names());
+        assert!(
+            segments.count() <= 2,
+            "the next process releases what is left: {:?}",
+            disk.names()
+        );
     }
     assert!(counts.len() > 8, "{counts:?}");
 }
@@ -96,7 +100,8 @@ fn at_most_four_released_segments_are_kept() {
         let turn = Turn { entries: vec![command(index, 0, 1500)], ..Turn::default() };
         storage.persist(&turn.batch()).unwrap();
     }
-    let count = |disk: &SimDisk, start: &str| disk.names().iter().filter(|n| n.starts_with(start)).count();
+    let count =
+        |disk: &SimDisk, start: &str| disk.names().iter().filter(|n| n.starts_with(start)).count();
     assert!(count(&disk, "00000000") > 10, "{:?}", disk.names());
     save(&mut storage, 119, Term(0)).unwrap();
     settle(&mut storage);
@@ -109,7 +114,8 @@ fn at_most_four_released_segments_are_kept() {
 
 #[test]
 fn all_spares_except_one_are_deleted_durably() {
-    let spares = |disk: &SimDisk| disk.names().iter().filter(|name| name.starts_with("spare")).count();
+    let spares =
+        |disk: &SimDisk| disk.names().iter().filter(|name| name.starts_with("spare")).count();
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk).unwrap();
     storage.persist(&bootstrap().batch()).unwrap();

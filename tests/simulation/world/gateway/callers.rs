@@ -1,10 +1,11 @@
-//! The callers of the gateways. They behave like etcd's Go client: they never retry a unary call, renew a lease
-//! after a third of its TTL, and open a stream again, at any running gateway, if it ends.
+//! The callers of the gateways. They behave like etcd's Go client: they never retry a unary call,
+//! renew a lease after a third of its TTL, and open a stream again, at any running gateway, if it
+//! ends.
 
 use bytes::Bytes;
 use kv_gateway::api::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, Method, PutRequest, RangeRequest, Request, Response, Rpc,
-    WatchCreateRequest, WatchRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, Method, PutRequest, RangeRequest, Request, Response,
+    Rpc, WatchCreateRequest, WatchRequest,
 };
 use kv_gateway::call::{CallHead, CallKey, Encoding, Input};
 use kvstore_core::time::{Duration, Instant};
@@ -43,7 +44,8 @@ pub(super) struct Call {
     pub(super) known: Revision,
     /// The first request, or `None` for a keep-alive stream.
     pub(super) request: Option<Request>,
-    /// Whether the call may fail at any time, because its caller is greedy or set a very short deadline.
+    /// Whether the call may fail at any time, because its caller is greedy or set a very short
+    /// deadline.
     pub(super) may_fail: bool,
 }
 
@@ -68,7 +70,8 @@ pub(super) struct Caller {
     pub(super) locker: Locker,
     pub(super) has_watch: bool,
     watch: Option<CallKey>,
-    /// The first revision that the watch has not covered, or `None` until the watch has been created.
+    /// The first revision that the watch has not covered, or `None` until the watch has been
+    /// created.
     pub(super) next_revision: Option<Revision>,
 }
 
@@ -119,8 +122,11 @@ impl Run<'_> {
     pub(super) fn on_greedy_tick(&mut self) {
         static VALUE: [u8; USUAL_REQUEST_BYTES - GREEDY_KEY.len()] = [0; _];
         let Some(Greedy { gateway, interval, timeout }) = self.greedy else { return };
-        let put =
-            PutRequest { key: GREEDY_KEY.into(), value: Bytes::from_static(&VALUE), ..PutRequest::default() };
+        let put = PutRequest {
+            key: GREEDY_KEY.into(),
+            value: Bytes::from_static(&VALUE),
+            ..PutRequest::default()
+        };
         let key = self.call(CALLERS, gateway, put, None);
         self.schedule(timeout, Event::Cancel(key));
         self.schedule(interval, Event::GreedyTick);
@@ -154,8 +160,12 @@ impl Run<'_> {
         match (&call.request, response) {
             _ if call.caller == CALLERS => {}
             (Some(Request::Put(put)), Response::Put(response)) => self.check_put(put, response),
-            (Some(Request::Range(get)), Response::Range(response)) => self.check_get(call, get, response),
-            (Some(Request::Watch(_)), Response::Watch(response)) => self.check_watch(call.caller, response),
+            (Some(Request::Range(get)), Response::Range(response)) => {
+                self.check_get(call, get, response)
+            }
+            (Some(Request::Watch(_)), Response::Watch(response)) => {
+                self.check_watch(call.caller, response)
+            }
             (Some(Request::LeaseGrant(_)), Response::LeaseGrant(response)) => {
                 let lease = Lease { id: LeaseId(response.id), renewed: call.began, renewing: None };
                 self.callers[call.caller].lease = Some(lease);
@@ -199,8 +209,9 @@ impl Run<'_> {
         }
         lease.renewing = Some(now);
         let request = LeaseKeepAliveRequest { id: lease.id.0 };
-        let (key, gateway) = stream
-            .unwrap_or_else(|| (self.open(caller, gateway, Method::LeaseKeepAlive, None, None), gateway));
+        let (key, gateway) = stream.unwrap_or_else(|| {
+            (self.open(caller, gateway, Method::LeaseKeepAlive, None, None), gateway)
+        });
         self.callers[caller].keep_alive = Some(key);
         self.input(gateway, key, Input::Request(request.into()));
     }
@@ -222,8 +233,13 @@ impl Run<'_> {
         let [key, range_end] = PREFIX.map(Bytes::from);
         let start_revision = next_revision.map_or(0, |next| next.0 as i64);
         let progress_notify = self.rng.chance(500_000);
-        let create =
-            WatchCreateRequest { key, range_end, start_revision, progress_notify, ..Default::default() };
+        let create = WatchCreateRequest {
+            key,
+            range_end,
+            start_revision,
+            progress_notify,
+            ..Default::default()
+        };
         let request = WatchRequest { create_request: Some(create), ..WatchRequest::default() };
         self.callers[caller].watch = Some(self.call(caller, gateway, request, None));
         if next_revision.is_some() {
@@ -231,7 +247,8 @@ impl Run<'_> {
         }
     }
 
-    /// Starts a put or a get. One in twenty has a very short deadline, and one in twenty is cancelled early.
+    /// Starts a put or a get. One in twenty has a very short deadline, and one in twenty is
+    /// cancelled early.
     fn call_anything(&mut self, caller: usize, gateway: usize) {
         let is_large = self.rng.chance(4_000);
         let soon = self.rng.around(Duration::from_millis(2));
@@ -256,7 +273,8 @@ impl Run<'_> {
     fn draw_put(&mut self, is_large: bool) -> PutRequest {
         let mut value = self.rules.take_number().to_be_bytes().to_vec();
         if is_large {
-            let length = self.rng.between(64 << 10, (USUAL_REQUEST_BYTES - LARGE_KEY.len()) as u64) as usize;
+            let length =
+                self.rng.between(64 << 10, (USUAL_REQUEST_BYTES - LARGE_KEY.len()) as u64) as usize;
             value.append(&mut vec![0; length - value.len()]);
         }
         let key = self.draw_key(is_large);
@@ -294,7 +312,9 @@ impl Run<'_> {
     ) -> CallKey {
         let now = self.world.now;
         let key = CallKey { connection: caller as u64, number: self.rules.take_number() };
-        self.trace(|| format!("caller {caller} -> gateway {gateway}: call {} is a {method:?}", key.number));
+        self.trace(|| {
+            format!("caller {caller} -> gateway {gateway}: call {} is a {method:?}", key.number)
+        });
         let known = self.rules.known();
         let may_fail = caller == CALLERS || timeout.is_some();
         self.calls.insert(key, Call { caller, gateway, began: now, known, request, may_fail });
@@ -304,7 +324,11 @@ impl Run<'_> {
             common_name: None,
             address: None,
             token: None,
-            caller: account::Caller::new(None, ([10, 1, 0, caller as u8], 1).into(), key.connection),
+            caller: account::Caller::new(
+                None,
+                ([10, 1, 0, caller as u8], 1).into(),
+                key.connection,
+            ),
             deadline: timeout.map(|timeout| now + timeout),
             accepts_progress: method == Method::Watch,
             requires_leader: self.rng.chance(300_000),

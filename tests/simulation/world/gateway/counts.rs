@@ -55,7 +55,14 @@ impl GatewayCounts {
         use Counter::*;
         let mut due = vec![SuccessfulCalls, CancelledCalls];
         if runs >= 30 {
-            due.extend([ExcusedFailures, Renewals, WatchResponses, ResumedWatches, Bursts, QuietPeriods]);
+            due.extend([
+                ExcusedFailures,
+                Renewals,
+                WatchResponses,
+                ResumedWatches,
+                Bursts,
+                QuietPeriods,
+            ]);
             due.extend([SlowLinks, GreedyCallers, GatewayShutdowns, GatewayKills, LocksAcquired]);
             due.extend(super::episodes::Fault::TOLERATED.map(Fault));
         }
@@ -65,6 +72,9 @@ impl GatewayCounts {
 
     pub(crate) fn report(&self) -> String {
         let Self { busy, most_unsent_bytes, counts } = self;
-        format!("{} busy seconds, at most {most_unsent_bytes} unsent bytes\n{counts:?}", busy.as_secs())
+        format!(
+            "{} busy seconds, at most {most_unsent_bytes} unsent bytes\n{counts:?}",
+            busy.as_secs()
+        )
     }
 }

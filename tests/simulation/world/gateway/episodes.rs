@@ -1,7 +1,8 @@
 //! The course of a run in gateway mode.
 //!
-//! An *episode* is one fault under one load, followed by [`RECOVERY`] without either. Each run also has a *quiet
-//! period* between two episodes, in which nothing is written for about the lifetime of a session.
+//! An *episode* is one fault under one load, followed by [`RECOVERY`] without either. Each run also
+//! has a *quiet period* between two episodes, in which nothing is written for about the lifetime of
+//! a session.
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::USUAL_REQUEST_BYTES;
@@ -13,7 +14,8 @@ use crate::slowness::draw_sync_delays;
 use crate::world::slow::{Stalled, Stalls};
 
 const EPISODES: usize = 10;
-/// The time after a fault within which the nodes must have a leader again, and the gateways must have found it.
+/// The time after a fault within which the nodes must have a leader again, and the gateways must
+/// have found it.
 const RECOVERY: Duration = Duration::from_secs(3);
 /// The bandwidths of a slow link, in bytes per second: 25 and 100 Mbit/s.
 const SLOW_LINKS: [u64; 2] = [3_125_000, 12_500_000];
@@ -21,10 +23,12 @@ const SLOW_LINKS: [u64; 2] = [3_125_000, 12_500_000];
 const GREEDY_BYTES: u64 = 40 << 20;
 /// The greedy caller asks for this many times the bandwidth of the link.
 const OVERLOAD: u32 = 4;
-/// The longest sync with which the writes that are in flight at the end of the fault finish within [`RECOVERY`].
+/// The longest sync with which the writes that are in flight at the end of the fault finish within
+/// [`RECOVERY`].
 const SLOWEST_SYNC: Duration = Duration::from_millis(600);
 
-/// The fault of an episode. The *victims* are a minority of the nodes, which usually includes the leader.
+/// The fault of an episode. The *victims* are a minority of the nodes, which usually includes the
+/// leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fault {
     None,
@@ -59,7 +63,8 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    /// The faults after which a majority of the nodes still runs, is connected, and can be reached by every gateway.
+    /// The faults after which a majority of the nodes still runs, is connected, and can be reached
+    /// by every gateway.
     pub(super) const TOLERATED: [Self; 10] = [
         Self::None,
         Self::Freeze,
@@ -82,7 +87,8 @@ impl Run<'_> {
         self.run_for(RECOVERY);
         (0..self.gateways.len()).for_each(|gateway| self.start(gateway));
         (0..CALLERS).for_each(|caller| self.on_tick(caller));
-        // A greedy caller and a quiet period each take long to simulate, so a run has at most one of each.
+        // A greedy caller and a quiet period each take long to simulate, so a run has at most one
+        // of each.
         let greedy = self.draws.index(3 * EPISODES);
         let quiet = self.draws.index(EPISODES);
         for episode in 0..EPISODES {
@@ -109,8 +115,9 @@ impl Run<'_> {
         self.burst(count);
         self.activity = self.draws.pick(&[Activity::Idle, Activity::ReadOnly]);
         let lifetime = self.world.plan.limits.sessions.lifetime;
-        let lasts =
-            self.draws.duration(lifetime - Duration::from_secs(10), lifetime + Duration::from_secs(100));
+        let lasts = self
+            .draws
+            .duration(lifetime - Duration::from_secs(10), lifetime + Duration::from_secs(100));
         self.trace(|| format!("{:?} for {lasts:?}", self.activity));
         self.count(Counter::QuietPeriods);
         self.run_for(lasts);
@@ -147,14 +154,19 @@ impl Run<'_> {
         let bytes_per_second = self.slow_down(gateway);
         let time_for = |bytes: u64| Duration::from_nanos(bytes * 1_000_000_000 / bytes_per_second);
         let timeout = Duration::from_millis(self.draws.pick(&[20, 300, 5_000]));
-        let greedy = Greedy { gateway, interval: time_for(USUAL_REQUEST_BYTES as u64) / OVERLOAD, timeout };
+        let greedy =
+            Greedy { gateway, interval: time_for(USUAL_REQUEST_BYTES as u64) / OVERLOAD, timeout };
         self.trace(|| format!("{greedy:?}"));
         self.count(Counter::GreedyCallers);
         self.greedy = Some(greedy);
         self.on_greedy_tick();
         let half = time_for(GREEDY_BYTES / 2);
         self.run_for(half);
-        let fault = if self.draws.chance(500_000) { Fault::None } else { self.draws.pick(&Fault::TOLERATED) };
+        let fault = if self.draws.chance(500_000) {
+            Fault::None
+        } else {
+            self.draws.pick(&Fault::TOLERATED)
+        };
         let routes = self.inject(fault, gateway, half);
         self.run_for(half);
         self.greedy = None;
@@ -164,7 +176,9 @@ impl Run<'_> {
     /// Limits the bandwidth of a gateway's link, and returns it in bytes per second.
     fn slow_down(&mut self, gateway: usize) -> u64 {
         let bytes_per_second = self.draws.pick(&SLOW_LINKS);
-        self.trace(|| format!("the link of gateway {gateway} carries {bytes_per_second} bytes per second"));
+        self.trace(|| {
+            format!("the link of gateway {gateway} carries {bytes_per_second} bytes per second")
+        });
         self.count(Counter::SlowLinks);
         self.world.network.throttle(self.site(gateway), Some(bytes_per_second));
         bytes_per_second
@@ -199,12 +213,15 @@ impl Run<'_> {
     fn inject(&mut self, fault: Fault, gateway: usize, lasts: Duration) -> Vec<(usize, usize)> {
         let nodes = self.world.plan.nodes;
         let site = self.site(gateway);
-        let affects_all =
-            Fault::OUTAGES.contains(&fault) || matches!(fault, Fault::SlowDisks | Fault::HostPauses);
+        let affects_all = Fault::OUTAGES.contains(&fault)
+            || matches!(fault, Fault::SlowDisks | Fault::HostPauses);
         let victims = if affects_all { Vec::from_iter(0..nodes) } else { self.draw_victims() };
         let shown = victims.iter().map(|node| node + 1);
         self.trace(|| {
-            format!("fault: {fault:?} of {:?} and gateway {gateway} for {lasts:?}", Vec::from_iter(shown))
+            format!(
+                "fault: {fault:?} of {:?} and gateway {gateway} for {lasts:?}",
+                Vec::from_iter(shown)
+            )
         });
         self.count(Counter::Fault(fault));
         self.excuse(fault, Instant::MAX);
@@ -224,8 +241,12 @@ impl Run<'_> {
                 }
                 Fault::HostPauses if node == victims[0] => {
                     let length = Duration::from_millis(self.draws.between(200, 1_000));
-                    let stalls =
-                        Stalls { part: Stalled::Host, length, period: length * 3, is_staggered: false };
+                    let stalls = Stalls {
+                        part: Stalled::Host,
+                        length,
+                        period: length * 3,
+                        is_staggered: false,
+                    };
                     world.schedule_stalls(&victims, stalls, world.now + lasts);
                 }
                 Fault::Leave | Fault::SlowDisks | Fault::HostPauses => {}

@@ -1,7 +1,8 @@
-//! The callers that have a lease also compete for a lock, through the Election service, and the rules for that.
+//! The callers that have a lease also compete for a lock, through the Election service, and the
+//! rules for that.
 //!
-//! A caller often cancels its campaign, and repeats it immediately with the same lease at any gateway. The old call then
-//! leaves the queue while the new one joins it.
+//! A caller often cancels its campaign, and repeats it immediately with the same lease at any
+//! gateway. The old call then leaves the queue while the new one joins it.
 
 use std::collections::BTreeMap;
 
@@ -28,17 +29,21 @@ pub(super) enum Locker {
 }
 
 impl Run<'_> {
-    /// Takes a caller's next step. It repeats a call that has failed, because its key would otherwise stay in the queue.
+    /// Takes a caller's next step. It repeats a call that has failed, because its key would
+    /// otherwise stay in the queue.
     pub(super) fn use_lock(&mut self, caller: usize) {
         let Some(lease) = self.callers[caller].lease.as_ref().map(|lease| lease.id) else { return };
         let any = self.rng.index(CALLERS);
         let Some(gateway) = self.gateway_for(any) else { return };
-        let campaign = CampaignRequest { name: NAME.into(), lease: lease.0, ..CampaignRequest::default() };
+        let campaign =
+            CampaignRequest { name: NAME.into(), lease: lease.0, ..CampaignRequest::default() };
         self.callers[caller].locker = match self.callers[caller].locker.clone() {
             Locker::Idle if self.activity == Activity::Busy && self.rng.chance(200_000) => {
                 Locker::Campaigning(self.call(caller, gateway, campaign, None))
             }
-            Locker::Campaigning(call) if !self.calls.contains_key(&call) || self.rng.chance(200_000) => {
+            Locker::Campaigning(call)
+                if !self.calls.contains_key(&call) || self.rng.chance(200_000) =>
+            {
                 self.cancel(call);
                 Locker::Campaigning(self.call(caller, gateway, campaign, None))
             }
@@ -74,7 +79,10 @@ impl Run<'_> {
             event.pair.mod_revision <= revision && event.pair.key.starts_with(NAME.as_bytes())
         });
         let last: BTreeMap<_, _> = events.map(|event| (&event.pair.key, event)).collect();
-        let queue = last.into_values().filter(|event| event.kind == EventKind::Put).map(|event| &event.pair);
+        let queue = last
+            .into_values()
+            .filter(|event| event.kind == EventKind::Put)
+            .map(|event| &event.pair);
         queue.min_by_key(|pair| pair.create_revision)
     }
 
@@ -89,17 +97,23 @@ impl Run<'_> {
         self.count(Counter::LocksAcquired);
     }
 
-    /// Checks that the key of a caller that leads is the oldest, so that no cancelled call has deleted it.
+    /// Checks that the key of a caller that leads is the oldest, so that no cancelled call has
+    /// deleted it.
     pub(super) fn check_leader(&self, caller: usize) {
         let Locker::Leading(leader) = &self.callers[caller].locker else { return };
-        let holder =
-            self.holder_at(self.model().revision()).map(|pair| (&pair.key, pair.create_revision.0 as i64));
+        let holder = self
+            .holder_at(self.model().revision())
+            .map(|pair| (&pair.key, pair.create_revision.0 as i64));
         if holder != Some((&leader.key, leader.rev)) {
-            violated!("a leader has the oldest key", "caller {caller} has {leader:?}, but it is {holder:?}");
+            violated!(
+                "a leader has the oldest key",
+                "caller {caller} has {leader:?}, but it is {holder:?}"
+            );
         }
     }
 
-    /// Checks that no call has been waiting for a second although its key was the oldest at `revision`, a second ago.
+    /// Checks that no call has been waiting for a second although its key was the oldest at
+    /// `revision`, a second ago.
     pub(super) fn check_waiters(&self, revision: Revision) {
         let holder = self.holder_at(revision).map(|pair| pair.lease);
         for (number, caller) in self.callers.iter().enumerate() {

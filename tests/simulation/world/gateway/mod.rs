@@ -1,8 +1,9 @@
-//! Gateway mode: etcd's callers use a byte-mode cluster through the gateway's real service and drivers.
+//! Gateway mode: etcd's callers use a byte-mode cluster through the gateway's real service and
+//! drivers.
 //!
-//! The other modes pile up faults, so they can require progress only at the end of a run. Here a run is a sequence
-//! of [episodes](episodes) with at most one fault of the cluster each, so it is always known whether the callers
-//! must be served.
+//! The other modes pile up faults, so they can require progress only at the end of a run. Here a
+//! run is a sequence of [episodes](episodes) with at most one fault of the cluster each, so it is
+//! always known whether the callers must be served.
 
 mod callers;
 mod counts;
@@ -59,7 +60,8 @@ struct Run<'a> {
     rules: Rules,
     /// The stream for the details of calls.
     rng: Rng,
-    /// The stream for the episodes alone, so that a seed keeps its episodes when the code under test changes.
+    /// The stream for the episodes alone, so that a seed keeps its episodes when the code under
+    /// test changes.
     draws: Rng,
 }
 
@@ -73,7 +75,8 @@ pub(crate) fn play(world: &mut World, seed: u64) {
         book.rename(node, address.to_string(), address);
     }
     let mut rng = Rng::new(seed, 14);
-    // Leases keep the leader writing and watches keep the nodes asking, so some runs go without, to be truly idle.
+    // Leases keep the leader writing and watches keep the nodes asking, so some runs go without, to
+    // be truly idle.
     let has_lease = rng.chance(700_000);
     let has_watch = rng.chance(500_000);
     let mut run = Run {
@@ -145,11 +148,13 @@ impl Run<'_> {
         self.trace(|| format!("gateway {gateway} starts with {endpoints:?}"));
         let site = self.site(gateway);
         let is_secured = self.world.plan.pipes.is_secured;
-        self.gateways[gateway] = Some(Gateway::start(self.world.now, site, endpoints, is_secured, seed));
+        self.gateways[gateway] =
+            Some(Gateway::start(self.world.now, site, endpoints, is_secured, seed));
         self.schedule_turn(gateway, self.world.now);
     }
 
-    /// Ends a gateway's process, which closes its callers' connections, and starts another within a second.
+    /// Ends a gateway's process, which closes its callers' connections, and starts another within a
+    /// second.
     fn end_process(&mut self, gateway: usize) {
         self.trace(|| format!("gateway {gateway} exits"));
         self.gateways[gateway] = None;
@@ -161,14 +166,17 @@ impl Run<'_> {
 
     /// Passes an input of a call to its gateway.
     fn input(&mut self, gateway: usize, key: CallKey, input: Input) {
-        let process = self.gateways[gateway].as_mut().expect("a gateway with an open call is running");
+        let process =
+            self.gateways[gateway].as_mut().expect("a gateway with an open call is running");
         process.on_input(self.world.now, key, input);
         self.schedule_turn(gateway, self.world.now);
     }
 
     /// Schedules a turn at `at`, unless an earlier one is scheduled.
     fn schedule_turn(&mut self, gateway: usize, at: Instant) {
-        if let Some(process) = self.gateways[gateway].as_mut().filter(|process| at < process.turn_at) {
+        if let Some(process) =
+            self.gateways[gateway].as_mut().filter(|process| at < process.turn_at)
+        {
             process.turn_at = at;
             self.world.queue.add(at, SimEvent::Gateway(Event::Turn(gateway)));
         }
@@ -177,7 +185,9 @@ impl Run<'_> {
     fn take_turn(&mut self, gateway: usize) {
         let now = self.world.now;
         let site = self.site(gateway);
-        let Some(process) = self.gateways[gateway].as_mut().filter(|process| process.turn_at == now) else {
+        let Some(process) =
+            self.gateways[gateway].as_mut().filter(|process| process.turn_at == now)
+        else {
             return;
         };
         self.world.trace.speaker(Some((now, site)));

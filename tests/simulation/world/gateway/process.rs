@@ -1,5 +1,5 @@
-//! A gateway's process: its service on simulated sockets. The transports are left out, so callers pass it decoded
-//! requests, and read every response immediately.
+//! A gateway's process: its service on simulated sockets. The transports are left out, so callers
+//! pass it decoded requests, and read every response immediately.
 
 use std::cell::RefCell;
 use std::io;
@@ -21,7 +21,8 @@ use crate::open_tls;
 use crate::pipes::Pipes;
 
 thread_local! {
-    /// The network of this thread's run. A driver's sockets must be `Send`, so they cannot hold it themselves.
+    /// The network of this thread's run. A driver's sockets must be `Send`, so they cannot hold it
+    /// themselves.
     static PIPES: RefCell<Option<Pipes>> = const { RefCell::new(None) };
 }
 
@@ -39,7 +40,11 @@ fn pipes() -> Pipes {
 struct Site(usize);
 
 impl Network for Site {
-    fn connect(&self, Token(token): Token, address: SocketAddr) -> io::Result<Box<dyn ClientSocket>> {
+    fn connect(
+        &self,
+        Token(token): Token,
+        address: SocketAddr,
+    ) -> io::Result<Box<dyn ClientSocket>> {
         let id = ConnectionId::from_u64(token as u64);
         Ok(Box::new(Socket(pipes().state().dial(self.0, address, Some(id)))))
     }
@@ -130,15 +135,23 @@ impl Gateway {
             tuning: Tuning::default(),
         };
         let registration = Registration { registry: Arc::new(Site(site)), first_token: Token(0) };
-        let service = Service::new(config, registration, seed, now).expect("the endpoints are addresses");
-        Self { service, site, outputs: Outputs::default(), turn_at: Instant::MAX, is_shutting_down: false }
+        let service =
+            Service::new(config, registration, seed, now).expect("the endpoints are addresses");
+        Self {
+            service,
+            site,
+            outputs: Outputs::default(),
+            turn_at: Instant::MAX,
+            is_shutting_down: false,
+        }
     }
 
     pub(super) fn on_input(&mut self, now: Instant, call: CallKey, input: Input) {
         self.service.on_input(now, call, input, &mut self.outputs);
     }
 
-    /// Polls the sockets and runs a turn. Returns when the next is due, and the output since the last.
+    /// Polls the sockets and runs a turn. Returns when the next is due, and the output since the
+    /// last.
     pub(super) fn turn(&mut self, now: Instant) -> (Instant, Vec<(CallKey, Output)>) {
         self.turn_at = Instant::MAX;
         let (events, _) = pipes().take_events(self.site);

@@ -1,7 +1,8 @@
 //! The course of a run whose only fault is slowness.
 //!
-//! An *episode* slows a healthy cluster down in one way, and checks the [rules](super::rules) meanwhile. The next
-//! episode follows almost immediately, so it finds the nodes still adapted to the previous one.
+//! An *episode* slows a healthy cluster down in one way, and checks the [rules](super::rules)
+//! meanwhile. The next episode follows almost immediately, so it finds the nodes still adapted to
+//! the previous one.
 
 use kvstore_core::time::{Duration, Instant};
 use testkit::sim_disk::End;
@@ -52,7 +53,8 @@ impl Episode {
         match rng.weighted(&[6, u64::from(count > 1), 3]) {
             0 => {
                 let how = rng.pick(&[End::Kill, End::PowerCut]);
-                let crashes = [Crash::None, Crash::All(how), Crash::LeaderFirst(how), Crash::LeaderLast(how)];
+                let crashes =
+                    [Crash::None, Crash::All(how), Crash::LeaderFirst(how), Crash::LeaderLast(how)];
                 Self::Slow {
                     syncs: draw_sync_delays(rng, count, SLOWEST_SYNC),
                     latency: ms(rng.pick(&[0, 0, 0, 15, 30, 75])),
@@ -64,8 +66,8 @@ impl Episode {
                 let part = rng.pick(&[Stalled::Disk, Stalled::Host]);
                 let length = ms(rng.between(200, 1_000));
                 let is_staggered = rng.chance(300_000);
-                let period =
-                    length * if is_staggered { count as u32 } else { 1 } + ms(rng.between(700, 3_000));
+                let period = length * if is_staggered { count as u32 } else { 1 }
+                    + ms(rng.between(700, 3_000));
                 let stalls = Stalls { part, length, period, is_staggered };
                 let stalling = rng.pick(&[1, count / 2 + 1, count, count]);
                 Self::Stalling { nodes: rng.shuffled(&all)[..stalling].to_vec(), stalls }
@@ -97,8 +99,10 @@ impl World {
     pub(super) fn play_episode(&mut self, episode: &Episode) {
         let leader = self.await_leader(SLACK);
         let count = self.plan.nodes;
-        self.trace.line(self.now, || format!("episode, counted from node {}: {episode:?}", leader + 1));
-        let from_leader = |nodes: &[usize]| Vec::from_iter(nodes.iter().map(|node| (leader + node) % count));
+        self.trace
+            .line(self.now, || format!("episode, counted from node {}: {episode:?}", leader + 1));
+        let from_leader =
+            |nodes: &[usize]| Vec::from_iter(nodes.iter().map(|node| (leader + node) % count));
         match episode {
             Episode::Slow { syncs, latency, crash } => {
                 self.play_slow(&from_leader(&Vec::from_iter(0..count)), syncs, *latency, *crash);
@@ -149,16 +153,18 @@ impl World {
         let leaders = self.checker.leader_count();
         self.schedule_stalls(nodes, stalls, self.now + FAULT_LENGTH);
         self.serve(FAULT_LENGTH, self.longest_timeout() + stalls.length * 2 + SLACK);
-        // A leader that alone is paused cannot be told from a frozen one, so it is replaced each time.
+        // A leader that alone is paused cannot be told from a frozen one, so it is replaced each
+        // time.
         if stalls.part == Stalled::Disk || !stalls.is_staggered {
-            // Each node adapts for itself, and one that keeps running notices a pause of the majority only as the leader.
+            // Each node adapts for itself, and one that keeps running notices a pause of the
+            // majority only as the leader.
             self.check_elections(leaders, ADAPTING_ELECTIONS * (self.plan.nodes / 2));
         }
         self.check_kept(lease);
     }
 
-    /// Checks that the cluster settles on a suitable leader, and then works at the speed of its majority. Until then,
-    /// a call may take `longest_call`.
+    /// Checks that the cluster settles on a suitable leader, and then works at the speed of its
+    /// majority. Until then, a call may take `longest_call`.
     fn check_adapts(&mut self, longest_call: Duration) {
         let leaders = self.checker.leader_count();
         self.serve(STEP_ASIDE + self.majority_step() * ELECTION_STEPS, longest_call);
@@ -169,10 +175,14 @@ impl World {
         self.check_elections(leaders, 0);
     }
 
-    /// Returns the longest election timeout of any node, which an earlier episode may have extended.
+    /// Returns the longest election timeout of any node, which an earlier episode may have
+    /// extended.
     fn longest_timeout(&self) -> Duration {
         let processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
-        processes.map(|process| process.replica().raft().election_max()).max().expect("a node is running")
+        processes
+            .map(|process| process.replica().raft().election_max())
+            .max()
+            .expect("a node is running")
     }
 
     /// Stops the leader, waits until the other nodes serve, and starts it again.

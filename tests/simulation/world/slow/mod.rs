@@ -1,4 +1,5 @@
-//! Slow disks, host pauses and network delay: the faults, and the episodes that check how a cluster copes with them.
+//! Slow disks, host pauses and network delay: the faults, and the episodes that check how a cluster
+//! copes with them.
 
 mod episodes;
 mod rules;
@@ -60,7 +61,8 @@ impl World {
     /// Delays each sync of `nodes[n]` by `delays[n]`.
     pub(super) fn slow_down_disks(&mut self, nodes: &[usize], delays: &[Duration], until: Instant) {
         for (&node, &each) in nodes.iter().zip(delays) {
-            self.trace.line(self.now, || format!("the syncs of node {} take {each:?} longer", node + 1));
+            self.trace
+                .line(self.now, || format!("the syncs of node {} take {each:?} longer", node + 1));
             self.nodes[node].sync_delay = SyncDelay { each, until };
         }
     }

@@ -12,18 +12,20 @@ use crate::checker::violated;
 use crate::operations::{Asked, Ending, Record};
 use crate::world::World;
 
-/// The steps that a call may take under a stable leader. A write waits for the sync in flight and then for its own,
-/// and the client may first have to find the leader.
+/// The steps that a call may take under a stable leader. A write waits for the sync in flight and
+/// then for its own, and the client may first have to find the leader.
 const CALL_STEPS: u32 = 4;
 /// The steps that a call may take if it has to wait for an election, whose vote may split twice.
 pub(super) const ELECTION_STEPS: u32 = 16;
 /// The steps by which an abandoned lease may outlast its TTL.
 const EXPIRY_STEPS: u32 = 5;
-/// The time that a limit allows in addition to its steps, for timeouts and the pauses between retries.
+/// The time that a limit allows in addition to its steps, for timeouts and the pauses between
+/// retries.
 pub(super) const SLACK: Duration = Duration::from_secs(1);
 /// The time within which a much slower leader must step aside.
 pub(super) const STEP_ASIDE: Duration = Duration::from_secs(10);
-/// A leader is much slower if its syncs take at least this long, and `SLOW_LEADER_STEPS` steps of the majority.
+/// A leader is much slower if its syncs take at least this long, and `SLOW_LEADER_STEPS` steps of
+/// the majority.
 const SLOW_LEADER_SYNC: Duration = Duration::from_millis(100);
 const SLOW_LEADER_STEPS: u32 = 10;
 /// The time without a fault after which the timeouts must be at their minimum again.
@@ -39,19 +41,22 @@ pub(super) struct KeptLease {
 }
 
 impl World {
-    /// Runs for `duration`, and until a new write and a new read have completed. No call may fail or take longer
-    /// than `longest_call`.
+    /// Runs for `duration`, and until a new write and a new read have completed. No call may fail
+    /// or take longer than `longest_call`.
     pub(super) fn serve(&mut self, duration: Duration, longest_call: Duration) {
         let until = self.now + duration;
         let first = self.operations.records().len();
         self.serve_until(longest_call, |world| {
-            let ended = || world.operations.records()[first..].iter().filter(|record| record.ended.is_some());
+            let ended = || {
+                world.operations.records()[first..].iter().filter(|record| record.ended.is_some())
+            };
             let is_write = |record: &Record| matches!(record.asked, Asked::Write(_));
             until <= world.now && ended().any(is_write) && !ended().all(is_write)
         });
     }
 
-    /// Runs until `is_done`. No call may fail or take longer than `longest_call`, counted from now at the earliest.
+    /// Runs until `is_done`. No call may fail or take longer than `longest_call`, counted from now
+    /// at the earliest.
     fn serve_until(&mut self, longest_call: Duration, is_done: impl Fn(&Self) -> bool) {
         let began = self.now;
         let mut oldest = 0;
@@ -61,11 +66,13 @@ impl World {
             let is_served = |record: &&Record| matches!(record.ending, Ending::Answered { .. });
             oldest += records[oldest..].iter().take_while(is_served).count();
             if let Some(record) = records.get(oldest)
-                && (record.ended.is_some() || self.now.since(record.began.max(began)) > longest_call)
+                && (record.ended.is_some()
+                    || self.now.since(record.began.max(began)) > longest_call)
             {
                 violated!(
                     "a majority that can sync serves",
-                    "operation {oldest} did not succeed within {longest_call:?}, with syncs of {:?}: {record:?}",
+                    "operation {oldest} did not succeed within {longest_call:?}, with syncs of \
+                     {:?}: {record:?}",
                     self.sync_delays()
                 );
             }
@@ -98,7 +105,9 @@ impl World {
     pub(super) fn check_leader_is_not_slow(&self) {
         let delays = self.sync_delays();
         let limit = self.majority_step() * SLOW_LEADER_STEPS;
-        if let Some(leader) = self.leader().filter(|leader| delays[*leader] >= limit.max(SLOW_LEADER_SYNC)) {
+        if let Some(leader) =
+            self.leader().filter(|leader| delays[*leader] >= limit.max(SLOW_LEADER_SYNC))
+        {
             violated!(
                 "a much slower leader steps aside",
                 "node {} leads with syncs of {delays:?}",
@@ -132,7 +141,8 @@ impl World {
         self.checker.reference.model().expired().contains(&id)
     }
 
-    /// Checks that a lease which is never renewed ends in time, and that calls take only a few steps meanwhile.
+    /// Checks that a lease which is never renewed ends in time, and that calls take only a few
+    /// steps meanwhile.
     pub(super) fn check_abandoned_lease_ends(&mut self) {
         let leader = self.await_leader(SLACK);
         let step = self.majority_step().max(self.step(self.sync_delays()[leader]));
@@ -168,16 +178,24 @@ impl World {
         self.serve_until(SLACK, |world| !world.has_lease(id));
     }
 
-    /// Lets a healthy cluster recover, and checks that it replaces its leader as fast as a new cluster would.
+    /// Lets a healthy cluster recover, and checks that it replaces its leader as fast as a new
+    /// cluster would.
     pub(super) fn check_failover_is_fast_again(&mut self, how: End) {
         self.serve(RECOVERY, SLACK);
         let timing = self.plan.timing;
-        // The followers of a killed leader wait for no timeout. Otherwise they wait for one, and the vote may split.
-        let limit =
-            if how == End::Kill { timing.election_min } else { (timing.election_max + timing.heartbeat) * 2 };
+        // The followers of a killed leader wait for no timeout. Otherwise they wait for one, and
+        // the vote may split.
+        let limit = if how == End::Kill {
+            timing.election_min
+        } else {
+            (timing.election_max + timing.heartbeat) * 2
+        };
         let took = self.fail_over(how);
         if took > limit {
-            violated!("failover is fast again", "it took {took:?} after {how:?}, of at most {limit:?}");
+            violated!(
+                "failover is fast again",
+                "it took {took:?} after {how:?}, of at most {limit:?}"
+            );
         }
     }
 }

@@ -21,7 +21,11 @@ fn cluster(nodes: usize) -> World {
 
 /// Returns an episode with these sync delays. The first is the leader's.
 fn slow_disks(millis: [u64; 3], crash: Crash) -> Episode {
-    Episode::Slow { syncs: millis.map(Duration::from_millis).to_vec(), latency: Duration::ZERO, crash }
+    Episode::Slow {
+        syncs: millis.map(Duration::from_millis).to_vec(),
+        latency: Duration::ZERO,
+        crash,
+    }
 }
 
 /// Returns an episode in which all three nodes stall for 400 ms of every 2 s.

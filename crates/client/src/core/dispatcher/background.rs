@@ -1,5 +1,5 @@
-//! The calls that a dispatcher makes by itself: lease renewals, refreshes of the member list, and leader
-//! probes.
+//! The calls that a dispatcher makes by itself: lease renewals, refreshes of the member list, and
+//! leader probes.
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LeaseId;
@@ -9,13 +9,15 @@ use super::call::{Call, CallId, Pending};
 use super::{DEFAULT_TIMEOUT, Dispatcher, LEADER_HEDGE_DELAY};
 use crate::core::leases::LeaseStatus;
 
-/// The timeout of each refresh and probe, and the shortest of a renewal. Another one follows if it fails.
+/// The timeout of each refresh and probe, and the shortest of a renewal. Another one follows if it
+/// fails.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The schedule for asking a node for the current members.
 ///
-/// A server hello lists them too, but a connection can last for months. If all members are replaced in that
-/// time, a client that relied on the hello would have no address left when the connection ends.
+/// A server hello lists them too, but a connection can last for months. If all members are replaced
+/// in that time, a client that relied on the hello would have no address left when the connection
+/// ends.
 #[derive(Debug)]
 pub(super) struct MemberRefresh {
     interval: Duration,
@@ -37,15 +39,15 @@ impl MemberRefresh {
 }
 
 impl Dispatcher {
-    /// Makes the dispatcher ask for the current members once per `interval`, from its first connection on. By
-    /// default it never does.
+    /// Makes the dispatcher ask for the current members once per `interval`, from its first
+    /// connection on. By default it never does.
     pub fn set_member_refresh(&mut self, interval: Duration) {
         self.member_refresh.interval = interval;
     }
 
-    /// Returns whether the dispatcher must be driven even while no caller is waiting for a result. A node
-    /// does not wait long for the client hello, so a dial that outlasts its call must still be completed. A
-    /// watch must notice that its node has failed.
+    /// Returns whether the dispatcher must be driven even while no caller is waiting for a result.
+    /// A node does not wait long for the client hello, so a dial that outlasts its call must still
+    /// be completed. A watch must notice that its node has failed.
     #[must_use]
     pub fn has_background_work(&self) -> bool {
         self.known.is_dialling()
@@ -59,8 +61,8 @@ impl Dispatcher {
         self.leases.next_due().min(self.member_refresh.next_due())
     }
 
-    /// Starts renewing a lease whose grant was first sent at `sent`. The returned id identifies the lease to
-    /// the methods below, until [`forget_lease`](Self::forget_lease).
+    /// Starts renewing a lease whose grant was first sent at `sent`. The returned id identifies the
+    /// lease to the methods below, until [`forget_lease`](Self::forget_lease).
     pub fn keep_lease(&mut self, id: LeaseId, ttl: Duration, sent: Instant) -> CallId {
         let call = self.calls.take_id();
         self.leases.insert(call, id, ttl, sent);
@@ -93,7 +95,8 @@ impl Dispatcher {
     /// Starts the renewals and the refresh that are due.
     pub(super) fn begin_background_calls(&mut self, now: Instant) {
         while let Some((call, id)) = self.leases.next_call(now) {
-            // Slow disks can delay every renewal. One that takes half of the TTL still leaves time for the next.
+            // Slow disks can delay every renewal. One that takes half of the TTL still leaves time
+            // for the next.
             let deadline = now + (self.leases.ttl(call) / 2).clamp(CALL_TIMEOUT, DEFAULT_TIMEOUT);
             self.begin_as(call, now, deadline, RequestBody::RenewLease { id });
         }
@@ -103,8 +106,9 @@ impl Dispatcher {
         }
     }
 
-    /// Starts a leader probe if `pending` is due one and none is running. The probe has no payload, so it is hedged
-    /// without waiting for a large transfer, and a redirect to a new leader wakes every call.
+    /// Starts a leader probe if `pending` is due one and none is running. The probe has no payload,
+    /// so it is hedged without waiting for a large transfer, and a redirect to a new leader wakes
+    /// every call.
     pub(super) fn probe_for_leader(&mut self, pending: &mut Pending, now: Instant) {
         if !pending.attempts.is_within_hedge_delay() {
             pending.probe_at = Instant::MAX;
@@ -117,7 +121,8 @@ impl Dispatcher {
         }
     }
 
-    /// Records the end of the refresh that `began` at this time, with the response if there was one.
+    /// Records the end of the refresh that `began` at this time, with the response if there was
+    /// one.
     pub(super) fn on_member_refresh(&mut self, began: Instant, response: Option<ResponseBody>) {
         self.member_refresh.is_running = false;
         if let Some(ResponseBody::Status(status)) = response {

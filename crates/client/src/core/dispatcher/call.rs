@@ -25,7 +25,8 @@ pub struct CallId(pub u64);
 pub(super) enum Call {
     Write(Operation),
     Other(RequestBody),
-    /// A status request that the dispatcher makes to learn the current members. Any node may serve it.
+    /// A status request that the dispatcher makes to learn the current members. Any node may serve
+    /// it.
     MemberRefresh,
 }
 
@@ -39,12 +40,14 @@ impl Call {
         }
     }
 
-    /// Returns whether this is the first step of an export, which is the only one that any node can serve.
+    /// Returns whether this is the first step of an export, which is the only one that any node can
+    /// serve.
     pub(super) fn begins_export(&self) -> bool {
         matches!(self, Call::Other(RequestBody::Export(ExportStep::Begin | ExportStep::BeginLocal)))
     }
 
-    /// Returns the node that has the download which this call continues. No other node can serve the call.
+    /// Returns the node that has the download which this call continues. No other node can serve
+    /// the call.
     fn only_node(&self) -> Option<NodeId> {
         if let Call::Other(RequestBody::Export(step)) = self { step.node() } else { None }
     }
@@ -69,7 +72,8 @@ impl Call {
 
     /// Returns whether it matters to the caller if a failed request has taken effect.
     pub(super) fn has_effect(&self) -> bool {
-        matches!(self, Call::Write(_)) || matches!(self, Call::Other(request) if request.has(Flag::Changes))
+        matches!(self, Call::Write(_))
+            || matches!(self, Call::Other(request) if request.has(Flag::Changes))
     }
 }
 
@@ -83,34 +87,37 @@ pub(super) struct Pending {
     /// The party for which every attempt is sent.
     pub(super) requester: Requester,
     pub(super) named_by: NamedBy,
-    /// A write's client id and sequence number. If the caller gave none, they are assigned with the first
-    /// attempt.
+    /// A write's client id and sequence number. If the caller gave none, they are assigned with the
+    /// first attempt.
     pub(super) identity: Option<WriteId>,
     /// The write's place in an ephemeral session, once `identity` has been assigned from one.
     pub(super) slot: Option<Slot>,
     pub(super) began: Instant,
     pub(super) deadline: Instant,
-    /// For a snapshot or backup request: the time since which no node has been working on the request.
+    /// For a snapshot or backup request: the time since which no node has been working on the
+    /// request.
     untaken_since: Option<Instant>,
     pub(super) attempts: Attempts,
     pub(super) round: Round,
     /// Whether to try all nodes in parallel, because one was unresponsive or disconnected.
     pub(super) fan_out: bool,
-    /// Whether a follower has confirmed that the leader, which this call reported as unresponsive, is alive.
+    /// Whether a follower has confirmed that the leader, which this call reported as unresponsive,
+    /// is alive.
     pub(super) has_living_leader: bool,
-    /// When the call next needs a leader probe, because a large transfer keeps it from being hedged.
+    /// When the call next needs a leader probe, because a large transfer keeps it from being
+    /// hedged.
     pub(super) probe_at: Instant,
     /// When the call tries the nodes again, or `None` if it is not pausing before a retry.
     pub(super) pause_until: Option<Instant>,
-    /// Whether a node has rejected the write's session as expired, and the write waits for the responses to its
-    /// other attempts.
+    /// Whether a node has rejected the write's session as expired, and the write waits for the
+    /// responses to its other attempts.
     pub(super) has_expired_session: bool,
     /// Whether this call has already replaced an expired session, which it may do only once.
     pub(super) renewed: bool,
     /// The latest error that led to a retry. It is reported if the deadline passes.
     pub(super) rejection: Option<Error>,
-    /// A revision that the cluster had already reached before the first attempt was sent. A cached write
-    /// result below this revision, or one that created it, must come from an earlier call.
+    /// A revision that the cluster had already reached before the first attempt was sent. A cached
+    /// write result below this revision, or one that created it, must come from an earlier call.
     pub(super) revision_before: Revision,
 }
 
@@ -172,12 +179,21 @@ impl Pending {
     /// Returns whether the node has an attempt of the call, and has responded to a later request.
     fn is_held_by(&self, node: &KnownNode) -> bool {
         let mut attempts = self.attempts.in_flight().iter();
-        attempts.any(|attempt| node.link.id() == Some(attempt.link) && attempt.request < node.last_response.0)
+        attempts.any(|attempt| {
+            node.link.id() == Some(attempt.link) && attempt.request < node.last_response.0
+        })
     }
 
-    /// Returns the index of the preferred node among those that the call may still try in this round.
-    pub(super) fn next_node(&self, known: &KnownNodes, now: Instant, skip_dialling: bool) -> Option<usize> {
-        let is_usable = |node: &KnownNode| self.may_try(node) && !node.is_blocked(now, skip_dialling);
+    /// Returns the index of the preferred node among those that the call may still try in this
+    /// round.
+    pub(super) fn next_node(
+        &self,
+        known: &KnownNodes,
+        now: Instant,
+        skip_dialling: bool,
+    ) -> Option<usize> {
+        let is_usable =
+            |node: &KnownNode| self.may_try(node) && !node.is_blocked(now, skip_dialling);
         known.best(self.asked.route(), now, is_usable)
     }
 
@@ -188,8 +204,8 @@ impl Pending {
         self.round.allow_extra_try(node);
     }
 
-    /// Ends the call's pause, and lets it try the newly known leader even if it has already done so in this
-    /// round.
+    /// Ends the call's pause, and lets it try the newly known leader even if it has already done so
+    /// in this round.
     pub(super) fn on_new_leader(&mut self, known: &KnownNodes) {
         self.pause_until = None;
         for node in known.leaders() {
@@ -204,8 +220,8 @@ impl Pending {
         self.asked.has_effect() && self.attempts.perhaps_applied()
     }
 
-    /// Returns the error for a call that ends early because retrying cannot succeed until an operator
-    /// intervenes.
+    /// Returns the error for a call that ends early because retrying cannot succeed until an
+    /// operator intervenes.
     pub(super) fn early_error(&self, error: Error) -> Error {
         match self.is_in_doubt() {
             true => self.unknown(UnknownReason::LaterRejection(Box::new(error))),
@@ -237,13 +253,15 @@ impl Pending {
         Error::Unknown { identity: self.identity.clone(), reason }
     }
 
-    /// Returns the call's effective deadline. It is earlier for a snapshot or backup that no node is working
-    /// on.
+    /// Returns the call's effective deadline. It is earlier for a snapshot or backup that no node
+    /// is working on.
     pub(super) fn ends_at(&mut self, now: Instant) -> Instant {
         let takes_long = matches!(&self.asked, Call::Other(request) if request.has(Flag::Slow));
-        // A node rejects a request quickly, so an attempt that has been in flight for `GIVE_UP` is being
-        // worked on. Also keep the full deadline after `Busy`, because that node may accept the request soon.
-        let is_taken = self.attempts.in_flight().iter().any(|attempt| attempt.sent_at + GIVE_UP <= now);
+        // A node rejects a request quickly, so an attempt that has been in flight for `GIVE_UP` is
+        // being worked on. Also keep the full deadline after `Busy`, because that node may accept
+        // the request soon.
+        let is_taken =
+            self.attempts.in_flight().iter().any(|attempt| attempt.sent_at + GIVE_UP <= now);
         if !takes_long
             || is_taken
             || matches!(self.rejection, Some(Error::Rejected { reason: Rejection::Busy, .. }))
@@ -254,25 +272,30 @@ impl Pending {
         self.deadline.min(*self.untaken_since.get_or_insert(now) + TAKEN_WITHIN)
     }
 
-    /// Returns whether to stop retrying a write whose attempts were all rejected, because its deadline is
-    /// near. A retry that got no response in time would turn a certain failure into an unknown outcome.
+    /// Returns whether to stop retrying a write whose attempts were all rejected, because its
+    /// deadline is near. A retry that got no response in time would turn a certain failure into an
+    /// unknown outcome.
     pub(super) fn should_stop_retrying(&self, now: Instant) -> bool {
         let last_attempt_margin = LAST_ATTEMPT_MARGIN.min(self.deadline.since(self.began) / 10);
         let is_rejected = self.attempts.sent() > 0 && !self.attempts.perhaps_applied();
-        matches!(self.asked, Call::Write(_)) && is_rejected && self.deadline.since(now) < last_attempt_margin
+        matches!(self.asked, Call::Write(_))
+            && is_rejected
+            && self.deadline.since(now) < last_attempt_margin
     }
 
-    /// Returns how long to wait for a node's response before also trying other nodes. `usual` is the leader's
-    /// recent write latency.
+    /// Returns how long to wait for a node's response before also trying other nodes. `usual` is
+    /// the leader's recent write latency.
     pub(super) fn hedge_delay(&self, leads: bool, usual: Duration) -> Duration {
         match (self.asked.route(), &self.asked) {
             _ if self.asked.begins_export() => EXPORT_HEDGE_DELAY,
-            // Do not try other nodes while one is taking a snapshot. That can take any amount of time,
-            // and another node would only start a second one. No other node can continue an export.
+            // Do not try other nodes while one is taking a snapshot. That can take any amount of
+            // time, and another node would only start a second one. No other node can continue an
+            // export.
             (_, Call::Other(RequestBody::Snapshot | RequestBody::Export(_))) => {
                 self.deadline.since(self.began)
             }
-            // A login may wait behind many others. That must not make a proxy doubt the leader, which its probes watch.
+            // A login may wait behind many others. That must not make a proxy doubt the leader,
+            // which its probes watch.
             (_, Call::Other(RequestBody::LogIn { caller, .. })) if *caller != Caller::NONE => {
                 self.deadline.since(self.began)
             }
@@ -280,8 +303,12 @@ impl Pending {
                 LEADER_HEDGE_DELAY_MAX
             }
             (Route::Any | Route::Given, _) => READ_HEDGE_DELAY,
-            (Route::Leader, Call::Other(RequestBody::Transfer { .. })) if leads => TRANSFER_HEDGE_DELAY,
-            (Route::Leader, _) if leads => (usual * 2).clamp(LEADER_HEDGE_DELAY, LEADER_HEDGE_DELAY_MAX),
+            (Route::Leader, Call::Other(RequestBody::Transfer { .. })) if leads => {
+                TRANSFER_HEDGE_DELAY
+            }
+            (Route::Leader, _) if leads => {
+                (usual * 2).clamp(LEADER_HEDGE_DELAY, LEADER_HEDGE_DELAY_MAX)
+            }
             (Route::Leader, _) => PARKED_HEDGE_DELAY,
         }
     }

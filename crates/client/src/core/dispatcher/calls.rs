@@ -20,8 +20,8 @@ impl Wake {
 
 /// The calls in progress. To change a call, take it out and put it back.
 ///
-/// Invariant: `timers` has exactly one item per call, and `link_waiters` has the calls that wake on a link
-/// change. Both match the call's `Wake`.
+/// Invariant: `timers` has exactly one item per call, and `link_waiters` has the calls that wake on
+/// a link change. Both match the call's `Wake`.
 #[derive(Debug, Default)]
 pub(super) struct Calls {
     calls: BTreeMap<CallId, (Wake, Box<Pending>)>,
@@ -58,8 +58,8 @@ impl Calls {
         Some(pending)
     }
 
-    /// Takes out the call that has been due for longest. Calls that an event has woken come first, in the
-    /// order in which they began.
+    /// Takes out the call that has been due for longest. Calls that an event has woken come first,
+    /// in the order in which they began.
     pub(super) fn take_due(&mut self, now: Instant) -> Option<Box<Pending>> {
         let (_, id) = *self.timers.first().filter(|(at, _)| *at <= now)?;
         self.take(id)
@@ -85,7 +85,8 @@ impl Calls {
         }
     }
 
-    /// Makes the calls due that wait for a dial to end or a connection to close, and returns their ids.
+    /// Makes the calls due that wait for a dial to end or a connection to close, and returns their
+    /// ids.
     pub(super) fn wake_link_waiters(&mut self) -> BTreeSet<CallId> {
         let woken = std::mem::take(&mut self.link_waiters);
         woken.iter().for_each(|id| self.wake(*id, |_| {}));

@@ -8,15 +8,16 @@ use crate::core::error::Error;
 use crate::core::send_queue::SendQueue;
 
 impl Dispatcher {
-    /// Returns whether a node may still be receiving or serving an attempt of `call`, which has failed or was
-    /// cancelled. An owner that limits its calls should count such a call until this is false. It becomes
-    /// false when the responses arrive or their connections time out.
+    /// Returns whether a node may still be receiving or serving an attempt of `call`, which has
+    /// failed or was cancelled. An owner that limits its calls should count such a call until this
+    /// is false. It becomes false when the responses arrive or their connections time out.
     #[must_use]
     pub fn has_abandoned_attempts(&self, call: CallId) -> bool {
         self.queues.values().any(|queue| queue.has_abandoned(call))
     }
 
-    /// Returns whether `call` has an attempt in flight. A call that pauses before a retry may have none.
+    /// Returns whether `call` has an attempt in flight. A call that pauses before a retry may have
+    /// none.
     #[must_use]
     pub fn awaits_response(&self, call: CallId) -> bool {
         self.calls.get(call).is_some_and(|pending| !pending.attempts.in_flight().is_empty())
@@ -33,7 +34,8 @@ impl Dispatcher {
             .find_map(|(&link, queue)| Some(Action::Send { link, request: queue.pop(now)? }))
     }
 
-    /// Discards the call's attempts that are still waiting, so that they do not make its outcome unknown.
+    /// Discards the call's attempts that are still waiting, so that they do not make its outcome
+    /// unknown.
     pub(super) fn withdraw_waiting(&mut self, pending: &mut Pending) {
         for attempt in pending.attempts.in_flight().to_vec() {
             if self.withdraw(attempt.link, attempt.request) {
@@ -44,9 +46,9 @@ impl Dispatcher {
         }
     }
 
-    /// Stops waiting for the call's attempts, and discards those that have not been sent. If the call
-    /// `is_abandoned`, the others keep their timeouts. Otherwise calls with short deadlines would never notice
-    /// that a node is unresponsive.
+    /// Stops waiting for the call's attempts, and discards those that have not been sent. If the
+    /// call `is_abandoned`, the others keep their timeouts. Otherwise calls with short deadlines
+    /// would never notice that a node is unresponsive.
     pub(super) fn stop_awaiting(&mut self, pending: &Pending, is_abandoned: bool) {
         for attempt in pending.attempts.in_flight() {
             self.known.on_not_awaited(attempt.link);
@@ -67,7 +69,8 @@ impl Dispatcher {
         was_waiting
     }
 
-    /// Closes a connection whose abandoned attempts have timed out, and returns whether there was one.
+    /// Closes a connection whose abandoned attempts have timed out, and returns whether there was
+    /// one.
     pub(super) fn close_stalled_link(&mut self, now: Instant) -> bool {
         let Some((link, _)) = self.stalls().find(|(_, at)| *at <= now) else { return false };
         self.known.on_unresponsive(link, now);
@@ -84,7 +87,10 @@ impl Dispatcher {
     fn stalls(&self) -> impl Iterator<Item = (LinkId, Instant)> {
         self.queues.iter().filter_map(|(&link, queue)| {
             let progress_at = self.known.node(self.known.by_link(link)?).progress_at;
-            Some((link, queue.abandoned_timeout().max(progress_at + GIVE_UP) + queue.drain_time() * 2))
+            Some((
+                link,
+                queue.abandoned_timeout().max(progress_at + GIVE_UP) + queue.drain_time() * 2,
+            ))
         })
     }
 }

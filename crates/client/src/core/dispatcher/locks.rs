@@ -1,15 +1,15 @@
 //! The lock recipe, built on a lease, transactions and watches.
 //!
-//! Each contender for `NAME` creates the key `NAME/<lease id in hex>`, attached to its lease. The key with
-//! the lowest `create_revision` holds the lock. This is etcd's layout, so etcd's clients can contend for the
-//! same lock.
+//! Each contender for `NAME` creates the key `NAME/<lease id in hex>`, attached to its lease. The
+//! key with the lowest `create_revision` holds the lock. This is etcd's layout, so etcd's clients
+//! can contend for the same lock.
 
 use bytes::Bytes;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::{
-    Compare, EventKind, KeyRange, OpResult, Put, Range, Relation, RequestBody, ResponseBody, RevisionBounds,
-    SortTarget, StoreError, Txn, TxnResult,
+    Compare, EventKind, KeyRange, OpResult, Put, Range, Relation, RequestBody, ResponseBody,
+    RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
 };
 
 use super::{CallId, Completion, Dispatcher, WatchId, WatchOptions};
@@ -31,7 +31,8 @@ impl LockRequest {
         Self { queue: KeyRange::prefix(prefix), key, lease }
     }
 
-    /// Returns the transaction that puts the contender's key, with `value`, at the end of the queue.
+    /// Returns the transaction that puts the contender's key, with `value`, at the end of the
+    /// queue.
     #[must_use]
     pub fn txn(&self, value: Bytes) -> Txn {
         Txn::default()
@@ -40,8 +41,8 @@ impl LockRequest {
             .then(Put::new(self.key.clone(), value).with_lease(self.lease))
     }
 
-    /// Returns the contender that `reply` to [`txn`](Self::txn) has created. `renewal` is the id that
-    /// [`Dispatcher::keep_lease`] returned for the lease, whose TTL is `ttl`.
+    /// Returns the contender that `reply` to [`txn`](Self::txn) has created. `renewal` is the id
+    /// that [`Dispatcher::keep_lease`] returned for the lease, whose TTL is `ttl`.
     ///
     /// # Errors
     /// [`Rejection::Invalid`] if the lease was already in the queue.
@@ -53,7 +54,9 @@ impl LockRequest {
     ) -> Result<Contender, Error> {
         if !reply.value.succeeded {
             let key = self.key.escape_ascii();
-            return Err(Rejection::Invalid.error(format!("the key {key} already exists: use a new lease")));
+            return Err(
+                Rejection::Invalid.error(format!("the key {key} already exists: use a new lease"))
+            );
         }
         let [read, key_watch, predecessor_watch] = [(); 3].map(|()| dispatcher.calls.take_id());
         let mut contender = Contender {
@@ -71,10 +74,18 @@ impl LockRequest {
         Ok(contender)
     }
 
-    /// Returns a range that selects the newest key in the queue among those created within `create`.
+    /// Returns a range that selects the newest key in the queue among those created within
+    /// `create`.
     fn newest(&self, create: RevisionBounds) -> Range {
         let all = Range::new(self.queue.clone());
-        Range { sort: SortTarget::Create, descending: true, limit: 1, keys_only: true, create, ..all }
+        Range {
+            sort: SortTarget::Create,
+            descending: true,
+            limit: 1,
+            keys_only: true,
+            create,
+            ..all
+        }
     }
 }
 
@@ -83,26 +94,31 @@ impl LockRequest {
 pub enum Standing {
     /// An older key may still be in the queue.
     Queued,
-    /// No older key is left, but less than half of the lease's TTL is certain, as happens after an outage.
+    /// No older key is left, but less than half of the lease's TTL is certain, as happens after an
+    /// outage.
     AwaitingRenewal,
     /// The contender holds the lock until its lease's deadline.
     Holding,
-    /// The contender has lost the lock or its place in the queue, and its lease is no longer renewed.
+    /// The contender has lost the lock or its place in the queue, and its lease is no longer
+    /// renewed.
     Lost(Error),
 }
 
 /// A key in the queue for a lock.
 ///
-/// It watches that key, and the newest older one, so that a release wakes only one waiter. When that predecessor is
-/// deleted, or a watch has fallen behind the history and may have missed a delete, it reads its position again.
+/// It watches that key, and the newest older one, so that a release wakes only one waiter. When
+/// that predecessor is deleted, or a watch has fallen behind the history and may have missed a
+/// delete, it reads its position again.
 ///
-/// Call [`advance`](Self::advance) after any news about one of its [`ids`](Self::ids), and at the lease's deadline.
+/// Call [`advance`](Self::advance) after any news about one of its [`ids`](Self::ids), and at the
+/// lease's deadline.
 ///
 /// Invariant: unless the contender is lost, its key is watched or a read is in progress.
 #[derive(Debug)]
 pub struct Contender {
     request: LockRequest,
-    /// The `create_revision` of the contender's key. A later key with the same name has a different one.
+    /// The `create_revision` of the contender's key. A later key with the same name has a different
+    /// one.
     token: Revision,
     renewal: CallId,
     ttl: Duration,
@@ -151,8 +167,8 @@ impl Contender {
         [self.read, self.renewal, self.key_watch.into(), self.predecessor_watch.into()]
     }
 
-    /// Updates the standing, given the result of the read if it has finished. Returns whether the dispatcher
-    /// may have new actions.
+    /// Updates the standing, given the result of the read if it has finished. Returns whether the
+    /// dispatcher may have new actions.
     pub fn advance(
         &mut self,
         dispatcher: &mut Dispatcher,
@@ -185,14 +201,17 @@ impl Contender {
     ) -> Result<bool, Error> {
         let mut has_acted = read.is_some();
         if let Some(reply) = read.transpose()? {
-            let ResponseBody::Txn(result) = &reply.value else { return Err(Error::unexpected_result()) };
+            let ResponseBody::Txn(result) = &reply.value else {
+                return Err(Error::unexpected_result());
+            };
             self.on_position(dispatcher, result, reply.revision)?;
         }
         for watch in [self.key_watch, self.predecessor_watch] {
             while dispatcher.watches.contains(watch) {
                 match dispatcher.take_changes(watch) {
                     Ok(None) => break,
-                    Ok(Some(changes)) if changes.events.iter().all(|event| event.kind == EventKind::Put) => {}
+                    Ok(Some(changes))
+                        if changes.events.iter().all(|event| event.kind == EventKind::Put) => {}
                     Ok(Some(_)) if watch == self.key_watch => return Err(Error::LockLost),
                     Ok(Some(_)) | Err(Error::Store(StoreError::Compacted { .. })) => {
                         dispatcher.cancel_watch(watch);
@@ -203,7 +222,8 @@ impl Contender {
             }
         }
         let is_watching = dispatcher.watches.contains(self.key_watch)
-            && (self.standing != Standing::Queued || dispatcher.watches.contains(self.predecessor_watch));
+            && (self.standing != Standing::Queued
+                || dispatcher.watches.contains(self.predecessor_watch));
         if !is_watching && !self.is_reading {
             self.read_position(dispatcher, now);
         }
@@ -211,17 +231,21 @@ impl Contender {
         Ok(has_acted)
     }
 
-    /// Starts reading the contender's position. Having no predecessor is not enough to hold the lock: the
-    /// contender's lease may have expired while it waited, and a later contender would then have none either.
+    /// Starts reading the contender's position. Having no predecessor is not enough to hold the
+    /// lock: the contender's lease may have expired while it waited, and a later contender would
+    /// then have none either.
     fn read_position(&mut self, dispatcher: &mut Dispatcher, now: Instant) {
-        let older =
-            RevisionBounds { max: Revision(self.token.0.saturating_sub(1)), ..RevisionBounds::default() };
+        let older = RevisionBounds {
+            max: Revision(self.token.0.saturating_sub(1)),
+            ..RevisionBounds::default()
+        };
         let txn = Txn::default().when(self.exists()).then(self.request.newest(older));
         dispatcher.begin_as(self.read, now, Instant::MAX, RequestBody::Read { txn, stale: false });
         self.is_reading = true;
     }
 
-    /// Handles the position at `revision`, from a transaction whose first result is the predecessor.
+    /// Handles the position at `revision`, from a transaction whose first result is the
+    /// predecessor.
     fn on_position(
         &mut self,
         dispatcher: &mut Dispatcher,
@@ -250,7 +274,12 @@ impl Contender {
             }
         }
         if !dispatcher.watches.contains(self.key_watch) {
-            dispatcher.watches.open(self.key_watch, KeyRange::key(self.key().clone()), options, None);
+            dispatcher.watches.open(
+                self.key_watch,
+                KeyRange::key(self.key().clone()),
+                options,
+                None,
+            );
         }
         Ok(())
     }
@@ -264,7 +293,9 @@ impl Contender {
             (Standing::AwaitingRenewal, _) if now + self.ttl / 2 < lease.deadline => {
                 self.standing = Standing::Holding
             }
-            (Standing::AwaitingRenewal, Some(error)) if !error.is_transient() => return Err(error.clone()),
+            (Standing::AwaitingRenewal, Some(error)) if !error.is_transient() => {
+                return Err(error.clone());
+            }
             _ => {}
         }
         Ok(())

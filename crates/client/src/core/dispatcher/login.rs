@@ -1,7 +1,7 @@
 //! Logs the client in when a node asks for a user, and again whenever its token has ended.
 //!
-//! The calls that were rejected wait for that one login, and are then retried. A write keeps its id, so it is still
-//! applied at most once.
+//! The calls that were rejected wait for that one login, and are then retried. A write keeps its
+//! id, so it is still applied at most once.
 
 use std::collections::BTreeSet;
 
@@ -18,12 +18,13 @@ use super::calls::Wake;
 use super::{DEFAULT_TIMEOUT, Dispatcher};
 use crate::core::error::Error;
 
-/// After each wrong password in a row, the next login starts this much later. Lease renewals would otherwise keep
-/// guessing, and delay all logins from the client's host.
+/// After each wrong password in a row, the next login starts this much later. Lease renewals would
+/// otherwise keep guessing, and delay all logins from the client's host.
 const FAILURE_PAUSE: Duration = Duration::from_millis(500);
 /// The number of failures from which the pause no longer grows.
 const MAX_FAILURES: u32 = 20;
-/// The shortest timeout of a login. It needs bcrypt and a write, so the timeout of a read may never be enough for it.
+/// The shortest timeout of a login. It needs bcrypt and a write, so the timeout of a read may never
+/// be enough for it.
 const MIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The client's credentials, and the state of its login.
@@ -43,17 +44,20 @@ pub(super) struct Login {
     waiting: BTreeSet<CallId>,
     /// The number of logins that have failed since the last success, and when the last one began.
     failures: (u32, Instant),
-    /// Whether the cluster is known to understand proofs. One of release 0.1 does not, and needs none.
+    /// Whether the cluster is known to understand proofs. One of release 0.1 does not, and needs
+    /// none.
     pub(super) is_supported: bool,
 }
 
 impl Login {
-    /// Returns the request that makes `body` for `requester` or, if that names no user, for the client's user.
+    /// Returns the request that makes `body` for `requester` or, if that names no user, for the
+    /// client's user.
     pub(super) fn wrap(&self, mut requester: Requester, body: RequestBody) -> RequestBody {
         if !self.is_supported {
             requester.proof = None;
         } else if self.proof.is_some() && !matches!(body.properties().subject, Subject::Status) {
-            // The status needs no user, and must stay available while there is no leader to log in with.
+            // The status needs no user, and must stay available while there is no leader to log in
+            // with.
             requester.proof = requester.proof.or_else(|| self.proof.clone());
         }
         requester.wrap(body)
@@ -65,8 +69,8 @@ impl Login {
 }
 
 impl Dispatcher {
-    /// Makes the dispatcher log in as this user once the cluster asks for one. `seed` must be random and secret, because
-    /// the tokens follow from it.
+    /// Makes the dispatcher log in as this user once the cluster asks for one. `seed` must be
+    /// random and secret, because the tokens follow from it.
     pub fn set_user(&mut self, name: String, password: Secret, seed: [u8; 32]) {
         self.login.user = Some((name, password, StdRng::from_seed(seed)));
     }
@@ -79,8 +83,14 @@ impl Dispatcher {
         }
     }
 
-    /// Handles the rejection of the attempt `request` for lack of a valid user. Returns whether the call is retried.
-    pub(super) fn retry_with_user(&mut self, pending: &mut Pending, now: Instant, request: u64) -> bool {
+    /// Handles the rejection of the attempt `request` for lack of a valid user. Returns whether the
+    /// call is retried.
+    pub(super) fn retry_with_user(
+        &mut self,
+        pending: &mut Pending,
+        now: Instant,
+        request: u64,
+    ) -> bool {
         let login = &mut self.login;
         if !std::mem::replace(&mut login.is_supported, true) {
             login.since = self.next_request;
@@ -122,7 +132,8 @@ impl Dispatcher {
         true
     }
 
-    /// Retries the calls that have waited for the login, or fails them if a new login would fail too.
+    /// Retries the calls that have waited for the login, or fails them if a new login would fail
+    /// too.
     pub(super) fn on_login_finished(&mut self, error: Option<Error>) {
         let (_, token) = self.login.running.take().expect("a login was running");
         if error.is_none() {

@@ -1,27 +1,28 @@
 //! The client's state machine: request routing, retries and failover, without any I/O.
 //!
-//! A [`Dispatcher`] decides which node gets a request, which sequence number a write has, when to try another
-//! node, and what to report in the end. It has no socket, thread or clock. Events and the time are passed in,
-//! [`Action`]s are pulled out, and the same inputs always give the same outputs. The blocking
-//! [`Client`](crate::Client) and `kv_client bench` drive it over TCP, and the simulator drives it over
-//! a simulated network.
+//! A [`Dispatcher`] decides which node gets a request, which sequence number a write has, when to
+//! try another node, and what to report in the end. It has no socket, thread or clock. Events and
+//! the time are passed in, [`Action`]s are pulled out, and the same inputs always give the same
+//! outputs. The blocking [`Client`](crate::Client) and `kv_client bench` drive it over TCP, and the
+//! simulator drives it over a simulated network.
 //!
 //! # Many calls in flight
 //!
-//! Any number of calls may be in progress, and they may take effect in any order. They share the connections
-//! and one view of the cluster, but each has its own attempts, timers and outcome. Writes take their sequence
-//! numbers from as many ephemeral sessions as they need. A response or a timer visits only its own call, and a
-//! dial or a lost connection only the calls that depend on it. Only a new leader visits all calls.
+//! Any number of calls may be in progress, and they may take effect in any order. They share the
+//! connections and one view of the cluster, but each has its own attempts, timers and outcome.
+//! Writes take their sequence numbers from as many ephemeral sessions as they need. A response or a
+//! timer visits only its own call, and a dial or a lost connection only the calls that depend on
+//! it. Only a new leader visits all calls.
 //!
 //! # Routing and retries
 //!
-//! A write goes to the leader, if a server hello or a `NotLeader` redirect has named one. Otherwise it goes
-//! to any node, which holds it for up to 150 ms while waiting for a leader. A read goes to the first of the
-//! caller's endpoints that responds. Every attempt of a write has the same client id and sequence number, so
-//! the write is applied once however many attempts arrive.
+//! A write goes to the leader, if a server hello or a `NotLeader` redirect has named one. Otherwise
+//! it goes to any node, which holds it for up to 150 ms while waiting for a leader. A read goes to
+//! the first of the caller's endpoints that responds. Every attempt of a write has the same client
+//! id and sequence number, so the write is applied once however many attempts arrive.
 //!
-//! If a node does not respond within the *hedge delay*, the dispatcher also sends the request to all other
-//! nodes ("fans out").
+//! If a node does not respond within the *hedge delay*, the dispatcher also sends the request to
+//! all other nodes ("fans out").
 //!
 //! | event | reaction |
 //! |---|---|
@@ -39,55 +40,57 @@
 //! | a request for the leader is overdue by half of [`GIVE_UP`] | ask for the node's status, whose response is progress |
 //! | a connection makes no progress for [`GIVE_UP`] after the hedge delay | close it and redial |
 //!
-//! The hedge delay for the leader is short because hedging is cheap: followers hold the attempt, and drop it
-//! if the leader turns out to be healthy. It is longer for a follower, which may legitimately hold a request
-//! for 150 ms. There is no exponential backoff: in a cluster of this size, retries do less harm than a client
-//! that sleeps past the end of an election. Each node is tried once per round, or twice if its connection
-//! broke, so a redirect loop costs only one round.
+//! The hedge delay for the leader is short because hedging is cheap: followers hold the attempt,
+//! and drop it if the leader turns out to be healthy. It is longer for a follower, which may
+//! legitimately hold a request for 150 ms. There is no exponential backoff: in a cluster of this
+//! size, retries do less harm than a client that sleeps past the end of an election. Each node is
+//! tried once per round, or twice if its connection broke, so a redirect loop costs only one round.
 //!
-//! Thousands of watches that all retried so often would keep a core busy during an outage. So while more than
-//! [`PROBING_CALLS`] calls are pausing, their pauses grow with their number, and together they retry about as
-//! often as twice that many calls would. The first success cuts every pause back to its usual length.
+//! Thousands of watches that all retried so often would keep a core busy during an outage. So while
+//! more than [`PROBING_CALLS`] calls are pausing, their pauses grow with their number, and together
+//! they retry about as often as twice that many calls would. The first success cuts every pause
+//! back to its usual length.
 //!
 //! # Slow connections
 //!
-//! Only about 100 ms' worth of requests, and at most 4 MiB per size class, is written to a connection ahead of
-//! the node's responses. Further attempts wait in the dispatcher, where small ones overtake large ones, and
-//! are discarded if their call ends. The hedge delay and [`GIVE_UP`] are extended by the time that the
-//! connection needs for the bytes ahead. A request of more than 32 KiB never fans out: it goes to one more
-//! node each time that an attempt is overdue.
+//! Only about 100 ms' worth of requests, and at most 4 MiB per size class, is written to a
+//! connection ahead of the node's responses. Further attempts wait in the dispatcher, where small
+//! ones overtake large ones, and are discarded if their call ends. The hedge delay and [`GIVE_UP`]
+//! are extended by the time that the connection needs for the bytes ahead. A request of more than
+//! 32 KiB never fans out: it goes to one more node each time that an attempt is overdue.
 //!
-//! A frozen node looks like a slow connection, so the hedge delay grows by at most half of the call's remaining
-//! time (or [`GIVE_UP`], if that is longer), and not at all for a small read. While a write waits out that
-//! extension, a request without payload is hedged in its place, and finds a new leader for it.
+//! A frozen node looks like a slow connection, so the hedge delay grows by at most half of the
+//! call's remaining time (or [`GIVE_UP`], if that is longer), and not at all for a small read.
+//! While a write waits out that extension, a request without payload is hedged in its place, and
+//! finds a new leader for it.
 //!
 //! # Endpoints of different clusters
 //!
-//! A node that restarts without its data may bootstrap a cluster that lists none of the other members. So
-//! before the dispatcher sends anything to the first cluster that responds, it dials every endpoint that this
-//! cluster does not list, and waits up to [`ENDPOINT_CHECK_TIMEOUT`] for them. If one names another cluster,
-//! every request fails with [`Error::DifferentClusters`]. The same happens if the first responder leads alone
-//! and an endpoint has another leader, in the same or a later term. Each endpoint is checked once in the life
-//! of a dispatcher.
+//! A node that restarts without its data may bootstrap a cluster that lists none of the other
+//! members. So before the dispatcher sends anything to the first cluster that responds, it dials
+//! every endpoint that this cluster does not list, and waits up to [`ENDPOINT_CHECK_TIMEOUT`] for
+//! them. If one names another cluster, every request fails with [`Error::DifferentClusters`]. The
+//! same happens if the first responder leads alone and an endpoint has another leader, in the same
+//! or a later term. Each endpoint is checked once in the life of a dispatcher.
 //!
 //! # A replaced cluster
 //!
-//! A dispatcher stays with the first cluster that it reached, and `kvstore restore` creates a new one. Every
-//! watch and call fails with [`Error::ClusterReplaced`], permanently, once both of these have held for
-//! [`REPLACEMENT_DELAY`]:
+//! A dispatcher stays with the first cluster that it reached, and `kvstore restore` creates a new
+//! one. Every watch and call fails with [`Error::ClusterReplaced`], permanently, once both of these
+//! have held for [`REPLACEMENT_DELAY`]:
 //!
 //! - No node of the dispatcher's cluster responds at any known address.
-//! - Another cluster responds at all of the caller's endpoints, or at the addresses of a majority of the
-//!   members.
+//! - Another cluster responds at all of the caller's endpoints, or at the addresses of a majority
+//!   of the members.
 //!
-//! Anything less counts as an outage, because a stray node may be using the address of a member that is down.
-//! A [proxy](Dispatcher::become_proxy) applies its own rule instead.
+//! Anything less counts as an outage, because a stray node may be using the address of a member
+//! that is down. A [proxy](Dispatcher::become_proxy) applies its own rule instead.
 //!
 //! # Results
 //!
 //! A request finishes with a result, a definite error, or [`Error::Unknown`]. The tables in
-//! `crates/client/src/core/attempts.rs` give the rules. Once an attempt of a write may be in a log, the rejection of
-//! a later attempt generally cannot make the failure definite.
+//! `crates/client/src/core/attempts.rs` give the rules. Once an attempt of a write may be in a log,
+//! the rejection of a later attempt generally cannot make the failure definite.
 
 mod background;
 mod call;
@@ -134,53 +137,59 @@ pub use super::watches::{WatchId, WatchStatus};
 
 /// The minimum time to wait for the leader before also sending the request to other nodes.
 ///
-/// The actual delay is twice the leader's recent write latency, if that is longer. The extra attempts are
-/// cheap only if the leader is down. They would slow a busy leader further, which would cause even more extra
-/// attempts.
+/// The actual delay is twice the leader's recent write latency, if that is longer. The extra
+/// attempts are cheap only if the leader is down. They would slow a busy leader further, which
+/// would cause even more extra attempts.
 pub const LEADER_HEDGE_DELAY: Duration = Duration::from_millis(100);
-/// The maximum time to wait for the leader before also trying other nodes, however slow it has been recently.
+/// The maximum time to wait for the leader before also trying other nodes, however slow it has been
+/// recently.
 pub const LEADER_HEDGE_DELAY_MAX: Duration = Duration::from_secs(1);
-/// How long to wait for a follower that was sent a leader-only request before also trying other nodes. It
-/// exceeds the 150 ms for which a follower may hold the request while it waits for a leader.
+/// How long to wait for a follower that was sent a leader-only request before also trying other
+/// nodes. It exceeds the 150 ms for which a follower may hold the request while it waits for a
+/// leader.
 pub const PARKED_HEDGE_DELAY: Duration = Duration::from_millis(200);
-/// How long to wait for a read before also trying other nodes. The node may have to wait for an election to
-/// finish.
+/// How long to wait for a read before also trying other nodes. The node may have to wait for an
+/// election to finish.
 pub const READ_HEDGE_DELAY: Duration = Duration::from_millis(250);
-/// How long to wait for a leadership transfer before also trying other nodes. The response comes only once
-/// the new leader is elected.
+/// How long to wait for a leadership transfer before also trying other nodes. The response comes
+/// only once the new leader is elected.
 pub const TRANSFER_HEDGE_DELAY: Duration = Duration::from_secs(2);
-/// How long to wait for the first chunk of an export before also trying other nodes. It is long because each node
-/// that is asked reads all pairs, and keeps an export that is not used for 30 seconds.
+/// How long to wait for the first chunk of an export before also trying other nodes. It is long
+/// because each node that is asked reads all pairs, and keeps an export that is not used for 30
+/// seconds.
 pub const EXPORT_HEDGE_DELAY: Duration = Duration::from_secs(10);
-/// How long a request waits for the check that endpoints missing from the member list are not in a different
-/// cluster. The wait is also limited to a quarter of the request's timeout.
+/// How long a request waits for the check that endpoints missing from the member list are not in a
+/// different cluster. The wait is also limited to a quarter of the request's timeout.
 pub const ENDPOINT_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a connection with an overdue response may go without sending or receiving any bytes before the
-/// dispatcher closes it.
+/// How long a connection with an overdue response may go without sending or receiving any bytes
+/// before the dispatcher closes it.
 pub const GIVE_UP: Duration = Duration::from_secs(1);
-/// The minimum pause after every node has been tried without success, before the nodes are tried again.
+/// The minimum pause after every node has been tried without success, before the nodes are tried
+/// again.
 pub const PAUSE_MIN: Duration = Duration::from_millis(2);
-/// The maximum pause after every node has been tried without success, before the nodes are tried again.
+/// The maximum pause after every node has been tried without success, before the nodes are tried
+/// again.
 pub const PAUSE_MAX: Duration = Duration::from_millis(20);
 /// Each time this many more calls are pausing, a new pause may be up to [`PAUSE_MAX`] longer.
 pub const PROBING_CALLS: usize = 64;
-/// A write whose attempts were all rejected is not retried this close to its deadline. The response might
-/// come too late, which would turn a definite failure into an unknown outcome.
+/// A write whose attempts were all rejected is not retried this close to its deadline. The response
+/// might come too late, which would turn a definite failure into an unknown outcome.
 const LAST_ATTEMPT_MARGIN: Duration = Duration::from_millis(100);
-/// The initial delay before a dispatcher opens a spare (not yet needed) connection to one more node. Jitter
-/// makes the delay up to twice as long. If the leader dies, that node can then be used without a dial and a
-/// handshake.
+/// The initial delay before a dispatcher opens a spare (not yet needed) connection to one more
+/// node. Jitter makes the delay up to twice as long. If the leader dies, that node can then be used
+/// without a dial and a handshake.
 pub const SPARE_PAUSE_MIN: Duration = Duration::from_millis(500);
-/// The maximum delay between two dials that open a connection in advance of a failover. The delay doubles
-/// after each dial, because a node may be down permanently.
+/// The maximum delay between two dials that open a connection in advance of a failover. The delay
+/// doubles after each dial, because a node may be down permanently.
 pub const SPARE_PAUSE_MAX: Duration = Duration::from_secs(64);
-/// The time limit of a call whose caller has chosen none. A cluster serves with syncs of up to 5 seconds, and a write
-/// can wait for three of them.
+/// The time limit of a call whose caller has chosen none. A cluster serves with syncs of up to 5
+/// seconds, and a write can wait for three of them.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(20);
-/// A snapshot or backup request fails before its deadline if no node has been working on it for this long.
+/// A snapshot or backup request fails before its deadline if no node has been working on it for
+/// this long.
 pub const TAKEN_WITHIN: Duration = Duration::from_secs(5);
-/// The factor by which the pause before a retry is multiplied after a `Busy` error. The node's full queue
-/// needs time to drain, not more requests.
+/// The factor by which the pause before a retry is multiplied after a `Busy` error. The node's full
+/// queue needs time to drain, not more requests.
 pub const BUSY_FACTOR: u32 = 5;
 
 /// The next thing that the code driving a [`Dispatcher`] must do.
@@ -220,36 +229,41 @@ pub enum Action {
     },
 }
 
-/// A successful response from a node, with details of how it was served. The body is never an error.
+/// A successful response from a node, with details of how it was served. The body is never an
+/// error.
 pub type Completion = Reply<ResponseBody>;
 
 /// An attempt that has no response yet. Its call may already have finished.
 #[derive(Clone, Copy, Debug)]
 struct InFlight {
     call: CallId,
-    /// The ephemeral session of a write, which must not be closed while the attempt may still arrive.
+    /// The ephemeral session of a write, which must not be closed while the attempt may still
+    /// arrive.
     session: Option<SessionKey>,
 }
 
 /// The state machine of one client. See the [module documentation](self) for its retry rules.
 ///
-/// Start calls with [`begin_write`](Self::begin_write) or [`begin`](Self::begin), and report events with the
-/// `on_…` methods. After one or more of these, call [`pull`](Self::pull) until it returns [`Action::Wait`].
-/// Send every [`close_request`](Self::close_request) before dropping the dispatcher.
+/// Start calls with [`begin_write`](Self::begin_write) or [`begin`](Self::begin), and report events
+/// with the `on_…` methods. After one or more of these, call [`pull`](Self::pull) until it returns
+/// [`Action::Wait`]. Send every [`close_request`](Self::close_request) before dropping the
+/// dispatcher.
 ///
 /// Invariants:
 ///
 /// - Every call finishes by its deadline.
 /// - All attempts of a write have the same id, unless none can have been applied.
 /// - Every attempt that a call awaits is in `in_flight`, and its connection is open.
-/// - `queues` has an entry for exactly the open connections. An attempt that waits in one is awaited by its call.
+/// - `queues` has an entry for exactly the open connections. An attempt that waits in one is
+///   awaited by its call.
 /// - Once a server hello has named a cluster, only connections to nodes of that cluster are kept.
 #[derive(Debug)]
 pub struct Dispatcher {
     known: KnownNodes,
     ephemeral: EphemeralSessions,
     calls: Calls,
-    /// The calls that are pausing, each with the time at which its pause ends if another call succeeds.
+    /// The calls that are pausing, each with the time at which its pause ends if another call
+    /// succeeds.
     pausing: BTreeMap<CallId, Instant>,
     watches: Watches,
     leases: Leases,
@@ -260,7 +274,8 @@ pub struct Dispatcher {
     /// The attempts without a response, by connection and request id.
     in_flight: BTreeMap<(LinkId, u64), InFlight>,
     queues: BTreeMap<LinkId, SendQueue>,
-    /// Whether the caller may retry a write with an unknown outcome, so that the cluster must keep its result.
+    /// Whether the caller may retry a write with an unknown outcome, so that the cluster must keep
+    /// its result.
     keeps_unknown_writes: bool,
     /// The results that the driver has not pulled yet.
     finished: VecDeque<Action>,
@@ -269,19 +284,20 @@ pub struct Dispatcher {
     cluster_clock: ClusterClock,
     /// The highest revision that any node has reported.
     revision: Revision,
-    /// When to connect to one more node in advance of a failover, and the minimum delay before the connection
-    /// after that.
+    /// When to connect to one more node in advance of a failover, and the minimum delay before the
+    /// connection after that.
     next_spare: (Instant, Duration),
-    /// The leader's recent write latency: an exponential moving average that gives the newest sample a weight
-    /// of 1/4.
+    /// The leader's recent write latency: an exponential moving average that gives the newest
+    /// sample a weight of 1/4.
     usual: Duration,
     next_request: u64,
     rng: StdRng,
 }
 
 impl Dispatcher {
-    /// Creates a dispatcher for these `HOST:PORT` endpoints, in order of preference. `seed` determines the
-    /// jitter and the random half of the client id, so every client of a cluster needs a different seed.
+    /// Creates a dispatcher for these `HOST:PORT` endpoints, in order of preference. `seed`
+    /// determines the jitter and the random half of the client id, so every client of a cluster
+    /// needs a different seed.
     #[must_use]
     pub fn new(endpoints: &[String], seed: u64) -> Self {
         Self {
@@ -308,8 +324,8 @@ impl Dispatcher {
         }
     }
 
-    /// Starts a write. It uses the caller's id if one is given, and otherwise the next sequence number of an
-    /// ephemeral session.
+    /// Starts a write. It uses the caller's id if one is given, and otherwise the next sequence
+    /// number of an ephemeral session.
     pub fn begin_write(
         &mut self,
         now: Instant,
@@ -334,8 +350,8 @@ impl Dispatcher {
 
     /// Sends every attempt of a call that has just begun on behalf of `caller`.
     ///
-    /// The nodes check that user's roles for every retry. They accept the name in a caller's certificate only from a
-    /// client whose own certificate is for the user `root`.
+    /// The nodes check that user's roles for every retry. They accept the name in a caller's
+    /// certificate only from a client whose own certificate is for the user `root`.
     ///
     /// # Panics
     /// Panics if an attempt has already been sent.
@@ -367,8 +383,9 @@ impl Dispatcher {
         self.link_actions.push_back(Action::Dial { link, address });
     }
 
-    /// Abandons a call, so that it is not retried and reports no result. Attempts that have not been sent are
-    /// discarded, but a write may still be applied. A call that has already finished still reports its result.
+    /// Abandons a call, so that it is not retried and reports no result. Attempts that have not
+    /// been sent are discarded, but a write may still be applied. A call that has already finished
+    /// still reports its result.
     pub fn cancel(&mut self, call: CallId) {
         if let Some(pending) = self.calls.take(call) {
             self.release(&pending, true);
@@ -377,28 +394,31 @@ impl Dispatcher {
         }
     }
 
-    /// Lets the cluster discard the results of writes that fail with [`Error::Unknown`]. Call this if such
-    /// writes are never retried under their ids. By default, each one leaves its session behind for ten minutes
-    /// to keep the result, and later writes open a new one.
+    /// Lets the cluster discard the results of writes that fail with [`Error::Unknown`]. Call this
+    /// if such writes are never retried under their ids. By default, each one leaves its session
+    /// behind for ten minutes to keep the result, and later writes open a new one.
     pub fn discard_unknown_writes(&mut self) {
         self.keeps_unknown_writes = false;
     }
 
-    /// Returns a request that closes one ephemeral session, and the connection to send it on. The caller need
-    /// not wait for the response. Returns `None` if no session is left that is safe to close, or if no open
-    /// connection leads to the leader.
+    /// Returns a request that closes one ephemeral session, and the connection to send it on. The
+    /// caller need not wait for the response. Returns `None` if no session is left that is safe to
+    /// close, or if no open connection leads to the leader.
     pub fn close_request(&mut self) -> Option<(LinkId, Request)> {
         let (link, unresponsive_leader) = self.known.path_to_leader()?;
         let WriteId { client, sequence } = self.ephemeral.take_to_close()?;
         let operation = Operation::CloseSession { client: client.clone() };
-        let body = RequestBody::Write(Write { client, sequence, acknowledged: sequence, operation });
+        let body =
+            RequestBody::Write(Write { client, sequence, acknowledged: sequence, operation });
         Some((link, Request { unresponsive_leader, ..self.tracked_request(link, body) }))
     }
 
-    /// Builds a request that is never retried, but whose response on `link` counts as a sign of life.
+    /// Builds a request that is never retried, but whose response on `link` counts as a sign of
+    /// life.
     fn tracked_request(&mut self, link: LinkId, body: RequestBody) -> Request {
         let request = self.untracked_request(body);
-        self.in_flight.insert((link, request.id), InFlight { call: self.calls.take_id(), session: None });
+        self.in_flight
+            .insert((link, request.id), InFlight { call: self.calls.take_id(), session: None });
         request
     }
 
@@ -412,9 +432,11 @@ impl Dispatcher {
         let Some(index) = self.known.by_link(link) else { return };
         let Some(is_news) = self.known.on_connected(link, index, server_hello) else {
             return match server_hello.cluster {
-                Some(cluster) => {
-                    self.give_up(now, link, LastError::in_other_cluster(cluster, server_hello.revision))
-                }
+                Some(cluster) => self.give_up(
+                    now,
+                    link,
+                    LastError::in_other_cluster(cluster, server_hello.revision),
+                ),
                 None => self.on_empty_node(now, index),
             };
         };
@@ -465,12 +487,16 @@ impl Dispatcher {
         }
     }
 
-    /// Sends no more attempts on an established connection, and closes it once no call awaits a response there.
+    /// Sends no more attempts on an established connection, and closes it once no call awaits a
+    /// response there.
     ///
-    /// The node cannot be used in the meantime. So this does nothing while the connection has a backlog or a slow
-    /// call, such as a snapshot, and the caller must repeat it until the connection is closed.
+    /// The node cannot be used in the meantime. So this does nothing while the connection has a
+    /// backlog or a slow call, such as a snapshot, and the caller must repeat it until the
+    /// connection is closed.
     pub(crate) fn replace_connection(&mut self, link: LinkId, why: &'static str) {
-        let Some((index, queue)) = self.known.by_link(link).zip(self.queues.get(&link)) else { return };
+        let Some((index, queue)) = self.known.by_link(link).zip(self.queues.get(&link)) else {
+            return;
+        };
         let has_slow_call = (self.in_flight.range((link, 0)..=(link, u64::MAX)))
             .filter_map(|(_, sent)| self.calls.get(sent.call))
             .flat_map(|pending| pending.attempts.in_flight())
@@ -486,10 +512,12 @@ impl Dispatcher {
         self.link_actions.push_back(Action::Close { link });
     }
 
-    /// Reports that `request` could not be completely written. The caller must report the loss of the
-    /// connection next. The node is not tried again before that.
+    /// Reports that `request` could not be completely written. The caller must report the loss of
+    /// the connection next. The node is not tried again before that.
     pub fn on_not_sent(&mut self, now: Instant, link: LinkId, request: u64) {
-        let Some(InFlight { call, session }) = self.in_flight.remove(&(link, request)) else { return };
+        let Some(InFlight { call, session }) = self.in_flight.remove(&(link, request)) else {
+            return;
+        };
         let index = self.known.by_link(link).expect("a lost link has no attempts in flight");
         session.into_iter().for_each(|session| self.ephemeral.on_attempt_ended(session, true));
         self.calls.wake(call, |pending| {
@@ -501,12 +529,13 @@ impl Dispatcher {
         });
     }
 
-    /// Reports that part of a message arrived on `link`, or that output was written after the connection had
-    /// been full. This postpones the connection's timeout. `arriving` is the request id in that message, or
-    /// `None` for output.
+    /// Reports that part of a message arrived on `link`, or that output was written after the
+    /// connection had been full. This postpones the connection's timeout. `arriving` is the request
+    /// id in that message, or `None` for output.
     pub fn on_progress(&mut self, now: Instant, link: LinkId, arriving: Option<u64>) {
         if let Some(index) = self.known.by_link(link) {
-            let is_of_call = arriving.is_none_or(|request| self.in_flight.contains_key(&(link, request)));
+            let is_of_call =
+                arriving.is_none_or(|request| self.in_flight.contains_key(&(link, request)));
             self.known.on_progress(index, now, is_of_call);
             self.watches.on_heard(now, link);
         }
@@ -535,15 +564,18 @@ impl Dispatcher {
             (body, Some(asked)) => asked.is_answered_by(body),
             (body, None) => matches!(body, ResponseBody::Written { .. }),
         };
-        sent.session.into_iter().for_each(|session| self.ephemeral.on_attempt_ended(session, settles));
+        sent.session
+            .into_iter()
+            .for_each(|session| self.ephemeral.on_attempt_ended(session, settles));
         if asked.is_none() {
             return self.on_stream_frame(now, index, link, response);
         }
         let mut pending = self.calls.take(sent.call).expect("the call is in progress");
-        let attempt = pending.attempts.on_answered(response.id, link, settles).expect("it is in flight");
+        let attempt =
+            pending.attempts.on_answered(response.id, link, settles).expect("it is in flight");
         self.known.on_not_awaited(link);
-        // This node was in no cluster when it sent its server hello. Close the connection, because only a new
-        // server hello can show which cluster the node joins.
+        // This node was in no cluster when it sent its server hello. Close the connection, because
+        // only a new server hello can show which cluster the node joins.
         if self.known.links_without_cluster().any(|other| other == link) {
             self.known.drain(index, NO_CLUSTER);
         }
@@ -563,18 +595,25 @@ impl Dispatcher {
             }
             self.advance_watches(now);
             self.begin_background_calls(now);
-            if let Some(action) = self.link_actions.pop_front().or_else(|| self.finished.pop_front()) {
+            if let Some(action) =
+                self.link_actions.pop_front().or_else(|| self.finished.pop_front())
+            {
                 return action;
             }
             let Some(pending) = self.calls.take_due(now) else {
-                // Waiting attempts come last, so that those of calls that are ending now are not sent.
+                // Waiting attempts come last, so that those of calls that are ending now are not
+                // sent.
                 if let Some(action) = self.next_queued(now) {
                     return action;
                 }
                 if self.close_stalled_link(now) {
                     continue;
                 }
-                let until = self.calls.next_due().min(self.known.next_dial_timeout()).min(self.next_stall());
+                let until = self
+                    .calls
+                    .next_due()
+                    .min(self.known.next_dial_timeout())
+                    .min(self.next_stall());
                 return Action::Wait {
                     until: until.min(self.watches.next_due()).min(self.next_background_call()),
                 };
@@ -591,7 +630,8 @@ impl Dispatcher {
         !self.in_flight.is_empty()
     }
 
-    /// Returns the error that is delaying `call`, or `None` if the cause is unknown or the call has finished.
+    /// Returns the error that is delaying `call`, or `None` if the cause is unknown or the call has
+    /// finished.
     #[must_use]
     pub fn blocking_error(&self, call: CallId) -> Option<Error> {
         self.calls.get(call)?.blocking_error(&self.known)
@@ -609,7 +649,8 @@ impl Dispatcher {
         self.known.leaders().find_map(|node| node.id)
     }
 
-    /// Makes a dispatcher that has not connected yet use only nodes of the cluster that `other` uses.
+    /// Makes a dispatcher that has not connected yet use only nodes of the cluster that `other`
+    /// uses.
     pub fn use_cluster_of(&mut self, other: &Dispatcher) {
         self.known.use_cluster_of(&other.known);
     }
@@ -617,13 +658,20 @@ impl Dispatcher {
     /// Returns the id and address of every node whose id is known.
     #[must_use]
     pub fn members(&self) -> Vec<MemberAddress> {
-        let known = |node: &KnownNode| node.id.map(|id| MemberAddress { id, address: node.address.clone() });
+        let known = |node: &KnownNode| {
+            node.id.map(|id| MemberAddress { id, address: node.address.clone() })
+        };
         self.known.nodes().iter().filter_map(known).collect()
     }
 
     /// Returns the endpoints that the caller gave.
     pub(crate) fn endpoints(&self) -> BTreeSet<String> {
-        self.known.nodes().iter().filter(|node| node.given).map(|node| node.address.clone()).collect()
+        self.known
+            .nodes()
+            .iter()
+            .filter(|node| node.given)
+            .map(|node| node.address.clone())
+            .collect()
     }
 
     /// Returns the error from the last failed dial or request to the first endpoint.

@@ -1,4 +1,5 @@
-//! What a proxy, such as the gateway, needs in order to outlive the nodes and even the cluster that it started with.
+//! What a proxy, such as the gateway, needs in order to outlive the nodes and even the cluster that
+//! it started with.
 
 use std::collections::BTreeMap;
 
@@ -11,26 +12,30 @@ use super::{Absence, Dispatcher};
 impl Dispatcher {
     /// Changes four rules of a dispatcher that has not connected yet:
     ///
-    /// - It never fails with [`ClusterReplaced`](crate::Error::ClusterReplaced). Its owner judges the
-    ///   [`absences`](Self::absences) instead.
-    /// - While it has calls, it dials a member that is down about every 6 seconds, without backing off.
+    /// - It never fails with [`ClusterReplaced`](crate::Error::ClusterReplaced). Its owner judges
+    ///   the [`absences`](Self::absences) instead.
+    /// - While it has calls, it dials a member that is down about every 6 seconds, without backing
+    ///   off.
     /// - It does not use nodes without data, even for a status.
-    /// - Once no endpoint is a member, the members serve the requests that otherwise go only to the endpoints.
+    /// - Once no endpoint is a member, the members serve the requests that otherwise go only to the
+    ///   endpoints.
     ///
-    /// If `cluster` is given, with the address of one of its nodes, the dispatcher uses only that cluster.
+    /// If `cluster` is given, with the address of one of its nodes, the dispatcher uses only that
+    /// cluster.
     pub fn become_proxy(&mut self, cluster: Option<(ClusterId, String)>) {
         self.known.become_proxy(cluster);
     }
 
-    /// Restricts a dispatcher that has not connected yet to its one endpoint, which must be a node that relays every
-    /// request for the leader. The dispatcher then follows no redirect, and keeps its connection during an election.
+    /// Restricts a dispatcher that has not connected yet to its one endpoint, which must be a node
+    /// that relays every request for the leader. The dispatcher then follows no redirect, and keeps
+    /// its connection during an election.
     pub fn rely_on_relay(&mut self) {
         self.known.relies_on_relay = true;
     }
 
-    /// Keeps the watches on their connection while its node sends nothing. This suits only a node in the same
-    /// process, whose connection cannot fail unnoticed. Creating thousands of watches again on that node would delay
-    /// every other request.
+    /// Keeps the watches on their connection while its node sends nothing. This suits only a node
+    /// in the same process, whose connection cannot fail unnoticed. Creating thousands of watches
+    /// again on that node would delay every other request.
     pub fn keep_watches_on_slow_node(&mut self) {
         self.watches.stays_on_slow_node = true;
     }
@@ -46,10 +51,13 @@ impl Dispatcher {
         self.known.learn(members);
     }
 
-    /// Returns the addresses at which a dial has shown, at `since` or later, that no node of the cluster runs there.
+    /// Returns the addresses at which a dial has shown, at `since` or later, that no node of the
+    /// cluster runs there.
     #[must_use]
     pub fn absences(&self, since: Instant) -> BTreeMap<&str, Absence> {
         let nodes = self.known.nodes().iter().filter(|node| node.has_failed_dial_since(since));
-        nodes.filter_map(|node| Some((node.address.as_str(), node.last_error.as_ref()?.absence?))).collect()
+        nodes
+            .filter_map(|node| Some((node.address.as_str(), node.last_error.as_ref()?.absence?)))
+            .collect()
     }
 }

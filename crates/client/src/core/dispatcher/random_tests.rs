@@ -1,5 +1,5 @@
-//! Runs dispatchers against nodes that randomly do anything the protocol allows, and checks that every
-//! reported outcome is true.
+//! Runs dispatchers against nodes that randomly do anything the protocol allows, and checks that
+//! every reported outcome is true.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,8 +15,9 @@ const NODES: u64 = 3;
 
 type Name = (ClientId, Sequence);
 
-/// A model of a cluster whose leader changes constantly: all nodes share one state, and any of them may apply
-/// a write. Each write id is applied at most once, and never after its session has expired.
+/// A model of a cluster whose leader changes constantly: all nodes share one state, and any of them
+/// may apply a write. Each write id is applied at most once, and never after its session has
+/// expired.
 struct Cluster {
     seed: u64,
     rng: StdRng,
@@ -66,14 +67,16 @@ impl Cluster {
             }
             Action::Send { link, request } => {
                 assert!(self.links.contains_key(&link), "sent over a link that is not up");
-                // The dispatcher checks whether an unresponsive leader is only busy. This one never says so.
+                // The dispatcher checks whether an unresponsive leader is only busy. This one never
+                // says so.
                 if request.body == RequestBody::Status {
                     return;
                 }
                 let RequestBody::Write(write) = request.body else { panic!("not a write") };
                 let Operation::Put { key, .. } = &write.operation else { panic!("not a put") };
                 self.sent.entry(key.clone()).or_default().insert(name(&write));
-                let acknowledged = self.acknowledged.entry(write.client.clone()).or_insert(Sequence(0));
+                let acknowledged =
+                    self.acknowledged.entry(write.client.clone()).or_insert(Sequence(0));
                 *acknowledged = write.acknowledged.max(*acknowledged);
                 assert!(*acknowledged <= write.sequence, "an unfinished write was acknowledged");
                 self.held.push((link, request.id, write));
@@ -83,7 +86,8 @@ impl Cluster {
         }
     }
 
-    /// Drops a connection. Its attempts become `loose`, because the client cannot know whether they arrived.
+    /// Drops a connection. Its attempts become `loose`, because the client cannot know whether they
+    /// arrived.
     fn drop_link(&mut self, link: LinkId) {
         self.links.remove(&link);
         self.dials.retain(|(dial, _)| *dial != link);
@@ -109,9 +113,11 @@ impl Cluster {
             }
             5 => self.term += 1,
             _ if !self.held.is_empty() => {
-                let (link, id, write) = self.held.swap_remove(self.rng.random_range(0..self.held.len()));
+                let (link, id, write) =
+                    self.held.swap_remove(self.rng.random_range(0..self.held.len()));
                 let body = self.respond(&write);
-                let revision = Revision(self.applied.get(&name(&write)).copied().unwrap_or(self.revision));
+                let revision =
+                    Revision(self.applied.get(&name(&write)).copied().unwrap_or(self.revision));
                 dispatcher.on_response(
                     now,
                     link,
@@ -143,9 +149,11 @@ impl Cluster {
         dispatcher.on_connected(now, link, &server_hello);
     }
 
-    /// Applies a write unless it is a duplicate or its session has expired. Returns whether it was applied.
+    /// Applies a write unless it is a duplicate or its session has expired. Returns whether it was
+    /// applied.
     fn apply(&mut self, write: &Write) -> bool {
-        let is_new = !self.applied.contains_key(&name(write)) && !self.expired.contains(&write.client);
+        let is_new =
+            !self.applied.contains_key(&name(write)) && !self.expired.contains(&write.client);
         if is_new {
             self.revision += 1;
             self.applied.insert(name(write), self.revision);
@@ -155,8 +163,10 @@ impl Cluster {
 
     fn respond(&mut self, write: &Write) -> ResponseBody {
         let id = self.rng.random_range(1..=NODES);
-        let leader =
-            self.rng.random_bool(0.7).then(|| MemberAddress { id: NodeId(id), address: Self::address(id) });
+        let leader = self
+            .rng
+            .random_bool(0.7)
+            .then(|| MemberAddress { id: NodeId(id), address: Self::address(id) });
         let error = match self.rng.random_range(0..12) {
             0..4 => RequestError::NotLeader { term: Term(self.term), leader },
             4 => RequestError::NoLeader,
@@ -169,7 +179,9 @@ impl Cluster {
                 self.expired.insert(write.client.clone());
                 self.reject_expired(write)
             }
-            8 if self.rng.random_bool(0.2) => RequestError::TooLarge("by some other measure".into()),
+            8 if self.rng.random_bool(0.2) => {
+                RequestError::TooLarge("by some other measure".into())
+            }
             _ if self.expired.contains(&write.client) => self.reject_expired(write),
             _ => {
                 let cached = !self.apply(write);
@@ -179,8 +191,8 @@ impl Cluster {
         ResponseBody::Error(error)
     }
 
-    /// Builds a `SessionExpired` error. If the client id was never used, `unused` is set at random, because
-    /// only some nodes would still know that.
+    /// Builds a `SessionExpired` error. If the client id was never used, `unused` is set at random,
+    /// because only some nodes would still know that.
     fn reject_expired(&mut self, write: &Write) -> RequestError {
         let wrote = self.applied.keys().any(|(client, _)| *client == write.client);
         let unused = !wrote && self.rng.random_bool(0.5);
@@ -189,7 +201,8 @@ impl Cluster {
 
     /// Returns whether an attempt in flight could still apply the write with this id.
     fn may_yet_be_applied(&self, name_of_write: &Name) -> bool {
-        let is_it = |write: &Write| name(write) == *name_of_write && !self.expired.contains(&write.client);
+        let is_it =
+            |write: &Write| name(write) == *name_of_write && !self.expired.contains(&write.client);
         self.loose.iter().any(is_it) || self.held.iter().any(|(.., write)| is_it(write))
     }
 }
@@ -207,7 +220,8 @@ struct Counts {
     unknown: usize,
 }
 
-/// Runs `writes` writes under random events, with up to `in_flight` of them at a time, and checks each result.
+/// Runs `writes` writes under random events, with up to `in_flight` of them at a time, and checks
+/// each result.
 fn run_writes(
     dispatcher: &mut Dispatcher,
     cluster: &mut Cluster,
@@ -233,7 +247,8 @@ fn run_writes(
                     check_result(cluster, &key, result, counts);
                 }
                 Action::Wait { until } => {
-                    let is_in_time = now < until && running.values().all(|(_, deadline)| until <= *deadline);
+                    let is_in_time =
+                        now < until && running.values().all(|(_, deadline)| until <= *deadline);
                     assert!(is_in_time, "the wake-up time is in the past or after a deadline");
                     break;
                 }
@@ -246,7 +261,12 @@ fn run_writes(
 }
 
 /// Checks that the result of the write to `key` is true.
-fn check_result(cluster: &mut Cluster, key: &Bytes, result: Result<Completion, Error>, counts: &mut Counts) {
+fn check_result(
+    cluster: &mut Cluster,
+    key: &Bytes,
+    result: Result<Completion, Error>,
+    counts: &mut Counts,
+) {
     let sent = cluster.sent.remove(key).unwrap_or_default();
     let seed = cluster.seed;
     let applied = sent.iter().filter(|name| cluster.applied.contains_key(name)).count();
@@ -288,7 +308,9 @@ fn run_seeds(seeds: u64, writes: u64, in_flight: usize) {
         let mut cluster = Cluster::new(seed);
         run_writes(&mut dispatcher, &mut cluster, writes, in_flight, &mut counts);
         while let Some((_, request)) = dispatcher.close_request() {
-            let RequestBody::Write(write) = request.body else { panic!("the final request is not a write") };
+            let RequestBody::Write(write) = request.body else {
+                panic!("the final request is not a write")
+            };
             let Operation::CloseSession { client } = write.operation else {
                 panic!("the final write does not close the session")
             };

@@ -1,4 +1,5 @@
-//! The sending half of a dispatcher: chooses the node for each attempt of a call, and when to send it.
+//! The sending half of a dispatcher: chooses the node for each attempt of a call, and when to send
+//! it.
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Sequence;
@@ -63,15 +64,16 @@ impl Dispatcher {
             Some(_) => {
                 pending.pause_until = None;
                 self.pausing.remove(&pending.id);
-                // Skip nodes that another call has just failed to dial. Otherwise many calls with different
-                // pauses would dial a dead node continuously.
+                // Skip nodes that another call has just failed to dial. Otherwise many calls with
+                // different pauses would dial a dead node continuously.
                 pending.round = self.known.begin_round(|failed_at| now < failed_at + PAUSE_MIN);
             }
             None => {}
         }
         let to_leader = pending.asked.route() == Route::Leader;
         let within_hedge_delay = pending.attempts.is_within_hedge_delay();
-        // Every follower would relay its attempt, so a detour uses one at a time unless it is overdue.
+        // Every follower would relay its attempt, so a detour uses one at a time unless it is
+        // overdue.
         let fan_out = match to_leader && self.known.is_relaying(now) {
             true => pending.fan_out && !within_hedge_delay,
             false => pending.fan_out || to_leader && self.known.leader_is_demoted(now),
@@ -82,7 +84,8 @@ impl Dispatcher {
                 && !self.known.is_relaying(now)
                 && !self.known.leaders().any(|node| pending.awaits(node))
         };
-        // Parallel attempts of a large request would compete for the bandwidth that may be delaying it.
+        // Parallel attempts of a large request would compete for the bandwidth that may be delaying
+        // it.
         let is_parallel = fan_out && SizeClass::of(pending.payload_bytes) != SizeClass::Large;
         match pending.next_node(&self.known, now, fan_out) {
             Some(index) if !within_hedge_delay || is_parallel || is_untried_leader(index) => {
@@ -93,8 +96,8 @@ impl Dispatcher {
         }
     }
 
-    /// Moves a write whose session has expired to a new one, once all of its attempts have been rejected.
-    /// Returns the call's next step, or `None` if the write may be sent.
+    /// Moves a write whose session has expired to a new one, once all of its attempts have been
+    /// rejected. Returns the call's next step, or `None` if the write may be sent.
     fn replace_expired_session(&mut self, pending: &mut Pending) -> Option<Step> {
         if !pending.has_expired_session {
             return None;
@@ -110,13 +113,15 @@ impl Dispatcher {
         None
     }
 
-    /// Handles a call that has no node left to try in this round: waits for a recent dial, pauses before the
-    /// next round, or fails if another round cannot help.
+    /// Handles a call that has no node left to try in this round: waits for a recent dial, pauses
+    /// before the next round, or fails if another round cannot help.
     fn end_round(&mut self, pending: &mut Pending, now: Instant) -> Step {
-        if self.known.nodes().iter().any(|node| pending.may_try(node) && node.has_recent_dial(now)) {
+        if self.known.nodes().iter().any(|node| pending.may_try(node) && node.has_recent_dial(now))
+        {
             return self.wait(pending, now);
         }
-        // A refresh gets a single round, so that idle clients do not flood a cluster that has no leader.
+        // A refresh gets a single round, so that idle clients do not flood a cluster that has no
+        // leader.
         if matches!(pending.asked, Call::MemberRefresh) {
             return match pending.attempts.in_flight() {
                 [] => Step::Fail(pending.error_at_deadline(&self.known)),
@@ -125,9 +130,12 @@ impl Dispatcher {
         }
         let is_status_request =
             matches!(pending.asked, Call::Other(RequestBody::Status | RequestBody::Warnings));
-        let is_worth_a_round = |node: &KnownNode| pending.can_use(node) && !node.is_blocked(now, true);
+        let is_worth_a_round =
+            |node: &KnownNode| pending.can_use(node) && !node.is_blocked(now, true);
         match self.known.lost(pending.asked.route(), is_status_request) {
-            Some(error) if !self.known.is_dialling() => return Step::Fail(pending.early_error(error)),
+            Some(error) if !self.known.is_dialling() => {
+                return Step::Fail(pending.early_error(error));
+            }
             None if self.known.nodes().iter().any(is_worth_a_round) => self.pause(pending, now, 1),
             // A pending dial or an overdue attempt may still succeed.
             _ => {}
@@ -135,8 +143,8 @@ impl Dispatcher {
         self.wait(pending, now)
     }
 
-    /// Checks that endpoints missing from the member list are not in a different cluster. Returns the next
-    /// step of that check, or `None` if the request may be sent.
+    /// Checks that endpoints missing from the member list are not in a different cluster. Returns
+    /// the next step of that check, or `None` if the request may be sent.
     fn check_endpoints(&mut self, pending: &Pending, now: Instant) -> Option<Step> {
         if let Some(error) = self.known.conflict() {
             return Some(Step::Fail(pending.early_error(error)));
@@ -146,11 +154,12 @@ impl Dispatcher {
         }
         let since = self.known.checking_since()?;
         let until = since + ENDPOINT_CHECK_TIMEOUT.min(pending.deadline.since(pending.began) / 4);
-        (now < until).then_some(Step::Wait(Wake { at: until.min(pending.deadline), on_link_change: true }))
+        (now < until)
+            .then_some(Step::Wait(Wake { at: until.min(pending.deadline), on_link_change: true }))
     }
 
-    /// Sends an attempt to node `index` if it is connected. Otherwise dials it, or waits for its pending
-    /// dial.
+    /// Sends an attempt to node `index` if it is connected. Otherwise dials it, or waits for its
+    /// pending dial.
     fn send_or_dial(&mut self, pending: &mut Pending, index: usize, now: Instant) -> Step {
         match self.known.node(index).link {
             LinkState::Up { link } => {
@@ -173,8 +182,8 @@ impl Dispatcher {
         Step::Act(Action::Dial { link, address: self.known.node(index).address.clone() })
     }
 
-    /// Checks whether a node that reads would prefer to node `used` can serve them again, if a check is due. No
-    /// call waits for the result.
+    /// Checks whether a node that reads would prefer to node `used` can serve them again, if a
+    /// check is due. No call waits for the result.
     fn recheck_preferred(&mut self, used: usize, now: Instant) {
         let Some(index) = self.known.take_recheck(used, now) else { return };
         // This is the cheapest linearizable read that every certificate permits.
@@ -188,8 +197,8 @@ impl Dispatcher {
         }
     }
 
-    /// Sends `body` to node `index` without a call that waits for it, or dials the node if it is not connected.
-    /// The connection is closed if no response arrives.
+    /// Sends `body` to node `index` without a call that waits for it, or dials the node if it is
+    /// not connected. The connection is closed if no response arrives.
     fn check_node(&mut self, index: usize, body: RequestBody, now: Instant) {
         match self.known.node(index).link {
             LinkState::Up { link } => {
@@ -203,8 +212,8 @@ impl Dispatcher {
         }
     }
 
-    /// Schedules the next spare connection (one opened in advance of a failover), and doubles the delay for
-    /// the one after it.
+    /// Schedules the next spare connection (one opened in advance of a failover), and doubles the
+    /// delay for the one after it.
     pub(super) fn schedule_spare(&mut self, now: Instant) {
         let (at, pause) = &mut self.next_spare;
         *at = now + *pause + *pause * self.rng.random_range(0..=1_000) / 1_000;
@@ -214,12 +223,13 @@ impl Dispatcher {
         }
     }
 
-    /// Pauses a call before the nodes are tried again. The pause is a random time from `PAUSE_MIN` to
-    /// `PAUSE_MAX`, multiplied by `factor`. It is extended if many calls are pausing.
+    /// Pauses a call before the nodes are tried again. The pause is a random time from `PAUSE_MIN`
+    /// to `PAUSE_MAX`, multiplied by `factor`. It is extended if many calls are pausing.
     pub(super) fn pause(&mut self, pending: &mut Pending, now: Instant, factor: u32) {
         let nanos = self.rng.random_range(PAUSE_MIN.as_nanos()..=PAUSE_MAX.as_nanos());
         let pause = Duration::from_nanos(u64::try_from(nanos).expect("milliseconds")) * factor;
-        let extension = match u32::try_from(self.pausing.len() / PROBING_CALLS).unwrap_or(u32::MAX) {
+        let extension = match u32::try_from(self.pausing.len() / PROBING_CALLS).unwrap_or(u32::MAX)
+        {
             0 => Duration::ZERO,
             steps => PAUSE_MAX * steps * self.rng.random_range(0..=1_000) / 1_000,
         };
@@ -236,8 +246,8 @@ impl Dispatcher {
         }
     }
 
-    /// Makes a call wait for its next timer. First dials another node, if it is time to connect to one in
-    /// advance of a failover.
+    /// Makes a call wait for its next timer. First dials another node, if it is time to connect to
+    /// one in advance of a failover.
     fn wait(&mut self, pending: &mut Pending, now: Instant) -> Step {
         let within_hedge_delay = pending.attempts.is_within_hedge_delay();
         if self.next_spare.0 <= now && within_hedge_delay && pending.asked.route() != Route::Given {
@@ -250,12 +260,26 @@ impl Dispatcher {
         let on_link_change = pending.pause_until.is_none()
             && (!within_hedge_delay || self.known.nodes().iter().any(is_expected));
         let dial_due = if on_link_change { self.known.next_dial_due(now) } else { Instant::MAX };
-        let due = pending.attempts.next_due().min(pending.probe_at).min(dial_due).min(pending.ends_at(now));
-        Step::Wait(Wake { at: due.min(pending.pause_until.unwrap_or(Instant::MAX)), on_link_change })
+        let due = pending
+            .attempts
+            .next_due()
+            .min(pending.probe_at)
+            .min(dial_due)
+            .min(pending.ends_at(now));
+        Step::Wait(Wake {
+            at: due.min(pending.pause_until.unwrap_or(Instant::MAX)),
+            on_link_change,
+        })
     }
 
     /// Builds the next attempt of a call for node `index`, and records it as in flight.
-    fn next_attempt(&mut self, pending: &mut Pending, index: usize, link: LinkId, now: Instant) -> Request {
+    fn next_attempt(
+        &mut self,
+        pending: &mut Pending,
+        index: usize,
+        link: LinkId,
+        now: Instant,
+    ) -> Request {
         let id = self.take_request_id();
         let body = self.next_body(pending, now);
         let body = self.login.wrap(pending.requester.clone(), body);
@@ -272,19 +296,22 @@ impl Dispatcher {
             pending.revision_before = self.revision;
         }
         let mut reported = self.known.leader_as_unresponsive(now).filter(|_| reports_leader);
-        // While a large write is in flight, a cut link looks like a slow one for seconds. A renewal cannot wait
-        // that long, and is cheap to relay.
+        // While a large write is in flight, a cut link looks like a slow one for seconds. A renewal
+        // cannot wait that long, and is cheap to relay.
         if let Some(leader) = &mut reported {
             leader.relay |= is_overdue && pending.has_living_leader && !pending.asked.has_effect();
         }
         let is_relayed = reported.is_some_and(|leader| leader.relay);
         let hedge_delay = match is_relayed {
-            true => pending.hedge_delay(true, self.usual).max(pending.hedge_delay(false, self.usual)),
+            true => {
+                pending.hedge_delay(true, self.usual).max(pending.hedge_delay(false, self.usual))
+            }
             false => pending.hedge_delay(leads, self.usual),
         };
-        // Every node may need longer than the hedge delay to begin a large export, and closing the connection would
-        // discard its work.
-        let timeout = if pending.asked.begins_export() { pending.deadline.since(now) } else { hedge_delay };
+        // Every node may need longer than the hedge delay to begin a large export, and closing the
+        // connection would discard its work.
+        let timeout =
+            if pending.asked.begins_export() { pending.deadline.since(now) } else { hedge_delay };
         pending.attempts.on_sent(Attempt {
             request: id,
             link,
@@ -330,36 +357,47 @@ impl Dispatcher {
             let (slot, identity) = self.ephemeral.assign(cluster_time, &mut self.rng);
             (pending.slot, pending.identity) = (Some(slot), Some(identity));
         }
-        let WriteId { client, sequence } = pending.identity.clone().expect("the write has an id by now");
-        let acknowledged = pending.slot.map_or(Sequence(0), |slot| self.ephemeral.acknowledged(slot));
+        let WriteId { client, sequence } =
+            pending.identity.clone().expect("the write has an id by now");
+        let acknowledged =
+            pending.slot.map_or(Sequence(0), |slot| self.ephemeral.acknowledged(slot));
         RequestBody::Write(Write { client, sequence, acknowledged, operation })
     }
 
-    /// Handles a call's expired timers. After a slow dial or an overdue response, marks the call to be sent
-    /// to all nodes. Returns a connection that has timed out, if there is one.
+    /// Handles a call's expired timers. After a slow dial or an overdue response, marks the call to
+    /// be sent to all nodes. Returns a connection that has timed out, if there is one.
     fn note_unresponsive(&mut self, pending: &mut Pending, now: Instant) -> Option<LinkId> {
-        // A slow dial is no reason to send the request to all nodes while another attempt is in flight and
-        // not yet overdue.
-        pending.fan_out |=
-            !pending.attempts.is_within_hedge_delay() && self.known.has_slow_dial(now, pending.began);
+        // A slow dial is no reason to send the request to all nodes while another attempt is in
+        // flight and not yet overdue.
+        pending.fan_out |= !pending.attempts.is_within_hedge_delay()
+            && self.known.has_slow_dial(now, pending.began);
         let class = SizeClass::of(pending.payload_bytes);
         let route = pending.asked.route();
         let mut stalled = None;
-        for attempt in pending.attempts.in_flight_mut().iter_mut().filter(|attempt| attempt.hedge_at <= now) {
-            let index = self.known.by_link(attempt.link).expect("a lost link has no attempts in flight");
-            let KnownNode { last_response: (request, answered_at), progress_at, call_progress_at, .. } =
-                *self.known.node(index);
+        for attempt in
+            pending.attempts.in_flight_mut().iter_mut().filter(|attempt| attempt.hedge_at <= now)
+        {
+            let index =
+                self.known.by_link(attempt.link).expect("a lost link has no attempts in flight");
+            let KnownNode {
+                last_response: (request, answered_at),
+                progress_at,
+                call_progress_at,
+                ..
+            } = *self.known.node(index);
             let delivery = self.queues[&attempt.link].delivery_time(attempt.request);
-            // A node that is still receiving or working through earlier requests is busy, not unresponsive.
+            // A node that is still receiving or working through earlier requests is busy, not
+            // unresponsive.
             let is_behind = request < attempt.request || delivery.is_some();
             let delivery = delivery.unwrap_or_default();
             let plain_until = attempt.sent_at.max(call_progress_at) + attempt.hedge_delay;
             // The estimate may be far too high, so leave the call enough time to use another node.
-            let busy_until =
-                plain_until + delivery.min(GIVE_UP.max(pending.deadline.since(attempt.sent_at) / 2));
+            let busy_until = plain_until
+                + delivery.min(GIVE_UP.max(pending.deadline.since(attempt.sent_at) / 2));
             if !attempt.overdue && is_behind {
                 let until = match (class, route) {
-                    // Hedging a control request costs nothing, and finds a new leader for the other calls.
+                    // Hedging a control request costs nothing, and finds a new leader for the other
+                    // calls.
                     (SizeClass::Control, _) => answered_at + attempt.hedge_delay,
                     // Another node can serve a read, whether this connection is slow or dead.
                     (SizeClass::Small, Route::Any | Route::Given) => plain_until,
@@ -385,8 +423,9 @@ impl Dispatcher {
             if attempt.give_up_at <= now {
                 stalled = Some(attempt.link);
             } else if route == Route::Leader || self.known.relies_on_relay {
-                // A commit can take many seconds on slow disks, and so can a read on a node that lags. A retry there
-                // would only wait for a later index. A response to the check keeps the connection open.
+                // A commit can take many seconds on slow disks, and so can a read on a node that
+                // lags. A retry there would only wait for a later index. A response to the check
+                // keeps the connection open.
                 attempt.check_at = attempt.hedge_at.max(progress_at) + GIVE_UP / 2;
                 if attempt.check_at <= now {
                     attempt.check_at = now + GIVE_UP / 2;

@@ -13,8 +13,8 @@ use crate::core::known_nodes::{Route, WRONG_NODE};
 use crate::core::watches::StreamId;
 
 impl Dispatcher {
-    /// Handles the response of node `index` to an attempt of a call in progress. `settles` is whether the
-    /// response is a definite error or matches the request.
+    /// Handles the response of node `index` to an attempt of a call in progress. `settles` is
+    /// whether the response is a definite error or matches the request.
     pub(super) fn handle_response(
         &mut self,
         now: Instant,
@@ -25,7 +25,8 @@ impl Dispatcher {
     ) {
         match response.body {
             ResponseBody::Error(RequestError::Store(StoreError::Auth(error)))
-                if error.needs_login() && self.retry_with_user(&mut pending, now, attempt.request) =>
+                if error.needs_login()
+                    && self.retry_with_user(&mut pending, now, attempt.request) =>
             {
                 self.calls.put(pending, Wake::NOW);
             }
@@ -45,12 +46,15 @@ impl Dispatcher {
             }
             _ if settles => {
                 let relayed_to = attempt.relayed_to(response.term);
-                let node =
-                    relayed_to.or(self.known.node(index).id).expect("the server hello gave the node's id");
+                let node = relayed_to
+                    .or(self.known.node(index).id)
+                    .expect("the server hello gave the node's id");
                 self.note_leader(&pending, node, &attempt);
-                // An attempt that a follower served itself is not a latency sample, because its duration includes
-                // the election that made that node the leader.
-                if matches!(pending.asked, Call::Write(_)) && (attempt.to_leader || relayed_to.is_some()) {
+                // An attempt that a follower served itself is not a latency sample, because its
+                // duration includes the election that made that node the leader.
+                if matches!(pending.asked, Call::Write(_))
+                    && (attempt.to_leader || relayed_to.is_some())
+                {
                     self.usual = (self.usual * 3 + now.since(attempt.sent_at)) / 4;
                 }
                 // A status request or stale read succeeds even during an outage.
@@ -76,7 +80,8 @@ impl Dispatcher {
         }
     }
 
-    /// Records that the leader is alive, if a follower redirects to the leader that the attempt reported.
+    /// Records that the leader is alive, if a follower redirects to the leader that the attempt
+    /// reported.
     fn note_living_leader(
         &mut self,
         pending: &mut Pending,
@@ -96,12 +101,13 @@ impl Dispatcher {
     /// Records the leader after `node` has served a leader-only request.
     fn note_leader(&mut self, pending: &Pending, node: NodeId, attempt: &Attempt) {
         let leader = match &pending.asked {
-            // The response to a leadership transfer comes from the old leader, so the new leader is the
-            // transfer's target, not the responding node.
+            // The response to a leadership transfer comes from the old leader, so the new leader is
+            // the transfer's target, not the responding node.
             Call::Other(RequestBody::Transfer { to }) => *to,
             _ => node,
         };
-        if pending.asked.route() == Route::Leader && self.known.on_led(leader, attempt.leader_term) {
+        if pending.asked.route() == Route::Leader && self.known.on_led(leader, attempt.leader_term)
+        {
             self.on_new_leader();
         }
     }
@@ -114,8 +120,8 @@ impl Dispatcher {
 
     fn on_result(&mut self, pending: &Pending, node: NodeId, response: Response) {
         let Response { revision, index: applied, term, body, .. } = response;
-        // A write that changes no key creates no revision, so this call's first attempt may have been applied
-        // at `revision_before` itself.
+        // A write that changes no key creates no revision, so this call's first attempt may have
+        // been applied at `revision_before` itself.
         let earliest = match (&pending.asked, &body) {
             (Call::Write(operation), ResponseBody::Written { outcome, .. })
                 if operation.changed_key(outcome) =>
@@ -137,7 +143,8 @@ impl Dispatcher {
         self.finish(pending, Ok(response));
     }
 
-    /// Handles the rejection of an attempt. Returns the error that ends the call, or `None` if it continues.
+    /// Handles the rejection of an attempt. Returns the error that ends the call, or `None` if it
+    /// continues.
     fn on_error_response(
         &mut self,
         pending: &mut Pending,
@@ -151,20 +158,30 @@ impl Dispatcher {
         let is_redirect = matches!(rejection, RequestError::NotLeader { .. });
         let route = pending.asked.route();
         let has_untried_node = pending.next_node(&self.known, now, false).is_some();
-        let is_final =
-            matches!(rejection, RequestError::NoCluster(_)) && route == Route::Given && !has_untried_node;
+        let is_final = matches!(rejection, RequestError::NoCluster(_))
+            && route == Route::Given
+            && !has_untried_node;
         let node = self.known.node(index);
-        match meaning_of(rejection, pending.named_by, doubt, pending.renewed, pending.identity.as_ref()) {
+        match meaning_of(
+            rejection,
+            pending.named_by,
+            doubt,
+            pending.renewed,
+            pending.identity.as_ref(),
+        ) {
             RetryDecision::RetryNow if is_final => return pending.rejection.take(),
-            // The node holds the next attempt until it has a leader, so a pause would only lengthen the failover.
-            RetryDecision::RetryNow if self.known.relies_on_relay => pending.round.allow_extra_try(node),
-            // The only known node may have just started. Reconnect, since its next server hello may list
-            // other members.
+            // The node holds the next attempt until it has a leader, so a pause would only lengthen
+            // the failover.
+            RetryDecision::RetryNow if self.known.relies_on_relay => {
+                pending.round.allow_extra_try(node)
+            }
+            // The only known node may have just started. Reconnect, since its next server hello may
+            // list other members.
             RetryDecision::RetryNow if is_lost && self.known.nodes().len() == 1 => {
                 self.known.drain(index, "the node knows no leader");
             }
-            // The leader's address reached this follower instead. Reconnect, so that the host name is
-            // resolved again.
+            // The leader's address reached this follower instead. Reconnect, so that the host name
+            // is resolved again.
             RetryDecision::RetryNow if is_redirect && node.hides.is_some() => {
                 self.known.drain(index, WRONG_NODE);
             }
@@ -180,8 +197,8 @@ impl Dispatcher {
         None
     }
 
-    /// Records what a rejection says about the cluster, and the error to report if the call's deadline
-    /// passes.
+    /// Records what a rejection says about the cluster, and the error to report if the call's
+    /// deadline passes.
     fn note_rejection(
         &mut self,
         pending: &mut Pending,
@@ -191,8 +208,8 @@ impl Dispatcher {
     ) {
         match rejection {
             RequestError::Busy(message) => pending.rejection = Some(Rejection::Busy.error(message)),
-            // Keep an earlier error from a node that is in a cluster, because it is more informative than
-            // `NoCluster`.
+            // Keep an earlier error from a node that is in a cluster, because it is more
+            // informative than `NoCluster`.
             RequestError::NoCluster(message) => {
                 if matches!(
                     pending.rejection,
@@ -220,15 +237,16 @@ impl Dispatcher {
         }
     }
 
-    /// Handles a server hello from a node that is in no cluster, when the client already knows its cluster.
-    /// Closes the connection, and fails the calls that only this node could serve.
+    /// Handles a server hello from a node that is in no cluster, when the client already knows its
+    /// cluster. Closes the connection, and fails the calls that only this node could serve.
     pub(super) fn on_empty_node(&mut self, now: Instant, index: usize) {
         let node = self.known.node(index);
         let is_only_given = node.given && self.endpoints().len() == 1;
         let link = node.link.id().expect("the server hello arrived over this link");
         let why = format!("the node at {} has no data", node.address);
         for call in self.calls.wake_link_waiters() {
-            let is_local = self.calls.get(call).is_some_and(|pending| pending.asked.route() == Route::Given);
+            let is_local =
+                self.calls.get(call).is_some_and(|pending| pending.asked.route() == Route::Given);
             if is_only_given
                 && is_local
                 && let Some(pending) = self.calls.take(call)
@@ -239,8 +257,8 @@ impl Dispatcher {
         self.give_up(now, link, LastError::in_no_cluster());
     }
 
-    /// Reconnects to one of the caller's endpoints if the leader is unreachable at its advertised address.
-    /// The endpoint may be a load balancer that picks the leader next time.
+    /// Reconnects to one of the caller's endpoints if the leader is unreachable at its advertised
+    /// address. The endpoint may be a load balancer that picks the leader next time.
     fn try_again_for_leader(&mut self, pending: &mut Pending, index: usize) {
         if self.known.has_other_address(index)
             && let Some(error @ (Error::LeaderUnreachable { .. } | Error::OutOfResources { .. })) =
@@ -251,8 +269,8 @@ impl Dispatcher {
         }
     }
 
-    /// Restarts a write in a new session. Call this only when it is certain that the write was not and cannot
-    /// be applied in the old session.
+    /// Restarts a write in a new session. Call this only when it is certain that the write was not
+    /// and cannot be applied in the old session.
     pub(super) fn renew(&mut self, pending: &mut Pending) {
         self.ephemeral.release(pending.slot.take().expect("only a generated id is renewed"));
         self.stop_awaiting(pending, false);
@@ -280,14 +298,16 @@ impl Dispatcher {
             (_, result) if matches!(pending.asked, Call::MemberRefresh) => {
                 self.on_member_refresh(pending.began, result.ok().map(|reply| reply.value));
             }
-            (_, result) if self.login.is_running(pending.id) => self.on_login_finished(result.err()),
+            (_, result) if self.login.is_running(pending.id) => {
+                self.on_login_finished(result.err())
+            }
             _ if self.leader_probe == Some(pending.id) => self.leader_probe = None,
             (_, result) => self.finished.push_back(Action::Finished { call: pending.id, result }),
         }
     }
 
-    /// Frees what an ended call holds in the state that all calls share, except for its sequence number. A call
-    /// `is_abandoned` if it has failed or was cancelled.
+    /// Frees what an ended call holds in the state that all calls share, except for its sequence
+    /// number. A call `is_abandoned` if it has failed or was cancelled.
     pub(super) fn release(&mut self, pending: &Pending, is_abandoned: bool) {
         self.stop_awaiting(pending, is_abandoned);
         self.pausing.remove(&pending.id);

@@ -1,13 +1,14 @@
 //! Decides when a client sends its requests for the leader by way of a follower.
 //!
-//! An unresponsive leader may be dead, busy, or cut off from this client alone. Only the last case is helped by
-//! relaying: an election ends the first, and more attempts make the second worse. Two facts single it out:
+//! An unresponsive leader may be dead, busy, or cut off from this client alone. Only the last case
+//! is helped by relaying: an election ends the first, and more attempts make the second worse. Two
+//! facts single it out:
 //!
-//! 1. A follower has held a request that reported the leader, and has then redirected the client to the same
-//!    leader. So the leader is alive.
-//! 2. The client has no connection to the leader, or the leader has not responded to a status request within
-//!    [`CHECK_TIMEOUT`]. A busy leader responds to that without waiting for a disk or another node, unless its log
-//!    is full. It then rejects relayed writes.
+//! 1. A follower has held a request that reported the leader, and has then redirected the client to
+//!    the same leader. So the leader is alive.
+//! 2. The client has no connection to the leader, or the leader has not responded to a status
+//!    request within [`CHECK_TIMEOUT`]. A busy leader responds to that without waiting for a disk
+//!    or another node, unless its log is full. It then rejects relayed writes.
 //!
 //! Any response or server hello from the leader ends the detour, and so does a new leader.
 
@@ -38,26 +39,31 @@ impl KnownNodes {
         }
     }
 
-    /// Returns whether followers should relay the requests for the leader. They must not if authentication with
-    /// the leader failed, because that would bypass a revocation.
+    /// Returns whether followers should relay the requests for the leader. They must not if
+    /// authentication with the leader failed, because that would bypass a revocation.
     pub(in crate::core) fn is_relaying(&self, now: Instant) -> bool {
-        let is_rejected =
-            |node: &KnownNode| node.last_error.as_ref().is_some_and(|error| error.is_unauthenticated);
-        self.detour.is_some_and(|detour| self.leader_link().is_none() || detour.since + CHECK_TIMEOUT <= now)
-            && !self.leaders().any(is_rejected)
+        let is_rejected = |node: &KnownNode| {
+            node.last_error.as_ref().is_some_and(|error| error.is_unauthenticated)
+        };
+        self.detour.is_some_and(|detour| {
+            self.leader_link().is_none() || detour.since + CHECK_TIMEOUT <= now
+        }) && !self.leaders().any(is_rejected)
     }
 
-    /// Returns an open connection on which a request reaches the leader, and the report that it must carry.
+    /// Returns an open connection on which a request reaches the leader, and the report that it
+    /// must carry.
     pub(in crate::core) fn path_to_leader(&self) -> Option<(LinkId, Option<UnresponsiveLeader>)> {
         let Some(id) = self.leader.filter(|_| self.detour.is_some()) else {
             return Some((self.leader_link()?, None));
         };
-        let relays = |node: &&KnownNode| node.follows == Some(id) && node.id != Some(id) && node.is_up();
+        let relays =
+            |node: &&KnownNode| node.follows == Some(id) && node.id != Some(id) && node.is_up();
         let link = self.nodes.iter().find(relays)?.link.id()?;
         Some((link, Some(UnresponsiveLeader { id, term: self.leader_term, relay: true })))
     }
 
-    /// Returns the indexes of the leader's addresses if it is time to try them again, and schedules the next try.
+    /// Returns the indexes of the leader's addresses if it is time to try them again, and schedules
+    /// the next try.
     pub(in crate::core) fn take_leader_checks(&mut self, now: Instant) -> Vec<usize> {
         let Some(detour) = self.detour.as_mut().filter(|detour| detour.check_at <= now) else {
             return Vec::new();

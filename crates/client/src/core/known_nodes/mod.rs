@@ -1,8 +1,9 @@
-//! A client's view of the cluster: node addresses, connections, the presumed leader, and recent failures.
+//! A client's view of the cluster: node addresses, connections, the presumed leader, and recent
+//! failures.
 //!
-//! The list starts with the caller's endpoints and grows with the members named in each server hello. Its
-//! order is the order of preference. A node that fails to respond is *demoted* for a while: it is tried after
-//! the others. It is never skipped, because it may be the only node left.
+//! The list starts with the caller's endpoints and grows with the members named in each server
+//! hello. Its order is the order of preference. A node that fails to respond is *demoted* for a
+//! while: it is tried after the others. It is never skipped, because it may be the only node left.
 //!
 //! All calls share this view. Each call remembers in a [`Round`] which nodes it has tried.
 
@@ -23,8 +24,8 @@ pub(super) use self::round::Round;
 use super::error::Error;
 use super::last_error::{LastError, none_reachable};
 
-/// How long an unresponsive node stays demoted, which means that it is tried after all other nodes. Any
-/// message from the node ends the demotion early.
+/// How long an unresponsive node stays demoted, which means that it is tried after all other nodes.
+/// Any message from the node ends the demotion early.
 const DEMOTION: Duration = Duration::from_secs(5);
 /// How long a dial may take before other nodes are dialled in parallel.
 pub(super) const DIAL_HEDGE_DELAY: Duration = Duration::from_millis(100);
@@ -36,8 +37,8 @@ pub(super) const WRONG_NODE: &str = "another node responds at that address";
 /// The error text for a node that has an empty data directory.
 pub(super) const NO_CLUSTER: &str = "in no cluster";
 
-/// Identifies one dial and the resulting connection. Ids are never reused, so a late event from an old
-/// connection cannot be mistaken for one from a new connection.
+/// Identifies one dial and the resulting connection. Ids are never reused, so a late event from an
+/// old connection cannot be mistaken for one from a new connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LinkId(pub u64);
 
@@ -60,84 +61,91 @@ pub(super) enum LinkState {
 enum Closing {
     /// Writing to it failed. The driver reports its loss next.
     Broken,
-    /// It is closed, for this reason, once no call awaits a response on it. Closing it earlier would make the
-    /// outcomes of those calls unknown.
+    /// It is closed, for this reason, once no call awaits a response on it. Closing it earlier
+    /// would make the outcomes of those calls unknown.
     Draining(&'static str),
 }
 
 #[derive(Debug, Default)]
 pub(super) struct KnownNode {
-    /// Identifies the node in a [`Round`]. Its index cannot, because that changes when a node is removed.
+    /// Identifies the node in a [`Round`]. Its index cannot, because that changes when a node is
+    /// removed.
     key: u64,
     pub(super) address: String,
-    /// Whether the address is one of the caller's endpoints. Other addresses are added and removed as the
-    /// members change.
+    /// Whether the address is one of the caller's endpoints. Other addresses are added and removed
+    /// as the members change.
     pub(super) given: bool,
     /// Whether the node serves in place of a proxy's endpoints, none of which is a member.
     replaces_endpoints: bool,
     pub(super) id: Option<NodeId>,
     pub(super) link: LinkState,
-    /// Whether the node's latest server hello contained a cluster id. A node that has not joined a cluster
-    /// sends none.
+    /// Whether the node's latest server hello contained a cluster id. A node that has not joined a
+    /// cluster sends none.
     named_cluster: bool,
-    /// Whether this endpoint must still be dialled to check that it is in the client's cluster. Set if the
-    /// caller gave the address but the cluster's member list does not contain it.
+    /// Whether this endpoint must still be dialled to check that it is in the client's cluster. Set
+    /// if the caller gave the address but the cluster's member list does not contain it.
     needs_check: bool,
     demoted_until: Instant,
-    /// Whether the node has known no leader or has let a request become overdue, and has not shown since that it
-    /// serves linearizable reads. A server hello or a status does not show that.
+    /// Whether the node has known no leader or has let a request become overdue, and has not shown
+    /// since that it serves linearizable reads. A server hello or a status does not show that.
     holds_reads: bool,
     /// When to check whether an avoided node can serve reads again.
     recheck_at: Instant,
     closing: Option<Closing>,
-    /// The value of `KnownNodes::failed_dials` after the last failed dial to this node, and its time.
+    /// The value of `KnownNodes::failed_dials` after the last failed dial to this node, and its
+    /// time.
     failed_dial: Option<(u64, Instant)>,
     /// The number of calls that are waiting for this node's response.
     awaited: usize,
-    /// The id of the request that the node responded to most recently, and the time of that response.
+    /// The id of the request that the node responded to most recently, and the time of that
+    /// response.
     pub(super) last_response: (u64, Instant),
-    /// When a response or part of a message last arrived from the node, or blocked output was last written.
+    /// When a response or part of a message last arrived from the node, or blocked output was last
+    /// written.
     pub(super) progress_at: Instant,
     /// When the node may next be asked for a sign of life because a response is overdue.
     next_check: Instant,
-    /// When bytes of a request or of its response last moved. The frames of a watch do not count, because a node
-    /// sends them even if no request reaches it.
+    /// When bytes of a request or of its response last moved. The frames of a watch do not count,
+    /// because a node sends them even if no request reaches it.
     pub(super) call_progress_at: Instant,
-    /// Why the last dial or request to this node failed. Cleared when a message from the node arrives.
+    /// Why the last dial or request to this node failed. Cleared when a message from the node
+    /// arrives.
     pub(super) last_error: Option<LastError>,
     /// The leader that this node reported most recently.
     follows: Option<NodeId>,
-    /// The leader that this node redirected the client to, if the address given for that leader is this
-    /// node's address. A stale DNS name can cause that.
+    /// The leader that this node redirected the client to, if the address given for that leader is
+    /// this node's address. A stale DNS name can cause that.
     pub(super) hides: Option<NodeId>,
 }
 
 /// The nodes that a client knows about.
 ///
-/// Invariants: addresses are unique and not empty. The caller's endpoints come first and are never removed. A
-/// link id belongs to at most one node.
+/// Invariants: addresses are unique and not empty. The caller's endpoints come first and are never
+/// removed. A link id belongs to at most one node.
 #[derive(Debug, Default)]
 pub(super) struct KnownNodes {
     nodes: Vec<KnownNode>,
-    /// The newest known leader, if any. `leader_term` is its term, or zero if no leader has been reported
-    /// yet.
+    /// The newest known leader, if any. `leader_term` is its term, or zero if no leader has been
+    /// reported yet.
     leader: Option<NodeId>,
     leader_term: Term,
-    /// Whether `leader_term` is only a lower bound on the leader's term. That is the case if the leader was
-    /// inferred from a successful response, which does not say in which term the node led.
+    /// Whether `leader_term` is only a lower bound on the leader's term. That is the case if the
+    /// leader was inferred from a successful response, which does not say in which term the node
+    /// led.
     term_is_least: bool,
     /// Set while `leader` is known to be alive, but has not responded to this client.
     detour: Option<Detour>,
-    /// The cluster id in the first server hello that had one, and the address of the node that sent it. The
-    /// client uses only nodes of this cluster.
+    /// The cluster id in the first server hello that had one, and the address of the node that sent
+    /// it. The client uses only nodes of this cluster.
     cluster: Option<(ClusterId, String)>,
-    /// The id and term of the first node that reported a cluster, if it was that cluster's leader and only
-    /// member. Such a node may be running from an outdated data directory.
+    /// The id and term of the first node that reported a cluster, if it was that cluster's leader
+    /// and only member. Such a node may be running from an outdated data directory.
     lone_leader: Option<(NodeId, Term)>,
-    /// The error that every request fails with, once the endpoints have turned out to belong to different
-    /// clusters, or the cluster has been replaced.
+    /// The error that every request fails with, once the endpoints have turned out to belong to
+    /// different clusters, or the cluster has been replaced.
     conflict: Option<Error>,
-    /// Since when another cluster has held the addresses of the client's cluster without interruption.
+    /// Since when another cluster has held the addresses of the client's cluster without
+    /// interruption.
     displaced_since: Option<Instant>,
     /// Whether the rules of `Dispatcher::become_proxy` apply.
     pub(super) is_proxy: bool,
@@ -167,11 +175,16 @@ impl KnownNodes {
         usable.min_by_key(|index| self.rank(*index, route, now))
     }
 
-    /// Returns the sort key that decides which node is tried first; lower is better. Prefers nodes that have
-    /// not failed recently. For a leader-only request, it then prefers the leader. Next come the nodes that are
-    /// not avoided and, for a leader-only request, those that are connected.
-    /// During a detour, the leader comes last.
-    fn rank(&self, index: usize, route: Route, now: Instant) -> (bool, bool, bool, bool, bool, usize) {
+    /// Returns the sort key that decides which node is tried first; lower is better. Prefers nodes
+    /// that have not failed recently. For a leader-only request, it then prefers the leader. Next
+    /// come the nodes that are not avoided and, for a leader-only request, those that are
+    /// connected. During a detour, the leader comes last.
+    fn rank(
+        &self,
+        index: usize,
+        route: Route,
+        now: Instant,
+    ) -> (bool, bool, bool, bool, bool, usize) {
         let node = &self.nodes[index];
         let to_leader = route == Route::Leader;
         let is_leader = to_leader && self.is_leader(index);
@@ -180,9 +193,10 @@ impl KnownNodes {
         (is_cut_off, node.is_demoted(now), !is_leader, node.is_avoided(route), needs_dial, index)
     }
 
-    /// Returns the error to fail the request with if trying the nodes again cannot help. That is the case if
-    /// authentication with the leader failed, or if no node is connected and authentication with at least one
-    /// failed. With `if_refused`, a refused connection counts like an authentication failure.
+    /// Returns the error to fail the request with if trying the nodes again cannot help. That is
+    /// the case if authentication with the leader failed, or if no node is connected and
+    /// authentication with at least one failed. With `if_refused`, a refused connection counts like
+    /// an authentication failure.
     pub(super) fn lost(&self, route: Route, if_refused: bool) -> Option<Error> {
         let unauthenticated =
             self.unreachable_leader().filter(|error| matches!(error, Error::Unauthenticated(_)));
@@ -190,19 +204,22 @@ impl KnownNodes {
             return unauthenticated;
         }
         let mut nodes = self.nodes.iter().filter(|node| node.takes(route));
-        let is_lost =
-            |last_error: &LastError| last_error.is_unauthenticated || if_refused && last_error.is_refused;
+        let is_lost = |last_error: &LastError| {
+            last_error.is_unauthenticated || if_refused && last_error.is_refused
+        };
         let are_lost = nodes.clone().any(|node| node.last_error.as_ref().is_some_and(is_lost))
             && nodes.all(|node| !node.is_up());
         are_lost.then(|| self.none_reachable())
     }
 
-    /// Starts a round (pass over all nodes). A node counts as already tried if `is_too_recent` holds for the
-    /// time of its last failed dial.
+    /// Starts a round (pass over all nodes). A node counts as already tried if `is_too_recent`
+    /// holds for the time of its last failed dial.
     pub(super) fn begin_round(&self, is_too_recent: impl Fn(Instant) -> bool) -> Round {
         let mut round = Round::new(self.failed_dials);
-        let failed =
-            self.nodes.iter().filter(|node| node.failed_dial.is_some_and(|(_, at)| is_too_recent(at)));
+        let failed = self
+            .nodes
+            .iter()
+            .filter(|node| node.failed_dial.is_some_and(|(_, at)| is_too_recent(at)));
         failed.for_each(|node| round.on_tried(node));
         round
     }
@@ -241,7 +258,8 @@ impl KnownNodes {
         self.leader.is_some() && self.nodes[index].id == self.leader
     }
 
-    /// Returns whether node `index` has an advertised address that is not one of the caller's endpoints.
+    /// Returns whether node `index` has an advertised address that is not one of the caller's
+    /// endpoints.
     pub(super) fn has_other_address(&self, index: usize) -> bool {
         self.nodes.iter().any(|node| !node.given && node.id == self.nodes[index].id)
     }
@@ -251,24 +269,30 @@ impl KnownNodes {
         self.nodes.iter().filter(|node| self.leader.is_some() && node.id == self.leader)
     }
 
-    /// Returns whether the known leader failed to respond recently and has no healthy connection at any of
-    /// its addresses.
+    /// Returns whether the known leader failed to respond recently and has no healthy connection at
+    /// any of its addresses.
     pub(super) fn leader_is_demoted(&self, now: Instant) -> bool {
         let responds = |node: &KnownNode| node.is_up() && !node.is_demoted(now);
         self.detour.is_some()
             || self.leaders().any(|node| node.is_demoted(now)) && !self.leaders().any(responds)
     }
 
-    /// Returns the known leader's id and term, for a request that reports the leader as unresponsive.
+    /// Returns the known leader's id and term, for a request that reports the leader as
+    /// unresponsive.
     pub(super) fn leader_as_unresponsive(&self, now: Instant) -> Option<UnresponsiveLeader> {
-        self.leader.map(|id| UnresponsiveLeader { id, term: self.leader_term, relay: self.is_relaying(now) })
+        self.leader.map(|id| UnresponsiveLeader {
+            id,
+            term: self.leader_term,
+            relay: self.is_relaying(now),
+        })
     }
 
-    /// Returns the index of a node worth connecting to in advance: one that has not failed recently and is
-    /// not connected at any of its addresses.
+    /// Returns the index of a node worth connecting to in advance: one that has not failed recently
+    /// and is not connected at any of its addresses.
     pub(super) fn unconnected(&self, now: Instant) -> Option<usize> {
-        let is_known =
-            |id: Option<NodeId>| id.is_some() && self.nodes.iter().any(|node| node.id == id && node.is_up());
+        let is_known = |id: Option<NodeId>| {
+            id.is_some() && self.nodes.iter().any(|node| node.id == id && node.is_up())
+        };
         let is_sound = |node: &KnownNode| node.link == LinkState::Down && !node.is_demoted(now);
         self.nodes.iter().position(|node| is_sound(node) && !is_known(node.id))
     }
@@ -282,8 +306,9 @@ impl KnownNodes {
         link
     }
 
-    /// Records a completed handshake, and returns whether it revealed a newer leader. Returns `None` if the
-    /// node is not in the client's cluster, in which case the caller must close the link.
+    /// Records a completed handshake, and returns whether it revealed a newer leader. Returns
+    /// `None` if the node is not in the client's cluster, in which case the caller must close the
+    /// link.
     pub(super) fn on_connected(
         &mut self,
         link: LinkId,
@@ -306,13 +331,16 @@ impl KnownNodes {
             (None, None) if self.is_proxy => return None,
             (None, Some(cluster)) => {
                 self.cluster = Some((cluster, address.clone()));
-                let is_alone = server_hello.members.iter().all(|member| member.id == server_hello.node);
+                let is_alone =
+                    server_hello.members.iter().all(|member| member.id == server_hello.node);
                 let leads_alone = is_alone && server_hello.leader == Some(server_hello.node);
                 self.lone_leader = leads_alone.then_some((server_hello.node, server_hello.term));
                 let is_member = |node: &KnownNode| {
                     server_hello.members.iter().any(|member| member.address == node.address)
                 };
-                self.nodes.iter_mut().for_each(|node| node.needs_check = node.given && !is_member(node));
+                self.nodes
+                    .iter_mut()
+                    .for_each(|node| node.needs_check = node.given && !is_member(node));
             }
             (Some(_), Some(_)) | (None, None) => {}
         }
@@ -334,9 +362,10 @@ impl KnownNodes {
         Some(server_hello.leader.is_some_and(|leader| self.on_leader(server_hello.term, leader)))
     }
 
-    /// Returns whether `hello` names a different leader although the first node that responded leads a
-    /// single-node cluster. That first node must then be running from an outdated data directory. A hello
-    /// with an earlier term proves nothing, because a removed node may still name its last leader.
+    /// Returns whether `hello` names a different leader although the first node that responded
+    /// leads a single-node cluster. That first node must then be running from an outdated data
+    /// directory. A hello with an earlier term proves nothing, because a removed node may still
+    /// name its last leader.
     fn follows_rival(&self, hello: &ServerHello) -> bool {
         let leaders = self.lone_leader.zip(hello.leader);
         leaders.is_some_and(|((lone, term), leader)| leader != lone && hello.term >= term)
@@ -347,19 +376,24 @@ impl KnownNodes {
         self.nodes.iter().position(|node| node.needs_check && node.link == LinkState::Down)
     }
 
-    /// Returns the start time of the newest pending dial that checks which cluster an endpoint is in, or
-    /// `None` if there is no such dial.
+    /// Returns the start time of the newest pending dial that checks which cluster an endpoint is
+    /// in, or `None` if there is no such dial.
     pub(super) fn checking_since(&self) -> Option<Instant> {
-        self.nodes.iter().filter(|node| node.needs_check).filter_map(|node| node.link.dialling_since()).max()
+        self.nodes
+            .iter()
+            .filter(|node| node.needs_check)
+            .filter_map(|node| node.link.dialling_since())
+            .max()
     }
 
-    /// Returns [`Error::DifferentClusters`] or [`Error::ClusterReplaced`] if the client has become unusable.
+    /// Returns [`Error::DifferentClusters`] or [`Error::ClusterReplaced`] if the client has become
+    /// unusable.
     pub(super) fn conflict(&self) -> Option<Error> {
         self.conflict.clone()
     }
 
-    /// Returns the connections whose server hello had no cluster id. Those nodes may since have joined a
-    /// different cluster than the client's, so the connections should not be kept.
+    /// Returns the connections whose server hello had no cluster id. Those nodes may since have
+    /// joined a different cluster than the client's, so the connections should not be kept.
     pub(super) fn links_without_cluster(&self) -> impl Iterator<Item = LinkId> {
         self.nodes.iter().filter_map(|node| match node.link {
             LinkState::Up { link } if !node.named_cluster => Some(link),
@@ -367,8 +401,8 @@ impl KnownNodes {
         })
     }
 
-    /// Marks a node as healthy because a message from it has arrived: clears its last error, and stops trying
-    /// it after the other nodes.
+    /// Marks a node as healthy because a message from it has arrived: clears its last error, and
+    /// stops trying it after the other nodes.
     fn on_heard(&mut self, index: usize) {
         if self.is_leader(index) {
             self.detour = None;
@@ -378,12 +412,14 @@ impl KnownNodes {
         node.last_error = None;
     }
 
-    /// Records a lost connection or a failed dial. A failed dial counts as a try in the current round of every
-    /// call.
+    /// Records a lost connection or a failed dial. A failed dial counts as a try in the current
+    /// round of every call.
     pub(super) fn on_lost(&mut self, index: usize, now: Instant, why: LastError) {
         let node = &mut self.nodes[index];
-        let was_dialled =
-            matches!(std::mem::replace(&mut node.link, LinkState::Down), LinkState::Dialling { .. });
+        let was_dialled = matches!(
+            std::mem::replace(&mut node.link, LinkState::Down),
+            LinkState::Dialling { .. }
+        );
         if was_dialled {
             self.failed_dials += 1;
             node.failed_dial = Some((self.failed_dials, now));
@@ -396,18 +432,22 @@ impl KnownNodes {
         self.check_for_replacement(now);
     }
 
-    /// Stops using the connection to node `index`, so that the next attempt on that node opens a new one.
+    /// Stops using the connection to node `index`, so that the next attempt on that node opens a
+    /// new one.
     pub(super) fn drain(&mut self, index: usize, why: &'static str) {
         self.nodes[index].closing.get_or_insert(Closing::Draining(why));
     }
 
-    /// Returns a connection that must be closed now, and why: its dial has timed out, or it has been drained.
+    /// Returns a connection that must be closed now, and why: its dial has timed out, or it has
+    /// been drained.
     pub(super) fn next_to_close(&self, now: Instant) -> Option<(LinkId, &'static str)> {
         self.nodes.iter().find_map(|node| match (node.link, node.closing) {
             (LinkState::Dialling { link, since }, _) if since + DIAL_LIMIT <= now => {
                 Some((link, "no response"))
             }
-            (LinkState::Up { link }, Some(Closing::Draining(why))) if node.awaited == 0 => Some((link, why)),
+            (LinkState::Up { link }, Some(Closing::Draining(why))) if node.awaited == 0 => {
+                Some((link, why))
+            }
             _ => None,
         })
     }
@@ -420,8 +460,8 @@ impl KnownNodes {
         }
     }
 
-    /// Demotes node `index` (tries it last for a while), because writing to it failed. It gets no new attempt
-    /// until the loss of the connection is reported.
+    /// Demotes node `index` (tries it last for a while), because writing to it failed. It gets no
+    /// new attempt until the loss of the connection is reported.
     pub(super) fn on_broken(&mut self, index: usize, now: Instant) {
         self.nodes[index].closing = Some(Closing::Broken);
         self.nodes[index].demote(now, "connection broken");
@@ -436,10 +476,11 @@ impl KnownNodes {
         }
     }
 
-    /// Returns whether a dial that started at or after `began` has taken at least `DIAL_HEDGE_DELAY`.
+    /// Returns whether a dial that started at or after `began` has taken at least
+    /// `DIAL_HEDGE_DELAY`.
     ///
-    /// Ignores a dial that only checks which cluster an endpoint is in. That endpoint is not a listed member,
-    /// so its slowness is no reason to send a request to all members.
+    /// Ignores a dial that only checks which cluster an endpoint is in. That endpoint is not a
+    /// listed member, so its slowness is no reason to send a request to all members.
     pub(super) fn has_slow_dial(&self, now: Instant, began: Instant) -> bool {
         let mut members = self.nodes.iter().filter(|node| !node.needs_check);
         members.any(|node| node.slow_dial(now).is_some_and(|since| began <= since))
@@ -457,8 +498,15 @@ impl KnownNodes {
 
     /// Returns the earliest time at which a pending dial reaches `DIAL_HEDGE_DELAY` or times out.
     pub(super) fn next_dial_due(&self, now: Instant) -> Instant {
-        let due = |since| since + if now < since + DIAL_HEDGE_DELAY { DIAL_HEDGE_DELAY } else { DIAL_LIMIT };
-        self.nodes.iter().filter_map(|node| node.link.dialling_since()).map(due).min().unwrap_or(Instant::MAX)
+        let due = |since| {
+            since + if now < since + DIAL_HEDGE_DELAY { DIAL_HEDGE_DELAY } else { DIAL_LIMIT }
+        };
+        self.nodes
+            .iter()
+            .filter_map(|node| node.link.dialling_since())
+            .map(due)
+            .min()
+            .unwrap_or(Instant::MAX)
     }
 
     /// Returns the connection to the leader, if one is open.
@@ -466,7 +514,8 @@ impl KnownNodes {
         self.leaders().find(|node| node.is_up())?.link.id()
     }
 
-    /// Returns whether to ask node `index` for a sign of life, and if so, allows no other check before `next`.
+    /// Returns whether to ask node `index` for a sign of life, and if so, allows no other check
+    /// before `next`.
     pub(super) fn take_check(&mut self, index: usize, now: Instant, next: Instant) -> bool {
         let is_due = self.nodes[index].next_check <= now;
         if is_due {
@@ -493,7 +542,8 @@ impl KnownNodes {
         self.on_heard(index);
     }
 
-    /// Records that bytes have moved on the connection to the node, and whether they belong to a call.
+    /// Records that bytes have moved on the connection to the node, and whether they belong to a
+    /// call.
     pub(super) fn on_progress(&mut self, index: usize, now: Instant, is_of_call: bool) {
         self.nodes[index].progress_at = now;
         if is_of_call {
@@ -501,13 +551,18 @@ impl KnownNodes {
         }
     }
 
-    /// Handles a `NotLeader` redirect from node `from`, and returns whether it names a leader of a newer
-    /// term.
+    /// Handles a `NotLeader` redirect from node `from`, and returns whether it names a leader of a
+    /// newer term.
     ///
-    /// A redirect to the node itself is ignored. Only a redirect with a newer term is followed immediately.
-    /// Otherwise the named node is still tried only once per pass over the nodes, so two nodes that point at
-    /// each other cannot cause a busy loop.
-    pub(super) fn on_not_leader(&mut self, from: usize, term: Term, leader: Option<MemberAddress>) -> bool {
+    /// A redirect to the node itself is ignored. Only a redirect with a newer term is followed
+    /// immediately. Otherwise the named node is still tried only once per pass over the nodes, so
+    /// two nodes that point at each other cannot cause a busy loop.
+    pub(super) fn on_not_leader(
+        &mut self,
+        from: usize,
+        term: Term,
+        leader: Option<MemberAddress>,
+    ) -> bool {
         if self.is_leader(from) {
             (self.leader, self.detour) = (None, None);
         }
@@ -526,13 +581,15 @@ impl KnownNodes {
         self.avoid(from, now);
     }
 
-    /// Records that node `from` is in no cluster, and demotes it so that other nodes are tried first.
+    /// Records that node `from` is in no cluster, and demotes it so that other nodes are tried
+    /// first.
     pub(super) fn on_no_cluster(&mut self, from: usize, now: Instant) {
         self.nodes[from].follows = None;
         self.nodes[from].demote(now, NO_CLUSTER);
     }
 
-    /// Returns the error to report if connected nodes follow a leader that this client cannot reach.
+    /// Returns the error to report if connected nodes follow a leader that this client cannot
+    /// reach.
     pub(super) fn unreachable_leader(&self) -> Option<Error> {
         let leader = self.leader.filter(|_| self.leader_link().is_none())?;
         let hides = |node: &&KnownNode| node.hides == Some(leader) && node.follows == Some(leader);
@@ -549,8 +606,11 @@ impl KnownNodes {
         let mut places = self.nodes.iter().rev().filter(|node| node.id == Some(leader));
         let (address, last_error) =
             places.find_map(|node| Some((&node.address, node.last_error.as_ref()?)))?;
-        let unreachable =
-            || Error::LeaderUnreachable { leader, address: address.clone(), cause: last_error.why.clone() };
+        let unreachable = || Error::LeaderUnreachable {
+            leader,
+            address: address.clone(),
+            cause: last_error.why.clone(),
+        };
         is_followed.then(|| last_error.local_error(address).unwrap_or_else(unreachable))
     }
 
@@ -564,9 +624,9 @@ impl KnownNodes {
         (self.leader, self.leader_term, self.term_is_least) = (Some(leader), term, false);
         if is_news {
             self.detour = None;
-            // Try the new leader first, even if it failed recently. The exception is a node that has not
-            // responded to an attempt in flight: it is still tried last, whatever other nodes report about
-            // it.
+            // Try the new leader first, even if it failed recently. The exception is a node that
+            // has not responded to an attempt in flight: it is still tried last, whatever other
+            // nodes report about it.
             let is_it = |node: &&mut KnownNode| node.id == Some(leader) && node.awaited == 0;
             for node in self.nodes.iter_mut().filter(is_it) {
                 node.failed_dial = None;
@@ -576,16 +636,19 @@ impl KnownNodes {
         is_news
     }
 
-    /// Records that `leader` served a request that only a leader can serve. Returns whether that is new information.
+    /// Records that `leader` served a request that only a leader can serve. Returns whether that is
+    /// new information.
     ///
-    /// The node may have been deposed since, so the response does not give its term. But each term has at most one leader. So if the known term is still
-    /// `term_before`, as it was when the request was sent, a different leader must have a later term.
+    /// The node may have been deposed since, so the response does not give its term. But each term
+    /// has at most one leader. So if the known term is still `term_before`, as it was when the
+    /// request was sent, a different leader must have a later term.
     pub(super) fn on_led(&mut self, leader: NodeId, term_before: Term) -> bool {
         if self.leader == Some(leader) || self.leader_term != term_before {
             return false;
         }
         if self.leader.is_some() {
-            // Saturate, because the term came from a node and a bogus value must not panic the client.
+            // Saturate, because the term came from a node and a bogus value must not panic the
+            // client.
             self.leader_term = Term(self.leader_term.0.saturating_add(1));
         }
         (self.leader, self.term_is_least, self.detour) = (Some(leader), true, None);
@@ -600,14 +663,17 @@ impl KnownNodes {
     /// Returns the error to report when no node could be reached.
     pub(super) fn none_reachable(&self) -> Error {
         let unresponsive = LastError::from("no response");
-        let troubles =
-            self.nodes.iter().map(|node| (&node.address, node.last_error.as_ref().unwrap_or(&unresponsive)));
+        let troubles = self
+            .nodes
+            .iter()
+            .map(|node| (&node.address, node.last_error.as_ref().unwrap_or(&unresponsive)));
         none_reachable(troubles)
     }
 
-    /// Updates the known addresses from a node's member list. Drops addresses that are no longer listed,
-    /// unless the caller gave them or they are connected or being dialled. A member with an empty address
-    /// keeps its known addresses, because the reporting node may simply not know them.
+    /// Updates the known addresses from a node's member list. Drops addresses that are no longer
+    /// listed, unless the caller gave them or they are connected or being dialled. A member with an
+    /// empty address keeps its known addresses, because the reporting node may simply not know
+    /// them.
     pub(super) fn learn(&mut self, members: &[MemberAddress]) {
         members.iter().for_each(|member| self.add_member(member));
         if !members.is_empty() {
@@ -620,7 +686,9 @@ impl KnownNodes {
             // An endpoint that is connected but not listed is another name for a member.
             let is_member = |node: &KnownNode| is_listed(node) || node.is_up();
             let has_endpoint = self.nodes.iter().any(|node| node.given && is_member(node));
-            self.nodes.iter_mut().for_each(|node| node.replaces_endpoints = self.is_proxy && !has_endpoint);
+            self.nodes
+                .iter_mut()
+                .for_each(|node| node.replaces_endpoints = self.is_proxy && !has_endpoint);
         }
     }
 
@@ -637,7 +705,12 @@ impl KnownNodes {
         if !address.is_empty() && !is_known && !self.relies_on_relay {
             self.next_key += 1;
             let address = address.to_owned();
-            self.nodes.push(KnownNode { key: self.next_key, address, given, ..KnownNode::default() });
+            self.nodes.push(KnownNode {
+                key: self.next_key,
+                address,
+                given,
+                ..KnownNode::default()
+            });
         }
     }
 }
@@ -648,8 +721,8 @@ impl KnownNode {
         matches!(self.link, LinkState::Up { .. })
     }
 
-    /// Returns whether the node cannot be tried until its connection is closed or its slow dial ends. With
-    /// `skip_dialling`, any pending dial counts as slow.
+    /// Returns whether the node cannot be tried until its connection is closed or its slow dial
+    /// ends. With `skip_dialling`, any pending dial counts as slow.
     pub(super) fn is_blocked(&self, now: Instant, skip_dialling: bool) -> bool {
         match self.link {
             LinkState::Dialling { .. } => skip_dialling || self.slow_dial(now).is_some(),
@@ -657,7 +730,8 @@ impl KnownNode {
         }
     }
 
-    /// Returns whether a dial to this node began less than `DIAL_HEDGE_DELAY` ago and is still pending.
+    /// Returns whether a dial to this node began less than `DIAL_HEDGE_DELAY` ago and is still
+    /// pending.
     pub(super) fn has_recent_dial(&self, now: Instant) -> bool {
         matches!(self.link, LinkState::Dialling { .. }) && self.slow_dial(now).is_none()
     }
@@ -667,8 +741,8 @@ impl KnownNode {
         self.link.dialling_since().filter(|since| *since + DIAL_HEDGE_DELAY <= now)
     }
 
-    /// Returns whether dialling `member`'s address reached this node instead of that member, which a stale
-    /// DNS name can cause.
+    /// Returns whether dialling `member`'s address reached this node instead of that member, which
+    /// a stale DNS name can cause.
     fn has_address_of(&self, member: &MemberAddress) -> bool {
         self.address == member.address && self.id != Some(member.id)
     }

@@ -1,9 +1,11 @@
-//! Keeps reads away from a node that cannot serve them, until a check in the background shows that it can.
+//! Keeps reads away from a node that cannot serve them, until a check in the background shows that
+//! it can.
 //!
-//! A node that is cut off from its peers still responds, but only after holding each request for 150 ms. Demoting
-//! it would not help, because its rejection ends the demotion. And if a demotion simply ran out, one read would
-//! wait for a frozen node every few seconds. A node that lags, or whose messages do not reach the leader, holds
-//! reads without rejecting them, and responds normally to everything else.
+//! A node that is cut off from its peers still responds, but only after holding each request for
+//! 150 ms. Demoting it would not help, because its rejection ends the demotion. And if a demotion
+//! simply ran out, one read would wait for a frozen node every few seconds. A node that lags, or
+//! whose messages do not reach the leader, holds reads without rejecting them, and responds
+//! normally to everything else.
 
 use kvstore_core::time::Instant;
 
@@ -20,7 +22,8 @@ impl KnownNodes {
         self.nodes[index].holds_reads = false;
     }
 
-    /// Returns an avoided node that reads would prefer to node `used`, if its check is due. Schedules its next one.
+    /// Returns an avoided node that reads would prefer to node `used`, if its check is due.
+    /// Schedules its next one.
     pub(in crate::core) fn take_recheck(&mut self, used: usize, now: Instant) -> Option<usize> {
         let is_due = |node: &KnownNode| node.is_avoided(Route::Any) && node.recheck_at <= now;
         let index = self.nodes[..used].iter().position(is_due)?;
@@ -30,7 +33,8 @@ impl KnownNodes {
 }
 
 impl KnownNode {
-    /// Returns whether requests with this route prefer other nodes, however long ago this one failed.
+    /// Returns whether requests with this route prefer other nodes, however long ago this one
+    /// failed.
     pub(super) fn is_avoided(&self, route: Route) -> bool {
         match route {
             Route::Any => self.holds_reads || self.last_error.is_some(),

@@ -8,15 +8,15 @@ use kvstore_core::types::ClusterId;
 use super::{KnownNode, KnownNodes};
 use crate::core::error::Error;
 
-/// How long another cluster must hold the addresses of the dispatcher's cluster before the dispatcher fails
-/// with [`Error::ClusterReplaced`]. It lets the dispatcher outlast a restart of its cluster next to a stray
-/// node.
+/// How long another cluster must hold the addresses of the dispatcher's cluster before the
+/// dispatcher fails with [`Error::ClusterReplaced`]. It lets the dispatcher outlast a restart of
+/// its cluster next to a stray node.
 pub const REPLACEMENT_DELAY: Duration = Duration::from_secs(5);
 
 impl KnownNodes {
     /// Fails the client with [`Error::ClusterReplaced`] if its cluster has been displaced for
-    /// [`REPLACEMENT_DELAY`], and a dial to every known address has failed after that. Time alone proves
-    /// nothing, because an idle client may not have dialled the other members.
+    /// [`REPLACEMENT_DELAY`], and a dial to every known address has failed after that. Time alone
+    /// proves nothing, because an idle client may not have dialled the other members.
     pub(super) fn check_for_replacement(&mut self, now: Instant) {
         let Some(error) = self.displacement().filter(|_| !self.is_proxy) else {
             self.displaced_since = None;
@@ -28,9 +28,9 @@ impl KnownNodes {
         }
     }
 
-    /// Returns the error that describes the other cluster, if the client's cluster is *displaced*: none of its
-    /// nodes is connected, and another cluster responds at all of the caller's endpoints or at the addresses of
-    /// a majority of the members.
+    /// Returns the error that describes the other cluster, if the client's cluster is *displaced*:
+    /// none of its nodes is connected, and another cluster responds at all of the caller's
+    /// endpoints or at the addresses of a majority of the members.
     fn displacement(&self) -> Option<Error> {
         let (ours, _) = self.cluster.as_ref()?;
         let (address, theirs) =

@@ -4,8 +4,9 @@ use super::KnownNode;
 
 /// The nodes that one call has tried in its current round.
 ///
-/// A node also counts as tried if a dial to it has failed since the round began, whichever call started the
-/// dial. That is derived from a counter, so a failed dial does not have to visit every call.
+/// A node also counts as tried if a dial to it has failed since the round began, whichever call
+/// started the dial. That is derived from a counter, so a failed dial does not have to visit every
+/// call.
 #[derive(Debug)]
 pub(in crate::core) struct Round {
     /// The number of dials that had failed when the round began.
@@ -21,7 +22,8 @@ impl Round {
     }
 
     pub(in crate::core) fn has_tried(&self, node: &KnownNode) -> bool {
-        self.tried.contains(&node.key) || node.failed_dial.is_some_and(|(nth, _)| self.failed_dials < nth)
+        self.tried.contains(&node.key)
+            || node.failed_dial.is_some_and(|(nth, _)| self.failed_dials < nth)
     }
 
     pub(in crate::core) fn on_tried(&mut self, node: &KnownNode) {

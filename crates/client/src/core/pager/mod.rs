@@ -1,5 +1,5 @@
-//! Assembles a result that does not fit in one response: a range, the results of a transaction, or the keys of a
-//! lease.
+//! Assembles a result that does not fit in one response: a range, the results of a transaction, or
+//! the keys of a lease.
 
 mod range;
 mod txn;
@@ -22,11 +22,11 @@ use super::{Error, Rejection, Reply};
 const MAX_RESTARTS: u32 = 3;
 
 /// Reads a result of any size, with as many requests as that takes. It does no I/O: send its
-/// [`request`](Self::request) and pass the result to [`on_result`](Self::on_result), until that returns the whole
-/// response.
+/// [`request`](Self::request) and pass the result to [`on_result`](Self::on_result), until that
+/// returns the whole response.
 ///
-/// The response is what a node would send if responses and its work had no limit. For a range with a limit, the
-/// pager holds at most twice that many pairs and one page.
+/// The response is what a node would send if responses and its work had no limit. For a range with
+/// a limit, the pager holds at most twice that many pairs and one page.
 #[derive(Debug)]
 pub struct Pager {
     state: Box<State>,
@@ -60,7 +60,8 @@ enum State {
 }
 
 impl Pager {
-    /// Creates a pager whose response is a [`ResponseBody::Range`] with all pairs that `range` selects.
+    /// Creates a pager whose response is a [`ResponseBody::Range`] with all pairs that `range`
+    /// selects.
     #[must_use]
     pub fn range(range: Range) -> Self {
         Self::new(State::Range(RangePager::new(range)))
@@ -72,15 +73,16 @@ impl Pager {
         Self::new(State::Read { txn, pager: None })
     }
 
-    /// Creates a pager whose response is a [`ResponseBody::Lease`], with all keys of the lease if `keys` is set.
-    /// Its pages have no common revision, so a key that is attached or detached meanwhile may or may not be listed.
+    /// Creates a pager whose response is a [`ResponseBody::Lease`], with all keys of the lease if
+    /// `keys` is set. Its pages have no common revision, so a key that is attached or detached
+    /// meanwhile may or may not be listed.
     #[must_use]
     pub fn lease(id: LeaseId, keys: bool) -> Self {
         Self::new(State::Lease { id, keys_from: keys.then(Bytes::new), keys: Vec::new(), bytes: 0 })
     }
 
-    /// Takes the `response` to a write of `operation`. Returns the whole response, or a pager that reads it if the
-    /// outcome is an [`Outcome::Outline`].
+    /// Takes the `response` to a write of `operation`. Returns the whole response, or a pager that
+    /// reads it if the outcome is an [`Outcome::Outline`].
     ///
     /// # Errors
     /// [`Error::Unknown`] if the outline does not match the operation.
@@ -89,7 +91,8 @@ impl Pager {
         response: Completion,
     ) -> Result<ControlFlow<Completion, Self>, Error> {
         let header = response.header();
-        let ResponseBody::Written { outcome: Outcome::Outline(outline), cached } = response.value else {
+        let ResponseBody::Written { outcome: Outcome::Outline(outline), cached } = response.value
+        else {
             return Ok(ControlFlow::Break(response));
         };
         let Operation::Txn(txn) = operation else { return Err(Error::unexpected_result()) };
@@ -105,8 +108,9 @@ impl Pager {
         Self { state: Box::new(state), first: None, restarts: 0, is_committed: false }
     }
 
-    /// Returns the next request, which never changes the store. With `stale`, a node reads pairs from its local
-    /// state, which may be out of date. A response may be discarded and requested again.
+    /// Returns the next request, which never changes the store. With `stale`, a node reads pairs
+    /// from its local state, which may be out of date. A response may be discarded and requested
+    /// again.
     #[must_use]
     pub fn request(&self, stale: bool) -> RequestBody {
         match &*self.state {
@@ -132,35 +136,44 @@ impl Pager {
         }
     }
 
-    /// Takes the next pairs of a [range](Self::range), if any are known before it is complete. The whole response then
-    /// omits them. The read stays at their revision, and fails with [`StoreError::Compacted`] if the history drops it.
+    /// Takes the next pairs of a [range](Self::range), if any are known before it is complete. The
+    /// whole response then omits them. The read stays at their revision, and fails with
+    /// [`StoreError::Compacted`] if the history drops it.
     pub fn take_pairs(&mut self) -> Option<Vec<KeyValue>> {
         let State::Range(pager) = &mut *self.state else { return None };
         self.is_committed |= pager.has_output();
         pager.has_output().then(|| pager.take().pairs)
     }
 
-    /// Returns [`Error::ResultsLost`] if this pager reads the results of a write. A caller that gives up on it must
-    /// report that error, because any other would say that the write was not applied.
+    /// Returns [`Error::ResultsLost`] if this pager reads the results of a write. A caller that
+    /// gives up on it must report that error, because any other would say that the write was not
+    /// applied.
     #[must_use]
     pub fn results_lost(&self) -> Option<Error> {
         if let State::Written { pager, .. } = &*self.state { Some(pager.lost()) } else { None }
     }
 
-    /// Handles the result of [`request`](Self::request). Returns the whole response, or `None` if that needs
-    /// another request. The pager must not be used after a response or an error.
+    /// Handles the result of [`request`](Self::request). Returns the whole response, or `None` if
+    /// that needs another request. The pager must not be used after a response or an error.
     ///
     /// # Errors
-    /// After a write, only [`Error::ResultsLost`]. Otherwise the error of the request, unless other requests can
-    /// avoid it, or [`Rejection::Busy`] if the history dropped the revision of four attempts in a row.
-    pub fn on_result(&mut self, result: Result<Completion, Error>) -> Result<Option<Completion>, Error> {
+    /// After a write, only [`Error::ResultsLost`]. Otherwise the error of the request, unless other
+    /// requests can avoid it, or [`Rejection::Busy`] if the history dropped the revision of four
+    /// attempts in a row.
+    pub fn on_result(
+        &mut self,
+        result: Result<Completion, Error>,
+    ) -> Result<Option<Completion>, Error> {
         if let Ok(reply) = &result {
             self.first.get_or_insert(reply.header());
         }
         match self.state.on_result(result).map_err(|error| self.results_lost().unwrap_or(error)) {
             // Only a stale read from a lagging node lacks the revision of an earlier page.
-            Err(Error::Store(StoreError::FutureRevision { .. })) if self.is_committed => Err(Error::NoLeader),
-            // The caller may not have named that revision. A future one comes from a lagging node, in a stale read.
+            Err(Error::Store(StoreError::FutureRevision { .. })) if self.is_committed => {
+                Err(Error::NoLeader)
+            }
+            // The caller may not have named that revision. A future one comes from a lagging node,
+            // in a stale read.
             Err(Error::Store(StoreError::Compacted { .. } | StoreError::FutureRevision { .. }))
                 if self.first.is_some() && !self.is_committed =>
             {
@@ -172,7 +185,9 @@ impl Pager {
 
     fn restart(&mut self) -> Result<(), Error> {
         if self.restarts == MAX_RESTARTS {
-            return Err(Rejection::Busy.error("the history was compacted while the result was being read"));
+            return Err(
+                Rejection::Busy.error("the history was compacted while the result was being read")
+            );
         }
         (self.first, self.restarts) = (None, self.restarts + 1);
         match &mut *self.state {
@@ -186,7 +201,10 @@ impl Pager {
 
 impl State {
     /// Handles the result of the next request, and returns the whole response if it is complete.
-    fn on_result(&mut self, result: Result<Completion, Error>) -> Result<Option<ResponseBody>, Error> {
+    fn on_result(
+        &mut self,
+        result: Result<Completion, Error>,
+    ) -> Result<Option<ResponseBody>, Error> {
         match self {
             State::Range(pager) => pager.on_result(result)?,
             State::Read { pager: Some(pager), .. } | State::Written { pager, .. } => {
@@ -200,7 +218,8 @@ impl State {
             },
             State::Lease { keys_from, keys, bytes, .. } => match result?.value {
                 ResponseBody::Lease(Some(mut page)) => {
-                    *bytes += page.keys.iter().map(|key| size_of::<Bytes>() + key.len()).sum::<usize>();
+                    *bytes +=
+                        page.keys.iter().map(|key| size_of::<Bytes>() + key.len()).sum::<usize>();
                     let next = page.keys.last().map(|last| successor(last));
                     keys.append(&mut page.keys);
                     if !page.more {
@@ -220,9 +239,10 @@ impl State {
         match self {
             State::Range(pager) => pager.is_done().then(|| ResponseBody::Range(pager.take())),
             State::Read { pager, .. } => pager.as_mut()?.take().map(ResponseBody::Txn),
-            State::Written { pager, cached } => {
-                Some(ResponseBody::Written { outcome: Outcome::Txn(pager.take()?), cached: *cached })
-            }
+            State::Written { pager, cached } => Some(ResponseBody::Written {
+                outcome: Outcome::Txn(pager.take()?),
+                cached: *cached,
+            }),
             State::Lease { .. } => None,
         }
     }

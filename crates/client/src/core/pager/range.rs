@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::{
-    KeyRange, KeyValue, Range, RangeEnd, RangeResult, RequestBody, ResponseBody, RevisionBounds, SortTarget,
-    StoreError,
+    KeyRange, KeyValue, Range, RangeEnd, RangeResult, RequestBody, ResponseBody, RevisionBounds,
+    SortTarget, StoreError,
 };
 
 use crate::core::dispatcher::Completion;
@@ -22,9 +22,9 @@ pub(super) struct Part {
 
 /// A range that is being read.
 ///
-/// A node continues only from a key, and examines a limited number of keys per request. So if a range in another
-/// order exceeds a page, or a node finds sorting or filtering it too expensive, the pager reads the pairs in key
-/// order and does that work itself.
+/// A node continues only from a key, and examines a limited number of keys per request. So if a
+/// range in another order exceeds a page, or a node finds sorting or filtering it too expensive,
+/// the pager reads the pairs in key order and does that work itself.
 ///
 /// Invariants:
 /// - `parts` are disjoint, and in the order in which they are read.
@@ -55,8 +55,8 @@ impl RangePager {
         Self::of_parts(vec![whole], range)
     }
 
-    /// Creates a pager that applies the options of `range` to the union of `parts`, which must be disjoint and in
-    /// ascending order.
+    /// Creates a pager that applies the options of `range` to the union of `parts`, which must be
+    /// disjoint and in ascending order.
     pub(super) fn of_parts(mut parts: Vec<Part>, range: Range) -> Self {
         if range.sort == SortTarget::Key && range.descending {
             parts.reverse();
@@ -123,10 +123,13 @@ impl RangePager {
     /// Handles the result of [`next_page`](Self::next_page).
     ///
     /// # Errors
-    /// Returns the error of the request, unless the read can continue with requests that are cheaper for a node.
+    /// Returns the error of the request, unless the read can continue with requests that are
+    /// cheaper for a node.
     pub(crate) fn on_result(&mut self, result: Result<Completion, Error>) -> Result<(), Error> {
         match result {
-            Ok(Reply { value: ResponseBody::Range(page), revision, .. }) => self.on_page(revision, page),
+            Ok(Reply { value: ResponseBody::Range(page), revision, .. }) => {
+                self.on_page(revision, page)
+            }
             Ok(_) => Err(Error::unexpected_result()),
             Err(error) => self.on_error(error),
         }
@@ -145,7 +148,9 @@ impl RangePager {
         if page.more {
             let last = &page.pairs.last().ok_or_else(Error::unexpected_result)?.key;
             match asked.sort {
-                SortTarget::Key if asked.descending => part.keys.end = RangeEnd::Before(last.clone()),
+                SortTarget::Key if asked.descending => {
+                    part.keys.end = RangeEnd::Before(last.clone())
+                }
                 SortTarget::Key => part.keys.start = successor(last),
                 _ if page.pairs.len() as u64 == asked.limit => {}
                 _ => {
@@ -169,7 +174,8 @@ impl RangePager {
 
     fn on_error(&mut self, error: Error) -> Result<(), Error> {
         let Range { sort, create, modified, .. } = self.next_page();
-        let is_plain = sort == SortTarget::Key && [create, modified] == [RevisionBounds::default(); 2];
+        let is_plain =
+            sort == SortTarget::Key && [create, modified] == [RevisionBounds::default(); 2];
         if is_plain || error != Error::Store(StoreError::TooExpensive) {
             return Err(error);
         }
@@ -184,7 +190,8 @@ impl RangePager {
         self.is_done() || !self.sorts_locally && !self.pairs.is_empty()
     }
 
-    /// Takes the pairs that have been read since the last call. It requires [`has_output`](Self::has_output).
+    /// Takes the pairs that have been read since the last call. It requires
+    /// [`has_output`](Self::has_output).
     pub(crate) fn take(&mut self) -> RangeResult {
         self.bytes = 0;
         let more = !self.is_done() || self.matched > self.limit();
@@ -202,7 +209,8 @@ impl RangePager {
         }
         self.matched += 1;
         if self.sorts_locally || self.filters_locally {
-            // A pair is a slice of its page, and would keep the discarded pairs around it in memory.
+            // A pair is a slice of its page, and would keep the discarded pairs around it in
+            // memory.
             pair.key = Bytes::copy_from_slice(&pair.key);
             pair.value = Bytes::copy_from_slice(&pair.value);
         }
@@ -212,8 +220,8 @@ impl RangePager {
         }
     }
 
-    /// Sorts the pairs, and drops those beyond the limit. They arrived in ascending key order and the sort is
-    /// stable, so ties stay in that order, as on a node.
+    /// Sorts the pairs, and drops those beyond the limit. They arrived in ascending key order and
+    /// the sort is stable, so ties stay in that order, as on a node.
     fn sort_and_truncate(&mut self) {
         let Range { sort, descending, keys_only, .. } = self.range;
         self.pairs.sort_by(|a, b| {

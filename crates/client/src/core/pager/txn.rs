@@ -1,14 +1,17 @@
 //! Reads the pairs that the outline of a transaction's result omits.
 //!
-//! A transaction changes each key at most once. So an operation sees a key as it is after the transaction if an
-//! earlier operation wrote it, and otherwise as it was before. The previous pairs of a put or a delete are what a
-//! range in its place would see. Every result can therefore be read from those two revisions.
+//! A transaction changes each key at most once. So an operation sees a key as it is after the
+//! transaction if an earlier operation wrote it, and otherwise as it was before. The previous pairs
+//! of a put or a delete are what a range in its place would see. Every result can therefore be read
+//! from those two revisions.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use kvstore_core::types::Revision;
-use kvstore_protocol::client::{KeyRange, Op, OpResult, Range, RangeEnd, RangeResult, Txn, TxnResult};
+use kvstore_protocol::client::{
+    KeyRange, Op, OpResult, Range, RangeEnd, RangeResult, Txn, TxnResult,
+};
 
 use super::range::{Part, RangePager, successor};
 use crate::core::Error;
@@ -42,7 +45,8 @@ impl Written {
 
 /// The results of a transaction that are being read, one operation after another.
 ///
-/// Invariant: between calls, `current` is not done, and is `None` only if all results have been read.
+/// Invariant: between calls, `current` is not done, and is `None` only if all results have been
+/// read.
 #[derive(Debug)]
 pub(super) struct TxnPager {
     outline: TxnResult,
@@ -50,8 +54,8 @@ pub(super) struct TxnPager {
     after: Revision,
     /// The operations after the current one, without nested transactions themselves.
     later: VecDeque<Access>,
-    /// The writes up to and including the current operation, sorted by their start. They are disjoint, because
-    /// deletes that touch are merged.
+    /// The writes up to and including the current operation, sorted by their start. They are
+    /// disjoint, because deletes that touch are merged.
     written: Vec<Written>,
     current: Option<RangePager>,
     /// One result for each operation before the current one, and their total size in bytes.
@@ -81,7 +85,8 @@ impl TxnPager {
         Ok(pager)
     }
 
-    /// Returns the error that says that the transaction was applied, although its results cannot be read.
+    /// Returns the error that says that the transaction was applied, although its results cannot be
+    /// read.
     pub(super) fn lost(&self) -> Error {
         Error::ResultsLost { succeeded: self.outline.succeeded, revision: self.after }
     }
@@ -125,8 +130,12 @@ impl TxnPager {
             }
             let Some(Access { read, written }) = self.later.pop_front() else { return };
             match read {
-                Some(range) if range.revision != Revision(0) => self.current = Some(RangePager::new(range)),
-                Some(range) => self.current = Some(RangePager::of_parts(self.parts(&range.keys), range)),
+                Some(range) if range.revision != Revision(0) => {
+                    self.current = Some(RangePager::new(range))
+                }
+                Some(range) => {
+                    self.current = Some(RangePager::of_parts(self.parts(&range.keys), range))
+                }
                 None => self.results.push_back(RangeResult::default()),
             }
             if let Some(written) = written {
@@ -135,7 +144,8 @@ impl TxnPager {
         }
     }
 
-    /// Adds a write to `written`. With merged deletes, the work of [`parts`](Self::parts) is in proportion to its result.
+    /// Adds a write to `written`. With merged deletes, the work of [`parts`](Self::parts) is in
+    /// proportion to its result.
     fn record(&mut self, written: Written) {
         let at = self.written.partition_point(|other| other.keys.start < written.keys.start);
         self.written.insert(at, written);
@@ -155,7 +165,8 @@ impl TxnPager {
     fn parts(&self, keys: &KeyRange) -> Vec<Part> {
         let mut parts = Vec::new();
         let mut rest = keys.clone();
-        let first = self.written.partition_point(|other| other.keys.start <= keys.start).saturating_sub(1);
+        let first =
+            self.written.partition_point(|other| other.keys.start <= keys.start).saturating_sub(1);
         for write @ Written { keys: written, is_put } in &self.written[first..] {
             if written.start > rest.start {
                 if !rest.contains(&written.start) {
@@ -179,7 +190,8 @@ impl TxnPager {
     }
 }
 
-/// Appends the operations of `txn` that ran to `accesses`. Returns `None` if `outline` does not match `txn`.
+/// Appends the operations of `txn` that ran to `accesses`. Returns `None` if `outline` does not
+/// match `txn`.
 fn list_accesses(txn: &Txn, outline: &TxnResult, accesses: &mut VecDeque<Access>) -> Option<()> {
     let write = |keys: KeyRange, previous: bool, is_put| Access {
         read: previous.then(|| Range::new(keys.clone())),
@@ -188,9 +200,15 @@ fn list_accesses(txn: &Txn, outline: &TxnResult, accesses: &mut VecDeque<Access>
     let ops = txn.branch(outline.succeeded);
     for pair in ops.iter().zip(&outline.results) {
         let access = match pair {
-            (Op::Range(range), OpResult::Range(_)) => Access { read: Some(range.clone()), written: None },
-            (Op::Put(put), OpResult::Put { .. }) => write(KeyRange::key(put.key.clone()), put.previous, true),
-            (Op::Delete(_), OpResult::Delete { deleted: 0, .. }) => Access { read: None, written: None },
+            (Op::Range(range), OpResult::Range(_)) => {
+                Access { read: Some(range.clone()), written: None }
+            }
+            (Op::Put(put), OpResult::Put { .. }) => {
+                write(KeyRange::key(put.key.clone()), put.previous, true)
+            }
+            (Op::Delete(_), OpResult::Delete { deleted: 0, .. }) => {
+                Access { read: None, written: None }
+            }
             (Op::Delete(delete), OpResult::Delete { .. }) => {
                 write(delete.keys.clone(), delete.previous, false)
             }

@@ -6,19 +6,19 @@ use bytes::{Bytes, BytesMut};
 use kvstore_core::types::{Revision, setters};
 use kvstore_protocol::client::{Event, KeyRange, RequestBody};
 
-/// How many bytes of events a watch lets its node send ahead of the consumer. A node may exceed this by one
-/// revision, because it always finishes a revision that it has begun.
+/// How many bytes of events a watch lets its node send ahead of the consumer. A node may exceed
+/// this by one revision, because it always finishes a revision that it has begun.
 pub(super) const WINDOW_BYTES: u32 = 1 << 20;
-/// The most bytes of events that a watch buffers. Only a single revision of this size, or a node that ignores
-/// its credit, can reach it.
+/// The most bytes of events that a watch buffers. Only a single revision of this size, or a node
+/// that ignores its credit, can reach it.
 const MAX_BUFFERED_BYTES: u64 = 1 << 30;
 
 /// Where a watch starts, and what its events contain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WatchOptions {
-    /// The first revision to report, which may be in the past or the future. The default, 0, starts after the
-    /// store's current revision.
+    /// The first revision to report, which may be in the past or the future. The default, 0, starts
+    /// after the store's current revision.
     pub from: Revision,
     /// Whether each event includes the pair that it replaced or deleted.
     pub previous: bool,
@@ -43,14 +43,14 @@ pub struct Changes {
 
 /// Turns the frames of successive streams into one sequence of whole revisions.
 ///
-/// Invariant: `buffer` is ordered by revision. Its revisions up to `complete` are whole and ready for the
-/// consumer. Any above `complete` came from the current stream, and are dropped with it.
+/// Invariant: `buffer` is ordered by revision. Its revisions up to `complete` are whole and ready
+/// for the consumer. Any above `complete` came from the current stream, and are dropped with it.
 #[derive(Debug)]
 pub(super) struct Cursor {
     keys: KeyRange,
     previous: bool,
-    /// The revision up to which all events have been received. `None` until a watch that starts at the
-    /// current revision has learned which one that is.
+    /// The revision up to which all events have been received. `None` until a watch that starts at
+    /// the current revision has learned which one that is.
     complete: Option<Revision>,
     buffer: VecDeque<Changes>,
     buffered_bytes: u64,
@@ -64,16 +64,24 @@ impl Cursor {
         Self { keys, previous, complete, buffer: VecDeque::new(), buffered_bytes: 0, credit: 0 }
     }
 
-    /// Returns the request for a new stream, which starts after the last whole revision. `resumed` says
-    /// whether an earlier stream was created.
+    /// Returns the request for a new stream, which starts after the last whole revision. `resumed`
+    /// says whether an earlier stream was created.
     pub(super) fn restart(&mut self, resumed: bool) -> RequestBody {
-        while let Some(partial) = self.buffer.pop_back_if(|last| Some(last.revision) > self.complete) {
+        while let Some(partial) =
+            self.buffer.pop_back_if(|last| Some(last.revision) > self.complete)
+        {
             self.buffered_bytes -= bytes_of(&partial);
         }
         let credit = self.free_bytes();
         self.credit = credit.into();
         let from = self.complete.map_or(Revision(0), Revision::next);
-        RequestBody::Watch { keys: self.keys.clone(), from, previous: self.previous, credit, resumed }
+        RequestBody::Watch {
+            keys: self.keys.clone(),
+            from,
+            previous: self.previous,
+            credit,
+            resumed,
+        }
     }
 
     /// Records that a node created the stream when its store was at `revision`.
@@ -81,7 +89,8 @@ impl Cursor {
         self.complete.get_or_insert(revision);
     }
 
-    /// Buffers the events of one frame. Fails if they are out of order or exceed the buffer's limit.
+    /// Buffers the events of one frame. Fails if they are out of order or exceed the buffer's
+    /// limit.
     pub(super) fn on_events(&mut self, mut events: Vec<Event>) -> Result<(), EventsError> {
         pack(&mut events);
         for event in events {
@@ -104,8 +113,8 @@ impl Cursor {
         Ok(())
     }
 
-    /// Records that all events up to `complete` have been received. A lower value than before changes
-    /// nothing: a progress notice describes the slowest watch of its connection.
+    /// Records that all events up to `complete` have been received. A lower value than before
+    /// changes nothing: a progress notice describes the slowest watch of its connection.
     pub(super) fn on_complete(&mut self, complete: Revision) {
         self.complete = self.complete.max(Some(complete));
     }
@@ -139,10 +148,12 @@ impl Cursor {
         Some(changes)
     }
 
-    /// Returns the credit to grant for the events that the consumer has taken, once that is half a window.
+    /// Returns the credit to grant for the events that the consumer has taken, once that is half a
+    /// window.
     pub(super) fn grant(&mut self) -> Option<u32> {
         let missing = i64::from(self.free_bytes()).saturating_sub(self.credit);
-        // A node that has overdrawn its credit must not get the difference back while the buffer is full.
+        // A node that has overdrawn its credit must not get the difference back while the buffer is
+        // full.
         if self.free_bytes() == 0 || missing < i64::from(WINDOW_BYTES / 2) {
             return None;
         }
@@ -151,8 +162,8 @@ impl Cursor {
         Some(granted)
     }
 
-    /// Returns the revision up to which the consumer has taken all changes, or `None` if the start is not
-    /// known yet.
+    /// Returns the revision up to which the consumer has taken all changes, or `None` if the start
+    /// is not known yet.
     pub(super) fn taken_up_to(&self) -> Option<Revision> {
         self.peek().map(|first| Revision(first.revision.0 - 1)).or(self.complete)
     }
@@ -168,11 +179,13 @@ pub(super) enum EventsError {
     TooLarge { revision: Revision, limit: u64 },
 }
 
-/// Moves the keys and values of `events` into one allocation of their size. As slices of the connection's read buffers,
-/// unread events would also keep their unused space and the frames of other requests.
+/// Moves the keys and values of `events` into one allocation of their size. As slices of the
+/// connection's read buffers, unread events would also keep their unused space and the frames of
+/// other requests.
 fn pack(events: &mut [Event]) {
-    let pairs =
-        events.iter_mut().flat_map(|event| std::iter::once(&mut event.pair).chain(&mut event.previous));
+    let pairs = events
+        .iter_mut()
+        .flat_map(|event| std::iter::once(&mut event.pair).chain(&mut event.previous));
     let fields: Vec<&mut Bytes> = pairs.flat_map(|pair| [&mut pair.key, &mut pair.value]).collect();
     let mut packed = BytesMut::with_capacity(fields.iter().map(|field| field.len()).sum());
     for field in fields {

@@ -1,9 +1,9 @@
 //! Watches that survive the failure of their node, without any I/O.
 //!
-//! A *watch* is what the caller sees: one sequence of whole revisions. A *stream* is one node's part of it,
-//! started by a `Watch` request. That request is an ordinary call, so the dispatcher chooses the node and
-//! retries. When a stream ends, the next one starts after the last revision that was received whole, which
-//! leaves no gap and no duplicate.
+//! A *watch* is what the caller sees: one sequence of whole revisions. A *stream* is one node's
+//! part of it, started by a `Watch` request. That request is an ordinary call, so the dispatcher
+//! chooses the node and retries. When a stream ends, the next one starts after the last revision
+//! that was received whole, which leaves no gap and no duplicate.
 //!
 //! | event | reaction |
 //! |---|---|
@@ -30,12 +30,13 @@ use self::notices::Notices;
 use super::error::{Error, Rejection};
 use super::known_nodes::LinkId;
 
-/// How long a connection with streams may be silent before its node counts as frozen or unreachable. A
-/// healthy node sends a progress notice every 100 ms.
+/// How long a connection with streams may be silent before its node counts as frozen or
+/// unreachable. A healthy node sends a progress notice every 100 ms.
 const SILENCE_LIMIT: Duration = Duration::from_millis(300);
 /// The timeout of each call that resumes a watch. Another call follows if it fails.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(5);
-/// The minimum time between two calls of one watch, so that nodes that end every stream cause no busy loop.
+/// The minimum time between two calls of one watch, so that nodes that end every stream cause no
+/// busy loop.
 const RESUME_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Identifies a watch within its dispatcher.
@@ -55,7 +56,8 @@ struct Watch {
     source: Source,
     /// The identity on whose behalf every stream is requested, if any.
     caller: Requester,
-    /// The time by which the first stream must be created. `None` once it has been, or if there is no limit.
+    /// The time by which the first stream must be created. `None` once it has been, or if there is
+    /// no limit.
     create_by: Option<Instant>,
     /// The oldest revision in the history when the first stream was created, or `None` until then.
     oldest: Option<Revision>,
@@ -84,8 +86,8 @@ struct LinkStreams {
     by_request: BTreeMap<u64, WatchId>,
     heard_at: Instant,
     notices: Notices,
-    /// The watches that hold part of a revision. A notice visits only these, since it may complete that
-    /// revision. The other watches look up the notices when they need their position.
+    /// The watches that hold part of a revision. A notice visits only these, since it may complete
+    /// that revision. The other watches look up the notices when they need their position.
     partial: BTreeSet<WatchId>,
 }
 
@@ -180,7 +182,11 @@ impl Watches {
             oldest: watch.oldest.unwrap_or_default(),
             is_connected: matches!(watch.source, Source::Stream(_)),
             awaits_progress: watch.awaits_progress,
-            error: if let Source::Failed(error) = &watch.source { Some(error.clone()) } else { None },
+            error: if let Source::Failed(error) = &watch.source {
+                Some(error.clone())
+            } else {
+                None
+            },
         }
     }
 
@@ -207,11 +213,11 @@ impl Watches {
 /// The state of a watch, as its consumer sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchStatus {
-    /// The revision up to which the consumer has taken all changes. `None` if the watch starts at the current
-    /// revision and no node has said yet which one that is.
+    /// The revision up to which the consumer has taken all changes. `None` if the watch starts at
+    /// the current revision and no node has said yet which one that is.
     pub revision: Option<Revision>,
-    /// The [`payload_bytes`](kvstore_protocol::client::Event::payload_bytes) of the buffered events, or 0 if no whole
-    /// revision is ready to be taken.
+    /// The [`payload_bytes`](kvstore_protocol::client::Event::payload_bytes) of the buffered
+    /// events, or 0 if no whole revision is ready to be taken.
     pub unread_bytes: u64,
     /// Whether the node may begin another revision before the consumer takes any.
     pub has_credit: bool,
@@ -265,8 +271,8 @@ impl Watches {
         self.owner_of(stream).is_some()
     }
 
-    /// Returns when [`next_call`](Self::next_call) or [`take_silent_link`](Self::take_silent_link) may next
-    /// have something to return.
+    /// Returns when [`next_call`](Self::next_call) or [`take_silent_link`](Self::take_silent_link)
+    /// may next have something to return.
     pub(super) fn next_due(&self) -> Instant {
         let silences = self.links.values().map(|streams| self.leaves_at(streams));
         silences.chain(self.due.first().map(|(at, _)| *at)).min().unwrap_or(Instant::MAX)
@@ -287,7 +293,8 @@ impl Watches {
         Some(link)
     }
 
-    /// Records that the watch's call created `stream`, when the history reached from `oldest` to `revision`.
+    /// Records that the watch's call created `stream`, when the history reached from `oldest` to
+    /// `revision`.
     pub(super) fn on_created(
         &mut self,
         now: Instant,
@@ -321,7 +328,8 @@ impl Watches {
         }
     }
 
-    /// Records that bytes arrived on `link`. Part of a frame counts too, as a large one may take long.
+    /// Records that bytes arrived on `link`. Part of a frame counts too, as a large one may take
+    /// long.
     pub(super) fn on_heard(&mut self, now: Instant, link: LinkId) {
         if let Some(streams) = self.links.get_mut(&link) {
             streams.heard_at = now;
@@ -338,8 +346,8 @@ impl Watches {
         self.links.remove(&link);
     }
 
-    /// Handles a frame that belongs to no call. Returns `true` if a stream has ended because its node cannot
-    /// serve it, so that the dispatcher should prefer other nodes.
+    /// Handles a frame that belongs to no call. Returns `true` if a stream has ended because its
+    /// node cannot serve it, so that the dispatcher should prefer other nodes.
     pub(super) fn on_frame(&mut self, stream: StreamId, body: ResponseBody) -> bool {
         if let ResponseBody::WatchProgress { complete, horizon } = body {
             self.horizon = horizon;
@@ -355,7 +363,8 @@ impl Watches {
                     return false;
                 }
                 Err(EventsError::TooLarge { revision, limit }) => Some(Rejection::TooLarge.error(format!(
-                    "the events of revision {revision} exceed the limit of {limit} bytes: watch fewer keys"
+                    "the events of revision {revision} exceed the limit of {limit} bytes: watch \
+                     fewer keys"
                 ))),
                 Err(EventsError::OutOfOrder) => None,
             },
@@ -430,7 +439,9 @@ impl Watches {
     /// Forgets the watch's stream, if it has one, and asks the node to end it.
     fn cancel_stream(&mut self, id: WatchId) {
         self.apply_notices(id);
-        let Some(Watch { source: Source::Stream(StreamId { link, request }), .. }) = self.all.get(&id) else {
+        let Some(Watch { source: Source::Stream(StreamId { link, request }), .. }) =
+            self.all.get(&id)
+        else {
             return;
         };
         self.outbox.push_back((id, *link, RequestBody::CancelWatch { watch: *request }));
@@ -455,11 +466,19 @@ impl Watches {
     }
 
     fn link_of(&self, id: WatchId) -> Option<LinkId> {
-        if let Source::Stream(stream) = self.all.get(&id)?.source { Some(stream.link) } else { None }
+        if let Source::Stream(stream) = self.all.get(&id)?.source {
+            Some(stream.link)
+        } else {
+            None
+        }
     }
 
     fn watches_on(&self, link: LinkId) -> Vec<WatchId> {
-        self.links.get(&link).into_iter().flat_map(|streams| streams.by_request.values().copied()).collect()
+        self.links
+            .get(&link)
+            .into_iter()
+            .flat_map(|streams| streams.by_request.values().copied())
+            .collect()
     }
 
     fn owner_of(&self, stream: StreamId) -> Option<WatchId> {

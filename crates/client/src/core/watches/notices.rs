@@ -1,12 +1,14 @@
-//! The progress notices of one connection, stored so that a notice does not have to visit its watches.
+//! The progress notices of one connection, stored so that a notice does not have to visit its
+//! watches.
 
 use kvstore_core::types::Revision;
 
 /// The most notices that are kept. Ignoring one is safe, because it only delays progress.
 const MAX_KEPT: usize = 64;
 
-/// A notice applies to the streams that were created before it, and may be lower than an earlier one. So a
-/// stream remembers [`count`](Self::count) at its creation, and looks up the highest notice since then.
+/// A notice applies to the streams that were created before it, and may be lower than an earlier
+/// one. So a stream remembers [`count`](Self::count) at its creation, and looks up the highest
+/// notice since then.
 ///
 /// Invariant: in `kept`, the numbers ascend and the revisions descend.
 #[derive(Debug, Default)]

@@ -22,7 +22,12 @@ impl Script {
     fn streaming(from: u64) -> Self {
         let mut script = Self { watches: Watches::default(), now: Instant::ZERO };
         let options = WatchOptions { from: Revision(from), previous: false };
-        script.watches.open(WATCH, KeyRange::prefix(""), options, Some(Instant::from_millis(5_000)));
+        script.watches.open(
+            WATCH,
+            KeyRange::prefix(""),
+            options,
+            Some(Instant::from_millis(5_000)),
+        );
         assert_eq!(script.call(), (from, WINDOW_BYTES));
         script.watches.on_created(script.now, WATCH, A, Revision(10), Revision::FIRST);
         script
@@ -37,13 +42,20 @@ impl Script {
         }
     }
 
-    fn events(&mut self, stream: StreamId, revisions: &[u64], value_bytes: u32, complete: u64) -> bool {
+    fn events(
+        &mut self,
+        stream: StreamId,
+        revisions: &[u64],
+        value_bytes: u32,
+        complete: u64,
+    ) -> bool {
         let events = revisions.iter().map(|revision| event(*revision, value_bytes)).collect();
         self.watches.on_frame(stream, ResponseBody::Events { events, complete: Revision(complete) })
     }
 
     fn progress(&mut self, request: u64, complete: u64) {
-        let body = ResponseBody::WatchProgress { complete: Revision(complete), horizon: Revision::FIRST };
+        let body =
+            ResponseBody::WatchProgress { complete: Revision(complete), horizon: Revision::FIRST };
         self.watches.on_frame(StreamId { request, ..A }, body);
     }
 
@@ -94,11 +106,17 @@ fn idle_watch_resumes_after_its_creation_or_the_last_progress_notice() {
 #[test]
 fn request_is_marked_as_resumed_only_after_a_stream_was_created() {
     let mut watches = Watches::default();
-    let is_resumed = |watches: &mut Watches, millis| match watches.next_call(Instant::from_millis(millis)) {
-        Some((WATCH, RequestBody::Watch { resumed, .. }, _)) => resumed,
-        other => panic!("not a watch request: {other:?}"),
-    };
-    watches.open(WATCH, KeyRange::prefix(""), WatchOptions { from: Revision(5), previous: false }, None);
+    let is_resumed =
+        |watches: &mut Watches, millis| match watches.next_call(Instant::from_millis(millis)) {
+            Some((WATCH, RequestBody::Watch { resumed, .. }, _)) => resumed,
+            other => panic!("not a watch request: {other:?}"),
+        };
+    watches.open(
+        WATCH,
+        KeyRange::prefix(""),
+        WatchOptions { from: Revision(5), previous: false },
+        None,
+    );
     assert!(!is_resumed(&mut watches, 0));
     watches.on_call_failed(WATCH, Error::NoLeader);
     assert!(!is_resumed(&mut watches, 100));
@@ -107,7 +125,12 @@ fn request_is_marked_as_resumed_only_after_a_stream_was_created() {
     assert!(is_resumed(&mut watches, 200));
 
     watches.close(WATCH);
-    watches.open(WATCH, KeyRange::prefix(""), WatchOptions { from: Revision(11), previous: false }, None);
+    watches.open(
+        WATCH,
+        KeyRange::prefix(""),
+        WatchOptions { from: Revision(11), previous: false },
+        None,
+    );
     watches.mark_reopened(WATCH);
     assert!(is_resumed(&mut watches, 300));
 }
@@ -247,8 +270,15 @@ fn progress_notice_applies_only_to_older_streams_and_a_lower_one_takes_nothing_b
         None,
     );
     script.watches.next_call(script.now).unwrap();
-    script.watches.on_created(script.now, late, StreamId { request: 9, ..A }, Revision(40), Revision::FIRST);
-    let positions = |script: &Script| [WATCH, late].map(|id| script.watches.status(id).revision.unwrap().0);
+    script.watches.on_created(
+        script.now,
+        late,
+        StreamId { request: 9, ..A },
+        Revision(40),
+        Revision::FIRST,
+    );
+    let positions =
+        |script: &Script| [WATCH, late].map(|id| script.watches.status(id).revision.unwrap().0);
     assert_eq!(positions(&script), [40, 4]);
     script.progress(0, 20);
     assert_eq!(positions(&script), [40, 20]);
@@ -292,7 +322,10 @@ fn stream_is_known_and_its_silence_counts_from_its_creation() {
     script.watches.set_caller(WATCH, caller.clone());
     let watches = &script.watches;
     assert!(
-        !watches.is_empty() && watches.contains(WATCH) && watches.has_stream(A) && !watches.has_stream(B)
+        !watches.is_empty()
+            && watches.contains(WATCH)
+            && watches.has_stream(A)
+            && !watches.has_stream(B)
     );
     assert_eq!((watches.caller(WATCH), watches.next_due()), (caller, script.now + SILENCE_LIMIT));
 }
@@ -313,6 +346,8 @@ fn unread_event_does_not_keep_the_buffer_that_it_arrived_in() {
     let mut script = Script::streaming(0);
     let event = event(11, 100);
     let received = event.pair.value.clone();
-    script.watches.on_frame(A, ResponseBody::Events { events: vec![event], complete: Revision(11) });
+    script
+        .watches
+        .on_frame(A, ResponseBody::Events { events: vec![event], complete: Revision(11) });
     assert!(received.is_unique());
 }

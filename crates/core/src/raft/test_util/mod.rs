@@ -1,7 +1,7 @@
 //! Checks and views of a node's state that only tests need.
 //!
-//! [`check_step`] compares two [`InvariantState`]s of the same node; the tests and the simulator run it
-//! around every step.
+//! [`check_step`] compares two [`InvariantState`]s of the same node; the tests and the simulator
+//! run it around every step.
 
 use super::node::{Raft, Role};
 use super::ready::Cause;
@@ -59,7 +59,8 @@ pub fn check_step(before: &InvariantState, after: &InvariantState) {
         let append_only = !led || before.last_index <= after.last_index;
         assert!(append_only, "a leader removed entries from its log (paper section 5.3)");
         let to_leader = before.role != RoleName::Leader && after.role == RoleName::Leader;
-        // A pre-candidate can also win, through late votes from its previous attempt in the same term.
+        // A pre-candidate can also win, through late votes from its previous attempt in the same
+        // term.
         let asks = matches!(before.role, RoleName::Candidate | RoleName::PreCandidate);
         let has_asked = asks && before.voted_for.is_some();
         assert!(
@@ -69,11 +70,14 @@ pub fn check_step(before: &InvariantState, after: &InvariantState) {
     }
 }
 
-/// Returns the match index and the last acknowledged heartbeat round that a leader has recorded for `peer`,
-/// so that tests can compare them with the peer's real state. Returns `None` if `raft` is not the leader or
-/// does not track `peer`.
+/// Returns the match index and the last acknowledged heartbeat round that a leader has recorded for
+/// `peer`, so that tests can compare them with the peer's real state. Returns `None` if `raft` is
+/// not the leader or does not track `peer`.
 pub fn counted_of(raft: &Raft, peer: Member) -> Option<(LogIndex, u64)> {
-    raft.leading()?.progress.get(&peer).map(|progress| (progress.match_index(), progress.acked_round))
+    raft.leading()?
+        .progress
+        .get(&peer)
+        .map(|progress| (progress.match_index(), progress.acked_round))
 }
 
 /// Returns the term and the vote that `raft` takes to be durable.
@@ -81,14 +85,15 @@ pub fn durable_hard_state(raft: &Raft) -> HardState {
     raft.core.durable.hard_state
 }
 
-/// Returns the hard state and the last index of the batch for which `raft` awaits [`Raft::advance`], if there is one.
+/// Returns the hard state and the last index of the batch for which `raft` awaits
+/// [`Raft::advance`], if there is one.
 pub fn batch_in_flight(raft: &Raft) -> Option<(HardState, LogIndex)> {
     raft.core.durable.in_flight.map(|mark| (mark.hard_state, mark.last.index))
 }
 
 impl Raft {
-    /// Returns the reason for this candidate's election or, on a follower, for the election that it would
-    /// start next. Returns `None` on a leader.
+    /// Returns the reason for this candidate's election or, on a follower, for the election that it
+    /// would start next. Returns `None` on a leader.
     pub fn election_cause(&self) -> Option<Cause> {
         match &self.role {
             Role::Follower(follower) => Some(follower.cause),

@@ -1,4 +1,5 @@
-//! Raft's cluster-wide safety properties (Figure 3 of the paper), checked after every call into a node.
+//! Raft's cluster-wide safety properties (Figure 3 of the paper), checked after every call into a
+//! node.
 
 use std::collections::BTreeMap;
 
@@ -23,8 +24,8 @@ pub(super) struct Checks {
     /// linearizable.
     reads: BTreeMap<u64, (NodeId, LogIndex)>,
     last_batch: u64,
-    /// Set once a test has forged a message. It disables the checks that assume that every node follows the
-    /// protocol.
+    /// Set once a test has forged a message. It disables the checks that assume that every node
+    /// follows the protocol.
     pub(super) is_forged: bool,
     pub(super) reads_completed: u64,
     pub(super) elections: u64,
@@ -51,10 +52,11 @@ impl Checks {
         self.reads.retain(|_, (reader, _)| *reader != id);
     }
 
-    /// Checks that a read is linearizable (section 8): it sees every entry that was committed when it was
-    /// requested.
+    /// Checks that a read is linearizable (section 8): it sees every entry that was committed when
+    /// it was requested.
     pub(super) fn on_read_completed(&mut self, id: NodeId, read: ReadState) {
-        let (reader, floor) = self.reads.remove(&read.batch).expect("each read completes exactly once");
+        let (reader, floor) =
+            self.reads.remove(&read.batch).expect("each read completes exactly once");
         assert_eq!(reader, id, "read {} completed on the wrong node", read.batch);
         if let Some(read_index) = read.read_index {
             let floor = if self.is_forged { LogIndex::ZERO } else { floor };
@@ -73,7 +75,8 @@ impl Checks {
         if let Some(term) = message.term() {
             assert!(
                 term <= durable,
-                "n{from} sent a message in term {term}, but its durable term is {durable}: {message:?}"
+                "n{from} sent a message in term {term}, but its durable term is {durable}: \
+                 {message:?}"
             );
         }
         match message {
@@ -102,7 +105,12 @@ impl Checks {
     }
 
     /// Checks a node's current state against the history of the cluster.
-    pub(super) fn observe(&mut self, nodes: &BTreeMap<NodeId, Node>, id: NodeId, before: &InvariantState) {
+    pub(super) fn observe(
+        &mut self,
+        nodes: &BTreeMap<NodeId, Node>,
+        id: NodeId,
+        before: &InvariantState,
+    ) {
         let Some(raft) = nodes[&id].raft.as_ref().filter(|_| !self.is_forged) else { return };
         self.log_matching(id, &nodes[&id], raft, before.committed);
         self.state_machine_safety(nodes, id, raft);
@@ -119,23 +127,29 @@ impl Checks {
         assert_eq!(first, id, "two leaders in term {term}");
     }
 
-    /// "Log Matching: if two logs contain an entry with the same index and term, then the logs are identical
-    /// in all entries up through the given index." By induction, it is enough to check that each entry and
-    /// its predecessor's term are the same in all logs.
+    /// "Log Matching: if two logs contain an entry with the same index and term, then the logs are
+    /// identical in all entries up through the given index." By induction, it is enough to check
+    /// that each entry and its predecessor's term are the same in all logs.
     fn log_matching(&mut self, id: NodeId, node: &Node, raft: &Raft, from: LogIndex) {
         let log = raft.log();
         for index in from.0.max(1)..=log.last_index().0 {
             let entry = node.entry(LogIndex(index)).expect("a log has no holes");
             let before = log.term_at(LogIndex(index - 1)).expect("a log has no holes");
-            let first =
-                self.entries.entry((entry.index, entry.term)).or_insert_with(|| (before, entry.clone()));
-            assert_eq!(*first, (before, entry.clone()), "n{id} violates Log Matching at index {index}");
+            let first = self
+                .entries
+                .entry((entry.index, entry.term))
+                .or_insert_with(|| (before, entry.clone()));
+            assert_eq!(
+                *first,
+                (before, entry.clone()),
+                "n{id} violates Log Matching at index {index}"
+            );
         }
     }
 
-    /// "State Machine Safety: if a server has applied a log entry at a given index to its state machine, no
-    /// other server will ever apply a different log entry for the same index." Also checks that a newly
-    /// committed entry is on the disks of a majority.
+    /// "State Machine Safety: if a server has applied a log entry at a given index to its state
+    /// machine, no other server will ever apply a different log entry for the same index." Also
+    /// checks that a newly committed entry is on the disks of a majority.
     fn state_machine_safety(&mut self, nodes: &BTreeMap<NodeId, Node>, id: NodeId, raft: &Raft) {
         let log = raft.log();
         let known = self.committed_index().0;
@@ -145,14 +159,17 @@ impl Checks {
         }
         if log.committed().0 > known.max(1) {
             let last = &self.committed[self.committed.len() - 1];
-            let holds = |voter: &Member| nodes[&node_of(*voter)].disk.term_at(last.index) == Some(last.term);
-            let is_on_majority = |voters: &Voters| voters.iter().filter(holds).count() >= voters.majority();
+            let holds = |voter: &Member| {
+                nodes[&node_of(*voter)].disk.term_at(last.index) == Some(last.term)
+            };
+            let is_on_majority =
+                |voters: &Voters| voters.iter().filter(holds).count() >= voters.majority();
             let then = Voters::of(log.configuration_at(last.index));
             let is_stored = is_on_majority(log.voters()) || is_on_majority(&then);
             assert!(is_stored, "n{id} committed index {} before a majority stored it", last.index);
         }
-        // Compare only the last few committed entries. Earlier ones were compared when this node committed
-        // them, and cannot change.
+        // Compare only the last few committed entries. Earlier ones were compared when this node
+        // committed them, and cannot change.
         let local = log.committed().0;
         for index in (local.saturating_sub(8).max(1)..=local).rev() {
             let first = &self.committed[usize::try_from(index - 1).unwrap()];
@@ -169,7 +186,12 @@ impl Checks {
     fn leader_completeness(&self, id: NodeId, node: &Node) {
         for entry in &self.committed {
             let local = node.entry(entry.index);
-            assert_eq!(local, Some(entry), "leader n{id} is missing committed entry {}", entry.index);
+            assert_eq!(
+                local,
+                Some(entry),
+                "leader n{id} is missing committed entry {}",
+                entry.index
+            );
         }
     }
 }

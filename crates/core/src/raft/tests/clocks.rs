@@ -13,8 +13,12 @@ fn deadlines_near_the_maximum_instant_do_not_wrap() {
     for start in [0, end / 2, end - 1_000_000_000, end - 1] {
         let start = Instant::from_nanos(start);
         let bootstrap = Cluster::bootstrapped(3, |_| {}).bootstrap_entry();
-        let mut raft =
-            Raft::new(Config::new(member(NodeId(1)), 7), HardState::default(), vec![bootstrap], start);
+        let mut raft = Raft::new(
+            Config::new(member(NodeId(1)), 7),
+            HardState::default(),
+            vec![bootstrap],
+            start,
+        );
         for step in 0..100 {
             let now = start + Duration::from_millis(step * 10);
             raft.tick(now);

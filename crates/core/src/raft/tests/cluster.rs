@@ -1,5 +1,6 @@
-//! An in-memory cluster of Raft nodes. Tests deliver messages one by one, and each disk keeps exactly what
-//! was written. The safety properties in `checks.rs` are checked after every call into a node.
+//! An in-memory cluster of Raft nodes. Tests deliver messages one by one, and each disk keeps
+//! exactly what was written. The safety properties in `checks.rs` are checked after every call into
+//! a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,11 +15,14 @@ use crate::raft::{
 use crate::time::{Duration, Instant};
 use crate::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use crate::wire::codec::Writer;
-use crate::wire::entry::{Configuration, Entry, HardState, Member, MemberRecord, MemberRole, Payload};
+use crate::wire::entry::{
+    Configuration, Entry, HardState, Member, MemberRecord, MemberRole, Payload,
+};
 use crate::wire::raft::Message;
 
-/// Returns the member identity of a test node. The last digit of the node's number is the member id, and the
-/// whole number identifies the data directory: node 13 is member 3 with its second data directory.
+/// Returns the member identity of a test node. The last digit of the node's number is the member
+/// id, and the whole number identifies the data directory: node 13 is member 3 with its second data
+/// directory.
 pub(super) fn member(node: NodeId) -> Member {
     Member { id: NodeId(node.0 % 10), incarnation: Incarnation(node.0) }
 }
@@ -57,8 +61,8 @@ impl Disk {
         self.entries.get(offset).map(|entry| entry.term)
     }
 
-    /// Stores the first `count` entries of a batch and, if `with_hard_state` is set, its hard state. A
-    /// partial write simulates a crash.
+    /// Stores the first `count` entries of a batch and, if `with_hard_state` is set, its hard
+    /// state. A partial write simulates a crash.
     fn write(&mut self, ready: &Ready, with_hard_state: bool, count: usize) {
         if let Some(hard_state) = ready.hard_state.filter(|_| with_hard_state) {
             let old = self.hard_state;
@@ -84,8 +88,8 @@ pub(super) struct Node {
     writing: Option<Ready>,
     /// The results of the disk reads that are in flight.
     reading: Vec<Vec<Entry>>,
-    /// The number of times that the node has started. It identifies which of the node's processes is reported
-    /// dead.
+    /// The number of times that the node has started. It identifies which of the node's processes
+    /// is reported dead.
     pub(super) boots: u64,
 }
 
@@ -127,7 +131,8 @@ pub(super) struct Cluster {
     /// A function that adjusts each node's default Raft settings when the node starts.
     tune: fn(&mut Config),
     configuration: Configuration,
-    /// The lines that describe what the cluster has done so far, or `None` if the test does not record them.
+    /// The lines that describe what the cluster has done so far, or `None` if the test does not
+    /// record them.
     report: Option<Vec<String>>,
 }
 
@@ -169,8 +174,8 @@ impl Cluster {
         Self::bootstrapped_by(count, count, tune)
     }
 
-    /// Creates `count` running, connected nodes. Only the first `members` of them are members and have the
-    /// bootstrap entry.
+    /// Creates `count` running, connected nodes. Only the first `members` of them are members and
+    /// have the bootstrap entry.
     pub(super) fn bootstrapped_by(members: u64, count: u64, tune: fn(&mut Config)) -> Self {
         let mut cluster = Self::without_bootstrap(count, tune);
         cluster.configuration = configuration(1..=members, []);
@@ -337,8 +342,8 @@ impl Cluster {
 
     pub(super) fn tick(&mut self, id: NodeId) {
         self.call(id, Raft::tick);
-        // After a tick, the next deadline must be in the future unless there is work to do. Otherwise an
-        // event loop that sleeps until that deadline would spin.
+        // After a tick, the next deadline must be in the future unless there is work to do.
+        // Otherwise an event loop that sleeps until that deadline would spin.
         let raft = self.raft(id);
         let now = self.now;
         let is_calm = raft.next_deadline() > now || raft.has_ready(now);
@@ -370,8 +375,8 @@ impl Cluster {
         self.call(id, |raft, now| raft.transfer_leadership(now, member(to)))
     }
 
-    /// Calls `Raft::ready` on a node: sends the messages that need no disk write, applies committed entries,
-    /// and starts the write. `advance` completes it.
+    /// Calls `Raft::ready` on a node: sends the messages that need no disk write, applies committed
+    /// entries, and starts the write. `advance` completes it.
     pub(super) fn ready(&mut self, id: NodeId) {
         let mut ready = self.call(id, |raft, now| raft.ready(now));
         self.send(id, std::mem::take(&mut ready.messages));
@@ -382,10 +387,12 @@ impl Cluster {
         self.node_mut(id).writing = Some(ready);
     }
 
-    /// Completes the disk write that `ready` started on a node, and sends the messages that waited for it.
+    /// Completes the disk write that `ready` started on a node, and sends the messages that waited
+    /// for it.
     pub(super) fn advance(&mut self, id: NodeId) {
         let node = self.node_mut(id);
-        let ready = node.writing.take().unwrap_or_else(|| panic!("node {id} has no write in progress"));
+        let ready =
+            node.writing.take().unwrap_or_else(|| panic!("node {id} has no write in progress"));
         node.disk.write(&ready, true, usize::MAX);
         let promises = self.call(id, |raft, now| raft.advance(now, ready.mark));
         if !promises.is_empty() {
@@ -395,7 +402,8 @@ impl Cluster {
         self.apply(id);
     }
 
-    /// Starts the disk reads that a node wants. Each returns up to three entries. Returns whether there were any.
+    /// Starts the disk reads that a node wants. Each returns up to three entries. Returns whether
+    /// there were any.
     pub(super) fn begin_reads(&mut self, id: NodeId) -> bool {
         let wanted: Vec<LogIndex> = self.raft(id).wanted_entries().collect();
         for from in &wanted {
@@ -441,7 +449,8 @@ impl Cluster {
             if !is_lost {
                 let mut bytes = Writer::new();
                 message.encode(&mut bytes);
-                let message = Message::decode(bytes.into_bytes()).expect("an encoded message can be decoded");
+                let message =
+                    Message::decode(bytes.into_bytes()).expect("an encoded message can be decoded");
                 self.network.push(InFlightMessage { from, to, message });
             }
         }
@@ -461,8 +470,8 @@ impl Cluster {
         !self.is_writing(id) && (raft.has_ready(self.now) || raft.log().peek_to_apply().is_some())
     }
 
-    /// Completes every node's disk writes and delivers messages until the cluster is idle. No simulated time
-    /// passes.
+    /// Completes every node's disk writes and delivers messages until the cluster is idle. No
+    /// simulated time passes.
     pub(super) fn run(&mut self) {
         for _ in 0..10_000 {
             let mut is_quiet = true;
@@ -496,14 +505,15 @@ impl Cluster {
         panic!("the cluster is still not idle after 10,000 iterations");
     }
 
-    /// Advances time by `duration`, ticking each node at its deadlines. Disks and the network have no
-    /// latency.
+    /// Advances time by `duration`, ticking each node at its deadlines. Disks and the network have
+    /// no latency.
     pub(super) fn elapse(&mut self, duration: Duration) {
         let end = self.now + duration;
         self.run();
         loop {
             let deadlines = self.awake().into_iter().map(|id| (self.raft(id).next_deadline(), id));
-            let Some((deadline, id)) = deadlines.min().filter(|(deadline, _)| *deadline <= end) else {
+            let Some((deadline, id)) = deadlines.min().filter(|(deadline, _)| *deadline <= end)
+            else {
                 self.now = end;
                 return;
             };

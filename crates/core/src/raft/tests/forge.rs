@@ -1,11 +1,12 @@
-//! Parses handwritten messages such as `Heartbeat term=1 round=2 commit=0`. Omitted fields default to zero,
-//! false or `None`.
+//! Parses handwritten messages such as `Heartbeat term=1 round=2 commit=0`. Omitted fields default
+//! to zero, false or `None`.
 
 use crate::types::{ClusterTime, LogIndex, NodeId, Term};
 use crate::wire::entry::{Entry, Payload};
 use crate::wire::raft::{
-    AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse, Message, PreVote,
-    PreVoteResponse, ReadIndex, ReadIndexResponse, RequestVote, RequestVoteResponse, TimeoutNow,
+    AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse, Message,
+    PreVote, PreVoteResponse, ReadIndex, ReadIndexResponse, RequestVote, RequestVoteResponse,
+    TimeoutNow,
 };
 
 /// Parses a message from its type name followed by its fields.
@@ -16,7 +17,12 @@ pub(super) fn message(words: &[&str]) -> Message {
     match *kind {
         "PreVote" => {
             let (last_log_index, last_log_term) = fields.position("last");
-            Message::PreVote(PreVote { term, last_log_index, last_log_term, round: fields.number("round") })
+            Message::PreVote(PreVote {
+                term,
+                last_log_index,
+                last_log_term,
+                round: fields.number("round"),
+            })
         }
         "PreVoteResponse" => {
             let round = fields.number("round");
@@ -26,7 +32,12 @@ pub(super) fn message(words: &[&str]) -> Message {
         "RequestVote" => {
             let (last_log_index, last_log_term) = fields.position("last");
             let leadership_transfer = fields.flag("transfer");
-            Message::RequestVote(RequestVote { term, last_log_index, last_log_term, leadership_transfer })
+            Message::RequestVote(RequestVote {
+                term,
+                last_log_index,
+                last_log_term,
+                leadership_transfer,
+            })
         }
         "RequestVoteResponse" => {
             let vote_granted = fields.flag("granted");
@@ -86,20 +97,32 @@ impl<'a> Fields<'a> {
         (LogIndex(index.parse().expect("an index")), Term(term.parse().expect("a term")))
     }
 
-    /// Parses the fields of an AppendEntries, such as `prev=2@1 entries=1,2 commit=2`. `entries` lists the
-    /// terms of the entries after `prev`.
+    /// Parses the fields of an AppendEntries, such as `prev=2@1 entries=1,2 commit=2`. `entries`
+    /// lists the terms of the entries after `prev`.
     fn append_entries(&self, term: Term) -> Message {
         let (prev_log_index, prev_log_term) = self.position("prev");
-        let terms = self.get("entries").unwrap_or_default().split(',').filter(|term| !term.is_empty());
+        let terms =
+            self.get("entries").unwrap_or_default().split(',').filter(|term| !term.is_empty());
         let entries = terms.zip(prev_log_index.0 + 1..).map(|(term, index)| {
             let payload = match self.get("no-op") {
                 Some(leader) => Payload::NoOp { leader: NodeId(leader.parse().expect("a node")) },
                 None => Payload::Command(format!("{index}.{term}").into()),
             };
-            Entry::new(LogIndex(index), Term(term.parse().expect("a term")), ClusterTime::ZERO, payload)
+            Entry::new(
+                LogIndex(index),
+                Term(term.parse().expect("a term")),
+                ClusterTime::ZERO,
+                payload,
+            )
         });
         let entries = entries.collect();
         let leader_commit = LogIndex(self.number("commit"));
-        Message::AppendEntries(AppendEntries { term, prev_log_index, prev_log_term, entries, leader_commit })
+        Message::AppendEntries(AppendEntries {
+            term,
+            prev_log_index,
+            prev_log_term,
+            entries,
+            leader_commit,
+        })
     }
 }

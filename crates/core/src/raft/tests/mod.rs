@@ -1,10 +1,11 @@
 //! Tests of the Raft module: golden scripts, random faults and invalid input.
 //!
-//! Each file in `testscripts/` is one test: a list of commands, each followed by a report of what the
-//! cluster did. `script.rs` lists the commands. After an intended change, run
-//! `UPDATE_GOLDEN=1 cargo test -p kvstore-core --lib raft::tests` to rewrite the reports, and commit only differences that
-//! you understand. Every call into a node is checked by `test_util::check_step` and by the cluster-wide
-//! properties in `checks.rs`. `random.rs` explains how to replay a failed seed.
+//! Each file in `testscripts/` is one test: a list of commands, each followed by a report of what
+//! the cluster did. `script.rs` lists the commands. After an intended change, run
+//! `UPDATE_GOLDEN=1 cargo test -p kvstore-core --lib raft::tests` to rewrite the reports, and
+//! commit only differences that you understand. Every call into a node is checked by
+//! `test_util::check_step` and by the cluster-wide properties in `checks.rs`. `random.rs` explains
+//! how to replay a failed seed.
 //!
 //! # Where each rule is tested
 //!
@@ -48,8 +49,8 @@
 //! | 9.6 pre-vote | `pre_vote_*`, `higher_term_of_a_follower_deposes_the_leader_once` |
 //! | 10.2.1 writing to the leader's disk in parallel | `replicate_leader_counts_itself_only_after_its_disk_write`, `replicate_majority_without_the_leaders_disk_commits` |
 //!
-//! This implementation's failover rules, and known pitfalls from other implementations. Tests that are not
-//! scripts are in `src/server/`, `tests/cluster/`, `tests/faults/`, `tests/components/` or
+//! This implementation's failover rules, and known pitfalls from other implementations. Tests that
+//! are not scripts are in `src/server/`, `tests/cluster/`, `tests/faults/`, `tests/components/` or
 //! `tests/simulation/`.
 //!
 //! | rule or pitfall | script or test |
@@ -83,11 +84,12 @@
 //!
 //! The `members_*` scripts test membership changes (thesis chapter 4).
 //!
-//! Snapshots (paper section 7) are tested in `snapshots.rs`, compacted logs in `log.rs`, and snapshots on
-//! complete nodes in `tests/components/replica/taking_snapshots.rs`.
+//! Snapshots (paper section 7) are tested in `snapshots.rs`, compacted logs in `log.rs`, and
+//! snapshots on complete nodes in `tests/components/replica/taking_snapshots.rs`.
 //!
-//! The remaining scripts cover failure detection (`evidence_*`, `held_pre_vote_*`, `unread_*`), bootstrap
-//! (`bootstrap_*`), small clusters (`single_node_*`, `two_node_*`) and invalid messages (`hostile_*`).
+//! The remaining scripts cover failure detection (`evidence_*`, `held_pre_vote_*`, `unread_*`),
+//! bootstrap (`bootstrap_*`), small clusters (`single_node_*`, `two_node_*`) and invalid messages
+//! (`hostile_*`).
 
 mod checks;
 mod clocks;
@@ -266,7 +268,8 @@ scripts! {
 
 #[test]
 fn every_script_file_has_a_test() {
-    let directory = std::fs::read_dir(script::directory()).expect("the script directory is readable");
+    let directory =
+        std::fs::read_dir(script::directory()).expect("the script directory is readable");
     let mut found: Vec<_> = directory.map(|file| file.expect("a file").file_name()).collect();
     let mut listed = SCRIPTS.to_vec();
     found.sort();

@@ -1,13 +1,14 @@
 //! Seeded random tests of Raft under network and disk faults.
 //!
-//! Messages are lost, duplicated, delayed and reordered. Links break and reconnect, and nodes are partitioned
-//! in one or both directions. Processes crash between any two calls or during a write, and restart from their
-//! disks. Disks are slow, and a node does nothing else while it writes. Evidence of a death may be late or
-//! missing, but is never false. Finally all temporary faults stop, and the cluster must converge, serve
-//! requests and become idle.
+//! Messages are lost, duplicated, delayed and reordered. Links break and reconnect, and nodes are
+//! partitioned in one or both directions. Processes crash between any two calls or during a write,
+//! and restart from their disks. Disks are slow, and a node does nothing else while it writes.
+//! Evidence of a death may be late or missing, but is never false. Finally all temporary faults
+//! stop, and the cluster must converge, serve requests and become idle.
 //!
-//! A failure prints its seed. `RAFT_SEED=7 cargo test -p kvstore-core --lib raft::tests::random -- --nocapture` replays seed
-//! 7 and prints a trace.
+//! A failure prints its seed.
+//! `RAFT_SEED=7 cargo test -p kvstore-core --lib raft::tests::random -- --nocapture` replays seed 7
+//! and prints a trace.
 
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -25,16 +26,19 @@ impl Drop for Replay {
         if std::thread::panicking() {
             let seed = self.0;
             eprintln!(
-                "seed {seed} failed; replay it with RAFT_SEED={seed} cargo test -p kvstore-core --lib \
-                 raft::tests::random -- --nocapture"
+                "seed {seed} failed; replay it with RAFT_SEED={seed} cargo test -p kvstore-core \
+                 --lib raft::tests::random -- --nocapture"
             );
         }
     }
 }
 
-/// Runs one seed. Returns the commit index and the numbers of reads and elections, so that the test can check
-/// that the run did useful work.
-fn play(seed: u64, lasting: impl Fn(&mut StdRng, u64) -> Vec<(NodeId, NodeId)>) -> (LogIndex, u64, u64) {
+/// Runs one seed. Returns the commit index and the numbers of reads and elections, so that the test
+/// can check that the run did useful work.
+fn play(
+    seed: u64,
+    lasting: impl Fn(&mut StdRng, u64) -> Vec<(NodeId, NodeId)>,
+) -> (LogIndex, u64, u64) {
     let _replay = Replay(seed);
     let mut simulation = Simulation::new(seed);
     let end = simulation.cluster.now + Duration::from_secs(4);
@@ -74,8 +78,9 @@ fn raft_stays_safe_under_random_faults_and_recovers() {
     );
 }
 
-/// One link is permanently broken in one or both directions. As long as some node can still exchange messages
-/// with a majority, the leader and term must be stable (compare Cloudflare's outage of November 2020).
+/// One link is permanently broken in one or both directions. As long as some node can still
+/// exchange messages with a majority, the leader and term must be stable (compare Cloudflare's
+/// outage of November 2020).
 #[test]
 fn leader_is_stable_with_a_permanently_broken_link() {
     for seed in seeds(1000..1080) {
@@ -117,24 +122,25 @@ fn election_with_slow_disks_is_won_in_few_terms() {
     }
 }
 
-/// The leader dies on a fault-free network, and its peers detect the death within milliseconds because
-/// reconnecting is refused. With five nodes, a second candidate may start if the first candidate's disk write
-/// takes longer than the delay between their pre-votes. The first candidate still wins.
+/// The leader dies on a fault-free network, and its peers detect the death within milliseconds
+/// because reconnecting is refused. With five nodes, a second candidate may start if the first
+/// candidate's disk write takes longer than the delay between their pre-votes. The first candidate
+/// still wins.
 #[test]
 fn failover_with_evidence_is_fast_and_rarely_needs_three_elections() {
     failovers(3000..3100, true, 60, 250, 2);
 }
 
-/// The leader dies, and its peers notice only by timeout. Two survivors may split the vote, because their
-/// timeouts differ by at most 100 ms and an election takes several milliseconds. The vote is rarely split
-/// twice in a row.
+/// The leader dies, and its peers notice only by timeout. Two survivors may split the vote, because
+/// their timeouts differ by at most 100 ms and an election takes several milliseconds. The vote is
+/// rarely split twice in a row.
 #[test]
 fn failover_by_timeout_rarely_needs_three_elections() {
     failovers(4000..4100, false, 260, 450, 2);
 }
 
-/// Asserts that 90% of failovers take at most `usual_ms`, all take at most `worst_ms`, and 90% need at most
-/// `elections` elections.
+/// Asserts that 90% of failovers take at most `usual_ms`, all take at most `worst_ms`, and 90% need
+/// at most `elections` elections.
 fn failovers(
     range: std::ops::Range<u64>,
     with_evidence: bool,
@@ -148,14 +154,23 @@ fn failovers(
     let usual = times[times.len() * 9 / 10];
     let worst = times[times.len() - 1];
     let repeated = runs.iter().filter(|(_, count)| *count > elections).count();
-    println!("median {:?}, 90 % {usual:?}, worst {worst:?}, repeated {repeated}", times[times.len() / 2]);
-    assert!(usual <= Duration::from_millis(usual_ms), "the 90th percentile of failover time is {usual:?}");
+    println!(
+        "median {:?}, 90 % {usual:?}, worst {worst:?}, repeated {repeated}",
+        times[times.len() / 2]
+    );
+    assert!(
+        usual <= Duration::from_millis(usual_ms),
+        "the 90th percentile of failover time is {usual:?}"
+    );
     assert!(worst <= Duration::from_millis(worst_ms), "the slowest failover took {worst:?}");
-    assert!(repeated * 10 <= runs.len(), "{repeated} failovers needed more than {elections} elections");
+    assert!(
+        repeated * 10 <= runs.len(),
+        "{repeated} failovers needed more than {elections} elections"
+    );
 }
 
-/// Kills the leader. Returns the time until the next leader commits its first entry, and the number of
-/// elections started.
+/// Kills the leader. Returns the time until the next leader commits its first entry, and the number
+/// of elections started.
 fn failover(seed: u64, with_evidence: bool) -> (Duration, usize) {
     let _replay = Replay(seed);
     let mut simulation = Simulation::calm(seed, 3 + 2 * (seed % 2));
@@ -171,7 +186,8 @@ fn failover(seed: u64, with_evidence: bool) -> (Duration, usize) {
         RaftEvent::Elected { committed, .. } => Some(*committed),
         _ => None,
     });
-    let started = |(_, event): &&(NodeId, RaftEvent)| matches!(event, RaftEvent::ElectionStarted { .. });
+    let started =
+        |(_, event): &&(NodeId, RaftEvent)| matches!(event, RaftEvent::ElectionStarted { .. });
     let elections = events.iter().filter(started).count();
     (committed.expect("a new leader is elected").since(died), elections)
 }

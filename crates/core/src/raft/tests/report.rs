@@ -42,7 +42,9 @@ pub(super) fn changes(before: &Snapshot, after: &Snapshot) -> Option<String> {
         parts.push(format!("{} -> {}", role(before.role), role(after.role)));
     }
     match after.hard_state.voted_for {
-        Some(vote) if before.hard_state != after.hard_state => parts.push(format!("votes for n{vote}")),
+        Some(vote) if before.hard_state != after.hard_state => {
+            parts.push(format!("votes for n{vote}"))
+        }
         _ => {}
     }
     let may_follow = |role| matches!(role, RoleName::Follower | RoleName::Learner);
@@ -119,7 +121,9 @@ pub(super) fn message(message: &Message) -> String {
         Message::PreVote(m) => {
             format!("PreVote term={} last={}", m.term, position(m.last_log_index, m.last_log_term))
         }
-        Message::PreVoteResponse(m) => format!("PreVoteResponse term={} {}", m.term, vote(m.vote_granted)),
+        Message::PreVoteResponse(m) => {
+            format!("PreVoteResponse term={} {}", m.term, vote(m.vote_granted))
+        }
         Message::RequestVote(m) => {
             let last = position(m.last_log_index, m.last_log_term);
             let mark = if m.leadership_transfer { " transfer" } else { "" };
@@ -131,7 +135,10 @@ pub(super) fn message(message: &Message) -> String {
         Message::AppendEntries(m) => {
             let prev = position(m.prev_log_index, m.prev_log_term);
             let entries = entries(&m.entries);
-            format!("AppendEntries term={} prev={prev} {entries} commit={}", m.term, m.leader_commit)
+            format!(
+                "AppendEntries term={} prev={prev} {entries} commit={}",
+                m.term, m.leader_commit
+            )
         }
         Message::AppendEntriesResponse(m) => match m.result {
             AppendResult::Match { match_index } => {
@@ -139,11 +146,18 @@ pub(super) fn message(message: &Message) -> String {
             }
             AppendResult::Conflict { prev_log_index, hint_index, hint_term } => {
                 let hint = position(hint_index, hint_term);
-                format!("AppendEntriesResponse term={} conflict={prev_log_index} hint={hint}", m.term)
+                format!(
+                    "AppendEntriesResponse term={} conflict={prev_log_index} hint={hint}",
+                    m.term
+                )
             }
         },
-        Message::Heartbeat(m) => format!("Heartbeat term={} round={} commit={}", m.term, m.round, m.commit),
-        Message::HeartbeatResponse(m) => format!("HeartbeatResponse term={} round={}", m.term, m.round),
+        Message::Heartbeat(m) => {
+            format!("Heartbeat term={} round={} commit={}", m.term, m.round, m.commit)
+        }
+        Message::HeartbeatResponse(m) => {
+            format!("HeartbeatResponse term={} round={}", m.term, m.round)
+        }
         Message::ReadIndex(m) => format!("ReadIndex term={}", m.term),
         Message::ReadIndexResponse(m) => match m.read_index {
             Some(index) => format!("ReadIndexResponse term={} index={index}", m.term),
@@ -159,7 +173,9 @@ pub(super) fn message(message: &Message) -> String {
             let index = m.snapshot.index;
             let snapshot = m.snapshot.term;
             let result = match m.result {
-                InstallResult::Received { chunk, offset } => format!("chunk={chunk} received={offset}"),
+                InstallResult::Received { chunk, offset } => {
+                    format!("chunk={chunk} received={offset}")
+                }
                 InstallResult::Installed => "installed".to_owned(),
             };
             format!("InstallSnapshotResponse term={} {index}@{snapshot} {result}", m.term)
@@ -182,7 +198,9 @@ pub(super) fn event(event: &RaftEvent) -> String {
         }
         RaftEvent::NewLeader { leader, term } => format!("new leader n{leader}, term={term}"),
         RaftEvent::SteppingDown { from, to, .. } => format!("stepping down, term {from} -> {to}"),
-        RaftEvent::ProtocolViolation { from, what } => format!("protocol violation by n{from}: {what}"),
+        RaftEvent::ProtocolViolation { from, what } => {
+            format!("protocol violation by n{from}: {what}")
+        }
     }
 }
 

@@ -1,7 +1,8 @@
-//! Runs golden scripts. A script consists of blocks of commands, each followed by `---` and the expected
-//! report.
+//! Runs golden scripts. A script consists of blocks of commands, each followed by `---` and the
+//! expected report.
 //!
-//! Lines that start with `#` are comments, and a blank line ends a block. Nodes are identified by number.
+//! Lines that start with `#` are comments, and a blank line ends a block. Nodes are identified by
+//! number.
 //!
 //! | command | effect |
 //! |---|---|
@@ -42,17 +43,21 @@ use crate::time::Duration;
 use crate::types::{ClusterTime, LogIndex, NodeId, Term};
 use crate::wire::entry::{Configuration, Entry, Goal, HardState, Payload};
 
-/// Runs a script and compares the reports with the expected ones. If `UPDATE_GOLDEN` is set, rewrites the
-/// script instead.
+/// Runs a script and compares the reports with the expected ones. If `UPDATE_GOLDEN` is set,
+/// rewrites the script instead.
 pub(super) fn check(name: &str) {
     let path = directory().join(name);
-    let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+    let text = std::fs::read_to_string(&path)
+        .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     let played = play(&text);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::write(&path, &played).expect("the script file is writable");
     } else if text != played {
         let name = path.display();
-        panic!("the report of {name} differs (-: expected, +: actual)\n{}", difference(&text, &played));
+        panic!(
+            "the report of {name} differs (-: expected, +: actual)\n{}",
+            difference(&text, &played)
+        );
     }
 }
 
@@ -122,7 +127,10 @@ struct Arguments<'a>(Vec<&'a str>);
 
 impl Arguments<'_> {
     fn id(&self, place: usize) -> NodeId {
-        let word = self.0.get(place).unwrap_or_else(|| panic!("argument {place} of {:?} is missing", self.0));
+        let word = self
+            .0
+            .get(place)
+            .unwrap_or_else(|| panic!("argument {place} of {:?} is missing", self.0));
         NodeId(word.parse().unwrap_or_else(|_| panic!("{word} is not a node number")))
     }
 
@@ -173,7 +181,9 @@ impl ScriptRunner {
         let aside = &mut self.aside;
         let cluster = self.cluster.as_mut().expect("a script begins with `cluster`");
         match command {
-            "deliver" | "drop" | "duplicate" | "delay" | "late" => network(cluster, aside, command, &words),
+            "deliver" | "drop" | "duplicate" | "delay" | "late" => {
+                network(cluster, aside, command, &words)
+            }
             "wait" | "tick" | "campaign" | "leader" | "elapse" => time(cluster, command, &words),
             "ready" | "advance" | "persist" | "run" => turn(cluster, command, &words),
             "propose" | "read" | "transfer" | "members" => client_request(cluster, command, &words),
@@ -208,7 +218,8 @@ fn cluster(words: &Arguments) -> Cluster {
         config.window_messages = 2;
         config.max_uncommitted_bytes = 100;
     };
-    let uncached = |config: &mut Config| (config.cached_bytes, config.max_uncommitted_bytes) = (0, 100);
+    let uncached =
+        |config: &mut Config| (config.cached_bytes, config.max_uncommitted_bytes) = (0, 100);
     let tune = match (words.has("small"), words.has("uncached")) {
         (true, _) => small,
         (_, true) => uncached,
@@ -224,7 +235,12 @@ fn cluster(words: &Arguments) -> Cluster {
     cluster
 }
 
-fn network(cluster: &mut Cluster, aside: &mut Vec<InFlightMessage>, command: &str, words: &Arguments) {
+fn network(
+    cluster: &mut Cluster,
+    aside: &mut Vec<InFlightMessage>,
+    command: &str,
+    words: &Arguments,
+) {
     let selected = |flight: &InFlightMessage| words.selects(flight);
     let flights = std::mem::take(&mut cluster.network);
     let (chosen, rest): (Vec<_>, Vec<_>) = flights.into_iter().partition(selected);
@@ -255,7 +271,8 @@ fn time(cluster: &mut Cluster, command: &str, words: &Arguments) {
             cluster.now = cluster.now.max(cluster.raft(id).next_deadline());
             cluster.tick(id);
             if command == "leader" {
-                // Run for 10 ms, until the followers know that the leader's first entry is committed.
+                // Run for 10 ms, until the followers know that the leader's first entry is
+                // committed.
                 cluster.elapse(Duration::from_millis(10));
                 assert_eq!(cluster.leader(), Some(id), "node {id} should be the leader");
             }
@@ -282,12 +299,15 @@ fn client_request(cluster: &mut Cluster, command: &str, words: &Arguments) {
     let id = words.id(0);
     let rejection = match command {
         "propose" => {
-            let rejected = |word: &&str| cluster.propose(id, word).err().map(|error| error.to_string());
+            let rejected =
+                |word: &&str| cluster.propose(id, word).err().map(|error| error.to_string());
             words.0[1..].iter().find_map(rejected)
         }
         "members" => {
-            let ids = |place: usize| words.0.get(place).unwrap_or(&"").split(',').flat_map(str::parse);
-            let leaving = words.0.iter().find_map(|word| word.strip_prefix("leaving=")?.parse().ok());
+            let ids =
+                |place: usize| words.0.get(place).unwrap_or(&"").split(',').flat_map(str::parse);
+            let leaving =
+                words.0.iter().find_map(|word| word.strip_prefix("leaving=")?.parse().ok());
             let next = with_leaving(&configuration(ids(1), ids(2)), leaving.map(NodeId));
             cluster.change(id, next).err().map(|error| error.to_string())
         }
@@ -375,7 +395,8 @@ fn look(cluster: &mut Cluster, command: &str) {
         let line = match &cluster.node(id).raft {
             None => "is not running".to_owned(),
             Some(raft) if command == "status" => {
-                let vote = raft.hard_state().voted_for.map_or("-".to_owned(), |id| format!("n{id}"));
+                let vote =
+                    raft.hard_state().voted_for.map_or("-".to_owned(), |id| format!("n{id}"));
                 let leader = raft.leader().map_or("-".to_owned(), |id| format!("n{id}"));
                 let log = raft.log();
                 format!(

@@ -1,5 +1,5 @@
-//! A discrete-event simulation of a Raft cluster, with an unreliable network, slow disks and injected faults.
-//! One seed determines all random choices.
+//! A discrete-event simulation of a Raft cluster, with an unreliable network, slow disks and
+//! injected faults. One seed determines all random choices.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,7 +10,8 @@ use super::cluster::{Cluster, InFlightMessage, member};
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;
 
-/// The fault settings of one run. They are drawn from the seed, and each kind of fault is often disabled.
+/// The fault settings of one run. They are drawn from the seed, and each kind of fault is often
+/// disabled.
 #[derive(Debug)]
 pub(super) struct FaultRates {
     pub(super) nodes: u64,
@@ -63,8 +64,8 @@ enum SimEvent {
         id: NodeId,
         peer: NodeId,
     },
-    /// Node `id` learns that a process of `peer` has died. `boot` identifies the process by counting `peer`'s
-    /// starts.
+    /// Node `id` learns that a process of `peer` has died. `boot` identifies the process by
+    /// counting `peer`'s starts.
     PeerIsDead {
         id: NodeId,
         peer: NodeId,
@@ -116,7 +117,15 @@ impl Simulation {
             cluster.begin_report();
         }
         let waiting = cluster.ids().into_iter().map(|id| (id, VecDeque::new())).collect();
-        Self { cluster, rng, conditions, queue: BTreeMap::new(), sequence: 0, waiting, proposals: 0 }
+        Self {
+            cluster,
+            rng,
+            conditions,
+            queue: BTreeMap::new(),
+            sequence: 0,
+            waiting,
+            proposals: 0,
+        }
     }
 
     /// Creates a cluster of `nodes` nodes with a fast, reliable network and fast disks.
@@ -160,7 +169,8 @@ impl Simulation {
         let mut next_fault = self.cluster.now;
         let mut next_client = self.cluster.now;
         loop {
-            let deadlines = self.cluster.running().into_iter().filter(|id| !self.cluster.is_writing(*id));
+            let deadlines =
+                self.cluster.running().into_iter().filter(|id| !self.cluster.is_writing(*id));
             let tick = deadlines.map(|id| (self.cluster.raft(id).next_deadline(), id)).min();
             let tick_at = tick.map_or(Instant::MAX, |(at, _)| at.max(self.cluster.now));
             let queued_at = self.queue.first_key_value().map_or(Instant::MAX, |((at, _), _)| *at);
@@ -200,8 +210,8 @@ impl Simulation {
             SimEvent::Arrives(flight) => (flight.to, Input::Message(flight)),
             SimEvent::LinkGoesDown { id, peer } => (id, Input::LinkDown(peer)),
             SimEvent::LinkComesUp { id, peer } => {
-                let is_cut =
-                    self.cluster.cuts.contains(&(id, peer)) || self.cluster.cuts.contains(&(peer, id));
+                let is_cut = self.cluster.cuts.contains(&(id, peer))
+                    || self.cluster.cuts.contains(&(peer, id));
                 if is_cut || self.cluster.node(peer).raft.is_none() {
                     return;
                 }
@@ -247,7 +257,8 @@ impl Simulation {
             self.waiting.get_mut(&id).unwrap().push_back(input);
         } else {
             self.take(id, input);
-            // Sometimes delay processing the node's output, so that it handles several messages in one batch.
+            // Sometimes delay processing the node's output, so that it handles several messages in
+            // one batch.
             if self.percent(20) {
                 let boot = self.cluster.node(id).boots;
                 self.schedule(0, SimEvent::TurnEnds { id, boot });
@@ -288,7 +299,8 @@ impl Simulation {
             };
             self.cluster.ready(id);
             self.dispatch();
-            let latency = self.rng.random_range(self.conditions.disk_min_ms..=self.conditions.disk_max_ms);
+            let latency =
+                self.rng.random_range(self.conditions.disk_min_ms..=self.conditions.disk_max_ms);
             if must_write && latency > 0 {
                 let boot = self.cluster.node(id).boots;
                 return self.schedule(latency, SimEvent::DiskIsDone { id, boot });
@@ -302,11 +314,12 @@ impl Simulation {
     /// Schedules the delivery of sent messages, randomly dropping or duplicating some.
     fn dispatch(&mut self) {
         for flight in std::mem::take(&mut self.cluster.network) {
-            let copies = match (self.percent(self.conditions.lost), self.percent(self.conditions.doubled)) {
-                (true, _) => 0,
-                (false, true) => 2,
-                (false, false) => 1,
-            };
+            let copies =
+                match (self.percent(self.conditions.lost), self.percent(self.conditions.doubled)) {
+                    (true, _) => 0,
+                    (false, true) => 2,
+                    (false, false) => 1,
+                };
             for _ in 0..copies {
                 let latency = self.up_to(self.conditions.latency_max_ms);
                 self.schedule(latency, SimEvent::Arrives(flight.clone()));
@@ -347,8 +360,8 @@ impl Simulation {
     pub(super) fn crash(&mut self, id: NodeId) {
         let with_hard_state = self.percent(50);
         let entries = self.cluster.entries_being_written(id) as u64;
-        // The term and vote are written before the entries, so entries survive the crash only if the term and
-        // vote do.
+        // The term and vote are written before the entries, so entries survive the crash only if
+        // the term and vote do.
         let count = if with_hard_state { self.up_to(entries) } else { 0 };
         self.cluster.crash_keeping(id, with_hard_state, usize::try_from(count).unwrap());
         self.waiting.get_mut(&id).unwrap().clear();
@@ -390,8 +403,8 @@ impl Simulation {
         for peer in self.cluster.running().into_iter().filter(|peer| *peer != id) {
             let at = 1 + self.up_to(10);
             self.schedule(at, SimEvent::LinkComesUp { id, peer });
-            // The peers learn from the handshake that the node has restarted, which proves that its old
-            // process died.
+            // The peers learn from the handshake that the node has restarted, which proves that its
+            // old process died.
             self.schedule(at, SimEvent::LinkGoesDown { id: peer, peer: id });
             self.schedule(at + 1, SimEvent::PeerIsDead { id: peer, peer: id, boot: boot - 1 });
             self.schedule(at + 2, SimEvent::LinkComesUp { id: peer, peer: id });
@@ -438,8 +451,8 @@ impl Simulation {
         self.end_turn(id);
     }
 
-    /// Stops all faults, except that messages between the (sender, receiver) pairs in `lasting` are still
-    /// dropped.
+    /// Stops all faults, except that messages between the (sender, receiver) pairs in `lasting` are
+    /// still dropped.
     pub(super) fn calm_down(&mut self, lasting: &[(NodeId, NodeId)]) {
         self.conditions.lost = 0;
         self.conditions.doubled = 0;
@@ -453,8 +466,8 @@ impl Simulation {
         self.reconnect();
     }
 
-    /// Asserts that the cluster has recovered: the leader and term are stable, and every node connected to
-    /// the leader has applied its log and has no pending reads.
+    /// Asserts that the cluster has recovered: the leader and term are stable, and every node
+    /// connected to the leader has applied its log and has no pending reads.
     pub(super) fn expect_rest(&mut self, lasting: &[(NodeId, NodeId)]) {
         self.run_until(self.cluster.now + Duration::from_secs(3), false);
         let leader = self.cluster.leader().expect("a healed cluster has a leader");
@@ -463,14 +476,23 @@ impl Simulation {
         self.cluster.propose(leader, "last").expect("an idle leader accepts proposals");
         self.end_turn(leader);
         self.run_until(self.cluster.now + Duration::from_secs(1), false);
-        assert_eq!(self.cluster.raft(leader).term(), term, "the term of a healed cluster is stable");
+        assert_eq!(
+            self.cluster.raft(leader).term(),
+            term,
+            "the term of a healed cluster is stable"
+        );
         assert_eq!(self.cluster.leader(), Some(leader), "the leader of a healed cluster is stable");
         assert!(self.cluster.checks.committed_index() > committed, "proposals are committed");
         let is_cut = |a, b| lasting.contains(&(a, b)) || lasting.contains(&(b, a));
-        let joined: Vec<NodeId> = self.cluster.ids().into_iter().filter(|id| !is_cut(*id, leader)).collect();
+        let joined: Vec<NodeId> =
+            self.cluster.ids().into_iter().filter(|id| !is_cut(*id, leader)).collect();
         self.drain(&joined);
         let last = self.cluster.raft(leader).log().last_index();
-        assert_eq!(self.cluster.raft(leader).log().uncommitted_bytes(), 0, "nothing is left to commit");
+        assert_eq!(
+            self.cluster.raft(leader).log().uncommitted_bytes(),
+            0,
+            "nothing is left to commit"
+        );
         for id in joined {
             let raft = self.cluster.raft(id);
             assert_eq!(

@@ -10,12 +10,13 @@ use crate::types::NodeId;
 use crate::wire::codec::Writer;
 use crate::wire::raft::Message;
 
-/// The time that a simulated link needs to transmit one full AppendEntries. It corresponds to 1 MiB at 100
-/// Mbit/s; the test scales down both size and bandwidth to run faster.
+/// The time that a simulated link needs to transmit one full AppendEntries. It corresponds to 1 MiB
+/// at 100 Mbit/s; the test scales down both size and bandwidth to run faster.
 const PER_APPEND: Duration = Duration::from_millis(80);
 const APPEND_BYTES: u32 = 4 << 10;
 
-/// One direction of a link. Messages arrive in order, each once all its bytes have been transmitted.
+/// One direction of a link. Messages arrive in order, each once all its bytes have been
+/// transmitted.
 #[derive(Default)]
 struct Line {
     free_at: Instant,
@@ -27,13 +28,16 @@ impl Line {
     fn send(&mut self, now: Instant, per_append: Duration, flight: InFlightMessage) {
         let mut bytes = Writer::new();
         flight.message.encode(&mut bytes);
-        let length = u32::try_from(bytes.into_bytes().len()).expect("a message is smaller than 4 GiB");
+        let length =
+            u32::try_from(bytes.into_bytes().len()).expect("a message is smaller than 4 GiB");
         self.free_at = self.free_at.max(now) + per_append * length / APPEND_BYTES;
         self.in_flight.push_back((now, self.free_at, flight));
     }
 
     fn arrived(&mut self, now: Instant) -> Option<(Instant, InFlightMessage)> {
-        self.in_flight.pop_front_if(|(_, at, _)| *at <= now).map(|(left_at, _, flight)| (left_at, flight))
+        self.in_flight
+            .pop_front_if(|(_, at, _)| *at <= now)
+            .map(|(left_at, _, flight)| (left_at, flight))
     }
 }
 
@@ -79,7 +83,11 @@ fn lead_for(duration: Duration, per_append: Duration) -> Run {
             cluster.advance(id);
         }
         for flight in std::mem::take(&mut cluster.network) {
-            lines.entry((flight.from, flight.to)).or_default().send(cluster.now, per_append, flight);
+            lines.entry((flight.from, flight.to)).or_default().send(
+                cluster.now,
+                per_append,
+                flight,
+            );
         }
         for line in lines.values_mut() {
             while let Some((left_at, flight)) = line.arrived(cluster.now) {
@@ -99,9 +107,13 @@ fn lead_for(duration: Duration, per_append: Duration) -> Run {
 fn leader_with_saturated_links_does_not_step_down() {
     let run = lead_for(Duration::from_secs(3), PER_APPEND);
     let cluster = &run.cluster;
-    let reported: Vec<String> =
-        cluster.events.iter().map(|(id, event)| format!("n{id} {}", report::event(event))).collect();
-    let is_calm = |(_, event): &(NodeId, RaftEvent)| matches!(event, RaftEvent::ProtocolViolation { .. });
+    let reported: Vec<String> = cluster
+        .events
+        .iter()
+        .map(|(id, event)| format!("n{id} {}", report::event(event)))
+        .collect();
+    let is_calm =
+        |(_, event): &(NodeId, RaftEvent)| matches!(event, RaftEvent::ProtocolViolation { .. });
     assert!(cluster.events.iter().all(is_calm), "{reported:?}");
     let leader = cluster.leader().expect("the cluster still has a leader");
     assert!(cluster.raft(leader).log().committed().0 > 60, "more than 60 entries were committed");
@@ -125,5 +137,9 @@ fn window_on_a_fast_link_grows_to_its_limit() {
     let run = lead_for(Duration::from_secs(3), PER_APPEND / 10);
     let leader = run.cluster.leader().expect("the cluster still has a leader");
     let widest = run.cluster.raft(leader).config().window_bytes;
-    assert!(run.most_in_flight > widest * 7 / 8, "at most {} bytes were in flight", run.most_in_flight);
+    assert!(
+        run.most_in_flight > widest * 7 / 8,
+        "at most {} bytes were in flight",
+        run.most_in_flight
+    );
 }

@@ -1,4 +1,5 @@
-//! Tests how Raft tracks snapshots. The snapshot data is handled and tested in the `replica` module.
+//! Tests how Raft tracks snapshots. The snapshot data is handled and tested in the `replica`
+//! module.
 
 use bytes::Bytes;
 
@@ -7,12 +8,15 @@ use crate::raft::{Config, Raft, RaftEvent, SnapshotInput, SnapshotReceiver};
 use crate::time::{Duration, Instant};
 use crate::types::{ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use crate::wire::entry::{Entry, HardState, Member, Payload, Snapshot, SnapshotId};
-use crate::wire::raft::{InstallResult, InstallSnapshot, InstallSnapshotResponse, Message, RequestVote};
+use crate::wire::raft::{
+    InstallResult, InstallSnapshot, InstallSnapshotResponse, Message, RequestVote,
+};
 
 const LEADER: NodeId = NodeId(1);
 const BEHIND: NodeId = NodeId(3);
 
-/// Returns a cluster in which node 3 is missing 20 entries, and a snapshot of leader 1 that covers them.
+/// Returns a cluster in which node 3 is missing 20 entries, and a snapshot of leader 1 that covers
+/// them.
 fn one_behind() -> (Cluster, Snapshot) {
     let mut cluster = Cluster::bootstrapped(3, |_| {});
     cluster.now = cluster.raft(LEADER).next_deadline();
@@ -54,20 +58,30 @@ fn receivers(cluster: &Cluster) -> Vec<(NodeId, LogIndex)> {
 
 fn respond(cluster: &mut Cluster, snapshot: SnapshotId, result: InstallResult) {
     let term = cluster.raft(LEADER).term();
-    let message = Message::InstallSnapshotResponse(InstallSnapshotResponse { term, snapshot, result });
+    let message =
+        Message::InstallSnapshotResponse(InstallSnapshotResponse { term, snapshot, result });
     cluster.deliver(InFlightMessage { from: BEHIND, to: LEADER, message });
 }
 
 fn chunk(cluster: &Cluster, snapshot: SnapshotId) -> Message {
     let term = cluster.raft(LEADER).term();
-    Message::InstallSnapshot(InstallSnapshot { term, snapshot, offset: 0, chunk: vec![1; 10].into() })
+    Message::InstallSnapshot(InstallSnapshot {
+        term,
+        snapshot,
+        offset: 0,
+        chunk: vec![1; 10].into(),
+    })
 }
 
 #[test]
 fn follower_behind_the_compacted_log_catches_up_by_snapshot() {
     let (mut cluster, snapshot) = one_behind();
     compact(&mut cluster);
-    assert_eq!(cluster.raft(LEADER).log().first_index(), snapshot.index.next(), "the whole log is compacted");
+    assert_eq!(
+        cluster.raft(LEADER).log().first_index(),
+        snapshot.index.next(),
+        "the whole log is compacted"
+    );
     cluster.cuts.clear();
     cluster.link_up(LEADER, BEHIND);
     cluster.run();
@@ -138,7 +152,11 @@ fn snapshot_transfer_resumes_on_a_new_link_despite_a_newer_snapshot() {
     assert_eq!(receivers(&cluster), [(BEHIND, snapshot.index)]);
     cluster.now += Duration::from_secs(10);
     cluster.run();
-    assert_eq!(receivers(&cluster), [(BEHIND, later.index)], "a stalled follower gets the latest snapshot");
+    assert_eq!(
+        receivers(&cluster),
+        [(BEHIND, later.index)],
+        "a stalled follower gets the latest snapshot"
+    );
 }
 
 #[test]
@@ -245,11 +263,15 @@ fn acknowledged_index_is_limited_to_the_commit_index() {
     cluster.run();
     let raft = cluster.raft(LEADER);
     let committed = raft.log().committed();
-    assert_eq!(crate::raft::test_util::counted_of(raft, member(NodeId(2))).unwrap().0, committed.next());
+    assert_eq!(
+        crate::raft::test_util::counted_of(raft, member(NodeId(2))).unwrap().0,
+        committed.next()
+    );
     let known = raft.acknowledged().find(|(id, _)| *id == member(NodeId(2))).unwrap().1;
     assert_eq!(
         known, committed,
-        "uncommitted entries must not count: truncating them would look like a stale data directory"
+        "uncommitted entries must not count: truncating them would look like a stale data \
+         directory"
     );
 }
 
@@ -260,8 +282,12 @@ fn vote_is_not_repeated_for_a_new_incarnation_of_the_candidate() {
         let candidate = Member { id: LEADER, incarnation: Incarnation(incarnation) };
         let last_log_index = LogIndex(30);
         let last_log_term = Term(2);
-        let request =
-            RequestVote { term: Term(4), last_log_index, last_log_term, leadership_transfer: false };
+        let request = RequestVote {
+            term: Term(4),
+            last_log_index,
+            last_log_term,
+            leadership_transfer: false,
+        };
         raft.step(Instant::ZERO, candidate, Message::RequestVote(request));
         let mark = raft.ready(Instant::ZERO).mark;
         let responses = raft.advance(Instant::ZERO, mark);

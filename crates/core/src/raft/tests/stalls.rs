@@ -7,17 +7,24 @@ use crate::wire::raft::{HeartbeatResponse, Message};
 
 const LEADER: NodeId = NodeId(1);
 const FOLLOWER: NodeId = NodeId(2);
-/// This node is always paused, so the other two depend on each other and the leader cannot be replaced.
+/// This node is always paused, so the other two depend on each other and the leader cannot be
+/// replaced.
 const BYSTANDER: NodeId = NodeId(3);
 
 /// A pause that is a stall, but changes no node's role.
 const SHORT: Duration = Duration::from_millis(140);
-/// A pause during which a waiting follower becomes a pre-candidate, and a waiting leader steps down.
+/// A pause during which a waiting follower becomes a pre-candidate, and a waiting leader steps
+/// down.
 const LONG: Duration = Duration::from_millis(800);
 
-/// Makes `waiter` wait twice for `paused`, and calls `interfere` in the middle of the second wait, which has the given
-/// `length`. Returns whether that wait counted as a stall.
-fn is_stall(waiter: NodeId, paused: NodeId, length: Duration, interfere: impl Fn(&mut Cluster)) -> bool {
+/// Makes `waiter` wait twice for `paused`, and calls `interfere` in the middle of the second wait,
+/// which has the given `length`. Returns whether that wait counted as a stall.
+fn is_stall(
+    waiter: NodeId,
+    paused: NodeId,
+    length: Duration,
+    interfere: impl Fn(&mut Cluster),
+) -> bool {
     let mut cluster = Cluster::bootstrapped(3, |_| {});
     cluster.stopped.insert(BYSTANDER);
     cluster.now = cluster.raft(LEADER).next_deadline();
@@ -72,7 +79,8 @@ fn wait_for_a_member_whose_link_was_lost_is_not_a_stall() {
     assert_eq!(stalls, [false; 4]);
 }
 
-/// If only the peer notices that a connection broke, its new connection replaces the old one without a loss.
+/// If only the peer notices that a connection broke, its new connection replaces the old one
+/// without a loss.
 #[test]
 fn wait_for_a_member_whose_link_was_replaced_is_not_a_stall() {
     let stalls = WAITS.map(|(waiter, paused, length)| {

@@ -1,8 +1,9 @@
-//! Decides whose copy of etcd's data a new cluster imports. Every member reaches the same verdict from the same
-//! [`Summary`] of each member, without any I/O.
+//! Decides whose copy of etcd's data a new cluster imports. Every member reaches the same verdict
+//! from the same [`Summary`] of each member, without any I/O.
 //!
-//! The copy must be *confirmed*, because etcd's database has no checksums. It must also be *complete*: etcd
-//! acknowledges a write once that is in its log, but stores it in its database up to 100 ms later.
+//! The copy must be *confirmed*, because etcd's database has no checksums. It must also be
+//! *complete*: etcd acknowledges a write once that is in its log, but stores it in its database up
+//! to 100 ms later.
 
 #[cfg(test)]
 mod tests;
@@ -16,7 +17,8 @@ use kvstore_core::types::{NodeId, Revision};
 
 use super::etcd_files::{RERUN_ETCD, check_quota};
 
-/// Indexes in one member's etcd log. A *change* is an entry that may affect the keys, the leases, the users or the members.
+/// Indexes in one member's etcd log. A *change* is an entry that may affect the keys, the leases,
+/// the users or the members.
 #[derive(Clone, Copy, Default)]
 pub(super) struct LogPositions {
     /// The database includes all entries up to this one.
@@ -43,7 +45,8 @@ pub(super) struct Summary {
     pub(super) has_corrupt_alarm: bool,
     pub(super) log: LogPositions,
     pub(super) revision: Revision,
-    /// The digest of the pairs at the revision of each member, or `None` if the local history lacks that revision.
+    /// The digest of the pairs at the revision of each member, or `None` if the local history lacks
+    /// that revision.
     pub(super) key_digests: BTreeMap<Revision, Option<u64>>,
     /// The digest of the leases and of the users' permissions.
     pub(super) table_digest: u64,
@@ -61,21 +64,25 @@ layout! {
 
 /// The result of a successful comparison.
 pub(super) struct Verdict {
-    /// The members that write the chosen data to their stores. All others receive it from the leader.
+    /// The members that write the chosen data to their stores. All others receive it from the
+    /// leader.
     pub(super) importers: Vec<NodeId>,
     /// The addresses of the members whose data is wrong, or too old to compare.
     pub(super) unconfirmed: Vec<String>,
 }
 
-/// Compares the summaries of `all` members. Returns `None` while one of them has yet to report a digest.
+/// Compares the summaries of `all` members. Returns `None` while one of them has yet to report a
+/// digest.
 ///
 /// # Errors
 /// Fails if no copy is both confirmed and complete, or if the chosen one does not fit some member.
 pub(super) fn compare(all: &[&Summary]) -> Result<Option<Verdict>> {
-    if !all.iter().all(|one| all.iter().all(|other| one.key_digests.contains_key(&other.revision))) {
+    if !all.iter().all(|one| all.iter().all(|other| one.key_digests.contains_key(&other.revision)))
+    {
         return Ok(None);
     }
-    // A member that a majority has overruled cannot dispute the later writes that only some members have.
+    // A member that a majority has overruled cannot dispute the later writes that only some members
+    // have.
     let plausible = Vec::from_iter(all.iter().filter(|one| !one.is_overruled(all)));
     let (confirmed, unconfirmed): (Vec<&Summary>, _) = all.iter().partition(|one| {
         one.matches_majority(all)
@@ -85,23 +92,28 @@ pub(super) fn compare(all: &[&Summary]) -> Result<Option<Verdict>> {
     let unconfirmed = Vec::from_iter(unconfirmed.iter().map(|one| one.address.clone()));
     ensure!(
         all.iter().any(|one| one.is_complete(all)),
-        "etcd's databases may lack acknowledged writes, for example because it was not stopped cleanly. {RERUN_ETCD}"
+        "etcd's databases may lack acknowledged writes, for example because it was not stopped \
+         cleanly. {RERUN_ETCD}"
     );
     let usable = confirmed.iter().filter(|one| one.is_complete(all));
     // The hashes of passwords were not compared, so prefer a copy that other members have in full.
     let copies = |one: &Summary| all.iter().filter(|other| other.digest == one.digest).count();
-    let chosen = usable.max_by_key(|one| (copies(one), one.log.applied, Reverse(one.id))).with_context(|| {
-        format!(
-            "etcd's members differ or lag far behind, and no majority confirms the data at {}. {RERUN_ETCD}. Alternatively, if \
-             that has not helped, start only the member whose data you trust, with `--force-new-cluster`",
-            unconfirmed.join(" or ")
-        )
-    })?;
+    let chosen = usable
+        .max_by_key(|one| (copies(one), one.log.applied, Reverse(one.id)))
+        .with_context(|| {
+            format!(
+                "etcd's members differ or lag far behind, and no majority confirms the data at {}. \
+                 {RERUN_ETCD}. Alternatively, if that has not helped, start only the member whose \
+                 data you trust, with `--force-new-cluster`",
+                unconfirmed.join(" or ")
+            )
+        })?;
     for one in all {
         check_quota(chosen.needed_bytes, one.quota_bytes)
             .with_context(|| format!("on the member at {}", one.address))?;
     }
-    // A learner that alone has the data imports it. Otherwise it waits, because only a voter could pass the data on.
+    // A learner that alone has the data imports it. Otherwise it waits, because only a voter could
+    // pass the data on.
     let voters = all.iter().filter(|one| one.is_voter && one.digest == chosen.digest);
     let mut importers = Vec::from_iter(voters.map(|one| one.id));
     if importers.is_empty() {
@@ -111,11 +123,12 @@ pub(super) fn compare(all: &[&Summary]) -> Result<Option<Verdict>> {
 }
 
 impl Summary {
-    /// Returns whether a majority has the same pairs as this copy at some revision. If etcd has reported
-    /// corruption that no overruled member explains, it may be in the last writes, so only the latest revision counts.
+    /// Returns whether a majority has the same pairs as this copy at some revision. If etcd has
+    /// reported corruption that no overruled member explains, it may be in the last writes, so only
+    /// the latest revision counts.
     fn matches_majority(&self, all: &[&Self]) -> bool {
-        let has_alarm =
-            all.iter().any(|one| one.has_corrupt_alarm) && !all.iter().any(|one| one.is_overruled(all));
+        let has_alarm = all.iter().any(|one| one.has_corrupt_alarm)
+            && !all.iter().any(|one| one.is_overruled(all));
         all.iter().map(|one| if has_alarm { self.revision } else { one.revision }).any(|revision| {
             let ours = self.key_digests[&revision];
             ours.is_some() && is_majority(all, |one| one.key_digests[&revision] == ours)
@@ -125,13 +138,14 @@ impl Summary {
     /// Returns whether a majority contradicts this copy, and agrees on another one.
     fn is_overruled(&self, all: &[&Self]) -> bool {
         let mut opponents = all.iter().filter(|other| !other.agrees_with(self));
-        opponents.any(|other| is_majority(all, |one| one.agrees_with(other) && !one.agrees_with(self)))
+        opponents
+            .any(|other| is_majority(all, |one| one.agrees_with(other) && !one.agrees_with(self)))
     }
 
     /// Returns whether the two copies are equal, as far as they can be compared.
     ///
-    /// Members stop at different entries, so the pairs are compared at the lower revision. Leases and users have no history,
-    /// and can be compared only if none has changed in between.
+    /// Members stop at different entries, so the pairs are compared at the lower revision. Leases
+    /// and users have no history, and can be compared only if none has changed in between.
     fn agrees_with(&self, other: &Self) -> bool {
         let ours = self.log;
         let theirs = other.log;
@@ -147,12 +161,14 @@ impl Summary {
 
     /// Returns whether the logs of `all` members prove that this copy has every acknowledged write.
     ///
-    /// A write is acknowledged only after a leader has committed it, and a leader that stops cleanly records that. A
-    /// commit can thus be unrecorded only if the entry is in the log of a killed member, and in those of a majority.
-    /// Exactly half of the voters count too, because they may have been a majority before the last change of members.
+    /// A write is acknowledged only after a leader has committed it, and a leader that stops
+    /// cleanly records that. A commit can thus be unrecorded only if the entry is in the log of a
+    /// killed member, and in those of a majority. Exactly half of the voters count too, because
+    /// they may have been a majority before the last change of members.
     fn is_complete(&self, all: &[&Self]) -> bool {
         let voters = all.iter().filter(|one| one.is_voter);
-        let ahead = Vec::from_iter(voters.clone().filter(|one| one.log.last_change > self.log.applied));
+        let ahead =
+            Vec::from_iter(voters.clone().filter(|one| one.log.last_change > self.log.applied));
         let may_be_committed =
             2 * ahead.len() >= voters.count() && ahead.iter().any(|one| one.log.was_killed);
         !may_be_committed && all.iter().all(|one| one.log.last_committed_change <= self.log.applied)

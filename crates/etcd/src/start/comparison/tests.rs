@@ -3,7 +3,8 @@ use super::*;
 const DIFFERENT: &str = "no majority confirms";
 const INCOMPLETE: &str = "may lack acknowledged writes";
 
-/// Returns healthy voters, with ids from 0, that have stopped cleanly at `indexes`. Every entry is a put.
+/// Returns healthy voters, with ids from 0, that have stopped cleanly at `indexes`. Every entry is
+/// a put.
 fn members(indexes: &[u64]) -> Vec<Summary> {
     let member = |(id, &applied): (u64, &u64)| Summary {
         id: NodeId(id),
@@ -16,7 +17,10 @@ fn members(indexes: &[u64]) -> Vec<Summary> {
             ..LogPositions::default()
         },
         revision: Revision(applied),
-        key_digests: indexes.iter().map(|at| (Revision(*at), (*at <= applied).then_some(*at))).collect(),
+        key_digests: indexes
+            .iter()
+            .map(|at| (Revision(*at), (*at <= applied).then_some(*at)))
+            .collect(),
         digest: applied,
         needed_bytes: applied,
         quota_bytes: 100,
@@ -31,7 +35,9 @@ fn check(indexes: &[u64], change: impl FnOnce(&mut [Summary]), expected: &str) {
     let mut all = members(indexes);
     change(&mut all);
     let found = match compare(&Vec::from_iter(&all)) {
-        Ok(Some(verdict)) => format!("{:?}", Vec::from_iter(verdict.importers.iter().map(|id| id.0))),
+        Ok(Some(verdict)) => {
+            format!("{:?}", Vec::from_iter(verdict.importers.iter().map(|id| id.0)))
+        }
         Ok(None) => "waiting".to_owned(),
         Err(error) => format!("{error:#}"),
     };

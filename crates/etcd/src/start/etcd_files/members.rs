@@ -1,7 +1,8 @@
-//! Finds etcd's members as etcd 3.4 and 3.5 do: in the latest `.snap` file, and in the log entries that follow it.
+//! Finds etcd's members as etcd 3.4 and 3.5 do: in the latest `.snap` file, and in the log entries
+//! that follow it.
 //!
-//! The database has a list too, but it is unreliable. A restore by etcd 3.4 leaves the old cluster's members in it, and
-//! etcd 3.5.16 records neither promotions nor new peer URLs there.
+//! The database has a list too, but it is unreliable. A restore by etcd 3.4 leaves the old
+//! cluster's members in it, and etcd 3.5.16 records neither promotions nor new peer URLs there.
 
 use std::fs;
 use std::path::Path;
@@ -55,8 +56,9 @@ pub(super) fn read(path: &Path) -> Result<(Vec<MemberRecord>, bool)> {
     ensure!(checksum == crc32c::crc32c(&snapshot), "its checksum does not match");
     // prost decodes a `String` from the first field of a message.
     let store: serde_json::Value = String::decode(&snapshot[..])?.parse()?;
-    let members =
-        store.pointer("/Root/Children/0/Children/members/Children").and_then(|list| list.as_object());
+    let members = store
+        .pointer("/Root/Children/0/Children/members/Children")
+        .and_then(|list| list.as_object());
     let records = members.context("it lists no members")?.iter().map(|(id, member)| {
         let attributes = member["Children"]["raftAttributes"]["Value"].as_str().unwrap_or_default();
         parse_member(NodeId(u64::from_str_radix(id, 16)?), attributes)
@@ -66,8 +68,8 @@ pub(super) fn read(path: &Path) -> Result<(Vec<MemberRecord>, bool)> {
 }
 
 impl MemberChange {
-    /// Applies this change to `members`, unless etcd has rejected it. Whether etcd accepts a new member depends on its
-    /// version and flags, so `accepted` has the ids in its database.
+    /// Applies this change to `members`, unless etcd has rejected it. Whether etcd accepts a new
+    /// member depends on its version and flags, so `accepted` has the ids in its database.
     pub(super) fn apply(&self, members: &mut Vec<MemberRecord>, accepted: &[NodeId]) -> Result<()> {
         let id = NodeId(self.id);
         match (self.kind, members.iter().position(|record| record.id == id)) {

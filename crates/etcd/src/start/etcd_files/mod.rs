@@ -1,7 +1,8 @@
 //! Reads the files that etcd or `etcdutl snapshot restore` has left in a data directory.
 //!
-//! The keys and leases come from the database `snap/db`. The log provides the members, and shows whether that database
-//! is complete. This module has the checks that one member can make alone, and `comparison` has the others.
+//! The keys and leases come from the database `snap/db`. The log provides the members, and shows
+//! whether that database is complete. This module has the checks that one member can make alone,
+//! and `comparison` has the others.
 
 mod members;
 mod replay;
@@ -26,19 +27,22 @@ use super::progress::with_progress;
 use crate::settings::Settings;
 
 const DATABASE: &str = "snap/db";
-/// The number of bytes at the start of a database that hold its two meta pages, at the largest page size.
+/// The number of bytes at the start of a database that hold its two meta pages, at the largest page
+/// size.
 const META_BYTES: u64 = 128 << 10;
-/// A running etcd keeps a spare log file under one of these names, and deletes it only when it stops cleanly.
+/// A running etcd keeps a spare log file under one of these names, and deletes it only when it
+/// stops cleanly.
 const SPARE_FILES: [&str; 2] = ["0.tmp", "1.tmp"];
 /// The number of log segments for which a new store needs disk space.
 const NEEDED_SEGMENTS: u64 = 4;
 /// The advice for files that cannot be imported.
 const RESTORE: &str = "restore one snapshot on all members with etcdutl";
 /// The advice for files that etcd can bring up to date.
-pub(super) const RERUN_ETCD: &str = "Start etcd again on all members, disarm any alarm, write any key once all serve, stop \
-    one after the other with SIGTERM, and convert again. If etcd has lost its quorum, convert only the member with \
-    the newest data, with --force-new-cluster";
-/// The advice for a member whose files are lost or unreadable, although the other members may have the data.
+pub(super) const RERUN_ETCD: &str = "Start etcd again on all members, disarm any alarm, write any \
+     key once all serve, stop one after the other with SIGTERM, and convert again. If etcd has \
+     lost its quorum, convert only the member with the newest data, with --force-new-cluster";
+/// The advice for a member whose files are lost or unreadable, although the other members may have
+/// the data.
 const REPLACE_IN_ETCD: &str =
     "start etcd again on the other members, replace that member there, and convert again";
 
@@ -50,8 +54,8 @@ pub(super) struct EtcdFiles {
     pub(super) needed_bytes: u64,
 }
 
-/// Returns a text that changes whenever etcd runs on `directory` or a snapshot is restored into it, or `None` if it
-/// has no database. Fails if etcd is running there.
+/// Returns a text that changes whenever etcd runs on `directory` or a snapshot is restored into it,
+/// or `None` if it has no database. Fails if etcd is running there.
 pub(super) fn fingerprint(directory: &Path) -> Result<Option<String>> {
     let path = directory.join(DATABASE);
     let file = match File::open(&path) {
@@ -60,10 +64,15 @@ pub(super) fn fingerprint(directory: &Path) -> Result<Option<String>> {
         }
         opened => opened.with_context(|| cannot_read(&path))?,
     };
-    ensure!(file.try_lock_shared().is_ok(), "etcd is still using {}: stop it first", path.display());
+    ensure!(
+        file.try_lock_shared().is_ok(),
+        "etcd is still using {}: stop it first",
+        path.display()
+    );
     let mut meta_pages = Vec::new();
     (&file).take(META_BYTES).read_to_end(&mut meta_pages).with_context(|| cannot_read(&path))?;
-    // Two restores of one snapshot can have the same bytes. Archives preserve the time only in whole seconds.
+    // Two restores of one snapshot can have the same bytes. Archives preserve the time only in
+    // whole seconds.
     Ok(Some(format!(
         "{} {}\n",
         file.metadata()?.mtime(),
@@ -71,7 +80,8 @@ pub(super) fn fingerprint(directory: &Path) -> Result<Option<String>> {
     )))
 }
 
-/// Reads etcd's files, if there are any. Fails if they are damaged, or if this member could not serve their data.
+/// Reads etcd's files, if there are any. Fails if they are damaged, or if this member could not
+/// serve their data.
 pub(super) fn read(settings: &Settings) -> Result<Option<EtcdFiles>> {
     let path = settings.data_dir.join("member").join(DATABASE);
     let wal_dir = wal_dir(settings);
@@ -87,28 +97,36 @@ pub(super) fn read(settings: &Settings) -> Result<Option<EtcdFiles>> {
         with_progress("import 1/3: reading etcd's database", || read_database(settings, &path))?;
     let was_killed = SPARE_FILES.iter().any(|name| wal_dir.join(name).exists());
     let ending = if was_killed { Ending::Killed } else { Ending::Stopped };
-    let mut log = with_progress("import 2/3: reading etcd's log", || read_log(settings, &database, ending))?;
+    let mut log =
+        with_progress("import 2/3: reading etcd's log", || read_log(settings, &database, ending))?;
     if settings.force_new_cluster {
         adopt_whole_log(&mut log, &mut database)?;
     }
-    // A restore needs no free quota, because the snapshot of a full cluster could otherwise never be restored.
+    // A restore needs no free quota, because the snapshot of a full cluster could otherwise never
+    // be restored.
     let live_bytes = database.state.live_bytes();
     let needed_bytes = if log.is_restored() { live_bytes } else { with_headroom(live_bytes) };
     for (_, result) in check_data(settings, &database, needed_bytes) {
         result?;
     }
-    // The first warning of a database without a checksum is about the faults that the comparison looks for.
-    database.warnings.iter().skip(usize::from(!database.has_checksum)).for_each(|line| log::warn!("{line}"));
+    // The first warning of a database without a checksum is about the faults that the comparison
+    // looks for.
+    database
+        .warnings
+        .iter()
+        .skip(usize::from(!database.has_checksum))
+        .for_each(|line| log::warn!("{line}"));
     Ok(Some(EtcdFiles { log, database, needed_bytes }))
 }
 
-/// Brings `database` up to the end of `log`. A member that is forced cannot ask the others which entries they have
-/// committed, so it has to keep all of them.
+/// Brings `database` up to the end of `log`. A member that is forced cannot ask the others which
+/// entries they have committed, so it has to keep all of them.
 fn adopt_whole_log(log: &mut EtcdLog, database: &mut EtcdSnapshot) -> Result<()> {
     database.state = log.replayed.take().context(
-        "etcd's log has writes that its database lacks, and only etcd can tell their effects. Start etcd on all \
-         remaining members, remove the lost ones, disarm any alarm, write any key, stop etcd with SIGTERM, and convert \
-         again. Without a quorum, etcd needs --force-new-cluster, with which it can drop the last acknowledged writes",
+        "etcd's log has writes that its database lacks, and only etcd can tell their effects. \
+         Start etcd on all remaining members, remove the lost ones, disarm any alarm, write any \
+         key, stop etcd with SIGTERM, and convert again. Without a quorum, etcd needs \
+         --force-new-cluster, with which it can drop the last acknowledged writes",
     )?;
     // No other member compares this digest.
     database.key_digests.insert(database.state.revision(), 0);
@@ -124,7 +142,8 @@ pub(super) fn has_log(settings: &Settings) -> Result<bool> {
     Ok(!numbered_files(&wal_dir(settings), ".wal")?.is_empty())
 }
 
-/// Reads the database or snapshot at `path`. Data that exceeds the quota is rejected before it can exhaust the memory.
+/// Reads the database or snapshot at `path`. Data that exceeds the quota is rejected before it can
+/// exhaust the memory.
 pub(super) fn read_database(settings: &Settings, path: &Path) -> Result<EtcdSnapshot> {
     let file = File::open(path).with_context(|| cannot_read(path))?;
     let database = EtcdSnapshot::read_within(file, settings.max_data_bytes);
@@ -132,22 +151,36 @@ pub(super) fn read_database(settings: &Settings, path: &Path) -> Result<EtcdSnap
         check_quota(with_headroom(live_bytes), settings.max_data_bytes)?;
     }
     database.map_err(|error| {
-        anyhow::anyhow!("{}: {error}. If one member's file is damaged, {REPLACE_IN_ETCD}", cannot_read(path))
+        anyhow::anyhow!(
+            "{}: {error}. If one member's file is damaged, {REPLACE_IN_ETCD}",
+            cannot_read(path)
+        )
     })
 }
 
-/// Reads the log that belongs to `database`, and checks that this member can take its place among the members in it.
-pub(super) fn read_log(settings: &Settings, database: &EtcdSnapshot, ending: Ending) -> Result<EtcdLog> {
-    let log = EtcdLog::read(&settings.data_dir.join("member/snap"), &wal_dir(settings), ending, database)
-        .map_err(|error| {
-            anyhow::anyhow!(
-                "{error:#}. {RERUN_ETCD}. Alternatively, if one log is damaged, {REPLACE_IN_ETCD}, or {RESTORE}"
-            )
-        })?;
+/// Reads the log that belongs to `database`, and checks that this member can take its place among
+/// the members in it.
+pub(super) fn read_log(
+    settings: &Settings,
+    database: &EtcdSnapshot,
+    ending: Ending,
+) -> Result<EtcdLog> {
+    let log = EtcdLog::read(
+        &settings.data_dir.join("member/snap"),
+        &wal_dir(settings),
+        ending,
+        database,
+    )
+    .map_err(|error| {
+        anyhow::anyhow!(
+            "{error:#}. {RERUN_ETCD}. Alternatively, if one log is damaged, {REPLACE_IN_ETCD}, or \
+             {RESTORE}"
+        )
+    })?;
     ensure!(
         !(log.has_v2_keys && settings.enable_v2),
-        "clients have written to etcd's v2 API, which kvstore neither serves nor imports. Move them to the v3 API, and \
-         then start with `--enable-v2=false`"
+        "clients have written to etcd's v2 API, which kvstore neither serves nor imports. Move \
+         them to the v3 API, and then start with `--enable-v2=false`"
     );
     if settings.force_new_cluster {
         return Ok(log);
@@ -155,14 +188,15 @@ pub(super) fn read_log(settings: &Settings, database: &EtcdSnapshot, ending: End
     if log.is_restored() || log.members.len() == 1 {
         ensure!(
             !database.has_corrupt_alarm,
-            "etcd had a CORRUPT alarm, and there is no second copy of its data to compare. If you trust the data, \
-             start etcd on it, run `etcdctl alarm disarm`, and convert again"
+            "etcd had a CORRUPT alarm, and there is no second copy of its data to compare. If you \
+             trust the data, start etcd on it, run `etcdctl alarm disarm`, and convert again"
         );
     } else {
         ensure!(
             settings.advertise_peer_urls.iter().any(|url| url.address() == log.local.address),
-            "etcd has this member at {}, which is not in --initial-advertise-peer-urls. Correct the flag. \
-             Alternatively, if the member has moved, start etcd and run `etcdctl member update {:x} --peer-urls={}`",
+            "etcd has this member at {}, which is not in --initial-advertise-peer-urls. Correct \
+             the flag. Alternatively, if the member has moved, start etcd and run `etcdctl member \
+             update {:x} --peer-urls={}`",
             log.local.address,
             log.local.id.0,
             settings.advertise_peer_urls[0]
@@ -171,8 +205,8 @@ pub(super) fn read_log(settings: &Settings, database: &EtcdSnapshot, ending: End
     Ok(log)
 }
 
-/// Checks that this member can serve `database` with a quota of `needed_bytes`. Returns the name of each check, with a
-/// description of its result.
+/// Checks that this member can serve `database` with a quota of `needed_bytes`. Returns the name of
+/// each check, with a description of its result.
 pub(super) fn check_data(
     settings: &Settings,
     database: &EtcdSnapshot,
@@ -185,15 +219,19 @@ pub(super) fn check_data(
     ]
 }
 
-/// Returns the smallest quota that holds `live_bytes`, and has an eighth left for new keys and the history.
+/// Returns the smallest quota that holds `live_bytes`, and has an eighth left for new keys and the
+/// history.
 pub(super) fn with_headroom(live_bytes: u64) -> u64 {
     live_bytes + live_bytes.div_ceil(7)
 }
 
 /// Describes how `needed_bytes` fit in `quota_bytes`, or fails with the memory that they need.
 pub(super) fn check_quota(needed_bytes: u64, quota_bytes: u64) -> Result<String> {
-    let usage =
-        format!("the data needs a quota of {}, and has {}", mebibytes(needed_bytes), mebibytes(quota_bytes));
+    let usage = format!(
+        "the data needs a quota of {}, and has {}",
+        mebibytes(needed_bytes),
+        mebibytes(quota_bytes)
+    );
     ensure!(
         needed_bytes <= quota_bytes,
         "{usage}. Give every member at least {} MiB of memory, and lift any smaller quota with \
@@ -203,10 +241,13 @@ pub(super) fn check_quota(needed_bytes: u64, quota_bytes: u64) -> Result<String>
     Ok(usage)
 }
 
-/// Checks that two snapshots fit on the disk, because a node rejects puts unless it has the space for its next one.
+/// Checks that two snapshots fit on the disk, because a node rejects puts unless it has the space
+/// for its next one.
 fn check_disk(data_dir: &Path, snapshot_bytes: u64) -> Result<String> {
-    let needed_bytes = 2 * snapshot_bytes + NEEDED_SEGMENTS * StorageOptions::default().segment_bytes;
-    let disk = path::absolute(data_dir)?.ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
+    let needed_bytes =
+        2 * snapshot_bytes + NEEDED_SEGMENTS * StorageOptions::default().segment_bytes;
+    let disk =
+        path::absolute(data_dir)?.ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
     // Some file systems report no size.
     let Some(disk) = disk.filter(|disk| disk.f_blocks > 0) else {
         return Ok("its size is unknown".to_owned());
@@ -221,13 +262,15 @@ fn check_disk(data_dir: &Path, snapshot_bytes: u64) -> Result<String> {
     Ok(usage)
 }
 
-/// Returns the files in `directory` that are named `NUMBER-INDEX` and `suffix`, in order, each with its index.
+/// Returns the files in `directory` that are named `NUMBER-INDEX` and `suffix`, in order, each with
+/// its index.
 fn numbered_files(directory: &Path, suffix: &str) -> Result<Vec<(PathBuf, u64)>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.with_context(|| cannot_read(directory))?,
     };
-    let index_of = |name: &str| u64::from_str_radix(name.strip_suffix(suffix)?.rsplit_once('-')?.1, 16).ok();
+    let index_of =
+        |name: &str| u64::from_str_radix(name.strip_suffix(suffix)?.rsplit_once('-')?.1, 16).ok();
     let mut files = Vec::new();
     for entry in entries {
         let path = entry?.path();

@@ -1,4 +1,5 @@
-//! Replays etcd's log to find its members, and the entries whose effects a conversion must not lose.
+//! Replays etcd's log to find its members, and the entries whose effects a conversion must not
+//! lose.
 
 use std::path::Path;
 
@@ -20,10 +21,12 @@ use super::wal::{Ending, Entry, Wal};
 use super::{cannot_read, numbered_files};
 use crate::start::comparison::LogPositions;
 
-/// The highest term that can be imported. A member that starts empty rejects terms above 2^32 as implausible.
+/// The highest term that can be imported. A member that starts empty rejects terms above 2^32 as
+/// implausible.
 const MAX_TERM: u64 = 1 << 31;
 
-/// The numbers of the fields of `InternalRaftRequest` that change the users, the roles or the switch.
+/// The numbers of the fields of `InternalRaftRequest` that change the users, the roles or the
+/// switch.
 const USER_CHANGES: [u32; 11] =
     [ENABLE_AUTHENTICATION, 1011, 1100, 1101, 1103, 1104, 1105, 1200, 1201, 1203, 1204];
 const ENABLE_AUTHENTICATION: u32 = 1000;
@@ -37,11 +40,13 @@ pub(in crate::start) struct EtcdLog {
     pub(crate) term: Term,
     pub(crate) positions: LogPositions,
     pub(crate) has_v2_keys: bool,
-    /// The data after all entries, committed or not. It is `None` if the effect of some entry is uncertain.
+    /// The data after all entries, committed or not. It is `None` if the effect of some entry is
+    /// uncertain.
     pub(super) replayed: Option<StateMachine>,
 }
 
-/// What an entry may change. The operation is missing if it is not needed, or has no equivalent in kvstore.
+/// What an entry may change. The operation is missing if it is not needed, or has no equivalent in
+/// kvstore.
 enum Change {
     /// The keys.
     Data(Option<(Header, Operation)>),
@@ -50,7 +55,8 @@ enum Change {
     Members(MemberChange),
 }
 
-/// The kinds of etcd's message `InternalRaftRequest` that affect an import. See also [`USER_CHANGES`].
+/// The kinds of etcd's message `InternalRaftRequest` that affect an import. See also
+/// [`USER_CHANGES`].
 #[derive(Message)]
 struct Request {
     #[prost(bytes = "bytes", optional, tag = 4)]
@@ -74,7 +80,8 @@ struct Request {
 struct Header {
     #[prost(string, tag = 2)]
     user: String,
-    /// The revision of the users when the request arrived. etcd rejects a write if they have changed since.
+    /// The revision of the users when the request arrived. etcd rejects a write if they have
+    /// changed since.
     #[prost(uint64, tag = 3)]
     users_revision: u64,
 }
@@ -88,19 +95,24 @@ struct V2Request {
 }
 
 impl EtcdLog {
-    /// Reads the latest `.snap` file in `snap_dir` and the log after it, and relates them to `database`.
+    /// Reads the latest `.snap` file in `snap_dir` and the log after it, and relates them to
+    /// `database`.
     pub(super) fn read(
         snap_dir: &Path,
         wal_dir: &Path,
         ending: Ending,
         database: &EtcdSnapshot,
     ) -> Result<Self> {
-        let ((mut members, mut has_v2_keys), base) = match numbered_files(snap_dir, ".snap")?.pop() {
-            Some((path, index)) => (members::read(&path).with_context(|| cannot_read(&path))?, index),
+        let ((mut members, mut has_v2_keys), base) = match numbered_files(snap_dir, ".snap")?.pop()
+        {
+            Some((path, index)) => {
+                (members::read(&path).with_context(|| cannot_read(&path))?, index)
+            }
             None => Default::default(),
         };
         let mut applied = database.applied_index;
-        // Without an exact index, the database of a clean stop may include later entries that change no key.
+        // Without an exact index, the database of a clean stop may include later entries that
+        // change no key.
         let may_be_ahead = ending == Ending::Stopped && !database.is_index_exact;
         let can_replay = ending != Ending::Running && (applied >= base || may_be_ahead);
         let mut changes = Vec::new();
@@ -112,25 +124,28 @@ impl EtcdLog {
             changes.truncate(changes.partition_point(|(earlier, _)| *earlier < index));
             last_entry = (entry.term, index.max(base));
             if index > base {
-                has_v2_keys |=
-                    V2Request::decode(entry.data.clone()).is_ok_and(|call| call.path.starts_with("/1/"));
+                has_v2_keys |= V2Request::decode(entry.data.clone())
+                    .is_ok_and(|call| call.path.starts_with("/1/"));
                 may_have_rejected |= index > applied && changes_alarm(&entry);
                 changes.extend(
-                    change_of(entry, database, can_replay && index > applied)?.map(|change| (index, change)),
+                    change_of(entry, database, can_replay && index > applied)?
+                        .map(|change| (index, change)),
                 );
             }
             Ok(())
         })?;
         let replayed = if can_replay { replay(&mut changes, database) } else { None };
-        let replayed =
-            replayed.filter(|state| !may_have_rejected || state.digest() == database.state.digest());
+        let replayed = replayed
+            .filter(|state| !may_have_rejected || state.digest() == database.state.digest());
         ensure!(raft.term <= MAX_TERM, "the term {} is too high", raft.term);
         // The log of a killed member may lack the latest commit index, which etcd does not sync.
         let commit = raft.commit.max(applied);
         if may_be_ahead {
-            // This etcd stores its index whenever a key changes, so a later change of a key is really missing.
-            let missing =
-                changes.iter().find(|(index, change)| *index > applied && matches!(change, Change::Data(_)));
+            // This etcd stores its index whenever a key changes, so a later change of a key is
+            // really missing.
+            let missing = changes
+                .iter()
+                .find(|(index, change)| *index > applied && matches!(change, Change::Data(_)));
             applied = missing.map_or(commit, |(index, _)| commit.min(index - 1));
         }
         // The entries up to `base` are unknown, so that index counts as a change of every kind.
@@ -173,17 +188,19 @@ impl EtcdLog {
         })
     }
 
-    /// Returns whether the files are from a restore. That writes term 1, and etcd's first election raises it.
+    /// Returns whether the files are from a restore. That writes term 1, and etcd's first election
+    /// raises it.
     pub(crate) fn is_restored(&self) -> bool {
         self.term == Term(1)
     }
 }
 
-/// Applies the `changes` that `database` lacks to a clone of its state. Returns that clone, unless etcd might have
-/// reached another result.
+/// Applies the `changes` that `database` lacks to a clone of its state. Returns that clone, unless
+/// etcd might have reached another result.
 ///
-/// Also removes the deletes and transactions that leave the database's keys as they are. etcd does not write its
-/// database after those, so that of a killed member can be complete although they follow its index.
+/// Also removes the deletes and transactions that leave the database's keys as they are. etcd does
+/// not write its database after those, so that of a killed member can be complete although they
+/// follow its index.
 fn replay(changes: &mut Vec<(u64, Change)>, database: &EtcdSnapshot) -> Option<StateMachine> {
     let mut state = database.state.clone();
     let mut is_certain = true;
@@ -200,16 +217,21 @@ fn replay(changes: &mut Vec<(u64, Change)>, database: &EtcdSnapshot) -> Option<S
             .map(|(header, operation)| state.apply_imported(&Author::Name(header.user), operation))
         {
             Some(Ok(())) => true,
-            // Any other error may come from one of our limits or stricter permissions, or from the history that was not imported.
+            // Any other error may come from one of our limits or stricter permissions, or from the
+            // history that was not imported.
             Some(Err(RequestError::Store(error))) => {
                 matches!(
                     error,
-                    StoreError::KeyNotFound | StoreError::LeaseNotFound(_) | StoreError::LeaseExists(_)
+                    StoreError::KeyNotFound
+                        | StoreError::LeaseNotFound(_)
+                        | StoreError::LeaseExists(_)
                 )
             }
             _ => false,
         };
-        !is_certain || state.revision() > database.state.revision() || matches!(change, Change::Tables(_))
+        !is_certain
+            || state.revision() > database.state.revision()
+            || matches!(change, Change::Tables(_))
     });
     is_certain.then_some(state)
 }
@@ -240,11 +262,15 @@ fn change_of(entry: Entry, database: &EtcdSnapshot, is_needed: bool) -> Result<O
     let Ok(request) = Request::decode(entry.data.clone()) else { return Ok(None) };
     let operation = if is_needed { request.to_operation() } else { None };
     let operation = operation.map(|operation| (request.header, operation));
-    // The database of an old etcd is assumed to include the last changes of the tables. That must never open a store.
-    if has_field(entry.data.clone(), &[ENABLE_AUTHENTICATION])? && !database.state.users().is_enabled() {
+    // The database of an old etcd is assumed to include the last changes of the tables. That must
+    // never open a store.
+    if has_field(entry.data.clone(), &[ENABLE_AUTHENTICATION])?
+        && !database.state.users().is_enabled()
+    {
         return Ok(Some(Change::Data(None)));
     }
-    if request.grant.is_some() || request.revoke.is_some() || has_field(entry.data, &USER_CHANGES)? {
+    if request.grant.is_some() || request.revoke.is_some() || has_field(entry.data, &USER_CHANGES)?
+    {
         return Ok(Some(Change::Tables(operation)));
     }
     let kinds = [request.put, request.delete, request.txn];

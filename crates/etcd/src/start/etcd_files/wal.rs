@@ -1,7 +1,8 @@
 //! Reads the records of etcd's write-ahead log (WAL).
 //!
-//! The log is a series of files named `SEQUENCE-INDEX.wal`, after their first entry. Each record follows a little-endian
-//! word whose low 56 bits are its length, and is padded to a multiple of 8 bytes. The unused part of a file is zeroed.
+//! The log is a series of files named `SEQUENCE-INDEX.wal`, after their first entry. Each record
+//! follows a little-endian word whose low 56 bits are its length, and is padded to a multiple of 8
+//! bytes. The unused part of a file is zeroed.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
@@ -29,7 +30,8 @@ const ZEROS: &[u8] = &[0; 4096];
 pub(in crate::start) enum Ending {
     /// Only zeros may follow.
     Stopped,
-    /// The beginning of one more record may follow. etcd had not synced it, so nothing depends on it.
+    /// The beginning of one more record may follow. etcd had not synced it, so nothing depends on
+    /// it.
     Killed,
     /// Anything may follow, because etcd is still appending.
     Running,
@@ -87,7 +89,8 @@ pub(super) struct Wal {
 }
 
 impl Wal {
-    /// Reads the log in `directory`, from the file that has the entry `index`, and calls `visit` with each entry.
+    /// Reads the log in `directory`, from the file that has the entry `index`, and calls `visit`
+    /// with each entry.
     pub(super) fn read(
         directory: &Path,
         index: u64,
@@ -96,11 +99,15 @@ impl Wal {
     ) -> Result<Self> {
         let mut wal = Self::default();
         let files = numbered_files(directory, ".wal")?;
-        let first =
-            files.iter().rposition(|(_, first)| *first <= index).context("a file of the log is missing")?;
+        let first = files
+            .iter()
+            .rposition(|(_, first)| *first <= index)
+            .context("a file of the log is missing")?;
         for (position, (path, _)) in files.iter().enumerate().skip(first) {
-            let file =
-                BufReader::with_capacity(256 << 10, File::open(path).with_context(|| cannot_read(path))?);
+            let file = BufReader::with_capacity(
+                256 << 10,
+                File::open(path).with_context(|| cannot_read(path))?,
+            );
             let ending = if position + 1 == files.len() { ending } else { Ending::Stopped };
             wal.read_file(file, ending, &mut visit).with_context(|| cannot_read(path))?;
         }
@@ -134,16 +141,19 @@ impl Wal {
             }
             offset = end;
         };
-        // Data after the end means that a part of the file was lost. Every file begins with a few records.
+        // Data after the end means that a part of the file was lost. Every file begins with a few
+        // records.
         let is_whole = offset > 0 && is_valid_end && is_zeroed(file)?;
         ensure!(is_whole || ending == Ending::Running, "it is damaged at offset {offset}");
         Ok(())
     }
 
-    /// Decodes a record, or returns `None` if it does not continue the checksum of the earlier ones.
+    /// Decodes a record, or returns `None` if it does not continue the checksum of the earlier
+    /// ones.
     fn verify(&mut self, bytes: Bytes) -> Option<Record> {
         let record = Record::decode(bytes).ok()?;
-        let previous = self.checksum.or((record.kind == CHECKSUM_RECORD).then_some(record.checksum))?;
+        let previous =
+            self.checksum.or((record.kind == CHECKSUM_RECORD).then_some(record.checksum))?;
         self.checksum = Some(record.checksum);
         (record.checksum == crc32c::crc32c_append(previous, &record.data)).then_some(record)
     }
@@ -173,26 +183,32 @@ fn is_zeroed(mut file: impl BufRead) -> Result<bool> {
 mod tests {
     use super::*;
 
-    /// Returns a file that continues the checksum of an earlier one, and ends with two entries of 1,000 bytes.
+    /// Returns a file that continues the checksum of an earlier one, and ends with two entries of
+    /// 1,000 bytes.
     fn file() -> Vec<u8> {
         let entry = |index| {
-            (ENTRY_RECORD, Entry { index, data: vec![1; 1000].into(), ..Entry::default() }.encode_to_vec())
+            (
+                ENTRY_RECORD,
+                Entry { index, data: vec![1; 1000].into(), ..Entry::default() }.encode_to_vec(),
+            )
         };
         let state = (STATE_RECORD, RaftState { term: 2, commit: 300 }.encode_to_vec());
         let ids = (IDS_RECORD, Ids { member: 7, cluster: 8 }.encode_to_vec());
         let mut checksum = 1234;
-        let records =
-            [(CHECKSUM_RECORD, Vec::new()), ids, state, entry(301), entry(302)].map(|(kind, data)| {
+        let records = [(CHECKSUM_RECORD, Vec::new()), ids, state, entry(301), entry(302)].map(
+            |(kind, data)| {
                 checksum = crc32c::crc32c_append(checksum, &data);
                 let record = Record { kind, checksum, data: data.into() }.encode_to_vec();
                 let padding = record.len().next_multiple_of(8) - record.len();
                 let word = record.len() as u64 | (0x80 | padding as u64) << 56;
                 [&word.to_le_bytes()[..], &record, &vec![0; padding]].concat()
-            });
+            },
+        );
         [&records.concat(), ZEROS].concat()
     }
 
-    /// Returns the last index of a stopped and of a killed member after `change`, or `None` if the file is rejected.
+    /// Returns the last index of a stopped and of a killed member after `change`, or `None` if the
+    /// file is rejected.
     fn last_index(change: fn(&mut Vec<u8>)) -> [Option<u64>; 2] {
         let mut file = file();
         change(&mut file);

@@ -1,6 +1,8 @@
-//! The rules for starting a member, and for letting it keep running. [`decide`] applies them, and does no I/O.
+//! The rules for starting a member, and for letting it keep running. [`decide`] applies them, and
+//! does no I/O.
 //!
-//! `docs/reference/starting.md` has the same rules as a table, with the numbers that the comments here use.
+//! `docs/reference/starting.md` has the same rules as a table, with the numbers that the comments
+//! here use.
 
 mod rivals;
 #[cfg(test)]
@@ -20,7 +22,8 @@ use super::survey::Survey;
 const DIAL_WAIT: Duration = Duration::from_millis(240);
 /// The time in which a cluster surveys a member that it has left out at least once.
 const SURVEY_WAIT: Duration = Duration::from_millis(750);
-/// How long a member waits for a majority before it acts on a `--force-new-cluster` that may have been left set.
+/// How long a member waits for a majority before it acts on a `--force-new-cluster` that may have
+/// been left set.
 const REPEATED_FORCE_WAIT: Duration = Duration::from_secs(5);
 
 /// Everything that the rules know about the local member.
@@ -34,7 +37,8 @@ pub(super) struct Local {
     pub(super) peers: Vec<String>,
     /// The cluster that a member without a log forms if it finds none. With `None`, it only joins.
     pub(super) plan: Option<Plan>,
-    /// Why the node cannot run on the store, if that is damaged or missing, or if the member was removed.
+    /// Why the node cannot run on the store, if that is damaged or missing, or if the member was
+    /// removed.
     pub(super) defect: Option<String>,
     /// The address in the [`Decision::Yield`] of an earlier run.
     pub(super) yielded_to: Option<String>,
@@ -66,12 +70,14 @@ pub(super) enum Decision {
     Wait(String),
     /// Exit with this message.
     Fail(String),
-    /// Exit with `message`, because the member at `address` has the data that counts. This is stored, because a
-    /// supervisor would otherwise repeat the start until that member happens to be down.
+    /// Exit with `message`, because the member at `address` has the data that counts. This is
+    /// stored, because a supervisor would otherwise repeat the start until that member happens to
+    /// be down.
     Yield { address: String, message: String },
     /// Become unverified for this reason, and stop the node if it runs.
     Suspend(&'static str),
-    /// Start with an empty store as this member of the cluster in the report. An earlier store is set aside.
+    /// Start with an empty store as this member of the cluster in the report. An earlier store is
+    /// set aside.
     Join(MemberRecord, Box<Report>),
     /// Form the planned cluster. Holds the proposals of all members, sorted by id.
     Form(Vec<Proposal>),
@@ -83,19 +89,25 @@ pub(super) enum Decision {
     Recover(Vec<MemberRecord>),
 }
 
-/// Decides what the member does next, from its own state and the latest survey. The first rule that applies wins.
+/// Decides what the member does next, from its own state and the latest survey. The first rule that
+/// applies wins.
 pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     let Local { report, advice, .. } = local;
     // Rule 1
     if let Some(address) = &local.yielded_to {
         let other = survey.with_logs().find(|other| other.address == *address);
         // That member may have been lost since, while its cluster lives on.
-        let found =
-            find_cluster(local, survey).into_iter().chain(other).map(|other| survey.cluster_of(other));
+        let found = find_cluster(local, survey)
+            .into_iter()
+            .chain(other)
+            .map(|other| survey.cluster_of(other));
         let cluster = found.max_by_key(Cluster::may_serve);
-        return match cluster.as_ref().is_some_and(Cluster::may_serve) || local.waited >= SURVEY_WAIT {
+        return match cluster.as_ref().is_some_and(Cluster::may_serve) || local.waited >= SURVEY_WAIT
+        {
             true => Decision::Fail(advice.yielded(local, address, cluster)),
-            false => Decision::Wait("looking for the cluster to which this member has yielded".to_owned()),
+            false => Decision::Wait(
+                "looking for the cluster to which this member has yielded".to_owned(),
+            ),
         };
     }
     // Rule 2. A flag that was left set is no consent to the loss of data.
@@ -107,13 +119,17 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     if report.configuration.is_none() {
         return decide_without_log(local, survey);
     }
-    // Rule 7. A successor lists each voter by its new incarnation, and awaits the other members without one.
+    // Rule 7. A successor lists each voter by its new incarnation, and awaits the other members
+    // without one.
     let is_ours = |record: &&MemberRecord| match record.directory {
         Some(incarnation) => report.note.unverified == Some(incarnation),
-        None => record.id == report.note.sender.id && !report.voters().contains(&report.note.sender),
+        None => {
+            record.id == report.note.sender.id && !report.voters().contains(&report.note.sender)
+        }
     };
-    for other in
-        survey.with_logs().filter(|other| report.watches(other) && rivals::is_successor(other, report))
+    for other in survey
+        .with_logs()
+        .filter(|other| report.watches(other) && rivals::is_successor(other, report))
     {
         if let Some(record) = other.record_at(&report.address).filter(is_ours) {
             return Decision::Join(record.clone(), Box::new(other.clone()));
@@ -132,7 +148,8 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
         let message = advice.yielded(local, &other.address, Some(survey.cluster_of(other)));
         return match report.is_verified() || report.is_only_voter() {
             true => Decision::Yield { address: other.address.clone(), message },
-            // This member cannot start without the others, and the operator may be about to restore them too.
+            // This member cannot start without the others, and the operator may be about to restore
+            // them too.
             false => Decision::Fail(message),
         };
     }
@@ -157,8 +174,9 @@ fn decide_without_log(local: &Local, survey: &Survey) -> Decision {
         // Rule 4
         if let Some(record) = find_place(cluster.newest, report.note.sender, &local.addresses) {
             let import = plan.as_ref().and_then(|plan| plan.import_like(other, local, survey));
-            return import
-                .unwrap_or_else(|| Decision::Join(record.clone(), Box::new(cluster.newest.clone())));
+            return import.unwrap_or_else(|| {
+                Decision::Join(record.clone(), Box::new(cluster.newest.clone()))
+            });
         }
         // Rule 5
         let address = other.address.clone();
@@ -184,11 +202,12 @@ fn decide_without_log(local: &Local, survey: &Survey) -> Decision {
     }
 }
 
-/// Returns a report from the cluster in which a member without a usable log belongs. A cluster that awaits the
-/// member is preferred, then one that serves, and then one that does not run on a copy.
+/// Returns a report from the cluster in which a member without a usable log belongs. A cluster that
+/// awaits the member is preferred, then one that serves, and then one that does not run on a copy.
 fn find_cluster<'a>(local: &Local, survey: &'a Survey) -> Option<&'a Report> {
     let Local { report, plan, .. } = local;
-    let has_place = |other: &Report| find_place(other, report.note.sender, &local.addresses).is_some();
+    let has_place =
+        |other: &Report| find_place(other, report.note.sender, &local.addresses).is_some();
     let is_ours = |other: &&Report| {
         if local.peers.contains(&other.address) || other.cluster() == report.cluster() {
             return true;
@@ -196,26 +215,37 @@ fn find_cluster<'a>(local: &Local, survey: &'a Survey) -> Option<&'a Report> {
         let Some(plan) = plan else { return other.watches(report) };
         let is_related = rivals::visible_id(other) == Some(plan.cluster)
             || plan.may_have_grown() && rivals::lists_by_name(other, local);
-        // A copy that was forced at another address has left all members out, but must not stop their import.
+        // A copy that was forced at another address has left all members out, but must not stop
+        // their import.
         let may_leave_out =
             plan.lineage.source == Source::Empty || other.note.lineage.source == Source::Succession;
         let has_claim = other.member_at(report).is_some() || may_leave_out && other.watches(report);
-        // A member that has been added must not serve an empty store because its flags were not changed.
+        // A member that has been added must not serve an empty store because its flags were not
+        // changed.
         is_related && has_claim || has_place(other) && plan.lineage.source == Source::Empty
     };
     // An import with `--force-new-cluster` may replace a cluster that has lost its quorum.
     let is_forced = plan.as_ref().is_some_and(|plan| plan.lineage.source == Source::Succession);
-    let candidates =
-        survey.with_logs().filter(is_ours).filter(|other| !is_forced || survey.cluster_of(other).may_serve());
+    let candidates = survey
+        .with_logs()
+        .filter(is_ours)
+        .filter(|other| !is_forced || survey.cluster_of(other).may_serve());
     let candidates = candidates.filter(|other| !rivals::was_wiped_before_conversion(other, report));
-    candidates
-        .max_by_key(|other| (has_place(other), survey.cluster_of(other).may_serve(), other.is_verified()))
+    candidates.max_by_key(|other| {
+        (has_place(other), survey.cluster_of(other).may_serve(), other.is_verified())
+    })
 }
 
-/// Returns the record in `cluster` that lists the store of `member`, or that awaits a member at one of `addresses`.
-fn find_place<'a>(cluster: &'a Report, member: Member, addresses: &[String]) -> Option<&'a MemberRecord> {
+/// Returns the record in `cluster` that lists the store of `member`, or that awaits a member at one
+/// of `addresses`.
+fn find_place<'a>(
+    cluster: &'a Report,
+    member: Member,
+    addresses: &[String],
+) -> Option<&'a MemberRecord> {
     let is_place = |record: &&MemberRecord| {
-        record.member() == Some(member) || record.is_awaited() && addresses.contains(&record.address)
+        record.member() == Some(member)
+            || record.is_awaited() && addresses.contains(&record.address)
     };
     cluster.records().iter().find(is_place)
 }
@@ -225,8 +255,9 @@ fn decide_force(local: &Local, survey: &Survey) -> Decision {
     // Rule 10
     if local.was_forced {
         let cluster = Cluster::of(report, survey.reports.iter().chain([report]));
-        // A copy inherits the record of the last start. If it ran without the flag at another address, the others would
-        // take it for the member after a move, and then reject the original as an old copy.
+        // A copy inherits the record of the last start. If it ran without the flag at another
+        // address, the others would take it for the member after a move, and then reject the
+        // original as an old copy.
         let is_in_place = cluster.newest.has_member(report);
         if is_in_place && (cluster.may_serve() || cluster.have_all_responded()) {
             return Decision::IgnoreForce;
@@ -238,18 +269,22 @@ fn decide_force(local: &Local, survey: &Survey) -> Decision {
     // Rule 11
     let mut related =
         survey.with_logs().filter(|other| rivals::visible_id(other) == rivals::visible_id(report));
-    if let Some(other) = related.find(|other| other.note.is_forcing || survey.cluster_of(other).may_serve()) {
+    if let Some(other) =
+        related.find(|other| other.note.is_forcing || survey.cluster_of(other).may_serve())
+    {
         return Decision::Fail(advice.force_would_split(other));
     }
     // Rule 12
     match &survey.loading {
-        Some(address) => Decision::Wait(format!("waiting until the member at {address} has loaded its data")),
+        Some(address) => {
+            Decision::Wait(format!("waiting until the member at {address} has loaded its data"))
+        }
         None => after_dials(local, Decision::Force),
     }
 }
 
-/// Delays `decision` until a running cluster would have dialled this member. Such a dial is the only sign of members
-/// that neither the settings nor the data directory list.
+/// Delays `decision` until a running cluster would have dialled this member. Such a dial is the
+/// only sign of members that neither the settings nor the data directory list.
 fn after_dials(local: &Local, decision: Decision) -> Decision {
     match local.waited < DIAL_WAIT {
         true => Decision::Wait("waiting for a dial from an existing cluster".to_owned()),

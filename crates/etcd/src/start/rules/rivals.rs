@@ -1,8 +1,8 @@
 //! Decides which side stops when two clusters that clients cannot tell apart find each other.
 //!
-//! The newer cluster wins if an operator has evidently put it in the older one's place. Otherwise it is an accident,
-//! such as a wiped disk, and the older cluster wins. Both sides evaluate [`replaces`] on the same two reports, so at
-//! most one of them stops.
+//! The newer cluster wins if an operator has evidently put it in the older one's place. Otherwise
+//! it is an accident, such as a wiped disk, and the older cluster wins. Both sides evaluate
+//! [`replaces`] on the same two reports, so at most one of them stops.
 
 use super::Local;
 use crate::start::report::{Cluster, Report, Source};
@@ -28,8 +28,8 @@ pub(super) fn must_yield(local: &Local, other: &Report, survey: &Survey) -> bool
         };
     }
     // An unrelated cluster may have been given a dead member's address, and must have no effect.
-    let is_related =
-        visible_id(other) == visible_id(ours) || ours.is_only_voter() && lists_by_name(other, local);
+    let is_related = visible_id(other) == visible_id(ours)
+        || ours.is_only_voter() && lists_by_name(other, local);
     if !is_related {
         return false;
     }
@@ -43,8 +43,8 @@ pub(super) fn must_yield(local: &Local, other: &Report, survey: &Survey) -> bool
     ours.is_only_voter() && is_contested && !replaces(ours, other, true)
 }
 
-/// Returns whether `other` was forced by a repeated flag, and has all entries of the local cluster, which has no leader.
-/// Yielding is then harmless even if that flag was only left set.
+/// Returns whether `other` was forced by a repeated flag, and has all entries of the local cluster,
+/// which has no leader. Yielding is then harmless even if that flag was only left set.
 fn loses_nothing_to(ours: &Report, other: &Report, survey: &Survey) -> bool {
     let lineage = &other.note.lineage;
     let cluster = Cluster::of(ours, survey.reports.iter().chain([ours]));
@@ -55,7 +55,8 @@ fn loses_nothing_to(ours: &Report, other: &Report, survey: &Survey) -> bool {
         && !cluster.has_leader()
 }
 
-/// Returns whether `lone` starts or has started empty in the place of a member of the etcd cluster that `other` is converting.
+/// Returns whether `lone` starts or has started empty in the place of a member of the etcd cluster
+/// that `other` is converting.
 pub(super) fn was_wiped_before_conversion(lone: &Report, other: &Report) -> bool {
     let proposal = other.note.proposal.as_ref().filter(|_| other.configuration.is_none());
     lone.voters().len() <= 1
@@ -63,17 +64,19 @@ pub(super) fn was_wiped_before_conversion(lone: &Report, other: &Report) -> bool
         && proposal.is_some_and(|proposal| proposal.converts(&lone.address))
 }
 
-/// Returns another cluster at the address of a member, if the local cluster has no quorum. Neither side
-/// has to yield then, so only the operator can say which data counts.
+/// Returns another cluster at the address of a member, if the local cluster has no quorum. Neither
+/// side has to yield then, so only the operator can say which data counts.
 pub(super) fn find_stalemate<'a>(ours: &Report, survey: &'a Survey) -> Option<Cluster<'a>> {
     let rivals = survey
         .with_logs()
         .filter(|other| other.cluster() != ours.cluster() && ours.member_at(other).is_some());
     // A wiped member is about to yield, and the operator must not be told to join it.
     let rivals = rivals.filter(|other| !(other.is_only_voter() && has_started_empty(other)));
-    // Nor must the operator be told to force a copy from before a restore, even if the restored cluster has no quorum.
-    let outdates_copy =
-        |other: &Report| !ours.is_verified() && other.member_at(ours).is_some() && is_newer(other, ours);
+    // Nor must the operator be told to force a copy from before a restore, even if the restored
+    // cluster has no quorum.
+    let outdates_copy = |other: &Report| {
+        !ours.is_verified() && other.member_at(ours).is_some() && is_newer(other, ours)
+    };
     let rival = rivals
         .map(|other| survey.cluster_of(other))
         .find(|rival| rival.serves() || outdates_copy(rival.newest));
@@ -90,20 +93,23 @@ fn replaces(newer: &Report, older: &Report, newer_serves: bool) -> bool {
         return is_deliberate && (newer.member_at(older).is_some() || older.watches(newer))
             || is_successor && newer.watches(older);
     }
-    // A cluster with several voters is replaced only from an address that it knows, so no process elsewhere can stop it.
-    // An unverified member does not run anyway, and its copy may be from before that address was added.
+    // A cluster with several voters is replaced only from an address that it knows, so no process
+    // elsewhere can stop it. An unverified member does not run anyway, and its copy may be from
+    // before that address was added.
     let is_known = older.member_at(newer).is_some() || !older.is_verified() && newer.watches(older);
     is_successor && is_known || has_grown && newer_serves && older.watches(newer)
 }
 
-/// Returns whether the cluster may be the result of a wiped disk. If it has one voter, it yields even to a member
-/// without a quorum. No other cluster does, because that member may only have been forgotten after a restore.
+/// Returns whether the cluster may be the result of a wiped disk. If it has one voter, it yields
+/// even to a member without a quorum. No other cluster does, because that member may only have been
+/// forgotten after a restore.
 fn has_started_empty(report: &Report) -> bool {
     report.note.lineage.source == Source::Empty
 }
 
-/// Returns whether the cluster of `newer` was forced or recovered after that of `older` was created, under its id.
-/// An unverified store does not count, because it may be the backup of a successor that was abandoned.
+/// Returns whether the cluster of `newer` was forced or recovered after that of `older` was
+/// created, under its id. An unverified store does not count, because it may be the backup of a
+/// successor that was abandoned.
 pub(super) fn is_successor(newer: &Report, older: &Report) -> bool {
     newer.note.lineage.source == Source::Succession
         && newer.is_verified()
@@ -112,8 +118,9 @@ pub(super) fn is_successor(newer: &Report, older: &Report) -> bool {
         && is_newer(newer, older)
 }
 
-/// Returns whether `other` lists the local member's name at its address. This identifies a wiped member whose cluster
-/// was once restored, and therefore no longer has the id that follows from that member's flags.
+/// Returns whether `other` lists the local member's name at its address. This identifies a wiped
+/// member whose cluster was once restored, and therefore no longer has the id that follows from
+/// that member's flags.
 pub(super) fn lists_by_name(other: &Report, local: &Local) -> bool {
     let listed = other.record_at(&local.report.address).and_then(Attributes::stored_in);
     listed.is_some_and(|listed| listed.name == local.advice.name)

@@ -8,7 +8,8 @@ fn member(id: u64) -> Member {
     Member { id: NodeId(id), incarnation: Incarnation(id) }
 }
 
-/// Returns the reports of a cluster without a leader, whose logs end at index 5. All clusters have the same visible id.
+/// Returns the reports of a cluster without a leader, whose logs end at index 5. All clusters have
+/// the same visible id.
 fn cluster(source: Source, created_ms: u64, ids: &[u64]) -> Vec<Report> {
     let full_id = ClusterId(u128::from(created_ms ^ 7) << 64 | u128::from(created_ms));
     let voters = ids.iter().map(|id| (member(*id), format!("m{id}")));
@@ -53,7 +54,12 @@ fn saw_more(witness: &mut Report) {
 }
 
 fn local(report: &Report, earlier: &[Report]) -> Local {
-    Local { report: report.clone(), earlier: earlier.to_vec(), waited: DIAL_WAIT, ..Local::default() }
+    Local {
+        report: report.clone(),
+        earlier: earlier.to_vec(),
+        waited: DIAL_WAIT,
+        ..Local::default()
+    }
 }
 
 fn name_of_decision(local: &Local, others: &[Report]) -> &'static str {
@@ -107,7 +113,10 @@ fn wiped_member_yields_even_if_its_clock_is_behind() {
 fn copy_that_was_forced_at_another_address_yields() {
     let mut copy = serving(Source::Imported, 2, &[4]);
     copy[0].note.lineage.left_out = vec!["m1".to_owned()];
-    assert_eq!(decisions(&[copy.clone(), serving(Source::Empty, 1, &[1, 2])].concat()), "yield run run");
+    assert_eq!(
+        decisions(&[copy.clone(), serving(Source::Empty, 1, &[1, 2])].concat()),
+        "yield run run"
+    );
     assert_eq!(decisions(&[copy, serving(Source::Empty, 1, &[1])].concat()), "yield run");
 }
 
@@ -126,7 +135,10 @@ fn discarded_member_does_not_stop_a_successor_that_has_grown_or_moved() {
     assert_eq!(decisions(&[grown, serving(Source::Succession, 3, &[2])].concat()), "run run yield");
     let mut moved = cluster(Source::Succession, 2, &[1]);
     moved[0].note.unverified = Some(Incarnation(9));
-    assert_eq!(decisions(&[&moved, &cluster(Source::Empty, 1, &[1, 2, 3])[1..2]].concat()), "run run");
+    assert_eq!(
+        decisions(&[&moved, &cluster(Source::Empty, 1, &[1, 2, 3])[1..2]].concat()),
+        "run run"
+    );
 }
 
 #[test]
@@ -163,7 +175,8 @@ fn repeated_force_wins_only_if_the_old_members_lose_nothing() {
 
 #[test]
 fn later_of_two_forced_members_wins() {
-    let mut both = [serving(Source::Succession, 2, &[1]), serving(Source::Succession, 3, &[2])].concat();
+    let mut both =
+        [serving(Source::Succession, 2, &[1]), serving(Source::Succession, 3, &[2])].concat();
     both[0].note.lineage.left_out = vec!["m2".to_owned()];
     both[1].note.lineage.left_out = vec!["m1".to_owned()];
     assert_eq!(decisions(&both), "yield run");
@@ -173,7 +186,10 @@ fn later_of_two_forced_members_wins() {
 fn cluster_with_another_id_at_the_address_of_a_dead_member_has_no_effect() {
     let mut other = serving(Source::Succession, 2, &[1]);
     other[0].configuration.as_mut().unwrap().cluster = ClusterId(99);
-    assert_eq!(decisions(&[&other, &serving(Source::Empty, 1, &[1, 2, 3])[1..]].concat()), "run run run");
+    assert_eq!(
+        decisions(&[&other, &serving(Source::Empty, 1, &[1, 2, 3])[1..]].concat()),
+        "run run run"
+    );
 }
 
 #[test]
@@ -286,7 +302,9 @@ fn member_that_was_left_out_learns_how_to_join_from_any_member() {
     let wiped = local(&Report { address: "m1".to_owned(), ..Report::default() }, &[]);
     let survey = Survey { reports: without_first(Source::Succession), ..Survey::default() };
     for local in [Local { yielded_to: Some("m2".to_owned()), ..old }, wiped] {
-        assert!(matches!(decide(&local, &survey), Decision::Fail(message) if message.contains("member add")));
+        assert!(
+            matches!(decide(&local, &survey), Decision::Fail(message) if message.contains("member add"))
+        );
     }
 }
 
@@ -303,7 +321,8 @@ fn copy_that_was_forced_at_another_address_does_not_stop_an_import() {
 #[test]
 fn only_a_copy_exits_for_a_successor_at_an_address_that_it_does_not_know() {
     for (copies, expected) in [(1, "fail run"), (0, "run run")] {
-        let reports = [&with_copies(copies, &[5, 5])[..1], &without_first(Source::Succession)].concat();
+        let reports =
+            [&with_copies(copies, &[5, 5])[..1], &without_first(Source::Succession)].concat();
         assert_eq!(decisions(&reports), expected);
     }
 }
@@ -315,7 +334,9 @@ fn only_a_member_with_data_offers_to_stop_the_other_cluster() {
     let survey = Survey { reports: without_first(Source::Succession), ..Survey::default() };
     for (local, is_offered) in [(old, true), (wiped, false)] {
         let local = Local { yielded_to: Some("m4".to_owned()), ..local };
-        let Decision::Fail(message) = decide(&local, &survey) else { panic!("the member must not start") };
+        let Decision::Fail(message) = decide(&local, &survey) else {
+            panic!("the member must not start")
+        };
         assert_eq!(message.contains("stop that cluster"), is_offered, "{message}");
     }
 }

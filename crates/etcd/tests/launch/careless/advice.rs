@@ -1,7 +1,8 @@
 //! Finds the advice in a member's message.
 //!
-//! Commands are in backticks, in the order in which to run them. Text in backticks that starts with `--` is flags for
-//! the member's next start. Each further way to solve the problem begins with "Alternatively,".
+//! Commands are in backticks, in the order in which to run them. Text in backticks that starts with
+//! `--` is flags for the member's next start. Each further way to solve the problem begins with
+//! "Alternatively,".
 
 /// One way to solve the problem that a message reports.
 #[derive(Debug, PartialEq)]
@@ -27,7 +28,10 @@ impl Advice {
             && rest.contains("--force-new-cluster")
         {
             let address = rest.split([',', ' ']).next()?.to_owned();
-            return Some(Self::Force { address, stops_others: before.ends_with("stop all members, ") });
+            return Some(Self::Force {
+                address,
+                stops_others: before.ends_with("stop all members, "),
+            });
         }
         if text.contains("Start etcd again on all members") {
             return Some(Self::RerunEtcd);

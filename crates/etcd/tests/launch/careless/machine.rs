@@ -19,7 +19,8 @@ use crate::harness::{Member, READY, http_get, output_of};
 pub(super) const FORCE: &str = "--force-new-cluster";
 /// The pause between two looks at the processes.
 pub(super) const POLL: Duration = Duration::from_millis(50);
-/// Rare heartbeats save CPU time. Without the last flag, etcd rejects a new member for 5 s after each start.
+/// Rare heartbeats save CPU time. Without the last flag, etcd rejects a new member for 5 s after
+/// each start.
 const OPTIONS: [&str; 3] =
     ["--heartbeat-interval=100", "--election-timeout=500", "--strict-reconfig-check=false"];
 
@@ -75,31 +76,38 @@ impl Machine {
         self.member.program.as_os_str() == "etcd"
     }
 
-    /// Returns whether the member claims to serve. Calls to other members would only wait for their timeout.
+    /// Returns whether the member claims to serve. Calls to other members would only wait for their
+    /// timeout.
     pub(super) fn is_ready(&self) -> bool {
         if self.is_etcd() {
             // etcd logs this once it also handles SIGTERM.
             return self.member.log().contains("notifying init daemon");
         }
         self.member.log().contains(READY)
-            && http_get(self.member.client_port.number(), "/readyz").is_ok_and(|(status, _)| status == 200)
+            && http_get(self.member.client_port.number(), "/readyz")
+                .is_ok_and(|(status, _)| status == 200)
     }
 
-    /// Returns the error with which the last start has ended, or else its latest warning that has advice.
+    /// Returns the error with which the last start has ended, or else its latest warning that has
+    /// advice.
     pub(super) fn message(&self) -> Option<String> {
         if let Some(error) = self.member.exit_reason() {
             return Some(error);
         }
         let log = self.member.log();
         let lines = log.lines().skip(self.skipped_lines).filter(|line| line.contains("kv_etcd"));
-        let texts = lines.filter_map(|line| Some(line.parse::<Value>().ok()?["msg"].as_str()?.to_owned()));
+        let texts =
+            lines.filter_map(|line| Some(line.parse::<Value>().ok()?["msg"].as_str()?.to_owned()));
         texts.filter(|text| Advice::parse(text).iter().any(Option::is_some)).last()
     }
 
-    /// Returns whether the member has logged that it cannot continue without other members or the operator.
+    /// Returns whether the member has logged that it cannot continue without other members or the
+    /// operator.
     pub(super) fn waits_for_others(&self) -> bool {
         let log = self.member.log();
-        self.message().is_some() || log.contains("needs all members") || log.contains("waiting for a member")
+        self.message().is_some()
+            || log.contains("needs all members")
+            || log.contains("waiting for a member")
     }
 
     /// Makes [`Self::message`] ignore the warnings so far. A member that waits repeats its warning.
@@ -127,7 +135,8 @@ impl Machine {
         self.member.directory.path().join("copy")
     }
 
-    /// Copies the data directory to `target`. A running member is paused meanwhile, so the copy is of one instant.
+    /// Copies the data directory to `target`. A running member is paused meanwhile, so the copy is
+    /// of one instant.
     pub(super) fn copy_to(&self, target: &Path) -> Result<()> {
         let Ok(pid) = self.member.pid() else { return replace(target, &self.member.data_dir()) };
         testkit::setup::freeze(pid)?;
@@ -138,9 +147,14 @@ impl Machine {
     /// Restores `snapshot` into the missing data directory, for the members in `initial_cluster`.
     pub(super) fn restore(&self, snapshot: &Path, initial_cluster: &str) -> Result<()> {
         let mut command = Command::new("etcdutl");
-        command.args(["snapshot", "restore"]).arg(snapshot).arg("--data-dir").arg(self.member.data_dir());
+        command
+            .args(["snapshot", "restore"])
+            .arg(snapshot)
+            .arg("--data-dir")
+            .arg(self.member.data_dir());
         command.args(["--name", &self.member.name, "--initial-cluster", initial_cluster]);
-        output_of(command.args(["--initial-advertise-peer-urls", &self.member.peer_url()])).map(drop)
+        output_of(command.args(["--initial-advertise-peer-urls", &self.member.peer_url()]))
+            .map(drop)
     }
 
     pub(super) fn connect(&self, timeout: Duration) -> Result<GrpcClient> {
@@ -160,10 +174,15 @@ pub(super) fn write(client: &mut GrpcClient, key: String) -> Result<(i64, String
 
 /// Reads all keys linearizably.
 pub(super) fn read(client: &mut GrpcClient) -> Result<(Writes, Header)> {
-    let range =
-        client.call(&RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() })?;
-    let writes =
-        range.kvs.iter().map(|pair| (pair.mod_revision, String::from_utf8_lossy(&pair.key).into_owned()));
+    let range = client.call(&RangeRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        ..Default::default()
+    })?;
+    let writes = range
+        .kvs
+        .iter()
+        .map(|pair| (pair.mod_revision, String::from_utf8_lossy(&pair.key).into_owned()));
     let header = range.header.context("no header")?;
     Ok((
         writes.collect(),

@@ -1,4 +1,5 @@
-//! Plays a careless operator on real members, and checks that no mistake splits the cluster or silently loses data.
+//! Plays a careless operator on real members, and checks that no mistake splits the cluster or
+//! silently loses data.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -9,7 +10,8 @@
 //! | `oracle` | decides what the members must and must not do, without any I/O |
 //! | `machine` | one member's process, files and responses |
 //!
-//! docs/internals/testing.md describes the checks, and the variables that select the seeds and the program.
+//! docs/internals/testing.md describes the checks, and the variables that select the seeds and the
+//! program.
 
 mod advice;
 mod machine;
@@ -40,7 +42,8 @@ const START_PERIOD: Duration = Duration::from_millis(300);
 
 #[test]
 fn kept_seeds() -> Result<()> {
-    let lines = include_str!("kept.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let lines =
+        include_str!("kept.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let plans = lines.map(|line| {
         let (name, steps) = line.split_once(": ").context("a kept plan has no name")?;
         Ok((format!("kept-{name}"), steps.parse()?))
@@ -54,7 +57,8 @@ fn fresh_seeds() -> Result<()> {
     let count = number("CARELESS_SEEDS")?;
     run_all(match env::var("CARELESS_STEPS") {
         Ok(steps) => {
-            let replays = (1..=count.unwrap_or(1)).map(|run| Ok((format!("replay-{run}"), steps.parse()?)));
+            let replays =
+                (1..=count.unwrap_or(1)).map(|run| Ok((format!("replay-{run}"), steps.parse()?)));
             replays.collect::<Result<_>>()?
         }
         Err(_) => {
@@ -66,7 +70,10 @@ fn fresh_seeds() -> Result<()> {
 
 /// Returns the value of an environment variable, if it is set.
 fn number(name: &str) -> Result<Option<u64>> {
-    env::var(name).ok().map(|text| text.parse().with_context(|| format!("{name} is no number"))).transpose()
+    env::var(name)
+        .ok()
+        .map(|text| text.parse().with_context(|| format!("{name} is no number")))
+        .transpose()
 }
 
 /// Runs the named `plans` in parallel, and prints the progress and each failure.
@@ -83,7 +90,8 @@ fn run_all(plans: Vec<(String, Plan)>) -> Result<()> {
     let mut load = 0.0;
     thread::scope(|scope| {
         while done < plans.len() {
-            // On an overloaded machine, members would miss the deadlines through no fault of their own.
+            // On an overloaded machine, members would miss the deadlines through no fault of their
+            // own.
             load = 0.8 * load + 0.2 * runnable_threads().unwrap_or_default();
             let limit = if load < MAX_LOAD_PER_CORE * cores as f64 { MAX_JOBS } else { MIN_JOBS };
             if let Some((name, plan)) = plans.get(started).filter(|_| started - done < limit) {
@@ -109,7 +117,8 @@ fn run_all(plans: Vec<(String, Plan)>) -> Result<()> {
             let total = plans.len();
             let failures = failed.len();
             eprintln!(
-                "{seconds:4} s: {done:3} of {total} plans, {failures} failed, advice followed {followed} times"
+                "{seconds:4} s: {done:3} of {total} plans, {failures} failed, advice followed \
+                 {followed} times"
             );
         }
     });
@@ -117,24 +126,28 @@ fn run_all(plans: Vec<(String, Plan)>) -> Result<()> {
     Ok(())
 }
 
-/// Returns the number of threads on this machine that use or await a core, if the system reports it.
+/// Returns the number of threads on this machine that use or await a core, if the system reports
+/// it.
 fn runnable_threads() -> Option<f64> {
     fs::read_to_string("/proc/loadavg").ok()?.split([' ', '/']).nth(3)?.parse().ok()
 }
 
-/// Runs one plan, and returns how often it followed advice. An error says what happened and how to replay it.
+/// Runs one plan, and returns how often it followed advice. An error says what happened and how to
+/// replay it.
 fn run(name: &str, plan: &Plan) -> Result<usize> {
     let program = env::var_os("CARELESS_PROGRAM").unwrap_or(KV_ETCD.into());
     let mut operator = Operator::new(program.into())?;
     let result = plan.0.iter().try_for_each(|step| operator.run(step));
-    // All members must exit before any port is released, or they would dial the members of another test.
+    // All members must exit before any port is released, or they would dial the members of another
+    // test.
     operator.machines.iter_mut().for_each(|machine| _ = machine.member.kill());
     let logs = String::from_iter(operator.machines.iter_mut().map(machine::Machine::take_logs));
     let Err(error) = result else { return Ok(operator.advice_count) };
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("careless-{name}.log"));
     fs::write(&path, logs)?;
     bail!(
-        "{error:#}\n{}\nThe members' logs are in {}. To replay the steps, run:\n    make careless SEEDS=1 STEPS='{plan}'",
+        "{error:#}\n{}\nThe members' logs are in {}. To replay the steps, run:\n    make careless \
+         SEEDS=1 STEPS='{plan}'",
         operator.journal.join("\n"),
         path.display()
     )

@@ -7,7 +7,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use kv_gateway::api::{MemberAddRequest, MemberListRequest, MemberRemoveRequest, MemberUpdateRequest};
+use kv_gateway::api::{
+    MemberAddRequest, MemberListRequest, MemberRemoveRequest, MemberUpdateRequest,
+};
 use kvstore_local_cluster::TIMEOUT;
 use rustix::process::Signal;
 use testkit::grpc_client::GrpcClient;
@@ -17,12 +19,14 @@ use super::oracle::{Data, Machines, Oracle, View, Writes};
 use super::plan::{Action, MACHINES, SPARE, Step};
 use crate::harness::{READY, initial_cluster};
 
-/// How long clients wait for a member that is allowed not to serve. No verdict depends on this time.
+/// How long clients wait for a member that is allowed not to serve. No verdict depends on this
+/// time.
 const GRACE: Duration = Duration::from_millis(1500);
 
 pub(super) struct Operator {
     pub(super) machines: Vec<Machine>,
-    /// The machines that were bootstrapped or added, and not removed. A repair makes all of them serve.
+    /// The machines that were bootstrapped or added, and not removed. A repair makes all of them
+    /// serve.
     pub(super) wanted: Machines,
     pub(super) oracle: Oracle,
     /// The steps and their effects so far, for the report of a failure.
@@ -30,7 +34,8 @@ pub(super) struct Operator {
     pub(super) advice_count: usize,
     /// Whether a start runs etcd instead of `program`.
     pub(super) uses_etcd: bool,
-    /// Whether some files of etcd may be incomplete, which entitles the members to refuse the conversion.
+    /// Whether some files of etcd may be incomplete, which entitles the members to refuse the
+    /// conversion.
     pub(super) was_etcd_killed: bool,
     program: PathBuf,
     /// The writes in the saved snapshot, if there is one.
@@ -70,7 +75,9 @@ impl Operator {
             Action::Add => each.try_for_each(|machine| self.add(machine)),
             Action::Remove => each.try_for_each(|machine| self.remove(machine)),
             Action::Move => each.try_for_each(|machine| self.change_address(machine, true)),
-            Action::MoveUnannounced => each.try_for_each(|machine| self.change_address(machine, false)),
+            Action::MoveUnannounced => {
+                each.try_for_each(|machine| self.change_address(machine, false))
+            }
             Action::Start => each.try_for_each(|machine| self.start(machine, &[])),
             Action::Stop => each.try_for_each(|machine| self.end(machine, Signal::TERM)),
             Action::Kill => each.try_for_each(|machine| self.end(machine, Signal::KILL)),
@@ -78,8 +85,12 @@ impl Operator {
             Action::Copy => each.try_for_each(|machine| self.copy(machine)),
             Action::PutBack => each.try_for_each(|machine| self.put_back(machine)),
             Action::Save => self.save(),
-            Action::Restore => each.try_for_each(|machine| self.restore(machine, self.wanted.clone())),
-            Action::RestoreAlone => each.try_for_each(|machine| self.restore(machine, [machine].into())),
+            Action::Restore => {
+                each.try_for_each(|machine| self.restore(machine, self.wanted.clone()))
+            }
+            Action::RestoreAlone => {
+                each.try_for_each(|machine| self.restore(machine, [machine].into()))
+            }
             Action::Force => each.try_for_each(|machine| self.force(machine, false)),
             Action::ForceElsewhere => each.try_for_each(|machine| self.force_elsewhere(machine)),
             Action::Write => self.settle().map(drop),
@@ -146,7 +157,9 @@ impl Operator {
     }
 
     fn remove(&mut self, machine: usize) -> Result<()> {
-        let Some(view) = self.healthy_view()?.filter(|view| view.members.len() > 1) else { return Ok(()) };
+        let Some(view) = self.healthy_view()?.filter(|view| view.members.len() > 1) else {
+            return Ok(());
+        };
         let mut client = self.machines[view.machine].connect(TIMEOUT)?;
         let Some(&id) = self.member_ids(&mut client)?.get(&machine) else { return Ok(()) };
         match client.call(&MemberRemoveRequest { id }) {
@@ -165,8 +178,8 @@ impl Operator {
         Ok(())
     }
 
-    /// Gives a serving member another peer URL. Updates the member list before its restart if `is_announced`, and
-    /// otherwise afterwards.
+    /// Gives a serving member another peer URL. Updates the member list before its restart if
+    /// `is_announced`, and otherwise afterwards.
     fn change_address(&mut self, machine: usize, is_announced: bool) -> Result<()> {
         let running = self.running()?;
         if self.healthy_view()?.is_none() || !self.oracle.quorum(&running).contains(&machine) {
@@ -174,7 +187,8 @@ impl Operator {
         }
         let id = self.machines[machine].member.id()?;
         self.machines[machine].member.change_peer_port()?;
-        let request = MemberUpdateRequest { id, peer_urls: vec![self.machines[machine].member.peer_url()] };
+        let request =
+            MemberUpdateRequest { id, peer_urls: vec![self.machines[machine].member.peer_url()] };
         if is_announced {
             self.machines[machine].connect(TIMEOUT)?.call(&request)?;
         }
@@ -191,7 +205,8 @@ impl Operator {
     /// Starts `machine`, unless it is running or has never been a member.
     pub(super) fn start(&mut self, machine: usize, flags: &[&str]) -> Result<()> {
         let mut running = self.running()?;
-        let has_flags = self.wanted.contains(&machine) || self.machines[machine].started_at.is_some();
+        let has_flags =
+            self.wanted.contains(&machine) || self.machines[machine].started_at.is_some();
         if has_flags && running.insert(machine) {
             self.machines[machine]
                 .spawn(if self.uses_etcd { "etcd".as_ref() } else { &self.program }, flags)?;
@@ -212,7 +227,10 @@ impl Operator {
 
     fn wipe(&mut self, machine: usize) -> Result<()> {
         self.end(machine, Signal::KILL)?;
-        self.oracle.on_replace(machine, Data::new(Writes::new(), self.machines[machine].bootstraps.clone()));
+        self.oracle.on_replace(
+            machine,
+            Data::new(Writes::new(), self.machines[machine].bootstraps.clone()),
+        );
         machine::delete(&self.machines[machine].member.data_dir())
     }
 
@@ -233,7 +251,10 @@ impl Operator {
         let Some(data) = self.machines[machine].copy.clone() else { return Ok(()) };
         self.end(machine, Signal::KILL)?;
         self.oracle.on_replace(machine, data);
-        machine::replace(&self.machines[machine].member.data_dir(), &self.machines[machine].copy_path())
+        machine::replace(
+            &self.machines[machine].member.data_dir(),
+            &self.machines[machine].copy_path(),
+        )
     }
 
     fn save(&mut self) -> Result<()> {
@@ -257,7 +278,8 @@ impl Operator {
         Ok(())
     }
 
-    /// Restarts `machine` with `--force-new-cluster`, and waits for the outcome, which the oracle has to know.
+    /// Restarts `machine` with `--force-new-cluster`, and waits for the outcome, which the oracle
+    /// has to know.
     pub(super) fn force(&mut self, machine: usize, is_advised: bool) -> Result<()> {
         if !self.wanted.contains(&machine) {
             return Ok(());
@@ -282,12 +304,16 @@ impl Operator {
             thread::sleep(POLL);
         };
         if members.is_empty() {
-            self.note(format!("  m{machine} is not forced: {}", forced.message().unwrap_or_default()));
+            self.note(format!(
+                "  m{machine} is not forced: {}",
+                forced.message().unwrap_or_default()
+            ));
             self.machines[machine].member.kill()?;
         } else if members.len() == 1 {
             self.oracle.on_force(machine, &others, is_advised);
         }
-        // An only voter that has just added a member serves without it. A flag that was left set must not drop that member.
+        // An only voter that has just added a member serves without it. A flag that was left set
+        // must not drop that member.
         let serves_anyway = is_repeated && !is_advised && !members.is_empty();
         ensure!(
             members.len() == 1 || !must_act || serves_anyway,
@@ -315,7 +341,8 @@ impl Operator {
 
 /// The observations.
 impl Operator {
-    /// Returns the machines that are running. Fails if a member has crashed, or has exited without a reason.
+    /// Returns the machines that are running. Fails if a member has crashed, or has exited without
+    /// a reason.
     pub(super) fn running(&mut self) -> Result<Machines> {
         let mut running = Machines::new();
         for machine in 0..MACHINES {
@@ -342,7 +369,8 @@ impl Operator {
         Ok(running)
     }
 
-    /// Repeats rounds of writes and reads until the oracle expects no more change, and returns the last round.
+    /// Repeats rounds of writes and reads until the oracle expects no more change, and returns the
+    /// last round.
     pub(super) fn settle(&mut self) -> Result<Vec<View>> {
         let began = Instant::now();
         let is_starting = |machine: &Machine| {
@@ -357,13 +385,18 @@ impl Operator {
             let views = self.round(GRACE + began.elapsed() / 4)?;
             let running = self.running()?;
             match self.oracle.check_settled(&views, &running) {
-                Err(_) if began.elapsed() < TIMEOUT => thread::sleep(4 * POLL + began.elapsed() / 4),
-                result => return result.map(|()| views).with_context(|| format!("after {TIMEOUT:?}")),
+                Err(_) if began.elapsed() < TIMEOUT => {
+                    thread::sleep(4 * POLL + began.elapsed() / 4)
+                }
+                result => {
+                    return result.map(|()| views).with_context(|| format!("after {TIMEOUT:?}"));
+                }
             }
         }
     }
 
-    /// Writes through each member that is ready, and then reads from each. Returns the views of those that responded.
+    /// Writes through each member that is ready, and then reads from each. Returns the views of
+    /// those that responded.
     fn round(&mut self, timeout: Duration) -> Result<Vec<View>> {
         let mut writers = Vec::new();
         for machine in self.running()? {
@@ -374,30 +407,34 @@ impl Operator {
                 writers.push((machine, client, written));
             }
         }
-        let views = Vec::from_iter(writers.into_iter().filter_map(|(machine, mut client, written)| {
-            let (writes, header) = machine::read(&mut client).ok()?;
-            let members = self.member_ids(&mut client).ok()?.into_keys().collect();
-            Some(View {
-                machine,
-                written,
-                writes,
-                members,
-                header,
-                is_forced: self.machines[machine].is_forced,
-            })
-        }));
-        let serving =
-            Vec::from_iter(views.iter().map(|view| format!("m{} of {:?}", view.machine, view.members)));
+        let views =
+            Vec::from_iter(writers.into_iter().filter_map(|(machine, mut client, written)| {
+                let (writes, header) = machine::read(&mut client).ok()?;
+                let members = self.member_ids(&mut client).ok()?.into_keys().collect();
+                Some(View {
+                    machine,
+                    written,
+                    writes,
+                    members,
+                    header,
+                    is_forced: self.machines[machine].is_forced,
+                })
+            }));
+        let serving = Vec::from_iter(
+            views.iter().map(|view| format!("m{} of {:?}", view.machine, view.members)),
+        );
         self.note(format!("  serving: [{}]", serving.join(", ")));
         self.oracle.check_round(&views)?;
-        // Clients may still use etcd after the conversion has begun, but its directories remain to be converted.
+        // Clients may still use etcd after the conversion has begun, but its directories remain to
+        // be converted.
         if !self.uses_etcd && views.iter().any(|view| self.machines[view.machine].is_etcd()) {
             self.oracle.on_convert();
         }
         Ok(views)
     }
 
-    /// Returns the view of a member that must keep serving, so that a call to it has a definite outcome.
+    /// Returns the view of a member that must keep serving, so that a call to it has a definite
+    /// outcome.
     fn healthy_view(&mut self) -> Result<Option<View>> {
         let views = self.settle()?;
         let running = self.running()?;
@@ -408,8 +445,10 @@ impl Operator {
     fn member_ids(&self, client: &mut GrpcClient) -> Result<BTreeMap<usize, u64>> {
         let members = client.call(&MemberListRequest { linearizable: true })?.members;
         let ids = members.iter().map(|listed| {
-            let machine =
-                self.machines.iter().position(|machine| listed.peer_urls == [machine.member.peer_url()]);
+            let machine = self
+                .machines
+                .iter()
+                .position(|machine| listed.peer_urls == [machine.member.peer_url()]);
             Ok((machine.context("a member has an unknown URL")?, listed.id))
         });
         ids.collect()

@@ -1,7 +1,8 @@
 //! The steps of a careless operator, as text such as `bootstrap 0 1 2, repair, kill 1 2, force 0`.
 //!
-//! A generated plan builds a cluster, and then has two *incidents*. Each is a procedure that operators really use, with
-//! random mistakes in it, and ends with a repair. Half of the plans then change addresses. The seed determines the steps, but not the timing of the processes.
+//! A generated plan builds a cluster, and then has two *incidents*. Each is a procedure that
+//! operators really use, with random mistakes in it, and ends with a repair. Half of the plans then
+//! change addresses. The seed determines the steps, but not the timing of the processes.
 
 use std::fmt::{self, Display};
 use std::str::FromStr;
@@ -19,8 +20,9 @@ pub(super) const MACHINES: usize = 6;
 /// The machine that never becomes a member. [`Action::ForceElsewhere`] uses it.
 pub(super) const SPARE: usize = MACHINES - 1;
 
-/// What a step does to each of its machines, in their order. An action that replaces a directory first kills the
-/// member. An action that is impossible, such as putting back a copy that was never made, is skipped.
+/// What a step does to each of its machines, in their order. An action that replaces a directory
+/// first kills the member. An action that is impossible, such as putting back a copy that was never
+/// made, is skipped.
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
 pub(super) enum Action {
     /// Selects etcd for all later starts.
@@ -29,13 +31,16 @@ pub(super) enum Action {
     Convert,
     /// Starts the machines with an `--initial-cluster` that lists them.
     Bootstrap,
-    /// Adds the member and starts it, with whatever its directory holds. The other members keep their flags.
+    /// Adds the member and starts it, with whatever its directory holds. The other members keep
+    /// their flags.
     Add,
     /// Removes the member, and leaves its directory in place.
     Remove,
-    /// Runs `etcdctl member update`, and restarts the member at the new peer URL. The other members keep their flags.
+    /// Runs `etcdctl member update`, and restarts the member at the new peer URL. The other members
+    /// keep their flags.
     Move,
-    /// Restarts the member at a new peer URL, and only then runs `etcdctl member update`, through that member.
+    /// Restarts the member at a new peer URL, and only then runs `etcdctl member update`, through
+    /// that member.
     MoveUnannounced,
     Start,
     /// Sends SIGTERM.
@@ -44,7 +49,8 @@ pub(super) enum Action {
     Kill,
     /// Deletes the data directory.
     Wipe,
-    /// Copies the data directory as a volume snapshot does. Clients write during and between the copies.
+    /// Copies the data directory as a volume snapshot does. Clients write during and between the
+    /// copies.
     Copy,
     /// Replaces the data directory by its latest copy.
     PutBack,
@@ -127,7 +133,8 @@ impl Generator {
         }
     }
 
-    /// Adds the steps of `procedure`, starts the members in any order, inserts mistakes, and ends with a repair.
+    /// Adds the steps of `procedure`, starts the members in any order, inserts mistakes, and ends
+    /// with a repair.
     fn incident(&mut self, procedure: fn(&mut Self)) {
         let first = self.steps.len();
         procedure(self);
@@ -161,7 +168,8 @@ impl Generator {
             Add,
             Remove,
         ];
-        // A member that loses its data before the conversion has to be replaced under etcd, which is not under test.
+        // A member that loses its data before the conversion has to be replaced under etcd, which
+        // is not under test.
         if self.is_converting {
             actions.retain(|action| ![Wipe, PutBack, Restore, RestoreAlone].contains(action));
         }
@@ -203,7 +211,8 @@ impl Generator {
                 self.on_one(action);
             }
             2 => {
-                // In a cluster that has grown, the first member's flags and oldest copy list no other member.
+                // In a cluster that has grown, the first member's flags and oldest copy list no
+                // other member.
                 self.outage();
                 let action = self.choose(&[Wipe, Wipe, PutBack]);
                 self.push(action, &[0]);
@@ -238,7 +247,8 @@ impl Generator {
         if self.random.random_bool(0.5) { self.on_all(action) } else { self.on_some(action) }
     }
 
-    /// Ends the members one by one, so that their logs may differ. Sometimes it leaves a few running.
+    /// Ends the members one by one, so that their logs may differ. Sometimes it leaves a few
+    /// running.
     fn outage(&mut self) {
         let action = self.choose(&[Stop, Kill]);
         let running = self.choose(&[0, 0, 0, 0, 1, 2]);
@@ -313,10 +323,13 @@ impl FromStr for Plan {
     fn from_str(text: &str) -> Result<Self> {
         let steps = text.split(',').map(|step| {
             let mut words = step.split_whitespace();
-            let action =
-                Action::from_str(words.next().context("a step is empty")?, false).map_err(Error::msg)?;
+            let action = Action::from_str(words.next().context("a step is empty")?, false)
+                .map_err(Error::msg)?;
             let machines: Vec<usize> = words.map(str::parse).collect::<Result<_, _>>()?;
-            ensure!(machines.iter().all(|machine| *machine < MACHINES), "{step:?} names an unknown machine");
+            ensure!(
+                machines.iter().all(|machine| *machine < MACHINES),
+                "{step:?} names an unknown machine"
+            );
             Ok(Step { action, machines })
         });
         steps.collect::<Result<_>>().map(Self)

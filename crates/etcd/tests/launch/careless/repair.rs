@@ -1,4 +1,5 @@
-//! Ends an incident: starts all members, and does what their messages advise until all of them serve.
+//! Ends an incident: starts all members, and does what their messages advise until all of them
+//! serve.
 
 use std::process::Command;
 use std::thread;
@@ -17,7 +18,8 @@ use super::plan::MACHINES;
 use crate::harness::output_of;
 use crate::peer_port::survey;
 
-/// How long the operator lets the members try before following advice that is meant for a wait that does not end.
+/// How long the operator lets the members try before following advice that is meant for a wait that
+/// does not end.
 const STUCK_AFTER: Duration = Duration::from_secs(4);
 /// The shortest time between two restarts of a member.
 const RESTART_PAUSE: Duration = Duration::from_secs(2);
@@ -29,11 +31,13 @@ enum Next {
     Finish,
     /// Follow the advice of this machine.
     Follow(usize, Advice),
-    /// Choose between clusters that do not list each other's members. No member can make that choice.
+    /// Choose between clusters that do not list each other's members. No member can make that
+    /// choice.
     Merge,
     /// Build a new cluster, because no member has any data left beyond that in the snapshot.
     Rebuild,
-    /// Start these removed machines too, because copies from before their removal have made them members again.
+    /// Start these removed machines too, because copies from before their removal have made them
+    /// members again.
     Recall(Machines),
 }
 
@@ -50,7 +54,10 @@ impl Operator {
             // A removed member that has bootstrapped a cluster with the others is needed again.
             let views = self.settle()?;
             for view in &views {
-                if views.iter().any(|other| self.wanted.contains(&other.machine) && other.agrees_with(view)) {
+                if views
+                    .iter()
+                    .any(|other| self.wanted.contains(&other.machine) && other.agrees_with(view))
+                {
                     self.wanted.insert(view.machine);
                 }
             }
@@ -81,7 +88,8 @@ impl Operator {
         self.wanted.clone().into_iter().try_for_each(|machine| self.start(machine, &[]))
     }
 
-    /// Restarts members as a supervisor does, until there is something to do. Returns that, and the latest round.
+    /// Restarts members as a supervisor does, until there is something to do. Returns that, and the
+    /// latest round.
     fn wait_for_next(&mut self) -> Result<(Next, Vec<View>)> {
         let began = Instant::now();
         let mut changed_at = began;
@@ -104,18 +112,23 @@ impl Operator {
                     began.elapsed() < TIMEOUT,
                     "all members were started with the cluster's data, but none serves"
                 );
-            } else if let Some(next) = self.choose(&failing, !views.is_empty(), changed_at.elapsed()) {
+            } else if let Some(next) =
+                self.choose(&failing, !views.is_empty(), changed_at.elapsed())
+            {
                 return Ok((next, views));
             }
             ensure!(
                 began.elapsed() < TIMEOUT + STUCK_AFTER,
                 "{failing:?} do not serve, and give no usable advice"
             );
-            // The pause follows the restart, so that even a slow member has exited by the time its message is read.
+            // The pause follows the restart, so that even a slow member has exited by the time its
+            // message is read.
             self.start_wanted()?;
             let paused = Instant::now();
             let ready = self.ready(&failing);
-            while paused.elapsed() < RESTART_PAUSE.max(began.elapsed() / 4) && self.ready(&failing) == ready {
+            while paused.elapsed() < RESTART_PAUSE.max(began.elapsed() / 4)
+                && self.ready(&failing) == ready
+            {
                 thread::sleep(4 * POLL);
             }
         }
@@ -125,7 +138,8 @@ impl Operator {
         machines.iter().filter(|machine| self.machines[**machine].is_ready()).count()
     }
 
-    /// Reads the messages of the `failing` members, and returns what to do after having `waited`, if anything.
+    /// Reads the messages of the `failing` members, and returns what to do after having `waited`,
+    /// if anything.
     fn choose(&self, failing: &Machines, has_cluster: bool, waited: Duration) -> Option<Next> {
         if !has_cluster && waited > STUCK_AFTER && self.oracle.needs_rebuild(&self.wanted) {
             return Some(Next::Rebuild);
@@ -135,7 +149,8 @@ impl Operator {
             let has_exited = !self.machines[machine].member.is_running();
             let message = self.machines[machine].message().unwrap_or_default();
             for (rank, way) in (1..).zip(Advice::parse(&message)) {
-                // A member may have yielded to a process that is gone, and know nothing of the cluster that serves now.
+                // A member may have yielded to a process that is gone, and know nothing of the
+                // cluster that serves now.
                 let is_last_resort = has_exited
                     && (way == Some(Advice::StartAlone)
                         || message.contains("That cluster is not running now"));
@@ -144,7 +159,8 @@ impl Operator {
                 else {
                     continue;
                 };
-                // An error says how to join a cluster that serves. All other advice is for a problem that persists.
+                // An error says how to join a cluster that serves. All other advice is for a
+                // problem that persists.
                 if (has_exited && advice.needs_cluster()) || waited > rank * rank * STUCK_AFTER {
                     ways.push((rank, Next::Follow(machine, advice)));
                 }
@@ -158,7 +174,8 @@ impl Operator {
         ways.into_iter().min_by_key(|(rank, _)| *rank).map(|(_, next)| next)
     }
 
-    /// Follows the advice of `machine`, and checks that it has the promised effect. `views` are of the serving members.
+    /// Follows the advice of `machine`, and checks that it has the promised effect. `views` are of
+    /// the serving members.
     fn follow(&mut self, machine: usize, advice: Advice, views: &[View]) -> Result<()> {
         self.note(format!("  following m{machine}: {advice:?}"));
         self.advice_count += 1;
@@ -173,10 +190,14 @@ impl Operator {
             Advice::RerunEtcd => return self.rerun_etcd(),
             Advice::Force { address, stops_others } => {
                 if stops_others {
-                    self.running()?.into_iter().try_for_each(|machine| self.end(machine, Signal::TERM))?;
+                    self.running()?
+                        .into_iter()
+                        .try_for_each(|machine| self.end(machine, Signal::TERM))?;
                 }
-                let target =
-                    self.machines.iter().position(|other| other.member.peer_url().ends_with(&address));
+                let target = self
+                    .machines
+                    .iter()
+                    .position(|other| other.member.peer_url().ends_with(&address));
                 let target = target.context("no member has that address")?;
                 if self.machines[target].is_forced {
                     self.end(target, Signal::TERM)?;
@@ -190,8 +211,9 @@ impl Operator {
             }
         };
         self.end(machine, Signal::TERM)?;
-        let endpoints =
-            Vec::from_iter(views.iter().map(|view| self.machines[view.machine].member.client_url()));
+        let endpoints = Vec::from_iter(
+            views.iter().map(|view| self.machines[view.machine].member.client_url()),
+        );
         for command in commands {
             let mut shell = Command::new("sh");
             shell.args(["-c", &command]).current_dir(&self.machines[machine].member.directory);
@@ -216,8 +238,12 @@ impl Operator {
     fn rerun_etcd(&mut self) -> Result<()> {
         let mut machines = self.wanted.clone();
         machines.iter().try_for_each(|machine| self.end(*machine, Signal::TERM))?;
-        machines.retain(|machine| self.machines[*machine].member.data_dir().join("member/snap/db").is_file());
-        machines.iter().try_for_each(|machine| self.machines[*machine].spawn("etcd".as_ref(), &[]))?;
+        machines.retain(|machine| {
+            self.machines[*machine].member.data_dir().join("member/snap/db").is_file()
+        });
+        machines
+            .iter()
+            .try_for_each(|machine| self.machines[*machine].spawn("etcd".as_ref(), &[]))?;
         machines.iter().try_for_each(|machine| self.machines[*machine].wait_until_ready())?;
         self.settle()?;
         machines.iter().try_for_each(|machine| self.end(*machine, Signal::TERM))?;
@@ -227,13 +253,14 @@ impl Operator {
 
     /// Keeps one of the clusters in `views`, and adds the members of the others to it.
     fn merge(&mut self, views: &[View]) -> Result<()> {
-        let kept = views
-            .iter()
-            .max_by_key(|view| (self.oracle.is_of_cluster(view.machine), self.oracle.has_required(view)));
+        let kept = views.iter().max_by_key(|view| {
+            (self.oracle.is_of_cluster(view.machine), self.oracle.has_required(view))
+        });
         let kept = kept.context("no member serves")?;
         self.note(format!("  keeping the cluster of m{}", kept.machine));
-        let others =
-            Vec::from_iter(views.iter().filter(|view| !view.agrees_with(kept)).map(|view| view.machine));
+        let others = Vec::from_iter(
+            views.iter().filter(|view| !view.agrees_with(kept)).map(|view| view.machine),
+        );
         others.iter().try_for_each(|machine| self.end(*machine, Signal::KILL))?;
         for machine in others {
             machine::delete(&self.machines[machine].member.data_dir())?;

@@ -1,14 +1,15 @@
 //! Removes the `:authority` header from every request before `h2` reads it.
 //!
-//! Older versions of etcd's Go client send a URL, or a list of URLs, as the authority. etcd ignores the header, and
-//! so does the gateway, but `h2` resets the stream and has no option to accept it. It does accept a request that has
-//! no authority.
+//! Older versions of etcd's Go client send a URL, or a list of URLs, as the authority. etcd ignores
+//! the header, and so does the gateway, but `h2` resets the stream and has no option to accept it.
+//! It does accept a request that has no authority.
 //!
-//! In HPACK (RFC 7541), a field can add itself to a table, and later fields can refer to it by its distance from the
-//! newest entry. So the filter remembers which of the caller's entries are authorities. It drops the fields that
-//! refer to them, and subtracts them from the distances in all other fields. It needs neither Huffman decoding nor
-//! the sizes of entries: the table of `h2` gets a subset of the caller's entries and has the same capacity, so it
-//! never evicts one that the caller still has.
+//! In HPACK (RFC 7541), a field can add itself to a table, and later fields can refer to it by its
+//! distance from the newest entry. So the filter remembers which of the caller's entries are
+//! authorities. It drops the fields that refer to them, and subtracts them from the distances in
+//! all other fields. It needs neither Huffman decoding nor the sizes of entries: the table of `h2`
+//! gets a subset of the caller's entries and has the same capacity, so it never evicts one that the
+//! caller still has.
 
 use bytes::{BufMut, BytesMut};
 use h2::Reason;
@@ -49,8 +50,8 @@ pub(super) struct AuthorityFilter {
     incomplete: BytesMut,
     /// The header block whose last frame has not arrived.
     block: Option<Block>,
-    /// Bit `n` is set if the caller's table entry at distance `n` from the newest is an authority. The table has 4,096
-    /// bytes and an entry counts as at least 32, so there are at most 128.
+    /// Bit `n` is set if the caller's table entry at distance `n` from the newest is an authority.
+    /// The table has 4,096 bytes and an entry counts as at least 32, so there are at most 128.
     authorities: u128,
 }
 
@@ -73,11 +74,17 @@ struct Block {
 
 impl AuthorityFilter {
     pub(super) fn new() -> Self {
-        Self { to_copy: HTTP2_PREFACE.len(), incomplete: BytesMut::new(), block: None, authorities: 0 }
+        Self {
+            to_copy: HTTP2_PREFACE.len(),
+            incomplete: BytesMut::new(),
+            block: None,
+            authorities: 0,
+        }
     }
 
-    /// Takes the next bytes of the connection, and appends those that are ready for `h2` to `output`. Omits each PING
-    /// frame for which `takes_ping` returns `true`. The filter must not be used after an error.
+    /// Takes the next bytes of the connection, and appends those that are ready for `h2` to
+    /// `output`. Omits each PING frame for which `takes_ping` returns `true`. The filter must not
+    /// be used after an error.
     pub(super) fn apply(
         &mut self,
         bytes: BytesMut,
@@ -112,7 +119,8 @@ impl AuthorityFilter {
         Ok(())
     }
 
-    /// Returns whether the output so far ends with a complete frame, so that another may be inserted.
+    /// Returns whether the output so far ends with a complete frame, so that another may be
+    /// inserted.
     pub(super) fn is_between_frames(&self) -> bool {
         self.to_copy == 0
     }
@@ -131,11 +139,17 @@ impl AuthorityFilter {
         let (mut block, fields) = match self.block.take() {
             None => (
                 Block { first: head, fields: Vec::new(), received_bytes: 0 },
-                strip_padding_and_priority(head.flags, payload)
-                    .ok_or((Reason::PROTOCOL_ERROR, "a HEADERS frame is too short for its flags"))?,
+                strip_padding_and_priority(head.flags, payload).ok_or((
+                    Reason::PROTOCOL_ERROR,
+                    "a HEADERS frame is too short for its flags",
+                ))?,
             ),
-            Some(block) if head.kind == CONTINUATION && head.stream == block.first.stream => (block, payload),
-            Some(_) => return Err((Reason::PROTOCOL_ERROR, "another frame interrupts a header block")),
+            Some(block) if head.kind == CONTINUATION && head.stream == block.first.stream => {
+                (block, payload)
+            }
+            Some(_) => {
+                return Err((Reason::PROTOCOL_ERROR, "another frame interrupts a header block"));
+            }
         };
         block.received_bytes += FRAME_HEAD_BYTES + head.length;
         if block.received_bytes > MAX_HEADER_BLOCK_BYTES {
@@ -147,15 +161,21 @@ impl AuthorityFilter {
             return Ok(());
         }
         let kept = self.filter_fields(&block.fields);
-        write_block(block.first, &kept.ok_or((Reason::COMPRESSION_ERROR, "invalid HPACK encoding"))?, output);
+        write_block(
+            block.first,
+            &kept.ok_or((Reason::COMPRESSION_ERROR, "invalid HPACK encoding"))?,
+            output,
+        );
         Ok(())
     }
 
-    /// Returns a whole block without its authorities, or `None` if it is malformed. `h2` checks what remains.
+    /// Returns a whole block without its authorities, or `None` if it is malformed. `h2` checks
+    /// what remains.
     fn filter_fields(&mut self, mut fields: &[u8]) -> Option<Vec<u8>> {
         let mut kept = Vec::with_capacity(fields.len());
         while let Some(&first) = fields.first() {
-            // The high bits of the first byte select the representation, and the others begin an integer.
+            // The high bits of the first byte select the representation, and the others begin an
+            // integer.
             let (mask, is_literal, adds_entry) = match first {
                 0x80.. => (0x7f, false, false),
                 0x40.. => (0x3f, true, true),
@@ -171,7 +191,8 @@ impl AuthorityFilter {
             if is_literal {
                 if index == 0 {
                     let name = read_string(&mut fields)?;
-                    is_authority = matches!(name, (false, b":authority") | (true, HUFFMAN_AUTHORITY));
+                    is_authority =
+                        matches!(name, (false, b":authority") | (true, HUFFMAN_AUTHORITY));
                 }
                 read_string(&mut fields)?;
             }
@@ -186,8 +207,8 @@ impl AuthorityFilter {
         Some(kept)
     }
 
-    /// Returns the index that `h2` has for one of the caller's, and whether the entry is an authority. Returns `None`
-    /// if no table can be that long.
+    /// Returns the index that `h2` has for one of the caller's, and whether the entry is an
+    /// authority. Returns `None` if no table can be that long.
     fn translate(&self, index: u32) -> Option<(u32, bool)> {
         let Some(distance) = index.checked_sub(NEWEST_INDEX) else {
             return Some((index, index == AUTHORITY_INDEX));
@@ -199,7 +220,8 @@ impl AuthorityFilter {
 
 impl FrameHead {
     fn read(bytes: &[u8]) -> Option<Self> {
-        let &[high, middle, low, kind, flags, ref stream @ ..] = bytes.first_chunk::<FRAME_HEAD_BYTES>()?;
+        let &[high, middle, low, kind, flags, ref stream @ ..] =
+            bytes.first_chunk::<FRAME_HEAD_BYTES>()?;
         let length = u32::from_be_bytes([0, high, middle, low]) as usize;
         // The highest bit of the stream's id is reserved, and must be ignored.
         Some(Self { length, kind, flags, stream: u32::from_be_bytes(*stream) & u32::MAX >> 1 })
@@ -213,7 +235,8 @@ fn strip_padding_and_priority(flags: u8, mut payload: &[u8]) -> Option<&[u8]> {
     payload.get(priority..payload.len().checked_sub(padding)?)
 }
 
-/// Writes `fields` as a HEADERS frame for the stream of `first`, and as many CONTINUATION frames as they need.
+/// Writes `fields` as a HEADERS frame for the stream of `first`, and as many CONTINUATION frames as
+/// they need.
 fn write_block(first: FrameHead, mut fields: &[u8], output: &mut BytesMut) {
     let mut kind = HEADERS;
     let mut flags = first.flags & END_STREAM;
@@ -230,7 +253,8 @@ fn write_block(first: FrameHead, mut fields: &[u8], output: &mut BytesMut) {
     }
 }
 
-/// Takes an HPACK integer that begins in the `mask` bits of the first byte. Like `h2`, accepts at most five bytes.
+/// Takes an HPACK integer that begins in the `mask` bits of the first byte. Like `h2`, accepts at
+/// most five bytes.
 fn read_integer(bytes: &mut &[u8], mask: u8) -> Option<u32> {
     let mut value = u32::from(bytes.split_off_first()? & mask);
     if value < mask.into() {

@@ -1,16 +1,18 @@
 //! Delays the pings with which grpc-go estimates a connection's bandwidth.
 //!
-//! grpc-go sends such a ping whenever data arrives, unless its last one is still unacknowledged. A caller that makes one
-//! call at a time therefore pings after every response, and an immediate acknowledgement doubles the packets, system
-//! calls and wake-ups of a small call. The estimate serves only to enlarge the caller's flow-control windows once they
-//! limit a transfer, so the ping can wait while little is sent. Other pings, such as keep-alives, never wait.
+//! grpc-go sends such a ping whenever data arrives, unless its last one is still unacknowledged. A
+//! caller that makes one call at a time therefore pings after every response, and an immediate
+//! acknowledgement doubles the packets, system calls and wake-ups of a small call. The estimate
+//! serves only to enlarge the caller's flow-control windows once they limit a transfer, so the ping
+//! can wait while little is sent. Other pings, such as keep-alives, never wait.
 
 use kvstore_core::time::{Duration, Instant};
 
 /// The whole PING frame. grpc-go recognises the acknowledgement by this fixed payload.
 pub(super) const BANDWIDTH_PING: &[u8] = &[0, 0, 8, 6, 0, 0, 0, 0, 0, 2, 4, 16, 16, 9, 14, 7, 7];
-/// The output since the last acknowledgement at which a ping stops waiting, in bytes. It is well below the two thirds of
-/// a 64 KiB window at which grpc-go enlarges its windows, so the delay neither causes nor prevents that.
+/// The output since the last acknowledgement at which a ping stops waiting, in bytes. It is well
+/// below the two thirds of a 64 KiB window at which grpc-go enlarges its windows, so the delay
+/// neither causes nor prevents that.
 const BULK_BYTES: usize = 16 << 10;
 /// The longest time that a ping waits.
 const MAX_DELAY: Duration = Duration::from_millis(100);
@@ -47,7 +49,8 @@ impl DelayedPing {
         self.sent_bytes = self.sent_bytes.saturating_add(bytes);
     }
 
-    /// Returns whether a ping has waited long enough. The caller must then pass [`BANDWIDTH_PING`] to `h2`.
+    /// Returns whether a ping has waited long enough. The caller must then pass [`BANDWIDTH_PING`]
+    /// to `h2`.
     pub(super) fn release(&mut self) -> bool {
         let is_due = match self.state {
             State::Absent => false,

@@ -17,8 +17,9 @@ use crate::server::metrics::CallTimer;
 
 /// An open call.
 ///
-/// Data is moved from `h2` to `inbox` as soon as it arrives, where it can be counted and costs nothing per
-/// frame. Back-pressure comes from withholding the stream's flow-control window instead.
+/// Data is moved from `h2` to `inbox` as soon as it arrives, where it can be counted and costs
+/// nothing per frame. Back-pressure comes from withholding the stream's flow-control window
+/// instead.
 pub(super) struct Call {
     pub(super) method: Method,
     pub(super) timer: CallTimer,
@@ -76,11 +77,12 @@ impl Call {
         }
     }
 
-    /// Moves the data that has arrived to the inbox. Returns `false` if the stream has been reset. The call is
-    /// woken when either happens again.
+    /// Moves the data that has arrived to the inbox. Returns `false` if the stream has been reset.
+    /// The call is woken when either happens again.
     pub(super) fn poll(&mut self) -> bool {
         let context = &mut Context::from_waker(&self.waker);
-        // Once the head is sent, `SendResponse::poll_reset` returns an error that looks like a reset.
+        // Once the head is sent, `SendResponse::poll_reset` returns an error that looks like a
+        // reset.
         let reset = match &mut self.sender {
             Some(sender) => sender.poll_reset(context),
             None => self.responder.poll_reset(context),
@@ -127,7 +129,8 @@ impl Call {
         message
     }
 
-    /// Queues an encoded response. Sending fails only on a stream that was reset, which `poll` reports.
+    /// Queues an encoded response. Sending fails only on a stream that was reset, which `poll`
+    /// reports.
     pub(super) fn send(&mut self, message: Outgoing) {
         if self.sender.is_none() {
             let head = wire::response_head(StatusCode::OK, HeaderMap::new());
@@ -143,7 +146,11 @@ impl Call {
         let trailers = wire::trailers(error);
         match &mut self.sender {
             Some(sender) => _ = sender.send_trailers(trailers),
-            None => _ = self.responder.send_response(wire::response_head(StatusCode::OK, trailers), true),
+            None => {
+                _ = self
+                    .responder
+                    .send_response(wire::response_head(StatusCode::OK, trailers), true)
+            }
         }
     }
 }

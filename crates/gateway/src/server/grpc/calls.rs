@@ -27,9 +27,10 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// The open calls of a connection.
 ///
-/// Invariants: `inbox_bytes`, `upload_bytes`, `in_flight`, `in_flight_bytes` and `waiter_bytes` are sums over `open`.
-/// `uploads`, `waiting` and `stalled` hold only open calls. A call that could make progress is in one of those three, in
-/// `ready` or in the signal's woken list, so no step looks at all calls.
+/// Invariants: `inbox_bytes`, `upload_bytes`, `in_flight`, `in_flight_bytes` and `waiter_bytes` are
+/// sums over `open`. `uploads`, `waiting` and `stalled` hold only open calls. A call that could
+/// make progress is in one of those three, in `ready` or in the signal's woken list, so no step
+/// looks at all calls.
 pub(super) struct Calls {
     shared: Rc<Shared>,
     signal: Arc<ConnectionSignal>,
@@ -47,7 +48,8 @@ pub(super) struct Calls {
     upload_bytes: usize,
     in_flight: usize,
     in_flight_bytes: usize,
-    /// The requests of waiters. They do not count as in flight, or they could keep out the `Unlock` that they wait for.
+    /// The requests of waiters. They do not count as in flight, or they could keep out the `Unlock`
+    /// that they wait for.
     waiter_bytes: usize,
     /// A time at or before which to look for overdue requests.
     deadline: Instant,
@@ -79,7 +81,12 @@ impl Calls {
         }
     }
 
-    pub(super) fn add(&mut self, head: CallHead, body: RecvStream, responder: SendResponse<CountedBuffer>) {
+    pub(super) fn add(
+        &mut self,
+        head: CallHead,
+        body: RecvStream,
+        responder: SendResponse<CountedBuffer>,
+    ) {
         let number = self.next_number;
         self.next_number += 1;
         let timer = self.shared.metrics.begin(head.method, head.deadline);
@@ -174,7 +181,8 @@ impl Calls {
 
     /// Returns the index of the first call in `stalled` that need not wait any longer.
     fn next_to_resume(&self) -> Option<usize> {
-        let mut stalled = self.stalled.iter().take_while(|_| self.signal.unsent() < CONNECTION_UNSENT_BYTES);
+        let mut stalled =
+            self.stalled.iter().take_while(|_| self.signal.unsent() < CONNECTION_UNSENT_BYTES);
         stalled.position(|number| self.is_below_unsent_limit(*number))
     }
 
@@ -213,7 +221,8 @@ impl Calls {
             }
             return wire::decode(method, message).map(|request| Some(Input::Request(request)));
         }
-        if let Some(length) = length.filter(|length| *length > SMALL_MESSAGE_BYTES && call.upload_bytes == 0)
+        if let Some(length) =
+            length.filter(|length| *length > SMALL_MESSAGE_BYTES && call.upload_bytes == 0)
         {
             if !may_upload && call.is_receiving() {
                 call.request_deadline = None; // The delay is not the caller's fault.
@@ -235,8 +244,8 @@ impl Calls {
         Some(Input::Writable)
     }
 
-    /// Returns a streaming call's next input. Requests come before `Writable`, so that a busy watch cannot keep
-    /// its own cancellation waiting.
+    /// Returns a streaming call's next input. Requests come before `Writable`, so that a busy watch
+    /// cannot keep its own cancellation waiting.
     fn advance_stream(&mut self, now: Instant, number: u64) -> Result<Option<Input>, Status> {
         if !self.check_capacity(number) {
             self.call(number).request_deadline = None;
@@ -310,7 +319,8 @@ impl Calls {
     }
 
     pub(super) fn pause_requests(&mut self, number: u64, is_paused: bool) {
-        let Some(call) = self.open.get_mut(&number).filter(|call| call.is_paused != is_paused) else {
+        let Some(call) = self.open.get_mut(&number).filter(|call| call.is_paused != is_paused)
+        else {
             return;
         };
         (call.is_paused, call.request_deadline) = (is_paused, None);
@@ -351,9 +361,15 @@ impl Calls {
         if call.is_stalled {
             self.stalled.retain(|stalled| *stalled != number);
         }
-        let sums =
-            self.inbox_bytes + self.upload_bytes + self.in_flight + self.in_flight_bytes + self.waiter_bytes;
-        debug_assert!(!self.open.is_empty() || sums == 0, "bytes are counted for calls that have ended");
+        let sums = self.inbox_bytes
+            + self.upload_bytes
+            + self.in_flight
+            + self.in_flight_bytes
+            + self.waiter_bytes;
+        debug_assert!(
+            !self.open.is_empty() || sums == 0,
+            "bytes are counted for calls that have ended"
+        );
     }
 
     fn count_reset(&mut self, now: Instant) {
@@ -372,7 +388,8 @@ impl Calls {
         self.deadline
     }
 
-    /// Schedules the calls with overdue requests, which then fail. It scans the calls at most once a second.
+    /// Schedules the calls with overdue requests, which then fail. It scans the calls at most once
+    /// a second.
     pub(super) fn on_deadline(&mut self, now: Instant) {
         if now < self.deadline {
             return;
@@ -398,7 +415,11 @@ impl Calls {
 
     pub(super) fn held_bytes(&self) -> usize {
         let overhead = (self.open.len() + self.unsent_trailers) * CALL_OVERHEAD_BYTES;
-        overhead + self.inbox_bytes + self.in_flight_bytes + self.waiter_bytes + self.signal.unsent()
+        overhead
+            + self.inbox_bytes
+            + self.in_flight_bytes
+            + self.waiter_bytes
+            + self.signal.unsent()
     }
 
     pub(super) fn large_progress(&self) -> Option<usize> {
@@ -408,6 +429,10 @@ impl Calls {
     /// Counts all calls as cancelled, and returns those that were reported to the service.
     pub(super) fn abort(self) -> Vec<u64> {
         self.open.values().for_each(|call| self.shared.metrics.end(call.timer, Some(CANCELLED)));
-        self.open.iter().filter(|(_, call)| call.head.is_none()).map(|(number, _)| *number).collect()
+        self.open
+            .iter()
+            .filter(|(_, call)| call.head.is_none())
+            .map(|(number, _)| *number)
+            .collect()
     }
 }

@@ -1,7 +1,7 @@
 //! gRPC over HTTP/2.
 //!
-//! The `h2` crate implements HTTP/2. It is written for an async runtime, but its futures are plain state
-//! machines, so this module polls them directly, on two buffers in memory.
+//! The `h2` crate implements HTTP/2. It is written for an async runtime, but its futures are plain
+//! state machines, so this module polls them directly, on two buffers in memory.
 
 mod authority;
 mod bandwidth;
@@ -35,10 +35,11 @@ use crate::call::SharedResponse;
 
 /// The bytes that a caller may send on one stream before the gateway asks for more.
 const STREAM_WINDOW_BYTES: u32 = 64 << 10;
-/// The same for a connection. If it were smaller, the streams that wait could use it up, and block the streams
-/// that they wait for. `h2` also derives its allowance for small frames from it.
+/// The same for a connection. If it were smaller, the streams that wait could use it up, and block
+/// the streams that they wait for. `h2` also derives its allowance for small frames from it.
 const CONNECTION_WINDOW_BYTES: u32 = MAX_STREAMS * STREAM_WINDOW_BYTES;
-/// The time that an idle caller gets to acknowledge a GOAWAY frame. Calls that it sent earlier are still served.
+/// The time that an idle caller gets to acknowledge a GOAWAY frame. Calls that it sent earlier are
+/// still served.
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
 
 enum State {
@@ -67,7 +68,9 @@ impl GrpcProtocol {
     pub(super) fn new(shared: Rc<Shared>, caller: Caller, certified: Certified) -> Self {
         let buffers = Rc::default();
         let handshake = Builder::new()
-            .max_concurrent_streams(shared.max_streams.map_or(MAX_STREAMS, |max| max.min(MAX_STREAMS)))
+            .max_concurrent_streams(
+                shared.max_streams.map_or(MAX_STREAMS, |max| max.min(MAX_STREAMS)),
+            )
             .max_header_list_size(MAX_HEAD_BYTES as u32)
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -107,7 +110,9 @@ impl GrpcProtocol {
                     Poll::Pending => return,
                 },
                 State::Open(connection) => match connection.poll_accept(context) {
-                    Poll::Ready(Some(Ok((request, responder)))) => self.accept(now, request, responder),
+                    Poll::Ready(Some(Ok((request, responder)))) => {
+                        self.accept(now, request, responder)
+                    }
                     Poll::Ready(Some(Err(error))) => self.on_error(&error),
                     Poll::Ready(None) => self.state = State::Closed,
                     Poll::Pending => return,
@@ -132,16 +137,22 @@ impl GrpcProtocol {
     ) {
         let (request, body) = request.into_parts();
         let error = match wire::read_head(now, &request, self.caller, self.certified.clone()) {
-            Ok(head) if head.method.is_streaming() && self.shared.is_stopping.get() => Status::STOPPED,
+            Ok(head) if head.method.is_streaming() && self.shared.is_stopping.get() => {
+                Status::STOPPED
+            }
             Ok(mut head) => {
                 head.accepts_progress &= !self.shared.no_unrequested_progress;
                 return self.calls.add(head, body, responder);
             }
             Err(error) => error,
         };
-        let status =
-            if wire::is_grpc(&request) { StatusCode::OK } else { StatusCode::UNSUPPORTED_MEDIA_TYPE };
-        _ = responder.send_response(wire::response_head(status, wire::trailers(Some(&error))), true);
+        let status = if wire::is_grpc(&request) {
+            StatusCode::OK
+        } else {
+            StatusCode::UNSUPPORTED_MEDIA_TYPE
+        };
+        _ = responder
+            .send_response(wire::response_head(status, wire::trailers(Some(&error))), true);
         self.calls.unsent_trailers += 1;
         self.shared.metrics.reject(routes::grpc_method(request.uri.path()).ok(), error.code);
         self.rejection = Some(error.message.into_owned());
@@ -163,14 +174,15 @@ impl Protocol for GrpcProtocol {
 
     fn receive(&mut self, now: Instant, bytes: BytesMut) {
         let Some(filter) = &mut self.filter else { return };
-        let result =
-            filter.apply(bytes, &mut self.buffers.borrow_mut().input, |ping| self.ping.hold(now, ping));
+        let result = filter
+            .apply(bytes, &mut self.buffers.borrow_mut().input, |ping| self.ping.hold(now, ping));
         self.drive(now);
         if let Err((reason, description)) = result {
             (self.filter, self.rejection) = (None, Some(format!("invalid HTTP/2: {description}")));
             self.close(reason);
         }
-        // The connection may have been accepted before the shutdown, but have sent its preface after it.
+        // The connection may have been accepted before the shutdown, but have sent its preface
+        // after it.
         if self.shared.is_stopping.get() && self.close_at == Instant::MAX {
             self.shut_down(now);
         }
@@ -191,7 +203,9 @@ impl Protocol for GrpcProtocol {
     }
 
     fn take_output(&mut self, now: Instant) -> Vec<u8> {
-        if self.filter.as_ref().is_some_and(AuthorityFilter::is_between_frames) && self.ping.release() {
+        if self.filter.as_ref().is_some_and(AuthorityFilter::is_between_frames)
+            && self.ping.release()
+        {
             self.buffers.borrow_mut().input.extend_from_slice(BANDWIDTH_PING);
         }
         self.drive(now);

@@ -1,5 +1,5 @@
-//! The adapters through which the `h2` crate runs without an async runtime: a socket in memory, a waker that
-//! records which call to poll, and a buffer that counts its bytes while `h2` holds it.
+//! The adapters through which the `h2` crate runs without an async runtime: a socket in memory, a
+//! waker that records which call to poll, and a buffer that counts its bytes while `h2` holds it.
 
 use std::cell::RefCell;
 use std::io;
@@ -16,7 +16,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::wire::Outgoing;
 use crate::server::limits::CALL_UNSENT_BYTES;
 
-/// The output at which writes block, in bytes. `h2` then stops reading frames that need a reply, such as pings.
+/// The output at which writes block, in bytes. `h2` then stops reading frames that need a reply,
+/// such as pings.
 const OUTPUT_BYTES: usize = 64 << 10;
 /// The approximate memory that `h2` uses to queue one frame, in bytes.
 const FRAME_OVERHEAD_BYTES: usize = 256;
@@ -34,7 +35,8 @@ impl Buffers {
     }
 }
 
-/// The socket that `h2` sees. It wakes nothing: the owner polls `h2` after it has changed the buffers.
+/// The socket that `h2` sees. It wakes nothing: the owner polls `h2` after it has changed the
+/// buffers.
 pub(super) struct Pipe(pub(super) Rc<RefCell<Buffers>>);
 
 impl AsyncRead for Pipe {
@@ -56,7 +58,11 @@ impl AsyncRead for Pipe {
 }
 
 impl AsyncWrite for Pipe {
-    fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let mut buffers = self.0.borrow_mut();
         if buffers.is_output_full() {
             return Poll::Pending;
@@ -74,7 +80,8 @@ impl AsyncWrite for Pipe {
     }
 }
 
-/// What `h2` reports about one connection. Only one thread uses it, but a `Waker` must be thread-safe.
+/// What `h2` reports about one connection. Only one thread uses it, but a `Waker` must be
+/// thread-safe.
 #[derive(Default)]
 pub(super) struct ConnectionSignal {
     woken: Mutex<Vec<u64>>,
@@ -85,7 +92,8 @@ pub(super) struct ConnectionSignal {
 }
 
 impl ConnectionSignal {
-    /// Returns the bytes of large responses that `h2` has sent, or `None` if it holds no such response.
+    /// Returns the bytes of large responses that `h2` has sent, or `None` if it holds no such
+    /// response.
     pub(super) fn large_progress(&self) -> Option<usize> {
         (self.large.load(Relaxed) > 0).then(|| self.large_sent_bytes.load(Relaxed))
     }
@@ -95,7 +103,8 @@ impl ConnectionSignal {
         self.woken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the bytes of all responses that `h2` holds, including those of calls that have ended.
+    /// Returns the bytes of all responses that `h2` holds, including those of calls that have
+    /// ended.
     pub(super) fn unsent(&self) -> usize {
         self.unsent.load(Relaxed)
     }
@@ -113,7 +122,8 @@ impl CallSignal {
         Arc::new(Self { number, connection: Arc::clone(connection), unsent: AtomicUsize::new(0) })
     }
 
-    /// Returns whether the call is below its limit for unsent bytes. It is woken when this becomes true.
+    /// Returns whether the call is below its limit for unsent bytes. It is woken when this becomes
+    /// true.
     pub(super) fn has_capacity(&self) -> bool {
         self.unsent.load(Relaxed) < CALL_UNSENT_BYTES
     }

@@ -1,7 +1,8 @@
 //! Learns why `h2` has rejected a stream or a connection.
 //!
-//! `h2` resets a malformed stream without returning it, and its errors carry only a code such as `PROTOCOL_ERROR`.
-//! The reason appears only in a `tracing` event, so this module subscribes to those events while `h2` is polled.
+//! `h2` resets a malformed stream without returning it, and its errors carry only a code such as
+//! `PROTOCOL_ERROR`. The reason appears only in a `tracing` event, so this module subscribes to
+//! those events while `h2` is polled.
 
 use std::cell::RefCell;
 use std::fmt::Debug;
@@ -31,8 +32,8 @@ pub(super) fn observe(poll: impl FnOnce()) -> Option<String> {
 struct Recorder;
 
 impl Subscriber for Recorder {
-    /// Selects the debug events that are only a message. The events for each frame have other fields. `tracing`
-    /// caches the result, so they cost nothing.
+    /// Selects the debug events that are only a message. The events for each frame have other
+    /// fields. `tracing` caches the result, so they cost nothing.
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         metadata.is_event()
             && *metadata.level() == Level::DEBUG
@@ -47,7 +48,8 @@ impl Subscriber for Recorder {
         event.record(&mut |_: &Field, message: &dyn Debug| {
             FIRST.with_borrow_mut(|first| {
                 if first.is_none() {
-                    let is_violation = |text: &String| PREFIXES.iter().any(|prefix| text.starts_with(prefix));
+                    let is_violation =
+                        |text: &String| PREFIXES.iter().any(|prefix| text.starts_with(prefix));
                     *first = Some(format!("{message:?}")).filter(is_violation);
                 }
             });

@@ -19,17 +19,20 @@ use crate::server::limits::{MAX_STREAM_MESSAGE_BYTES, MAX_TXN_ELEMENTS, RequestL
 use crate::server::pieces::Pieces;
 use crate::server::routes;
 
-/// The length of a message's prefix: one byte that says whether it is compressed, and four for its length.
+/// The length of a message's prefix: one byte that says whether it is compressed, and four for its
+/// length.
 pub(super) const PREFIX_BYTES: usize = 5;
-/// The longest error text that is sent, in bytes before encoding. Clients limit the size of trailers.
+/// The longest error text that is sent, in bytes before encoding. Clients limit the size of
+/// trailers.
 const MAX_ERROR_BYTES: usize = 1 << 10;
 /// The longest timeout. Longer ones are shortened, so that a deadline cannot overflow.
 const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 /// The deepest nesting of transactions that is scanned. `prost` rejects deeper ones as well.
 const MAX_TXN_DEPTH: usize = 50;
 
-/// The gRPC libraries under etcd's Go and Java clients. These clients resume a watch by themselves, from its last
-/// progress notification. Others gain nothing from one, and python-etcd3's `watch_once` and lock fail on it.
+/// The gRPC libraries under etcd's Go and Java clients. These clients resume a watch by themselves,
+/// from its last progress notification. Others gain nothing from one, and python-etcd3's
+/// `watch_once` and lock fail on it.
 const RESUMING_AGENTS: [&str; 2] = ["grpc-go/", "grpc-java"];
 
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -57,7 +60,10 @@ pub(super) fn read_head(
         return Err(routes::from_browser());
     }
     if !is_grpc(request) {
-        return Err(Status::new(Code::INVALID_ARGUMENT, "HTTP/2 serves only gRPC: use HTTP/1.1 for JSON"));
+        return Err(Status::new(
+            Code::INVALID_ARGUMENT,
+            "HTTP/2 serves only gRPC: use HTTP/1.1 for JSON",
+        ));
     }
     let method = routes::grpc_method(request.uri.path())?;
     if let Some(encoding) = headers.get(&GRPC_ENCODING).filter(|encoding| *encoding != "identity") {
@@ -66,8 +72,9 @@ pub(super) fn read_head(
         return Err(Status::new(Code::UNIMPLEMENTED, message));
     }
     let malformed = || Status::new(Code::INTERNAL, "malformed grpc-timeout");
-    let timeout =
-        headers.get(&GRPC_TIMEOUT).map(|value| read_timeout(value.as_bytes()).ok_or_else(malformed));
+    let timeout = headers
+        .get(&GRPC_TIMEOUT)
+        .map(|value| read_timeout(value.as_bytes()).ok_or_else(malformed));
     let token = headers.get(&TOKEN).or_else(|| headers.get(AUTHORIZATION));
     Ok(CallHead {
         method,
@@ -78,12 +85,15 @@ pub(super) fn read_head(
         caller,
         deadline: timeout.transpose()?.map(|timeout| now + timeout),
         requires_leader: headers.get(&HAS_LEADER).is_some_and(|value| value == "true"),
-        accepts_progress: method == Method::Watch && headers.get(USER_AGENT).is_some_and(resumes_watches),
+        accepts_progress: method == Method::Watch
+            && headers.get(USER_AGENT).is_some_and(resumes_watches),
     })
 }
 
 fn resumes_watches(user_agent: &HeaderValue) -> bool {
-    user_agent.to_str().is_ok_and(|agent| RESUMING_AGENTS.iter().any(|library| agent.contains(library)))
+    user_agent
+        .to_str()
+        .is_ok_and(|agent| RESUMING_AGENTS.iter().any(|library| agent.contains(library)))
 }
 
 /// Parses a `grpc-timeout` header, which is at most eight digits and a unit.
@@ -104,7 +114,8 @@ fn read_timeout(value: &[u8]) -> Option<Duration> {
     Some((unit * str::from_utf8(digits).ok()?.parse::<u32>().ok()?).min(MAX_TIMEOUT))
 }
 
-/// Returns the head of a response. A call that ends without a message has its trailers in `headers`.
+/// Returns the head of a response. A call that ends without a message has its trailers in
+/// `headers`.
 pub(super) fn response_head(status: StatusCode, mut headers: HeaderMap) -> http::Response<()> {
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     let mut response = http::Response::new(());
@@ -161,10 +172,13 @@ impl Buf for Outgoing {
 
     fn advance(&mut self, mut count: usize) {
         self.remaining -= count;
-        while count > self.piece.remaining() || count == self.piece.remaining() && self.remaining > 0 {
+        while count > self.piece.remaining()
+            || count == self.piece.remaining() && self.remaining > 0
+        {
             count -= self.piece.remaining();
             let piece = self.rest.as_mut().and_then(Iterator::next);
-            self.piece = Cursor::new(piece.expect("the pieces add up to the length of the response"));
+            self.piece =
+                Cursor::new(piece.expect("the pieces add up to the length of the response"));
         }
         self.piece.advance(count);
     }
@@ -197,7 +211,11 @@ pub(super) fn encode_shared(responses: Vec<SharedResponse>) -> Outgoing {
         pieces.add_events(events, Some(EVENTS));
         remaining += PREFIX_BYTES + length;
     }
-    Outgoing { piece: Cursor::new(pieces.next().unwrap_or_default()), rest: Some(pieces), remaining }
+    Outgoing {
+        piece: Cursor::new(pieces.next().unwrap_or_default()),
+        rest: Some(pieces),
+        remaining,
+    }
 }
 
 fn put_prefix(length: usize, bytes: &mut Vec<u8>) {
@@ -205,14 +223,16 @@ fn put_prefix(length: usize, bytes: &mut Vec<u8>) {
     bytes.put_u32(length.try_into().expect("the service limits responses to far less than 4 GiB"));
 }
 
-/// Returns the length, with its prefix, of the message at the start of `bytes`, or `None` if the prefix is
-/// incomplete. Fails if the prefix shows that the message is not acceptable.
+/// Returns the length, with its prefix, of the message at the start of `bytes`, or `None` if the
+/// prefix is incomplete. Fails if the prefix shows that the message is not acceptable.
 pub(super) fn message_length(
     method: Method,
     bytes: &[u8],
     limit: RequestLimit,
 ) -> Result<Option<usize>, Status> {
-    let Some(&[flag, ref length @ ..]) = bytes.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
+    let Some(&[flag, ref length @ ..]) = bytes.first_chunk::<PREFIX_BYTES>() else {
+        return Ok(None);
+    };
     let length = u32::from_be_bytes(*length);
     // A caller without credentials must not be able to fill the memory budget.
     let limit = if method.is_streaming() || method.is_auth() || method.is_probe() {
@@ -223,8 +243,14 @@ pub(super) fn message_length(
     match flag {
         _ if length as usize > limit => Err(routes::too_large(length.into(), limit)),
         0 => Ok(Some(PREFIX_BYTES + length as usize)),
-        1 => Err(Status::new(Code::INTERNAL, "grpc: compressed flag set with identity or empty encoding")),
-        _ => Err(Status::new(Code::INTERNAL, format!("grpc: received unexpected payload format {flag}"))),
+        1 => Err(Status::new(
+            Code::INTERNAL,
+            "grpc: compressed flag set with identity or empty encoding",
+        )),
+        _ => Err(Status::new(
+            Code::INTERNAL,
+            format!("grpc: received unexpected payload format {flag}"),
+        )),
     }
 }
 
@@ -240,8 +266,8 @@ fn malformed(reason: impl Display) -> Status {
     Status::new(Code::INTERNAL, format!("grpc: error unmarshalling request: {reason}"))
 }
 
-/// Adds a transaction's comparisons and operations to `count` without allocating, and fails once there are too
-/// many. Transactions are the only large requests with repeated fields.
+/// Adds a transaction's comparisons and operations to `count` without allocating, and fails once
+/// there are too many. Transactions are the only large requests with repeated fields.
 fn count_txn_elements(mut txn: &[u8], depth: usize, count: &mut usize) -> Result<(), Status> {
     // The field numbers in `TxnRequest` and `RequestOp`.
     const COMPARE: usize = 1;
@@ -263,7 +289,8 @@ fn count_txn_elements(mut txn: &[u8], depth: usize, count: &mut usize) -> Result
     Ok(())
 }
 
-/// Takes one protobuf field from `bytes`. Returns its number and its contents, which are empty for a varint.
+/// Takes one protobuf field from `bytes`. Returns its number and its contents, which are empty for
+/// a varint.
 fn next_field<'a>(bytes: &mut &'a [u8]) -> Result<(usize, &'a [u8]), Status> {
     let mut varint = || prost::decode_length_delimiter(&mut *bytes).map_err(malformed);
     let key = varint()?;

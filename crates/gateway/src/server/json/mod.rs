@@ -13,7 +13,9 @@ use kvstore_http::{Body, Head, Responder};
 use kvstore_protocol::client::users::Secret;
 
 use self::splitter::Splitter;
-use super::limits::{CALL_OVERHEAD_BYTES, CALL_UNSENT_BYTES, MAX_HEAD_BYTES, REQUEST_TIMEOUT, RequestLimit};
+use super::limits::{
+    CALL_OVERHEAD_BYTES, CALL_UNSENT_BYTES, MAX_HEAD_BYTES, REQUEST_TIMEOUT, RequestLimit,
+};
 use super::metrics::{CANCELLED, CallTimer};
 use super::pages::Page;
 use super::pieces::Pieces;
@@ -29,7 +31,8 @@ const SLOT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 enum Target {
     Call(Method),
     Page(Page),
-    /// Nothing that exists or is allowed. The reply follows the body, so that the connection stays usable.
+    /// Nothing that exists or is allowed. The reply follows the body, so that the connection stays
+    /// usable.
     Rejected(kvstore_http::Response),
 }
 
@@ -39,7 +42,8 @@ struct Exchange {
     target: Target,
     /// `None` unless the target is a call.
     timer: Option<CallTimer>,
-    /// A clone of [`Shared::json_slots`], once the call counts against the limit. An exempt call has an unrelated `Rc`.
+    /// A clone of [`Shared::json_slots`], once the call counts against the limit. An exempt call
+    /// has an unrelated `Rc`.
     slot: Option<Rc<()>>,
     body: Body,
     splitter: Splitter,
@@ -65,13 +69,15 @@ pub(super) struct JsonProtocol {
     /// The output up to the end of a large revision, which precedes `output`.
     revision: Option<Box<Pieces>>,
     output: Vec<u8>,
-    /// The rest of the last response, which follows `output`. No exchange begins until it has been sent.
+    /// The rest of the last response, which follows `output`. No exchange begins until it has been
+    /// sent.
     rest: Option<(Responder, Box<Pieces>)>,
     /// The bytes that have been taken from `revision` and `rest`.
     large_sent_bytes: usize,
     exchange: Option<Exchange>,
     next_number: u64,
-    /// The time by which the request that is arriving must be complete, or at which it looks for a slot again.
+    /// The time by which the request that is arriving must be complete, or at which it looks for a
+    /// slot again.
     deadline: Instant,
     /// Whether anything has changed since `next_event` last returned `None`.
     has_work: bool,
@@ -108,10 +114,14 @@ impl JsonProtocol {
             self.input = BytesMut::new(); // An idle connection keeps no buffer.
             return Ok(None);
         }
-        let may_be_view = self.shared.node_connections.is_some() && self.input.starts_with(b"GET /");
+        let may_be_view =
+            self.shared.node_connections.is_some() && self.input.starts_with(b"GET /");
         let whole_input = may_be_view.then(|| self.input.clone());
         let Some(head) = Head::take(&mut self.input)? else {
-            return self.await_rest(now).map(|()| None).map_err(|_| kvstore_http::Response::plain(408));
+            return self
+                .await_rest(now)
+                .map(|()| None)
+                .map_err(|_| kvstore_http::Response::plain(408));
         };
         if whole_input.is_some() && self.may_pass_to_node(&head) {
             self.input_for_node = whole_input;
@@ -119,7 +129,9 @@ impl JsonProtocol {
             return Ok(None);
         }
         let target = self.route(&head).unwrap_or_else(|error| {
-            self.shared.metrics.reject(routes::json_method(&head.path).and_then(Result::ok), error.code);
+            self.shared
+                .metrics
+                .reject(routes::json_method(&head.path).and_then(Result::ok), error.code);
             self.rejection = Some(error.message.to_string());
             Target::Rejected(response::failure(&error))
         });
@@ -161,7 +173,8 @@ impl JsonProtocol {
         Ok(call)
     }
 
-    /// Returns whether the node can serve a request for the live view now. It checks the `Origin` and the login itself.
+    /// Returns whether the node can serve a request for the live view now. It checks the `Origin`
+    /// and the login itself.
     fn may_pass_to_node(&self, head: &Head) -> bool {
         node_connections::is_for_view(head)
             && self.output.is_empty()
@@ -177,7 +190,8 @@ impl JsonProtocol {
         if self.shared.hosts.as_ref().is_some_and(|names| head.check_host(names).is_err()) {
             let host = routes::shorten(head.header("host").unwrap_or_default());
             let message = format!(
-                "kvstore: the host {host:?} is not allowed; use an advertised URL, or allow that host on the server"
+                "kvstore: the host {host:?} is not allowed; use an advertised URL, or allow that \
+                 host on the server"
             );
             return Err(Status::new(Code::PERMISSION_DENIED, message));
         }
@@ -185,7 +199,8 @@ impl JsonProtocol {
     }
 
     fn route(&self, head: &Head) -> Result<Target, Status> {
-        let is_for_view = self.shared.node_connections.is_some() && node_connections::is_for_view(head);
+        let is_for_view =
+            self.shared.node_connections.is_some() && node_connections::is_for_view(head);
         if head.header("origin").is_some() && !is_for_view {
             return Err(routes::from_browser());
         }
@@ -195,7 +210,9 @@ impl JsonProtocol {
         let method = routes::json_method(&head.path);
         match (head.method.as_str(), page, method) {
             ("GET" | "HEAD", Some(page), _) => Ok(Target::Page(page)),
-            ("POST", _, Some(Ok(method))) if method.is_streaming() && self.shared.is_stopping.get() => {
+            ("POST", _, Some(Ok(method)))
+                if method.is_streaming() && self.shared.is_stopping.get() =>
+            {
                 Err(Status::STOPPED)
             }
             ("POST", _, Some(method)) => method.map(Target::Call),
@@ -221,7 +238,8 @@ impl JsonProtocol {
                 self.deadline = now + SLOT_RETRY_INTERVAL;
                 return Ok(None);
             }
-            (exchange.slot, self.deadline) = (Some(Rc::clone(&self.shared.json_slots)), Instant::MAX);
+            (exchange.slot, self.deadline) =
+                (Some(Rc::clone(&self.shared.json_slots)), Instant::MAX);
         }
         if let Target::Call(method) = exchange.target
             && method.is_streaming()
@@ -239,7 +257,9 @@ impl JsonProtocol {
         }
         (exchange.is_delivered, self.deadline) = (true, Instant::MAX);
         match exchange.target {
-            Target::Call(method) => Ok(Some(Event::Call(exchange.number, exchange.unary_input(method)?))),
+            Target::Call(method) => {
+                Ok(Some(Event::Call(exchange.number, exchange.unary_input(method)?)))
+            }
             Target::Page(page) => Ok(Some(Event::Page(page))),
             Target::Rejected(_) => {
                 self.end(None);
@@ -256,7 +276,8 @@ impl JsonProtocol {
 
     /// Ends the current exchange, and writes what remains of its response.
     fn end(&mut self, error: Option<&Status>) {
-        let Some(Exchange { target, timer, body, mut responder, reply, pieces, .. }) = self.exchange.take()
+        let Some(Exchange { target, timer, body, mut responder, reply, pieces, .. }) =
+            self.exchange.take()
         else {
             return;
         };
@@ -265,19 +286,22 @@ impl JsonProtocol {
             self.shared.metrics.end(timer, error.map(|error| error.code));
         }
         // etcd reports a malformed first request of a stream in the form of a unary error.
-        let is_stream =
-            responder.is_streaming || error.is_none_or(|error| error.code != Code::INVALID_ARGUMENT);
+        let is_stream = responder.is_streaming
+            || error.is_none_or(|error| error.code != Code::INVALID_ARGUMENT);
         self.is_closed = responder.closes;
         let out = &mut self.output;
         match (target, error, reply) {
             (Target::Call(method), ..) if method.is_streaming() && is_stream => {
                 response::end_stream(responder, error, out)
             }
-            (Target::Rejected(reply), ..) | (_, None, Some(reply)) => responder.respond(&reply, &[], out),
+            (Target::Rejected(reply), ..) | (_, None, Some(reply)) => {
+                responder.respond(&reply, &[], out)
+            }
             (_, Some(error), _) => responder.respond(&response::failure(error), &[], out),
             (_, None, None) => {
                 response::begin_stream(&mut responder, 200, out);
-                self.rest = Some((responder, pieces.expect("a unary call that succeeds has a response")));
+                self.rest =
+                    Some((responder, pieces.expect("a unary call that succeeds has a response")));
             }
         }
         self.deadline = Instant::MAX;
@@ -316,9 +340,14 @@ impl Exchange {
     }
 
     /// Reads a body that is not a stream, and returns whether it is complete.
-    fn read_whole_body(&mut self, input: &mut BytesMut, limit: RequestLimit) -> Result<bool, Status> {
+    fn read_whole_body(
+        &mut self,
+        input: &mut BytesMut,
+        limit: RequestLimit,
+    ) -> Result<bool, Status> {
         self.read_body(input)?;
-        let announced = if let Body::Length(left) | Body::Chunk(left) = self.body { left } else { 0 };
+        let announced =
+            if let Body::Length(left) | Body::Chunk(left) = self.body { left } else { 0 };
         let length = announced.saturating_add(self.splitter.content.len() as u64);
         // A caller without credentials must not be able to fill the memory budget.
         let limit = match self.target {
@@ -331,18 +360,25 @@ impl Exchange {
         Ok(self.body == Body::Complete)
     }
 
-    /// Decodes a complete body. As in etcd, an empty one means `{}`, and text after the object is ignored.
+    /// Decodes a complete body. As in etcd, an empty one means `{}`, and text after the object is
+    /// ignored.
     fn unary_input(&mut self, method: Method) -> Result<Input, Status> {
         let mut splitter = std::mem::take(&mut self.splitter);
         self.in_flight_bytes = splitter.content.len();
         match splitter.next_request(method)? {
             Some(request) => Ok(Input::Request(request)),
-            None if splitter.content.is_empty() => splitter::decode(method, b"{}").map(Input::Request),
+            None if splitter.content.is_empty() => {
+                splitter::decode(method, b"{}").map(Input::Request)
+            }
             None => Err(truncated()),
         }
     }
 
-    fn next_stream_input(&mut self, method: Method, input: &mut BytesMut) -> Result<Option<Input>, Status> {
+    fn next_stream_input(
+        &mut self,
+        method: Method,
+        input: &mut BytesMut,
+    ) -> Result<Option<Input>, Status> {
         // The body is read only when no complete request is left, which limits the content.
         let mut request = self.splitter.next_request(method)?;
         if request.is_none() {
@@ -353,14 +389,20 @@ impl Exchange {
             return Ok(request.map(Input::Request));
         }
         self.is_delivered = true;
-        if self.splitter.content.is_empty() { Ok(Some(Input::RequestsEnded)) } else { Err(truncated()) }
+        if self.splitter.content.is_empty() {
+            Ok(Some(Input::RequestsEnded))
+        } else {
+            Err(truncated())
+        }
     }
 }
 
 /// Returns the token in the first header that can carry one.
 fn token(head: &Head) -> Option<Secret> {
-    let (_, value) =
-        head.headers.iter().find(|(name, _)| name == "authorization" || name == "grpc-metadata-token")?;
+    let (_, value) = head
+        .headers
+        .iter()
+        .find(|(name, _)| name == "authorization" || name == "grpc-metadata-token")?;
     Some(routes::token(value.as_bytes()))
 }
 
@@ -382,17 +424,23 @@ impl Protocol for JsonProtocol {
         while !self.is_closed && self.is_below_unsent_limit() {
             if self.exchange.is_none() {
                 match self.begin(now) {
-                    Ok(Some(head)) => return Some(Event::Call(self.next_number - 1, Input::Opened(head))),
+                    Ok(Some(head)) => {
+                        return Some(Event::Call(self.next_number - 1, Input::Opened(head)));
+                    }
                     Ok(None) => {}
                     Err(rejection @ kvstore_http::Response { status, .. }) => {
                         Responder::LAST.respond(&rejection, &[], &mut self.output);
-                        self.rejection =
-                            Some(format!("invalid HTTP/1.1: {status} {}", kvstore_http::reason(status)));
+                        self.rejection = Some(format!(
+                            "invalid HTTP/1.1: {status} {}",
+                            kvstore_http::reason(status)
+                        ));
                         self.is_closed = true;
                     }
                 }
             }
-            let Some(number) = self.exchange.as_ref().map(|exchange| exchange.number) else { break };
+            let Some(number) = self.exchange.as_ref().map(|exchange| exchange.number) else {
+                break;
+            };
             match self.advance(now) {
                 Ok(Some(event)) => return Some(event),
                 Ok(None) => {
@@ -445,7 +493,9 @@ impl Protocol for JsonProtocol {
     fn send(&mut self, call: u64, mut response: Response) {
         let Some(exchange) = &mut self.exchange else { return };
         match exchange.method_of(call).map(Method::is_streaming) {
-            Some(true) => response::stream_message(&mut exchange.responder, &response, &mut self.output),
+            Some(true) => {
+                response::stream_message(&mut exchange.responder, &response, &mut self.output)
+            }
             Some(false) => match Pieces::take(&mut response, Encoding::Json) {
                 Some(pieces) => exchange.pieces = Some(Box::new(pieces)),
                 None => exchange.reply = Some(response::success(&response)),
@@ -455,7 +505,9 @@ impl Protocol for JsonProtocol {
     }
 
     fn send_shared(&mut self, call: u64, responses: Vec<SharedResponse>) {
-        if let Some(exchange) = self.exchange.as_mut().filter(|exchange| exchange.method_of(call).is_some()) {
+        if let Some(exchange) =
+            self.exchange.as_mut().filter(|exchange| exchange.method_of(call).is_some())
+        {
             let pieces = self.revision.get_or_insert_default();
             pieces.tail().append(&mut self.output);
             for shared in responses {

@@ -25,12 +25,17 @@ pub(super) fn stream_message(responder: &mut Responder, response: &Response, out
 }
 
 /// Like [`stream_message`], but leaves the events to be encoded by `pieces`.
-pub(super) fn shared_message(responder: &mut Responder, response: SharedResponse, pieces: &mut Pieces) {
+pub(super) fn shared_message(
+    responder: &mut Responder,
+    response: SharedResponse,
+    pieces: &mut Pieces,
+) {
     // The events are the last field, and an empty one marks their place.
     const END: &[u8] = b"]}}\n";
     let SharedResponse { head, events } = response;
-    let mut start =
-        to_json(&Message { result: &WatchResponse { events: vec![Event::default()], ..head }.into() });
+    let mut start = to_json(&Message {
+        result: &WatchResponse { events: vec![Event::default()], ..head }.into(),
+    });
     start.truncate(start.len() - "{}]}}".len());
     let with_commas: usize = events.clone().map(|event| json_len(event) + 1).sum();
     begin_stream(responder, 200, pieces.tail());
@@ -49,7 +54,8 @@ pub(super) fn end_stream(mut responder: Responder, error: Option<&Status>, out: 
         let message = quote(message);
         let reason = kvstore_http::reason(status);
         let codes = format!(r#""grpc_code":{},"http_code":{status}"#, code.0);
-        let body = format!(r#"{{"error":{{{codes},"message":{message},"http_status":"{reason}"}}}}"#);
+        let body =
+            format!(r#"{{"error":{{{codes},"message":{message},"http_status":"{reason}"}}}}"#);
         chunk(responder, body.into_bytes(), out);
     }
     responder.part(&[], out);
@@ -66,7 +72,8 @@ pub(super) fn success(response: &Response) -> kvstore_http::Response {
     kvstore_http::Response::json(200, to_json(response))
 }
 
-/// Returns the reply to a call that failed. Patroni 3.0 reads `error`, and newer clients read `message`.
+/// Returns the reply to a call that failed. Patroni 3.0 reads `error`, and newer clients read
+/// `message`.
 pub(super) fn failure(Status { code, message }: &Status) -> kvstore_http::Response {
     let message = quote(message);
     kvstore_http::Response::json(
@@ -79,7 +86,8 @@ pub(super) fn failure(Status { code, message }: &Status) -> kvstore_http::Respon
 fn json_len(mut event: Event) -> usize {
     let mut omitted = 0;
     for pair in [&mut event.kv, &mut event.prev_kv].into_iter().flatten() {
-        // Base64 has 4 characters for each 3 bytes. The first group stays, because an empty value has no field.
+        // Base64 has 4 characters for each 3 bytes. The first group stays, because an empty value
+        // has no field.
         omitted += 4 * pair.value.len().div_ceil(3).saturating_sub(1);
         pair.value.truncate(3);
     }

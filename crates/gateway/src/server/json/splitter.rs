@@ -6,8 +6,8 @@ use crate::api::{Code, Method, Request, Status};
 use crate::server::limits::{MAX_JSON_ELEMENTS, MAX_STREAM_MESSAGE_BYTES};
 use crate::server::routes;
 
-/// Finds the end of each object in a body that arrives in pieces. It looks at each byte once, and checks an
-/// object's size before anything is allocated for its contents.
+/// Finds the end of each object in a body that arrives in pieces. It looks at each byte once, and
+/// checks an object's size before anything is allocated for its contents.
 #[derive(Default)]
 pub(super) struct Splitter {
     /// The content of the body that has not been decoded.
@@ -21,14 +21,16 @@ pub(super) struct Splitter {
 }
 
 impl Splitter {
-    /// Takes and decodes the next request, or returns `None` if it is incomplete. `content` is then empty unless
-    /// a request has begun.
+    /// Takes and decodes the next request, or returns `None` if it is incomplete. `content` is then
+    /// empty unless a request has begun.
     pub(super) fn next_request(&mut self, method: Method) -> Result<Option<Request>, Status> {
         if self.scanned == 0 {
             self.content.advance(self.content.len() - self.content.trim_ascii_start().len());
             if let Some(first) = self.content.first().filter(|first| **first != b'{') {
-                let message =
-                    format!("invalid character '{}' looking for a JSON object", first.escape_ascii());
+                let message = format!(
+                    "invalid character '{}' looking for a JSON object",
+                    first.escape_ascii()
+                );
                 return Err(Status::new(Code::INVALID_ARGUMENT, message));
             }
         }
@@ -55,7 +57,8 @@ impl Splitter {
         decode(method, &object).map(Some)
     }
 
-    /// Scans to the end of the object or of the content, and returns whether the object is complete.
+    /// Scans to the end of the object or of the content, and returns whether the object is
+    /// complete.
     fn scan(&mut self) -> bool {
         for byte in &self.content[self.scanned..] {
             self.scanned += 1;
@@ -81,6 +84,7 @@ impl Splitter {
 /// Decodes one JSON object.
 pub(super) fn decode(method: Method, object: &[u8]) -> Result<Request, Status> {
     // The error can quote a string from the request, which may be megabytes long.
-    let invalid = |error: String| Status::new(Code::INVALID_ARGUMENT, routes::shorten(&error).to_owned());
+    let invalid =
+        |error: String| Status::new(Code::INVALID_ARGUMENT, routes::shorten(&error).to_owned());
     method.decode_json(object).map_err(|error| invalid(error.to_string()))
 }

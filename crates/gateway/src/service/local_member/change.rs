@@ -1,8 +1,9 @@
 //! Carries out one change of the members, as a loop of reads and compare-and-sets.
 //!
-//! Each round reads the committed configuration from the leader, and decides from it whether the change is complete,
-//! must wait, or must be proposed. The leader accepts a proposal only if the configuration is still the same. So the
-//! checks here hold despite concurrent calls at other members, and a proposal whose response was lost can be repeated.
+//! Each round reads the committed configuration from the leader, and decides from it whether the
+//! change is complete, must wait, or must be proposed. The leader accepts a proposal only if the
+//! configuration is still the same. So the checks here hold despite concurrent calls at other
+//! members, and a proposal whose response was lost can be repeated.
 
 use std::time::Duration;
 
@@ -14,17 +15,22 @@ use kvstore_protocol::client::{MemberChange, Roster};
 use prost::Message;
 
 use super::{Attributes, LocalMember, MAX_PEER_URL_BYTES, peer_address};
-use crate::api::{Code, Member, MemberAddResponse, MemberListResponse, Response, ResponseHeader, Status};
+use crate::api::{
+    Code, Member, MemberAddResponse, MemberListResponse, Response, ResponseHeader, Status,
+};
 use crate::service::convert;
 use crate::url::Url;
 
-/// How long a promotion or a removal waits for a lagging member before it fails. Callers promote a learner as soon as
-/// it has started, when the leader may not have its latest acknowledgement yet. A busy machine can pause a healthy
-/// voter for an election timeout, after which the leader rejects a removal that relies on that voter.
+/// How long a promotion or a removal waits for a lagging member before it fails. Callers promote a
+/// learner as soon as it has started, when the leader may not have its latest acknowledgement yet.
+/// A busy machine can pause a healthy voter for an election timeout, after which the leader rejects
+/// a removal that relies on that voter.
 pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The lowest id of an added member. etcdctl pads shorter ids with spaces, which breaks scripts that parse its output.
+/// The lowest id of an added member. etcdctl pads shorter ids with spaces, which breaks scripts
+/// that parse its output.
 const MIN_ADDED_ID: u64 = 1 << 60;
-const NO_PEER_TLS: &str = "kvstore: the members do not use peer TLS, so the peer URL must have http";
+const NO_PEER_TLS: &str =
+    "kvstore: the members do not use peer TLS, so the peer URL must have http";
 
 /// What a [`Change`] does to its member.
 enum Action {
@@ -41,7 +47,8 @@ enum Action {
 
 /// The peer URLs in a request.
 ///
-/// Invariant: there is at least one, they are sorted, and `addresses` has the reachable `HOST:PORT` of each.
+/// Invariant: there is at least one, they are sorted, and `addresses` has the reachable `HOST:PORT`
+/// of each.
 struct PeerUrls {
     urls: Vec<String>,
     addresses: Vec<String>,
@@ -53,14 +60,22 @@ impl PeerUrls {
         if !(1..=MAX_PEER_URL_BYTES).contains(&attributes.encoded_len()) {
             return Err(Status::MEMBER_BAD_URLS);
         }
-        let mut urls: Vec<String> = attributes.peer_urls.iter().map(|url| url.trim().to_owned()).collect();
+        let mut urls: Vec<String> =
+            attributes.peer_urls.iter().map(|url| url.trim().to_owned()).collect();
         urls.sort();
-        let addresses: Option<_> = urls.iter().map(|url| parse_reachable(&peer_address(url)?)).collect();
+        let addresses: Option<_> =
+            urls.iter().map(|url| parse_reachable(&peer_address(url)?)).collect();
         Ok(Self { urls, addresses: addresses.ok_or(Status::MEMBER_BAD_URLS)? })
     }
 
-    /// Returns the address at which the nodes will dial the member `id`. Fails if another member has any of the URLs.
-    fn address_for(&self, id: NodeId, roster: &Roster, local: &LocalMember) -> Result<String, Status> {
+    /// Returns the address at which the nodes will dial the member `id`. Fails if another member
+    /// has any of the URLs.
+    fn address_for(
+        &self,
+        id: NodeId,
+        roster: &Roster,
+        local: &LocalMember,
+    ) -> Result<String, Status> {
         for other in roster.configuration.records().iter().filter(|record| record.id != id) {
             let attributes = local.attributes_of(other);
             let is_taken = |address: &String| {
@@ -71,7 +86,10 @@ impl PeerUrls {
             }
         }
         let current = roster.configuration.record(id).map(|record| &record.address);
-        Ok(current.filter(|address| self.addresses.contains(address)).unwrap_or(&self.addresses[0]).clone())
+        Ok(current
+            .filter(|address| self.addresses.contains(address))
+            .unwrap_or(&self.addresses[0])
+            .clone())
     }
 }
 
@@ -100,7 +118,8 @@ pub(crate) struct Change {
     is_waiting: bool,
     /// When the first read finished.
     began_at: Option<Instant>,
-    /// When the leader rejected the removal because of an unresponsive voter. A second rejection is final.
+    /// When the leader rejected the removal because of an unresponsive voter. A second rejection is
+    /// final.
     rejected_at: Option<Instant>,
     /// The members at the last read.
     members: Vec<Member>,
@@ -148,7 +167,8 @@ impl Change {
         self.proposal.clone().unwrap_or(RequestBody::Roster { stale: false })
     }
 
-    /// Returns whether to pause before the next request. The leader sends no notification when it has taken a step.
+    /// Returns whether to pause before the next request. The leader sends no notification when it
+    /// has taken a step.
     pub(crate) fn is_waiting(&self) -> bool {
         self.is_waiting
     }
@@ -163,7 +183,8 @@ impl Change {
         matches!(self.action, Action::Remove) && self.id == id && self.may_be_applied()
     }
 
-    /// Handles the result of [`request`](Self::request), and returns whether the change is complete.
+    /// Handles the result of [`request`](Self::request), and returns whether the change is
+    /// complete.
     pub(crate) fn on_result(
         &mut self,
         now: Instant,
@@ -177,7 +198,8 @@ impl Change {
                 self.members = local.list(&roster);
                 match self.next_step(now, &roster, local)? {
                     Step::Propose(change) => {
-                        self.proposal = Some(RequestBody::ChangeMembers { seen: roster.seen, change })
+                        self.proposal =
+                            Some(RequestBody::ChangeMembers { seen: roster.seen, change })
                     }
                     Step::Wait => self.is_waiting = true,
                     Step::Finish => return Ok(true),
@@ -196,31 +218,46 @@ impl Change {
                     return Err(status);
                 }
             }
-            // The local node may be the one that is leaving. The call's deadline limits the retries.
+            // The local node may be the one that is leaving. The call's deadline limits the
+            // retries.
             Err(_) if self.effect != Effect::None => {}
             Err(error) => return Err(convert::status(&error)),
         }
         Ok(false)
     }
 
-    fn next_step(&mut self, now: Instant, roster: &Roster, local: &LocalMember) -> Result<Step, Status> {
+    fn next_step(
+        &mut self,
+        now: Instant,
+        roster: &Roster,
+        local: &LocalMember,
+    ) -> Result<Step, Status> {
         let id = self.id;
         let began_at = *self.began_at.get_or_insert(now);
         Ok(match (&self.action, roster.configuration.record(id)) {
-            // Another call may have changed the member since, and a second proposal would undo that.
-            (Action::Add { .. } | Action::Update(_), _) if self.effect == Effect::Committed => Step::Finish,
+            // Another call may have changed the member since, and a second proposal would undo
+            // that.
+            (Action::Add { .. } | Action::Update(_), _) if self.effect == Effect::Committed => {
+                Step::Finish
+            }
             (Action::Add { .. }, Some(_)) => Step::Finish,
             (Action::Add { urls, is_learner }, None) => {
                 let address = urls.address_for(id, roster, local)?;
-                // A member with TLS could not join, and one without would be listed as if it had TLS.
+                // A member with TLS could not join, and one without would be listed as if it had
+                // TLS.
                 if !local.has_peer_tls
                     && urls.urls.iter().any(|url| url.parse().is_ok_and(|url: Url| url.is_https()))
                 {
                     return Err(Status::new(Code::INVALID_ARGUMENT, NO_PEER_TLS));
                 }
-                let metadata =
-                    Attributes { peer_urls: urls.urls.clone(), ..Attributes::default() }.to_metadata();
-                Step::Propose(MemberChange::Invite { id, read_only: *is_learner, address, metadata })
+                let metadata = Attributes { peer_urls: urls.urls.clone(), ..Attributes::default() }
+                    .to_metadata();
+                Step::Propose(MemberChange::Invite {
+                    id,
+                    read_only: *is_learner,
+                    address,
+                    metadata,
+                })
             }
             (Action::Remove, None) if self.effect != Effect::None => Step::Finish,
             (_, None) => return Err(Status::MEMBER_NOT_FOUND),
@@ -229,10 +266,16 @@ impl Change {
                 Step::Wait
             }
             // The leader could not complete the removal, and has cancelled it.
-            (Action::Remove, Some(_)) if self.effect == Effect::Committed => return Err(Status::UNHEALTHY),
-            // This removal could unblock another one, whose caller has given up. The leader soon completes or cancels that.
-            (Action::Remove, Some(_)) if roster.configuration.records().iter().any(is_leaving) => Step::Wait,
-            // A new leader at first counts a frozen voter as responsive, so a retry needs proof that the voter is back.
+            (Action::Remove, Some(_)) if self.effect == Effect::Committed => {
+                return Err(Status::UNHEALTHY);
+            }
+            // This removal could unblock another one, whose caller has given up. The leader soon
+            // completes or cancels that.
+            (Action::Remove, Some(_)) if roster.configuration.records().iter().any(is_leaving) => {
+                Step::Wait
+            }
+            // A new leader at first counts a frozen voter as responsive, so a retry needs proof
+            // that the voter is back.
             (Action::Remove, Some(_))
                 if let Some(at) = self.rejected_at
                     && !has_majority_without(id, roster) =>
@@ -243,21 +286,29 @@ impl Change {
                     Err(Status::UNHEALTHY)
                 };
             }
-            (Action::Remove, Some(_)) => Step::Propose(MemberChange::Remove { ids: vec![id], force: true }),
-            (Action::Promote, Some(record)) => self.promotion_step(record, roster, now.since(began_at))?,
+            (Action::Remove, Some(_)) => {
+                Step::Propose(MemberChange::Remove { ids: vec![id], force: true })
+            }
+            (Action::Promote, Some(record)) => {
+                self.promotion_step(record, roster, now.since(began_at))?
+            }
             (Action::Update(urls), Some(record)) => {
                 let address = Some(urls.address_for(id, roster, local)?);
                 let metadata =
-                    Attributes { peer_urls: urls.urls.clone(), ..local.attributes_of(record) }.to_metadata();
+                    Attributes { peer_urls: urls.urls.clone(), ..local.attributes_of(record) }
+                        .to_metadata();
                 Step::Propose(MemberChange::Describe { id, address, metadata })
             }
             (Action::Publish, Some(record)) => {
-                // The flags still have the first peer URLs after a `MemberUpdate`, so the stored ones take precedence.
+                // The flags still have the first peer URLs after a `MemberUpdate`, so the stored
+                // ones take precedence.
                 let Attributes { peer_urls, .. } =
                     Attributes::stored_in(record).unwrap_or_else(|| local.attributes.clone());
                 match (Attributes { peer_urls, ..local.attributes.clone() }).to_metadata() {
                     metadata if metadata == record.metadata => Step::Finish,
-                    metadata => Step::Propose(MemberChange::Describe { id, address: None, metadata }),
+                    metadata => {
+                        Step::Propose(MemberChange::Describe { id, address: None, metadata })
+                    }
                 }
             }
         })
@@ -280,16 +331,20 @@ impl Change {
             MemberRole::Reader if roster.in_sync.contains(&record.id) => {
                 Ok(Step::Propose(MemberChange::Promote { id: record.id }))
             }
-            MemberRole::Reader if record.directory.is_some() && waited < CATCH_UP_TIMEOUT => Ok(Step::Wait),
+            MemberRole::Reader if record.directory.is_some() && waited < CATCH_UP_TIMEOUT => {
+                Ok(Step::Wait)
+            }
             MemberRole::Reader => Err(Status::LEARNER_NOT_READY),
         }
     }
 
-    /// Translates the leader's rejection. etcd's clients compare the text of an error, so the reason goes to the log.
+    /// Translates the leader's rejection. etcd's clients compare the text of an error, so the
+    /// reason goes to the log.
     fn rejection(&self, error: &Error) -> Status {
         log::warn!("cannot change member {}: {error}", self.id);
-        let is_other_voter =
-            |member: &Member| member.id != self.id.0 && !member.is_learner && !member.name.is_empty();
+        let is_other_voter = |member: &Member| {
+            member.id != self.id.0 && !member.is_learner && !member.name.is_empty()
+        };
         match self.action {
             Action::Remove if self.members.iter().any(is_other_voter) => Status::UNHEALTHY,
             Action::Remove => Status::NOT_ENOUGH_STARTED,
@@ -303,8 +358,12 @@ impl Change {
         let mut members = self.members.clone();
         match &self.action {
             Action::Add { urls, is_learner } => {
-                let member =
-                    Member { id, peer_urls: urls.urls.clone(), is_learner: *is_learner, ..Member::default() };
+                let member = Member {
+                    id,
+                    peer_urls: urls.urls.clone(),
+                    is_learner: *is_learner,
+                    ..Member::default()
+                };
                 MemberAddResponse { header, member: Some(member), members }.into()
             }
             Action::Promote | Action::Update(_) | Action::Publish => {
@@ -323,9 +382,12 @@ fn is_leaving(record: &MemberRecord) -> bool {
     record.goal == Some(Goal::Leave)
 }
 
-/// Returns whether a majority of the voters that would remain after the removal of `id` is in sync with the leader.
+/// Returns whether a majority of the voters that would remain after the removal of `id` is in sync
+/// with the leader.
 fn has_majority_without(id: NodeId, roster: &Roster) -> bool {
-    let voters = roster.configuration.records().iter().filter(|record| record.role == MemberRole::Voter);
+    let voters =
+        roster.configuration.records().iter().filter(|record| record.role == MemberRole::Voter);
     let remaining = voters.filter(|record| record.id != id);
-    2 * remaining.clone().filter(|record| roster.in_sync.contains(&record.id)).count() > remaining.count()
+    2 * remaining.clone().filter(|record| roster.in_sync.contains(&record.id)).count()
+        > remaining.count()
 }

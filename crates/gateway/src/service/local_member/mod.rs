@@ -24,11 +24,12 @@ use super::members;
 use crate::api::{Member, Status, StatusResponse};
 use crate::url::Url;
 
-/// The limit on the encoded peer URLs of one member, in bytes. The rest of the metadata is for its name and client URLs.
+/// The limit on the encoded peer URLs of one member, in bytes. The rest of the metadata is for its
+/// name and client URLs.
 const MAX_PEER_URL_BYTES: usize = 512;
 
-/// A member's name and URLs. Their protobuf form is the member's [metadata](MemberRecord::metadata), so the field
-/// numbers must not change.
+/// A member's name and URLs. Their protobuf form is the member's
+/// [metadata](MemberRecord::metadata), so the field numbers must not change.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Attributes {
     /// The name. Launchers take an empty one to mean that the member has never started.
@@ -63,11 +64,13 @@ impl Attributes {
 pub struct LocalMember {
     /// The attributes to publish. The peer URLs count only until the cluster has stored some.
     pub attributes: Attributes,
-    /// The members of `--initial-cluster`, which are listed like this until they have published their attributes.
+    /// The members of `--initial-cluster`, which are listed like this until they have published
+    /// their attributes.
     pub initial: Vec<Attributes>,
     /// Whether the members connect to each other with TLS. Either all of them do, or none.
     pub has_peer_tls: bool,
-    /// How long the cluster should keep its history, in milliseconds. The member that starts last decides.
+    /// How long the cluster should keep its history, in milliseconds. The member that starts last
+    /// decides.
     pub history_age_ms: u64,
 }
 
@@ -79,12 +82,14 @@ impl LocalMember {
         };
         Attributes::stored_in(record).or_else(configured).unwrap_or_else(|| {
             let scheme = if self.has_peer_tls { "https" } else { "http" };
-            let peer_urls = record.addresses().map(|address| format!("{scheme}://{address}")).collect();
+            let peer_urls =
+                record.addresses().map(|address| format!("{scheme}://{address}")).collect();
             Attributes { peer_urls, ..Attributes::default() }
         })
     }
 
-    /// Translates the members. A joining member is not a learner, because it gets its vote without a further call.
+    /// Translates the members. A joining member is not a learner, because it gets its vote without
+    /// a further call.
     pub(super) fn list(&self, roster: &Roster) -> Vec<Member> {
         let member = |record: &MemberRecord| {
             let Attributes { name, peer_urls, client_urls } = self.attributes_of(record);
@@ -100,10 +105,16 @@ impl LocalMember {
     }
 }
 
-/// Returns the status of the local member, whose node has reported `roster` and its `applied` index.
-pub(super) fn status_response(cluster: &Cluster, roster: &Roster, applied: LogIndex) -> StatusResponse {
+/// Returns the status of the local member, whose node has reported `roster` and its `applied`
+/// index.
+pub(super) fn status_response(
+    cluster: &Cluster,
+    roster: &Roster,
+    applied: LogIndex,
+) -> StatusResponse {
     StatusResponse {
-        // Operators compare this index to find the most complete member, which may have restarted without a leader.
+        // Operators compare this index to find the most complete member, which may have restarted
+        // without a leader.
         raft_index: roster.last_index.0,
         is_learner: role(roster, cluster.member()) == Some(MemberRole::Reader),
         ..members::status_response(cluster, roster.leader, applied)

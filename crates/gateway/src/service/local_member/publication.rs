@@ -1,9 +1,11 @@
-//! Stores the local member's name and client URLs in the configuration, and then its age limit for the history. If
-//! they are there already, it only reads.
+//! Stores the local member's name and client URLs in the configuration, and then its age limit for
+//! the history. If they are there already, it only reads.
 
 use std::time::Duration;
 
-use kvstore_client::nonblocking::{DEFAULT_TIMEOUT, Instant, Proof, RequestBody, Requester, ResponseBody};
+use kvstore_client::nonblocking::{
+    DEFAULT_TIMEOUT, Instant, Proof, RequestBody, Requester, ResponseBody,
+};
 use kvstore_client::{Error, Rejection};
 use kvstore_core::wire::entry::MAX_METADATA_BYTES;
 use kvstore_protocol::client::Operation;
@@ -13,7 +15,8 @@ use prost::Message;
 use super::{Change, LocalMember, MAX_PEER_URL_BYTES};
 use crate::service::cluster::{Cluster, NodeRequest, RequestId};
 
-/// The pause after a conflict. It is short because the members of a new cluster all publish at the same time.
+/// The pause after a conflict. It is short because the members of a new cluster all publish at the
+/// same time.
 const CONFLICT_PAUSE: Duration = Duration::from_millis(5);
 /// The pause after any other failure.
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
@@ -31,13 +34,15 @@ pub(crate) struct Publication {
 }
 
 impl Publication {
-    /// Creates the publication of `local`. Fails if its attributes would leave no space for other peer URLs.
+    /// Creates the publication of `local`. Fails if its attributes would leave no space for other
+    /// peer URLs.
     pub(crate) fn new(local: LocalMember) -> Result<Self, Error> {
         let bytes = local.attributes.encoded_len();
         let limit = MAX_METADATA_BYTES - MAX_PEER_URL_BYTES;
         if bytes > limit {
-            let message =
-                format!("the name and the advertised URLs take {bytes} bytes: shorten them to {limit}");
+            let message = format!(
+                "the name and the advertised URLs take {bytes} bytes: shorten them to {limit}"
+            );
             return Err(Rejection::Invalid.error(message));
         }
         Ok(Self { local, change: None, history_request: None, due: Instant::ZERO, started: None })
@@ -51,9 +56,12 @@ impl Publication {
     pub(in crate::service) fn start_if_due(&mut self, now: Instant, cluster: &mut Cluster) {
         if self.due(cluster) <= now {
             let change = self.change.get_or_insert_with(|| Change::publish(cluster.member()));
-            let request =
-                self.history_request.clone().unwrap_or_else(|| NodeRequest::Other(change.request()));
-            // The node accepts this claim without a certificate, because it comes from its own process.
+            let request = self
+                .history_request
+                .clone()
+                .unwrap_or_else(|| NodeRequest::Other(change.request()));
+            // The node accepts this claim without a certificate, because it comes from its own
+            // process.
             let root = Requester::user(Proof::Certificate(ROOT.to_owned()));
             let started = cluster.start(now, now + DEFAULT_TIMEOUT, root, request);
             self.started = Some(started.expect("the attributes are within the limits").id);
@@ -66,8 +74,13 @@ impl Publication {
         self.started == Some(id)
     }
 
-    /// Handles the result of the started request. Returns the publication again unless it is complete.
-    pub(crate) fn on_finished(mut self, now: Instant, result: Result<ResponseBody, Error>) -> Option<Self> {
+    /// Handles the result of the started request. Returns the publication again unless it is
+    /// complete.
+    pub(crate) fn on_finished(
+        mut self,
+        now: Instant,
+        result: Result<ResponseBody, Error>,
+    ) -> Option<Self> {
         if self.history_request.is_some() {
             return self.on_history_result(now, result);
         }
@@ -80,14 +93,21 @@ impl Publication {
             Ok(false) if change.is_waiting() => now + CONFLICT_PAUSE,
             Ok(false) => now,
             Err(status) => {
-                log::debug!("cannot publish this member's name and client URLs yet: {}", status.message);
+                log::debug!(
+                    "cannot publish this member's name and client URLs yet: {}",
+                    status.message
+                );
                 now + FAILURE_PAUSE
             }
         };
         Some(self)
     }
 
-    fn on_history_result(mut self, now: Instant, result: Result<ResponseBody, Error>) -> Option<Self> {
+    fn on_history_result(
+        mut self,
+        now: Instant,
+        result: Result<ResponseBody, Error>,
+    ) -> Option<Self> {
         let max_age_ms = self.local.history_age_ms;
         match result {
             Ok(ResponseBody::History(history, ..)) if history.max_age_ms != max_age_ms => {
@@ -95,7 +115,8 @@ impl Publication {
                     "changing the history's age limit from {} ms to {max_age_ms} ms",
                     history.max_age_ms
                 );
-                self.history_request = Some(NodeRequest::Write(Operation::SetHistoryAge { max_age_ms }));
+                self.history_request =
+                    Some(NodeRequest::Write(Operation::SetHistoryAge { max_age_ms }));
                 return Some(Self { due: now, ..self });
             }
             Ok(_) => {}

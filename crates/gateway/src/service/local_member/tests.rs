@@ -15,7 +15,8 @@ fn urls(id: u64) -> Vec<String> {
 }
 
 fn local() -> LocalMember {
-    let named = |id| Attributes { name: format!("m{id}"), peer_urls: urls(id), client_urls: Vec::new() };
+    let named =
+        |id| Attributes { name: format!("m{id}"), peer_urls: urls(id), client_urls: Vec::new() };
     LocalMember {
         attributes: named(1),
         initial: vec![named(1), named(2)],
@@ -53,9 +54,15 @@ fn read(change: &mut Change, others: &[MemberRecord]) -> Result<bool, Status> {
 }
 
 /// Lets `change` read the members and make a proposal, which gets `result`. Returns the proposal.
-fn propose(change: &mut Change, others: &[MemberRecord], result: Result<(), Error>) -> MemberChange {
+fn propose(
+    change: &mut Change,
+    others: &[MemberRecord],
+    result: Result<(), Error>,
+) -> MemberChange {
     assert_eq!(read(change, others), Ok(false));
-    let RequestBody::ChangeMembers { change: proposal, .. } = change.request() else { panic!("no proposal") };
+    let RequestBody::ChangeMembers { change: proposal, .. } = change.request() else {
+        panic!("no proposal")
+    };
     let result = result.map(|()| ResponseBody::MembersChanged(String::new()));
     assert_eq!(change.on_result(Instant::ZERO, result, &local()), Ok(false));
     proposal
@@ -71,7 +78,8 @@ fn rejection() -> Error {
 
 #[test]
 fn members_are_listed_from_the_flags_until_they_publish() {
-    let members = local().list(&roster(&[record(2, MemberRole::Voter), record(3, MemberRole::Joining)]));
+    let members =
+        local().list(&roster(&[record(2, MemberRole::Voter), record(3, MemberRole::Joining)]));
     let listed: Vec<_> =
         members.iter().map(|it| (it.name.as_str(), it.peer_urls.clone(), it.is_learner)).collect();
     assert_eq!(listed, [("m1", urls(1), false), ("m2", urls(2), false), ("", urls(3), false)]);
@@ -90,12 +98,16 @@ fn addition_whose_response_is_lost_adds_one_member() {
     let first = propose(&mut change, &[], lost());
     assert_eq!(propose(&mut change, &[], lost()), first);
     let MemberChange::Invite { id, address, .. } = first else { panic!("{first:?}") };
-    assert_eq!(read(&mut change, &[MemberRecord::invited(id, MemberRole::Joining, address)]), Ok(true));
+    assert_eq!(
+        read(&mut change, &[MemberRecord::invited(id, MemberRole::Joining, address)]),
+        Ok(true)
+    );
 }
 
 #[test]
 fn addition_that_loses_a_race_for_its_url_fails() {
-    let mut change = Change::add(vec!["http://a:1".into(), "HTTP://DB2:2380".into()], false).unwrap();
+    let mut change =
+        Change::add(vec!["http://a:1".into(), "HTTP://DB2:2380".into()], false).unwrap();
     propose(&mut change, &[], Err(Error::MembersMoved));
     assert_eq!(read(&mut change, &[record(2, MemberRole::Joining)]), Err(Status::PEER_URL_EXISTS));
 }
@@ -130,7 +142,10 @@ fn rejected_removal_is_not_proposed_again_while_another_voter_lags() {
     let others = [2, 3].map(|id| record(id, MemberRole::Voter));
     propose(&mut change, &others, Err(rejection()));
     assert_eq!((read(&mut change, &others), change.is_waiting()), (Ok(false), true));
-    assert_eq!(read_at(Instant::ZERO + CATCH_UP_TIMEOUT, &mut change, &others), Err(Status::UNHEALTHY));
+    assert_eq!(
+        read_at(Instant::ZERO + CATCH_UP_TIMEOUT, &mut change, &others),
+        Err(Status::UNHEALTHY)
+    );
 }
 
 #[test]

@@ -1,11 +1,12 @@
 //! The Lock and Election services.
 //!
-//! A call is a sequence of *steps*, which its [`Recipe`] chooses. Each step is an ordinary unary call or watch stream,
-//! with the same [`CallKey`], user and caller. It therefore has the caller's permissions, takes its turn at the nodes,
-//! counts towards the caller's shares, and survives a failover. [`Intercept`] passes its output to the recipe.
+//! A call is a sequence of *steps*, which its [`Recipe`] chooses. Each step is an ordinary unary
+//! call or watch stream, with the same [`CallKey`], user and caller. It therefore has the caller's
+//! permissions, takes its turn at the nodes, counts towards the caller's shares, and survives a
+//! failover. [`Intercept`] passes its output to the recipe.
 //!
-//! The client library's recipe does not fit here. It renews the lease itself, rejects a lease that is already in the
-//! queue, and sends its requests past those limits.
+//! The client library's recipe does not fit here. It renews the lease itself, rejects a lease that
+//! is already in the queue, and sends its requests past those limits.
 
 mod recipe;
 
@@ -24,8 +25,8 @@ use crate::api::{Code, Method, ObserveRequest, Request, Response, Status};
 use crate::call::{CallHead, CallKey, Input, Output, SharedResponse};
 use crate::shares::{Limit, Limits, Permit, Quota};
 
-/// The most waiters of one connection. An HTTP/2 connection has 2,048 streams, and its caller needs some of them to
-/// unlock and to renew leases.
+/// The most waiters of one connection. An HTTP/2 connection has 2,048 streams, and its caller needs
+/// some of them to unlock and to renew leases.
 const MAX_WAITERS_PER_CONNECTION: usize = 1_792;
 /// The pause before a step that has failed is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -34,15 +35,16 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 struct Call {
     head: CallHead,
     recipe: Recipe,
-    /// When the recipe's step starts, or `None` if it is running. Output is ignored until then, because it belongs to
-    /// the step before.
+    /// When the recipe's step starts, or `None` if it is running. Output is ignored until then,
+    /// because it belongs to the step before.
     starts_at: Option<Instant>,
     has_ended: bool,
     /// The call's share of [`Limit::Waiters`], if it can wait indefinitely.
     permit: Option<Permit>,
 }
 
-/// All calls of the two services. Call [`advance`](Self::advance) after any other method, and after any output.
+/// All calls of the two services. Call [`advance`](Self::advance) after any other method, and after
+/// any output.
 ///
 /// Invariant: every call in `changed` and `leaving` is in `calls`.
 pub(super) struct Locks {
@@ -51,8 +53,9 @@ pub(super) struct Locks {
     calls: BTreeMap<CallKey, Call>,
     /// The calls whose last step must be cancelled, or whose next step is due.
     changed: BTreeSet<CallKey>,
-    /// For each key, the last call that ended while its write to join was in flight. Other calls with that key wait for it
-    /// to leave. If they joined meanwhile and were cancelled too, none of them could tell that the lock was never granted.
+    /// For each key, the last call that ended while its write to join was in flight. Other calls
+    /// with that key wait for it to leave. If they joined meanwhile and were cancelled too, none of
+    /// them could tell that the lock was never granted.
     leaving: BTreeMap<Bytes, CallKey>,
     waiters: Quota,
 }
@@ -78,8 +81,13 @@ impl Locks {
         self.opened.contains_key(&key) || self.calls.contains_key(&key)
     }
 
-    /// Runs `action` on the unary calls or the watch streams, and passes the output of steps to their recipes.
-    pub(super) fn intercept<T>(&mut self, turn: &mut Turn, action: impl FnOnce(&mut Turn) -> T) -> T {
+    /// Runs `action` on the unary calls or the watch streams, and passes the output of steps to
+    /// their recipes.
+    pub(super) fn intercept<T>(
+        &mut self,
+        turn: &mut Turn,
+        action: impl FnOnce(&mut Turn) -> T,
+    ) -> T {
         let out = &mut Intercept { locks: self, now: turn.now, out: turn.out };
         action(&mut Turn { now: turn.now, cluster: turn.cluster, out })
     }
@@ -101,7 +109,9 @@ impl Locks {
             Input::Request(request) => request,
             // As in etcd, an empty JSON body is an empty request.
             Input::RequestsEnded => ObserveRequest::default().into(),
-            Input::Writable => return self.pass_to_step(key, Input::Writable, unary, watches, turn),
+            Input::Writable => {
+                return self.pass_to_step(key, Input::Writable, unary, watches, turn);
+            }
             Input::Cancelled => return self.abandon(turn.now, key, unary.is_sent(key)),
         };
         let Some(head) = self.opened.remove(&key) else { return };
@@ -110,25 +120,44 @@ impl Locks {
         }
     }
 
-    fn accept(&mut self, key: CallKey, head: CallHead, request: Request, turn: &Turn) -> Result<(), Status> {
+    fn accept(
+        &mut self,
+        key: CallKey,
+        head: CallHead,
+        request: Request,
+        turn: &Turn,
+    ) -> Result<(), Status> {
         if head.requires_leader && turn.cluster.is_leaderless(turn.now) {
             return Err(Status::NO_LEADER);
         }
         let recipe = Recipe::new(request)?;
-        if head.method.is_waiter() && self.waiters.held_by(head.caller) >= MAX_WAITERS_PER_CONNECTION {
+        if head.method.is_waiter()
+            && self.waiters.held_by(head.caller) >= MAX_WAITERS_PER_CONNECTION
+        {
             let message = format!(
-                "kvstore: this connection has {MAX_WAITERS_PER_CONNECTION} waiters; use another connection"
+                "kvstore: this connection has {MAX_WAITERS_PER_CONNECTION} waiters; use another \
+                 connection"
             );
             return Err(Status::new(Code::RESOURCE_EXHAUSTED, message));
         }
-        let permit = head.method.is_waiter().then(|| self.waiters.take(head.caller, 1)).transpose()?;
-        self.calls.insert(key, Call { head, recipe, starts_at: Some(turn.now), has_ended: false, permit });
+        let permit =
+            head.method.is_waiter().then(|| self.waiters.take(head.caller, 1)).transpose()?;
+        self.calls.insert(
+            key,
+            Call { head, recipe, starts_at: Some(turn.now), has_ended: false, permit },
+        );
         self.changed.insert(key);
         Ok(())
     }
 
-    /// Cancels the steps that are over, and starts those that are due. Returns whether there were any.
-    pub(super) fn advance(&mut self, unary: &mut UnaryCalls, watches: &mut Watches, turn: &mut Turn) -> bool {
+    /// Cancels the steps that are over, and starts those that are due. Returns whether there were
+    /// any.
+    pub(super) fn advance(
+        &mut self,
+        unary: &mut UnaryCalls,
+        watches: &mut Watches,
+        turn: &mut Turn,
+    ) -> bool {
         let has_changes = !self.changed.is_empty();
         while let Some(key) = self.changed.pop_first() {
             self.pass_to_step(key, Input::Cancelled, unary, watches, turn);
@@ -141,7 +170,8 @@ impl Locks {
                 continue;
             };
             // `expire` schedules a blocked call again.
-            let is_blocked = call.recipe.is_joining() && self.leaving.contains_key(call.recipe.key());
+            let is_blocked =
+                call.recipe.is_joining() && self.leaving.contains_key(call.recipe.key());
             if is_blocked || call.starts_at.take_if(|start| *start <= turn.now).is_none() {
                 continue;
             }
@@ -151,7 +181,8 @@ impl Locks {
                 head.common_name = Some(ROOT.into());
             }
             if call.permit.is_some() {
-                // `expire` applies these to the whole call. A write must not end with an unknown outcome for them.
+                // `expire` applies these to the whole call. A write must not end with an unknown
+                // outcome for them.
                 (head.deadline, head.requires_leader) = (Some(Instant::MAX), false);
             }
             self.pass_to_step(key, Input::Opened(head), unary, watches, turn);
@@ -162,7 +193,8 @@ impl Locks {
         has_changes
     }
 
-    /// Passes an input to the running step of a call, if it has one. The watches ignore an unknown call.
+    /// Passes an input to the running step of a call, if it has one. The watches ignore an unknown
+    /// call.
     fn pass_to_step(
         &mut self,
         key: CallKey,
@@ -181,9 +213,13 @@ impl Locks {
         });
     }
 
-    /// Ends the waiters whose deadline has passed or that require a missing leader, and schedules the retries.
+    /// Ends the waiters whose deadline has passed or that require a missing leader, and schedules
+    /// the retries.
     pub(super) fn expire(&mut self, unary: &UnaryCalls, turn: &mut Turn) {
-        let due = self.calls.iter().filter(|(_, call)| call.starts_at.is_some_and(|start| start <= turn.now));
+        let due = self
+            .calls
+            .iter()
+            .filter(|(_, call)| call.starts_at.is_some_and(|start| start <= turn.now));
         self.changed.extend(due.map(|(key, _)| *key));
         let now = turn.now;
         let is_leaderless = turn.cluster.is_leaderless(now);
@@ -193,8 +229,9 @@ impl Locks {
         });
     }
 
-    /// Ends the waiters, so that their callers can retry at another gateway. They leave their queues, because the key of
-    /// a caller that does not retry would take the lock and keep it for as long as its lease is renewed.
+    /// Ends the waiters, so that their callers can retry at another gateway. They leave their
+    /// queues, because the key of a caller that does not retry would take the lock and keep it for
+    /// as long as its lease is renewed.
     pub(super) fn shut_down(&mut self, unary: &UnaryCalls, turn: &mut Turn) {
         self.end_waiters(unary, turn, |_| Some(Status::STOPPED));
     }
@@ -214,7 +251,11 @@ impl Locks {
         turn: &mut Turn,
         failure: impl Fn(&CallHead) -> Option<Status>,
     ) {
-        let open = self.calls.iter().filter(|(_, call)| !call.has_ended).map(|(key, call)| (key, &call.head));
+        let open = self
+            .calls
+            .iter()
+            .filter(|(_, call)| !call.has_ended)
+            .map(|(key, call)| (key, &call.head));
         let waiters = open.chain(&self.opened).filter(|(_, head)| head.method.is_waiter());
         for (key, status) in
             waiters.filter_map(|(key, head)| Some((*key, failure(head)?))).collect::<Vec<_>>()
@@ -223,7 +264,8 @@ impl Locks {
         }
     }
 
-    /// Sends `result` to the caller unless the call has ended, and [abandons](Self::abandon) the call.
+    /// Sends `result` to the caller unless the call has ended, and [abandons](Self::abandon) the
+    /// call.
     fn end(
         &mut self,
         now: Instant,
@@ -238,7 +280,8 @@ impl Locks {
         self.abandon(now, key, is_sent);
     }
 
-    /// Makes a call that has ended leave its queue. `is_sent` says whether its last step may have reached a node.
+    /// Makes a call that has ended leave its queue. `is_sent` says whether its last step may have
+    /// reached a node.
     fn abandon(&mut self, now: Instant, key: CallKey, is_sent: bool) {
         self.opened.remove(&key);
         let Some(call) = self.calls.get_mut(&key) else { return };
@@ -252,7 +295,8 @@ impl Locks {
     }
 }
 
-/// Returns the error of a call whose deadline has passed. It is not `Unavailable`, because the cluster is not at fault.
+/// Returns the error of a call whose deadline has passed. It is not `Unavailable`, because the
+/// cluster is not at fault.
 fn overdue(head: &CallHead, now: Instant) -> Option<Status> {
     let is_overdue = head.deadline.is_some_and(|deadline| deadline <= now);
     is_overdue.then(|| Status::new(Code::DEADLINE_EXCEEDED, "context deadline exceeded"))
@@ -266,21 +310,32 @@ struct Intercept<'a> {
 }
 
 impl Intercept<'_> {
-    /// Lets the recipe of `key` handle an output of its step. `handle` gets a function that responds to the caller.
-    fn deliver(&mut self, key: CallKey, handle: impl FnOnce(&mut Recipe, &mut dyn FnMut(Response)) -> Next) {
+    /// Lets the recipe of `key` handle an output of its step. `handle` gets a function that
+    /// responds to the caller.
+    fn deliver(
+        &mut self,
+        key: CallKey,
+        handle: impl FnOnce(&mut Recipe, &mut dyn FnMut(Response)) -> Next,
+    ) {
         let Self { locks, now, out } = self;
-        // `expire` runs only periodically, and a caller that has given up must not be granted the lock.
+        // `expire` runs only periodically, and a caller that has given up must not be granted the
+        // lock.
         let call = &locks.calls[&key];
-        if let Some(status) = overdue(&call.head, *now).filter(|_| call.permit.is_some() && !call.has_ended) {
+        if let Some(status) =
+            overdue(&call.head, *now).filter(|_| call.permit.is_some() && !call.has_ended)
+        {
             locks.end(*now, key, Err(status), true, *out);
         }
-        let Some(call) = locks.calls.get_mut(&key).filter(|call| call.starts_at.is_none()) else { return };
-        call.starts_at = Some(match handle(&mut call.recipe, &mut |response| out.send(key, response)) {
-            Next::Continue => return,
-            Next::Step => *now,
-            Next::Retry => *now + RETRY_PAUSE,
-            Next::End(result) => return locks.end(*now, key, result, false, *out),
-        });
+        let Some(call) = locks.calls.get_mut(&key).filter(|call| call.starts_at.is_none()) else {
+            return;
+        };
+        call.starts_at =
+            Some(match handle(&mut call.recipe, &mut |response| out.send(key, response)) {
+                Next::Continue => return,
+                Next::Step => *now,
+                Next::Retry => *now + RETRY_PAUSE,
+                Next::End(result) => return locks.end(*now, key, result, false, *out),
+            });
         locks.changed.insert(key);
     }
 

@@ -1,33 +1,39 @@
-//! What each method of the Lock and Election services asks of the KV, Lease and Watch services. It does no I/O.
+//! What each method of the Lock and Election services asks of the KV, Lease and Watch services. It
+//! does no I/O.
 //!
-//! The queue has the layout of etcd's clients and of [`kvstore_client::Client::lock`]: one key for each lease under
-//! `NAME/`, of which the oldest holds the lock. A waiter watches the newest older key and its own. It is granted the lock
-//! only by a transaction that finds both that its key exists and that no older one does.
+//! The queue has the layout of etcd's clients and of [`kvstore_client::Client::lock`]: one key for
+//! each lease under `NAME/`, of which the oldest holds the lock. A waiter watches the newest older
+//! key and its own. It is granted the lock only by a transaction that finds both that its key
+//! exists and that no older one does.
 //!
 //! # Calls with the same lease
 //!
-//! They share a key, so a call that is cancelled must not simply delete it: the caller may have retried through another
-//! gateway, and been granted the lock there. Every call therefore writes the key when it joins, even if that exists, and
-//! a cancelled call deletes it only if
+//! They share a key, so a call that is cancelled must not simply delete it: the caller may have
+//! retried through another gateway, and been granted the lock there. Every call therefore writes
+//! the key when it joins, even if that exists, and a cancelled call deletes it only if
 //!
 //! - its write is still the last one, so that no later call has joined, and
-//! - it created the key, or an older key still exists, so that no earlier call can have been granted the lock.
+//! - it created the key, or an older key still exists, so that no earlier call can have been
+//!   granted the lock.
 //!
-//! An earlier call may still be waiting then. It sees that the deleted key was last written by another call, and joins
-//! again if an older key existed. Otherwise that call was granted the lock, and the caller has released it.
+//! An earlier call may still be waiting then. It sees that the deleted key was last written by
+//! another call, and joins again if an older key existed. Otherwise that call was granted the lock,
+//! and the caller has released it.
 
 use bytes::Bytes;
 use kvstore_client::{Error, StoreError};
 
 use crate::api::{
-    CampaignResponse, Code, Compare, CompareResult, CompareTarget, Confirmation, DeleteRangeRequest, Event,
-    EventType, FilterType, KeyValue, LeaderKey, LeaderResponse, LeaseGrantRequest, LockResponse, Method,
-    PutRequest, RangeRequest, Request, RequestOp, Response, ResponseHeader, SortOrder, SortTarget, Status,
-    TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest,
+    CampaignResponse, Code, Compare, CompareResult, CompareTarget, Confirmation,
+    DeleteRangeRequest, Event, EventType, FilterType, KeyValue, LeaderKey, LeaderResponse,
+    LeaseGrantRequest, LockResponse, Method, PutRequest, RangeRequest, Request, RequestOp,
+    Response, ResponseHeader, SortOrder, SortTarget, Status, TxnRequest, TxnResponse,
+    WatchCreateRequest, WatchRequest,
 };
 use crate::service::convert::{self, detached};
 
-/// The TTL of the lease that is granted for a request without one, in seconds. As in etcd, it is never renewed.
+/// The TTL of the lease that is granted for a request without one, in seconds. As in etcd, it is
+/// never renewed.
 const DEFAULT_TTL: i64 = 60;
 
 /// The step that a [`Recipe`] is at.
@@ -38,14 +44,16 @@ enum Step {
     Join,
     /// Reads whether the caller's key exists, and its predecessor.
     ReadPosition,
-    /// Waits for the deletion of the caller's key or its predecessor, after the revision at which both existed.
+    /// Waits for the deletion of the caller's key or its predecessor, after the revision at which
+    /// both existed.
     Wait {
         predecessor: Bytes,
         after: i64,
     },
     /// Reads from the history how the caller's key was deleted, after a read has found it missing.
     FindDeletion,
-    /// Reads whether the caller's key had a predecessor when it was deleted, after another call had written it.
+    /// Reads whether the caller's key had a predecessor when it was deleted, after another call had
+    /// written it.
     ReadPastPosition {
         deleted: i64,
     },
@@ -86,13 +94,15 @@ pub(super) struct Recipe {
     lease: i64,
     /// The caller's key, or the leader's key that an observer was sent last.
     key: Bytes,
-    /// The `create_revision` of the caller's key. A later key with the same name has a different one.
+    /// The `create_revision` of the caller's key. A later key with the same name has a different
+    /// one.
     token: i64,
     /// The `mod_revision` of `key` when this call wrote or reported it.
     written: i64,
     /// Whether the call ended while it was joining, so that it must leave once it has joined.
     is_abandoned: bool,
-    /// Whether the gateway deletes the waiter's key itself, because the caller has lost its token or its permission.
+    /// Whether the gateway deletes the waiter's key itself, because the caller has lost its token
+    /// or its permission.
     pub(super) leaves_as_root: bool,
 }
 
@@ -101,14 +111,19 @@ impl Recipe {
     pub(super) fn new(request: Request) -> Result<Self, Status> {
         let method = request.method();
         let of = |name, lease| LeaderKey { name, lease, ..LeaderKey::default() };
-        let given = |leader: Option<LeaderKey>| leader.ok_or(error("\"leader\" field must be provided"));
+        let given =
+            |leader: Option<LeaderKey>| leader.ok_or(error("\"leader\" field must be provided"));
         let (step, LeaderKey { name, key, rev, lease }, value) = match request {
             Request::Lock(lock) => (Step::Join, of(lock.name, lock.lease), Bytes::new()),
-            Request::Campaign(campaign) => (Step::Join, of(campaign.name, campaign.lease), campaign.value),
+            Request::Campaign(campaign) => {
+                (Step::Join, of(campaign.name, campaign.lease), campaign.value)
+            }
             Request::Unlock(unlock) => {
                 (Step::Unlock, LeaderKey { key: unlock.key, ..LeaderKey::default() }, Bytes::new())
             }
-            Request::Proclaim(proclaim) => (Step::Proclaim, given(proclaim.leader)?, proclaim.value),
+            Request::Proclaim(proclaim) => {
+                (Step::Proclaim, given(proclaim.leader)?, proclaim.value)
+            }
             Request::Resign(resign) => (Step::Resign, given(resign.leader)?, Bytes::new()),
             Request::Leader(leader) => (Step::ReadLeader, of(leader.name, 0), Bytes::new()),
             Request::Observe(observe) => (Step::ReadLeader, of(observe.name, 0), Bytes::new()),
@@ -141,13 +156,16 @@ impl Recipe {
         [&self.name, format!("/{sign}{:x}", self.lease.unsigned_abs()).as_bytes()].concat().into()
     }
 
-    /// Returns the requests of the current step, which all have the same method, or `None` if no step is left.
+    /// Returns the requests of the current step, which all have the same method, or `None` if no
+    /// step is left.
     pub(super) fn requests(&self) -> Option<Vec<Request>> {
         let key = self.key.clone();
         let token = self.token;
-        let exists = || Compare { create_revision: Some(token), ..compare(&key, CompareTarget::Create) };
-        let txn =
-            |compare, success, failure| vec![TxnRequest { compare: vec![compare], success, failure }.into()];
+        let exists =
+            || Compare { create_revision: Some(token), ..compare(&key, CompareTarget::Create) };
+        let txn = |compare, success, failure| {
+            vec![TxnRequest { compare: vec![compare], success, failure }.into()]
+        };
         let put = PutRequest {
             key: key.clone(),
             value: self.value.clone(),
@@ -158,7 +176,10 @@ impl Recipe {
         let deletion = |key: &Bytes, after| {
             let filters = vec![FilterType::Noput as i32];
             let prev_kv = *key == self.key;
-            watch(after, WatchCreateRequest { key: key.clone(), filters, prev_kv, ..Default::default() })
+            watch(
+                after,
+                WatchCreateRequest { key: key.clone(), filters, prev_kv, ..Default::default() },
+            )
         };
         Some(match &self.step {
             Step::GrantLease => {
@@ -183,8 +204,10 @@ impl Recipe {
                 vec![RangeRequest { revision: deleted, ..self.newest(token - 1) }.into()]
             }
             Step::Leave => {
-                let is_last_write =
-                    Compare { mod_revision: Some(self.written), ..compare(&key, CompareTarget::Mod) };
+                let is_last_write = Compare {
+                    mod_revision: Some(self.written),
+                    ..compare(&key, CompareTarget::Mod)
+                };
                 txn(is_last_write, vec![self.unless_granted(delete_op(delete))], vec![])
             }
             Step::Unlock => vec![delete.into()],
@@ -206,7 +229,8 @@ impl Recipe {
         })
     }
 
-    /// Wraps `op`, so that it runs only if no earlier call with the same lease can have been granted the lock.
+    /// Wraps `op`, so that it runs only if no earlier call with the same lease can have been
+    /// granted the lock.
     fn unless_granted(&self, op: RequestOp) -> RequestOp {
         if self.written == self.token {
             return op;
@@ -218,7 +242,8 @@ impl Recipe {
             range_end,
             ..compare(&start, CompareTarget::Create)
         };
-        let nested = TxnRequest { compare: vec![none_is_older], success: vec![], failure: vec![op] };
+        let nested =
+            TxnRequest { compare: vec![none_is_older], success: vec![], failure: vec![op] };
         RequestOp { request_txn: Some(nested.into()), ..RequestOp::default() }
     }
 
@@ -227,7 +252,8 @@ impl Recipe {
         ([&self.name, &b"/"[..]].concat().into(), [&self.name, &b"0"[..]].concat().into())
     }
 
-    /// Returns a range that selects the newest key in the queue, up to `max_create_revision` unless that is 0.
+    /// Returns a range that selects the newest key in the queue, up to `max_create_revision` unless
+    /// that is 0.
     fn newest(&self, max_create_revision: i64) -> RangeRequest {
         let (key, range_end) = self.queue();
         let sort_target = SortTarget::Create as i32;
@@ -237,7 +263,11 @@ impl Recipe {
     }
 
     /// Handles a response to the current step, and passes any responses for the caller to `send`.
-    pub(super) fn on_response(&mut self, response: Response, send: &mut dyn FnMut(Response)) -> Next {
+    pub(super) fn on_response(
+        &mut self,
+        response: Response,
+        send: &mut dyn FnMut(Response),
+    ) -> Next {
         let response = match (&self.step, response) {
             (Step::GrantLease, Response::LeaseGrant(granted)) => {
                 self.lease = granted.id;
@@ -251,20 +281,32 @@ impl Recipe {
                 return self.on_position(result, send);
             }
             (Step::ReadPastPosition { .. }, Response::Range(older)) => {
-                return if older.kvs.is_empty() { fail(self.expired()) } else { self.go_to(Step::Join) };
+                return if older.kvs.is_empty() {
+                    fail(self.expired())
+                } else {
+                    self.go_to(Step::Join)
+                };
             }
             (Step::Leave, Response::Txn(_)) => return self.go_to(Step::Done),
-            (Step::FindDeletion, Response::Watch(watch)) if watch.canceled => return fail(self.expired()),
-            // The history was compacted, or the caller has no share of the watches left. Reading works in any case.
+            (Step::FindDeletion, Response::Watch(watch)) if watch.canceled => {
+                return fail(self.expired());
+            }
+            // The history was compacted, or the caller has no share of the watches left. Reading
+            // works in any case.
             (_, Response::Watch(watch)) if watch.canceled => return self.retry(),
             (_, Response::Watch(watch)) => {
                 let mut events = watch.events.into_iter();
-                let next = events.find_map(|event| self.on_event(watch.header.clone(), event, send));
-                return next.map_or(Next::Continue, |step| step.map_or_else(fail, |step| self.go_to(step)));
+                let next =
+                    events.find_map(|event| self.on_event(watch.header.clone(), event, send));
+                return next.map_or(Next::Continue, |step| {
+                    step.map_or_else(fail, |step| self.go_to(step))
+                });
             }
             (Step::ReadLeader, Response::Range(mut range)) if self.method == Method::Observe => {
                 let after = revision(&range.header);
-                let Some(leader) = range.kvs.pop() else { return self.go_to(Step::AwaitLeader { after }) };
+                let Some(leader) = range.kvs.pop() else {
+                    return self.go_to(Step::AwaitLeader { after });
+                };
                 self.report(range.header, leader, send);
                 return self.go_to(Step::FollowLeader { after });
             }
@@ -272,7 +314,9 @@ impl Recipe {
                 None => return fail(error("election: no leader")),
                 kv => LeaderResponse { header: range.header, kv }.into(),
             },
-            (Step::Unlock, Response::DeleteRange(deleted)) => Confirmation { header: deleted.header }.into(),
+            (Step::Unlock, Response::DeleteRange(deleted)) => {
+                Confirmation { header: deleted.header }.into()
+            }
             (Step::Proclaim, Response::Txn(result)) if !result.succeeded => {
                 return fail(error("election: not leader"));
             }
@@ -293,14 +337,16 @@ impl Recipe {
             return self.go_to(Step::FindDeletion);
         }
         // A missing result must not be read as an empty queue, which would grant the lock.
-        let Some(range) = result.responses.first().and_then(|first| first.response_range.as_ref()) else {
+        let Some(range) = result.responses.first().and_then(|first| first.response_range.as_ref())
+        else {
             self.step = Step::Done;
             return fail(convert::unexpected_response());
         };
         let found = range.kvs.first();
         if is_join {
             self.written = after;
-            self.token = found.filter(|_| !result.succeeded).map_or(after, |own| own.create_revision);
+            self.token =
+                found.filter(|_| !result.succeeded).map_or(after, |own| own.create_revision);
             if self.is_abandoned {
                 return self.go_to(Step::Leave);
             } else if !result.succeeded {
@@ -315,14 +361,17 @@ impl Recipe {
         send(if self.method == Method::Lock {
             LockResponse { header, key }.into()
         } else {
-            let leader = LeaderKey { name: self.name.clone(), key, rev: self.token, lease: self.lease };
-            CampaignResponse { header: at_revision(header, self.written), leader: Some(leader) }.into()
+            let leader =
+                LeaderKey { name: self.name.clone(), key, rev: self.token, lease: self.lease };
+            CampaignResponse { header: at_revision(header, self.written), leader: Some(leader) }
+                .into()
         });
         self.step = Step::Done;
         Next::End(Ok(()))
     }
 
-    /// Handles an event of the current step's watches. Returns the next step, or `None` if this one continues.
+    /// Handles an event of the current step's watches. Returns the next step, or `None` if this one
+    /// continues.
     fn on_event(
         &mut self,
         header: Option<ResponseHeader>,
@@ -335,7 +384,8 @@ impl Recipe {
         match self.step {
             Step::Wait { .. } if pair.key != self.key => Some(Ok(Step::ReadPosition)),
             Step::Wait { .. } | Step::FindDeletion => {
-                let was_shared = event.prev_kv.is_some_and(|last| last.mod_revision != self.written);
+                let was_shared =
+                    event.prev_kv.is_some_and(|last| last.mod_revision != self.written);
                 Some(if was_shared {
                     Ok(Step::ReadPastPosition { deleted: after })
                 } else {
@@ -344,14 +394,20 @@ impl Recipe {
             }
             _ if is_put => {
                 self.report(at_revision(header, after), pair, send);
-                matches!(self.step, Step::AwaitLeader { .. }).then_some(Ok(Step::FollowLeader { after }))
+                matches!(self.step, Step::AwaitLeader { .. })
+                    .then_some(Ok(Step::FollowLeader { after }))
             }
             _ => Some(Ok(Step::ReadLeader)),
         }
     }
 
     /// Sends `leader` to an observer, unless that was the last response.
-    fn report(&mut self, header: Option<ResponseHeader>, leader: KeyValue, send: &mut dyn FnMut(Response)) {
+    fn report(
+        &mut self,
+        header: Option<ResponseHeader>,
+        leader: KeyValue,
+        send: &mut dyn FnMut(Response),
+    ) {
         if (&leader.key, leader.mod_revision) != (&self.key, self.written) {
             (self.key, self.written) = (detached(&leader.key), leader.mod_revision);
             send(LeaderResponse { header, kv: Some(leader) }.into());
@@ -366,12 +422,16 @@ impl Recipe {
         );
         let is_too_expensive = status == convert::status(&Error::Store(StoreError::TooExpensive));
         match status.code {
-            // A waiter has been admitted, so it keeps its place if the caller's other calls use up a share.
+            // A waiter has been admitted, so it keeps its place if the caller's other calls use up
+            // a share.
             Code::UNAVAILABLE | Code::RESOURCE_EXHAUSTED if is_queued && !is_too_expensive => {
                 return self.retry();
             }
-            // The write may have been applied, and only its result tells which key to wait for or delete.
-            Code::UNAVAILABLE if self.step == Step::Join && !self.is_abandoned => return self.retry(),
+            // The write may have been applied, and only its result tells which key to wait for or
+            // delete.
+            Code::UNAVAILABLE if self.step == Step::Join && !self.is_abandoned => {
+                return self.retry();
+            }
             _ if matches!(self.step, Step::ReadPastPosition { .. }) => return fail(self.expired()),
             Code::UNAVAILABLE if self.method == Method::Observe => return self.retry(),
             // The key would otherwise acquire the lock for a caller that knows nothing of it.
@@ -382,13 +442,14 @@ impl Recipe {
             _ if matches!(self.step, Step::Join | Step::Leave) => self.step = Step::Done,
             _ => {}
         }
-        // etcd's services lose the codes of the errors that they pass on. The others keep theirs here, because
-        // callers need them to decide on a retry.
+        // etcd's services lose the codes of the errors that they pass on. The others keep theirs
+        // here, because callers need them to decide on a retry.
         let loses_code = status == Status::LEASE_NOT_FOUND || status == Status::EMPTY_KEY;
         fail(if loses_code { Status { code: Code::UNKNOWN, ..status } } else { status })
     }
 
-    /// Repeats the current step. A watch may have missed an event, so it is replaced by the read before it.
+    /// Repeats the current step. A watch may have missed an event, so it is replaced by the read
+    /// before it.
     fn retry(&mut self) -> Next {
         match self.step {
             Step::Wait { .. } => self.step = Step::ReadPosition,
@@ -398,12 +459,14 @@ impl Recipe {
         Next::Retry
     }
 
-    /// Handles the end of the call, after which the only steps are those that leave the queue. `is_sent` says whether
-    /// the current step may have reached a node. Returns whether that step must continue.
+    /// Handles the end of the call, after which the only steps are those that leave the queue.
+    /// `is_sent` says whether the current step may have reached a node. Returns whether that step
+    /// must continue.
     pub(super) fn abandon(&mut self, is_sent: bool) -> bool {
         (self.is_abandoned, self.value) = (true, Bytes::new());
         self.step = match self.step {
-            // Only its result tells what to delete, and a delete that was sent now could overtake it.
+            // Only its result tells what to delete, and a delete that was sent now could overtake
+            // it.
             Step::Join if is_sent => return true,
             Step::ReadPosition | Step::Wait { .. } | Step::Leave => Step::Leave,
             _ => Step::Done,

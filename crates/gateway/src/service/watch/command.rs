@@ -30,11 +30,17 @@ impl Command {
     /// Returns `None` for a request of an unknown kind, which etcd also ignores.
     pub(super) fn new(request: WatchRequest) -> Option<Self> {
         match request {
-            WatchRequest { create_request: Some(create), .. } => Some(match Selection::new(&create) {
-                Ok(selection) => Self::Create(Some(create.watch_id).filter(|id| *id != 0), selection),
-                Err(reason) => Self::Reject(reason),
-            }),
-            WatchRequest { cancel_request: Some(cancel), .. } => Some(Self::Cancel(cancel.watch_id)),
+            WatchRequest { create_request: Some(create), .. } => {
+                Some(match Selection::new(&create) {
+                    Ok(selection) => {
+                        Self::Create(Some(create.watch_id).filter(|id| *id != 0), selection)
+                    }
+                    Err(reason) => Self::Reject(reason),
+                })
+            }
+            WatchRequest { cancel_request: Some(cancel), .. } => {
+                Some(Self::Cancel(cancel.watch_id))
+            }
             WatchRequest { progress_request, .. } => progress_request.map(|_| Self::Progress),
         }
     }
@@ -47,7 +53,8 @@ impl Selection {
         if longest > limit {
             return Err(format!("the watched key has {longest} bytes, but the limit is {limit}"));
         }
-        let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
+        let key =
+            if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
         let keys = KeyRange::from_etcd(&key, &request.range_end);
         if keys.is_empty() {
             return Err("mvcc: watcher range is empty".to_owned());

@@ -7,8 +7,8 @@ use crate::api::{self, EventType, ResponseHeader, WatchResponse};
 use crate::call::{SharedEvents, SharedResponse};
 use crate::service::convert;
 
-/// The size up to which revisions share a response, and at which `fragment` splits one. Many gRPC libraries reject a
-/// message above 4 MiB.
+/// The size up to which revisions share a response, and at which `fragment` splits one. Many gRPC
+/// libraries reject a message above 4 MiB.
 const RESPONSE_BYTES: usize = 1 << 20;
 
 /// Consecutive whole revisions of one watch.
@@ -32,12 +32,14 @@ impl Batch {
         self.events.extend(changes.events);
     }
 
-    /// Returns one response without a header, or several fragments if the batch is too large and `may_fragment`.
+    /// Returns one response without a header, or several fragments if the batch is too large and
+    /// `may_fragment`.
     pub(super) fn into_responses(self, watch_id: i64, may_fragment: bool) -> Vec<WatchResponse> {
         let mut responses = Vec::new();
         let mut events = Vec::new();
         let mut size = FragmentSize::default();
-        let response = |events, fragment| WatchResponse { watch_id, events, fragment, ..Default::default() };
+        let response =
+            |events, fragment| WatchResponse { watch_id, events, fragment, ..Default::default() };
         for event in self.events.into_iter().map(to_api) {
             if may_fragment && size.begins_next(&event) {
                 responses.push(response(std::mem::take(&mut events), true));
@@ -49,14 +51,20 @@ impl Batch {
     }
 }
 
-/// Like [`Batch::into_responses`], for the events of a large revision. Returns nothing if there are none.
+/// Like [`Batch::into_responses`], for the events of a large revision. Returns nothing if there are
+/// none.
 pub(super) fn shared_responses(
     watch_id: i64,
     header: Option<ResponseHeader>,
     mut events: SharedEvents,
     may_fragment: bool,
 ) -> Vec<SharedResponse> {
-    let head = |fragment| WatchResponse { header: header.clone(), watch_id, fragment, ..Default::default() };
+    let head = |fragment| WatchResponse {
+        header: header.clone(),
+        watch_id,
+        fragment,
+        ..Default::default()
+    };
     let mut responses = Vec::new();
     let mut rest = events.clone();
     let mut size = FragmentSize::default();

@@ -1,11 +1,12 @@
 //! Holds one copy of each large revision for all watches that need it.
 //!
-//! A revision is one response, whose length precedes it, so it must arrive whole before any of it is sent. A watch that
-//! finds itself in a large revision is therefore suspended. One separate watch of the driver *fetches* that revision,
-//! and each suspended watch is sent its part of the result, which the transport encodes as the caller reads.
+//! A revision is one response, whose length precedes it, so it must arrive whole before any of it
+//! is sent. A watch that finds itself in a large revision is therefore suspended. One separate
+//! watch of the driver *fetches* that revision, and each suspended watch is sent its part of the
+//! result, which the transport encodes as the caller reads.
 //!
-//! A watch takes from a copy only the keys in its own range, which a node has allowed it to watch. So callers with
-//! different permissions can share a copy.
+//! A watch takes from a copy only the keys in its own range, which a node has allowed it to watch.
+//! So callers with different permissions can share a copy.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -22,9 +23,11 @@ use crate::shares::Holdings;
 
 /// A revision is large once one watch has received this many bytes of it.
 const LARGE_BYTES: u64 = 4 << 20;
-/// Every incomplete revision counts as large once all watches together have received this many bytes of such.
+/// Every incomplete revision counts as large once all watches together have received this many
+/// bytes of such.
 const LARGE_TOTAL_BYTES: u64 = 32 << 20;
-/// How long a copy is kept after its last response has been sent, for watches that are slightly behind.
+/// How long a copy is kept after its last response has been sent, for watches that are slightly
+/// behind.
 const LINGER: Duration = Duration::from_secs(1);
 
 /// The events that a fetch asks for.
@@ -52,7 +55,8 @@ struct Fetched {
 ///
 /// Invariants:
 /// - `holdings` has the bytes of `fetched`, by caller.
-/// - A fetch starts only while its caller is below its share of `max_bytes`, so that is exceeded by at most one revision.
+/// - A fetch starts only while its caller is below its share of `max_bytes`, so that is exceeded by
+///   at most one revision.
 /// - A stream is in at most one of `ready` and `blocked`, and there once.
 #[derive(Default)]
 pub(super) struct LargeRevisions {
@@ -71,11 +75,14 @@ impl LargeRevisions {
         Self { max_bytes, ..Self::default() }
     }
 
-    /// Returns the driver's watches that are receiving a large revision, other than the fetch, with that revision.
+    /// Returns the driver's watches that are receiving a large revision, other than the fetch, with
+    /// that revision.
     pub(super) fn find_receivers(&self, driver: &Driver) -> Vec<(WatchId, Revision)> {
-        let partial = || driver.dispatcher.partial_revisions().filter(|(source, ..)| !self.is_fetch(*source));
+        let partial =
+            || driver.dispatcher.partial_revisions().filter(|(source, ..)| !self.is_fetch(*source));
         let total: u64 = partial().map(|(.., bytes)| bytes).sum();
-        let large = partial().filter(|(.., bytes)| *bytes > LARGE_BYTES || total > LARGE_TOTAL_BYTES);
+        let large =
+            partial().filter(|(.., bytes)| *bytes > LARGE_BYTES || total > LARGE_TOTAL_BYTES);
         large.map(|(source, revision, _)| (source, revision)).collect()
     }
 
@@ -83,8 +90,9 @@ impl LargeRevisions {
         self.fetch.as_ref().is_some_and(|(fetch, ..)| *fetch == source)
     }
 
-    /// Returns events of `revision` that include all that `filter` selects, or the reason why they cannot be fetched.
-    /// If they are not here yet, returns `None`, and starts to fetch them for the call with `head` if that is possible.
+    /// Returns events of `revision` that include all that `filter` selects, or the reason why they
+    /// cannot be fetched. If they are not here yet, returns `None`, and starts to fetch them for
+    /// the call with `head` if that is possible.
     pub(super) fn get(
         &mut self,
         revision: Revision,
@@ -92,8 +100,10 @@ impl LargeRevisions {
         head: &CallHead,
         driver: &mut Driver,
     ) -> Option<Result<Rc<Vec<Event>>, Error>> {
-        let scope = Scope { revision, keys: filter.keys.clone(), with_previous: filter.with_previous };
-        // A wider fetch may have failed only because it was too large, and another user's only because it was denied.
+        let scope =
+            Scope { revision, keys: filter.keys.clone(), with_previous: filter.with_previous };
+        // A wider fetch may have failed only because it was too large, and another user's only
+        // because it was denied.
         let has_scope = |fetched: &&mut Fetched| {
             fetched.scope == scope && fetched.proof == head.proof()
                 || fetched.events.is_ok() && fetched.scope.covers(&scope)
@@ -103,11 +113,13 @@ impl LargeRevisions {
             return Some(fetched.events.clone());
         }
         if self.fetch.is_none() && self.holdings.allowance(head.caller, self.max_bytes) > 0 {
-            let options = WatchOptions::default().with_from(revision).with_previous(scope.with_previous);
+            let options =
+                WatchOptions::default().with_from(revision).with_previous(scope.with_previous);
             let source = driver.watch(scope.keys.clone(), options, None);
             let source = source.expect("`Selection` limits the keys");
             driver.dispatcher.forward_watch(source, head.requester());
-            // The history may have dropped the revision, which the nodes then retain only for resumed watches.
+            // The history may have dropped the revision, which the nodes then retain only for
+            // resumed watches.
             driver.dispatcher.mark_watch_reopened(source);
             self.fetch = Some((source, scope, head.caller, head.proof()));
         }
@@ -119,9 +131,11 @@ impl LargeRevisions {
         let Some((source, ..)) = self.fetch else { return };
         // A watch has seen events of the revision in this range, so they are the first changes.
         let Some(changes) = driver.dispatcher.take_changes(source).transpose() else { return };
-        let bytes =
-            changes.as_ref().map_or(0, |changes| bytes_of(changes) + size_of_val(&changes.events[..]));
-        let events = changes.map(|changes| Rc::new(changes.events.into_iter().map(to_api).collect()));
+        let bytes = changes
+            .as_ref()
+            .map_or(0, |changes| bytes_of(changes) + size_of_val(&changes.events[..]));
+        let events =
+            changes.map(|changes| Rc::new(changes.events.into_iter().map(to_api).collect()));
         let (_, scope, caller, proof) = self.fetch.take().expect("there is a fetch");
         driver.dispatcher.cancel_watch(source);
         self.holdings.add(caller, bytes);
@@ -135,7 +149,8 @@ impl LargeRevisions {
         }
     }
 
-    /// Drops the copies that have been unused for [`LINGER`], unless a stream is about to look for one.
+    /// Drops the copies that have been unused for [`LINGER`], unless a stream is about to look for
+    /// one.
     pub(super) fn drop_unused(&mut self, now: Instant) {
         let is_needed = |fetched: &mut Fetched| {
             fetched.events.as_ref().is_ok_and(|events| Rc::strong_count(events) > 1)
@@ -204,7 +219,8 @@ mod tests {
     use crate::api::Method;
     use crate::call::Encoding;
 
-    const CALLS: [CallKey; 2] = [CallKey { connection: 0, number: 1 }, CallKey { connection: 0, number: 2 }];
+    const CALLS: [CallKey; 2] =
+        [CallKey { connection: 0, number: 1 }, CallKey { connection: 0, number: 2 }];
 
     fn scope(keys: KeyRange, with_previous: bool) -> Scope {
         Scope { revision: Revision(9), keys, with_previous }
@@ -244,7 +260,8 @@ mod tests {
     fn error_is_reused_only_for_the_same_keys_and_a_fetch_needs_free_memory() {
         let registry = Arc::new(Poll::new().unwrap().registry().try_clone().unwrap());
         let registration = Registration { registry, first_token: Token(0) };
-        let mut driver = Driver::with_seed(&["127.0.0.1:1".to_owned()], None, registration, 1).unwrap();
+        let mut driver =
+            Driver::with_seed(&["127.0.0.1:1".to_owned()], None, registration, 1).unwrap();
         let head = CallHead {
             method: Method::Watch,
             encoding: Encoding::Grpc,
@@ -258,7 +275,8 @@ mod tests {
         };
         let mut get = |large: &mut LargeRevisions, end: &'static str| {
             let keys = KeyRange::between("b", end);
-            let filter = EventFilter { keys, with_previous: false, omits_puts: false, omits_deletes: false };
+            let filter =
+                EventFilter { keys, with_previous: false, omits_puts: false, omits_deletes: false };
             large.get(Revision(9), &filter, &head, &mut driver).map(|events| events.is_ok())
         };
         assert_eq!(get(&mut fetched(Ok(Rc::default())), "c"), Some(true));

@@ -1,34 +1,39 @@
 //! The Watch service.
 //!
-//! A *stream* is one call, and carries any number of watches. Each of them is a watch of the driver, which resumes
-//! it on another node after a failure, so a failover is invisible here.
+//! A *stream* is one call, and carries any number of watches. Each of them is a watch of the
+//! driver, which resumes it on another node after a failure, so a failover is invisible here.
 //!
 //! # Revisions in headers
 //!
-//! A client that reconnects resumes after the last revision that it saw in an event or a header. A header that is
-//! too high therefore loses events, and one that is too low repeats them. `stream::progress` describes how the response
-//! to a progress request, which applies to all watches of its stream, avoids both.
+//! A client that reconnects resumes after the last revision that it saw in an event or a header. A
+//! header that is too high therefore loses events, and one that is too low repeats them.
+//! `stream::progress` describes how the response to a progress request, which applies to all
+//! watches of its stream, avoids both.
 //!
 //! # Idle watches
 //!
-//! A watch whose keys do not change keeps the revision at which its client would resume, until the history drops that
-//! revision. The loss of the gateway would then end the watch as compacted. So the nodes report the history's
-//! *horizon*, which is half of its size limit back, and a watch that would resume before it is sent its progress. That
-//! is one response per idle watch for each half of the history, however quickly or slowly it fills.
+//! A watch whose keys do not change keeps the revision at which its client would resume, until the
+//! history drops that revision. The loss of the gateway would then end the watch as compacted. So
+//! the nodes report the history's *horizon*, which is half of its size limit back, and a watch that
+//! would resume before it is sent its progress. That is one response per idle watch for each half
+//! of the history, however quickly or slowly it fills.
 //!
 //! # Slow readers
 //!
-//! Changes are taken from the driver only while the transport has capacity. Those of a slow caller stay there, so the
-//! driver grants no further credit, the node stops sending, and the store's history holds the rest.
+//! Changes are taken from the driver only while the transport has capacity. Those of a slow caller
+//! stay there, so the driver grants no further credit, the node stops sending, and the store's
+//! history holds the rest.
 //!
-//! Credit belongs to one watch and cannot be taken back. So in three cases a watch is also *suspended*: the driver's
-//! watch is cancelled, and is opened again from the same position once the caller has read everything.
+//! Credit belongs to one watch and cannot be taken back. So in three cases a watch is also
+//! *suspended*: the driver's watch is cancelled, and is opened again from the same position once
+//! the caller has read everything.
 //!
-//! - The unread changes of its stream or of all streams exceed their limit. Each of thousands of watches could
-//!   otherwise use its 1 MiB.
-//! - It has no credit, and another stream waits for progress. A node reports the progress of a connection's slowest
-//!   watch, and that of each other watch only twice per second.
-//! - It is receiving a large revision, which credit does not interrupt. [`large`] holds that once for all watches.
+//! - The unread changes of its stream or of all streams exceed their limit. Each of thousands of
+//!   watches could otherwise use its 1 MiB.
+//! - It has no credit, and another stream waits for progress. A node reports the progress of a
+//!   connection's slowest watch, and that of each other watch only twice per second.
+//! - It is receiving a large revision, which credit does not interrupt. [`large`] holds that once
+//!   for all watches.
 
 mod command;
 mod events;
@@ -49,12 +54,13 @@ use crate::api::{Request, Status, WatchResponse};
 use crate::call::{CallKey, Input, Output};
 use crate::shares::{Limit, Quota};
 
-/// How often to check the conditions that nothing reports: that there is no leader, that an idle watch has reached a
-/// revision, and that a large revision is unused.
+/// How often to check the conditions that nothing reports: that there is no leader, that an idle
+/// watch has reached a revision, and that a large revision is unused.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The pause after a search for watches behind the horizon, for each watch of the gateway. It is several times the
-/// cost of a notification, so that frequent compactions cannot occupy the event loop.
+/// The pause after a search for watches behind the horizon, for each watch of the gateway. It is
+/// several times the cost of a notification, so that frequent compactions cannot occupy the event
+/// loop.
 const REFRESH_PAUSE_PER_WATCH: Duration = Duration::from_micros(10);
 
 /// All watch streams. A turn visits only the streams for which something has happened.
@@ -88,9 +94,11 @@ struct Shared {
     without_credit: BTreeSet<WatchId>,
     /// The last stream in this turn whose progress request had to wait for the nodes.
     asking_nodes: Option<CallKey>,
-    /// No watch that accepts progress notifications would resume below this revision. `None` if there is no such watch.
+    /// No watch that accepts progress notifications would resume below this revision. `None` if
+    /// there is no such watch.
     lowest_resume: Option<Revision>,
-    /// Whether a watch of the driver has been opened since the driver's last turn, so that its request is unsent.
+    /// Whether a watch of the driver has been opened since the driver's last turn, so that its
+    /// request is unsent.
     has_opened: bool,
 }
 
@@ -110,7 +118,8 @@ impl Shared {
 impl Context<'_> {
     /// Sends `response`, with `revision` in its header.
     fn send(&mut self, call: CallKey, revision: Revision, response: WatchResponse) {
-        self.out.send(call, WatchResponse { header: self.cluster.header(revision), ..response }.into());
+        self.out
+            .send(call, WatchResponse { header: self.cluster.header(revision), ..response }.into());
     }
 }
 
@@ -150,7 +159,9 @@ impl Watches {
             Input::Request(Request::Watch(request)) => {
                 self.serve(call, turn, |stream, _| stream.on_request(request));
             }
-            Input::Request(_) => unreachable!("the transport decodes a request by the method of its call"),
+            Input::Request(_) => {
+                unreachable!("the transport decodes a request by the method of its call")
+            }
             // The watches continue. A JSON caller always ends its requests before it reads.
             Input::RequestsEnded => {}
             Input::Writable => self.serve(call, turn, |_, _| {}),
@@ -158,7 +169,8 @@ impl Watches {
         }
     }
 
-    /// Sends what the driver's last turn has received, and does the periodic work. Returns when the next turn is due.
+    /// Sends what the driver's last turn has received, and does the periodic work. Returns when the
+    /// next turn is due.
     pub(super) fn turn(&mut self, turn: &mut Turn) -> Instant {
         let now = turn.now;
         self.shared.has_opened = false;
@@ -172,7 +184,9 @@ impl Watches {
         }
         for (source, revision) in self.shared.large.find_receivers(&turn.cluster.driver) {
             if let Some(&(call, Some(id))) = self.shared.owners.get(&source) {
-                self.serve(call, turn, |stream, context| stream.on_large_revision(id, revision, context));
+                self.serve(call, turn, |stream, context| {
+                    stream.on_large_revision(id, revision, context)
+                });
             }
         }
         // Measuring a response visits all of its events, so a turn does that for only one stream.
@@ -213,7 +227,8 @@ impl Watches {
         }
     }
 
-    /// Suspends the watches without credit if they would delay the progress request of another stream.
+    /// Suspends the watches without credit if they would delay the progress request of another
+    /// stream.
     fn unblock_progress(&mut self, turn: &mut Turn) {
         let Some(asking) = self.shared.asking_nodes.take() else { return };
         let mut has_suspended = false;
@@ -233,14 +248,16 @@ impl Watches {
         }
     }
 
-    /// Sends their progress to the watches that would resume before the horizon. Returns whether it had to search.
+    /// Sends their progress to the watches that would resume before the horizon. Returns whether it
+    /// had to search.
     fn refresh_idle_watches(&mut self, turn: &mut Turn) -> bool {
         let horizon = turn.cluster.driver.dispatcher.watch_horizon();
         if self.shared.lowest_resume.is_none_or(|lowest| horizon <= lowest) {
             return false;
         }
         let context = &mut self.shared.context(turn);
-        let lowest = self.streams.values_mut().filter_map(|stream| stream.refresh(horizon, context)).min();
+        let lowest =
+            self.streams.values_mut().filter_map(|stream| stream.refresh(horizon, context)).min();
         self.shared.lowest_resume = lowest;
         true
     }
@@ -263,8 +280,14 @@ impl Watches {
         self.streams.len()
     }
 
-    /// Applies `change` to a stream, unless it has ended, and then lets the stream do all that it can.
-    fn serve(&mut self, call: CallKey, turn: &mut Turn, change: impl FnOnce(&mut Stream, &mut Context)) {
+    /// Applies `change` to a stream, unless it has ended, and then lets the stream do all that it
+    /// can.
+    fn serve(
+        &mut self,
+        call: CallKey,
+        turn: &mut Turn,
+        change: impl FnOnce(&mut Stream, &mut Context),
+    ) {
         let Some(stream) = self.streams.get_mut(&call) else { return };
         let context = &mut self.shared.context(turn);
         change(stream, context);

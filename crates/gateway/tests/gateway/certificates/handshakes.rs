@@ -11,7 +11,9 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
-use rustls::{ClientConfig, ClientConnection, HandshakeKind, RootCertStore, SupportedProtocolVersion};
+use rustls::{
+    ClientConfig, ClientConnection, HandshakeKind, RootCertStore, SupportedProtocolVersion,
+};
 
 use super::Files;
 
@@ -20,14 +22,17 @@ const VERSIONS: [&SupportedProtocolVersion; 2] = [&TLS12, &TLS13];
 impl Files {
     /// Opens a listener with the certificate `name` and more `options`.
     fn listener(&self, name: &str, options: &str) -> Result<Credential> {
-        let words = self.options(&format!("test --cert-file @{name}.crt --key-file @{name}.key {options}"));
-        let matches = ListenFlags::augment_args(Command::new("test")).try_get_matches_from(words)?;
+        let words =
+            self.options(&format!("test --cert-file @{name}.crt --key-file @{name}.key {options}"));
+        let matches =
+            ListenFlags::augment_args(Command::new("test")).try_get_matches_from(words)?;
         Ok(ListenFlags::from_arg_matches(&matches)?
             .open(Role::Gateway, Vec::new())?
             .expect("there is a certificate"))
     }
 
-    /// Configures a client that trusts `ca.crt`. It does not check that `key` belongs to `certificate`.
+    /// Configures a client that trusts `ca.crt`. It does not check that `key` belongs to
+    /// `certificate`.
     fn config(
         &self,
         version: &'static SupportedProtocolVersion,
@@ -41,7 +46,8 @@ impl Files {
         let chain = vec![CertificateDer::from_pem_file(self.path(&format!("{certificate}.crt")))?];
         let key = PrivateKeyDer::from_pem_file(self.path(&format!("{key}.key")))?;
         let key = CertifiedKey::new(chain, provider.key_provider.load_private_key(key)?);
-        let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[version])?;
+        let builder =
+            ClientConfig::builder_with_provider(provider).with_protocol_versions(&[version])?;
         Ok(Arc::new(
             builder
                 .with_root_certificates(roots)
@@ -50,10 +56,11 @@ impl Files {
     }
 }
 
-/// Exchanges messages until the client has none left, and returns the server's side. Panics if the client fails, or
-/// resumes a session.
+/// Exchanges messages until the client has none left, and returns the server's side. Panics if the
+/// client fails, or resumes a session.
 fn handshake(mut server: Tls, config: &Arc<ClientConfig>) -> Result<Tls, TlsError> {
-    let mut client = ClientConnection::new(config.clone(), "127.0.0.1".try_into().unwrap()).unwrap();
+    let mut client =
+        ClientConnection::new(config.clone(), "127.0.0.1".try_into().unwrap()).unwrap();
     while client.wants_write() {
         let mut request = Vec::new();
         let mut response = Vec::new();
@@ -93,8 +100,12 @@ fn copied_certificate_is_useless_without_its_key() -> Result<()> {
     for name in ["alice", "v1", "pinned", "second-ca"] {
         for version in VERSIONS {
             handshake(listener.accept(), &files.config(version, name, name)?)?;
-            let error = handshake(listener.accept(), &files.config(version, name, "bob")?).unwrap_err();
-            assert!(error.to_string().contains("was presented without its private key"), "{name}: {error}");
+            let error =
+                handshake(listener.accept(), &files.config(version, name, "bob")?).unwrap_err();
+            assert!(
+                error.to_string().contains("was presented without its private key"),
+                "{name}: {error}"
+            );
         }
     }
     Ok(())
@@ -119,7 +130,10 @@ fn common_name_is_a_user_only_with_client_cert_auth_but_always_has_its_own_share
     );
     assert!(alice.1.is_some() && nameless.1.is_some() && alice.1 != bob.1);
     assert_eq!(call("--trusted-ca-file @ca.crt", "alice")?, (None, alice.1));
-    assert_eq!(call("--trusted-ca-file @ca.crt --client-cert-auth=false", "alice")?, (None, alice.1));
+    assert_eq!(
+        call("--trusted-ca-file @ca.crt --client-cert-auth=false", "alice")?,
+        (None, alice.1)
+    );
     assert_eq!(call("", "alice")?, (None, None));
     Ok(())
 }

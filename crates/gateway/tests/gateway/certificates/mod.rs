@@ -38,7 +38,8 @@ impl Files {
         require_program("openssl");
         let directory = TempDir::new().unwrap();
         for file in fs::read_dir(issued().unwrap()).unwrap().map(Result::unwrap) {
-            fs::write(directory.path().join(file.file_name()), fs::read(file.path()).unwrap()).unwrap();
+            fs::write(directory.path().join(file.file_name()), fs::read(file.path()).unwrap())
+                .unwrap();
         }
         Self(directory)
     }
@@ -49,7 +50,10 @@ impl Files {
 
     /// Splits `options` into words, and replaces `@` with the directory.
     pub(crate) fn options(&self, options: &str) -> Vec<String> {
-        options.split_whitespace().map(|word| word.replace('@', &self.path("").to_string_lossy())).collect()
+        options
+            .split_whitespace()
+            .map(|word| word.replace('@', &self.path("").to_string_lossy()))
+            .collect()
     }
 
     /// Returns the files of a client that trusts the main CA, and has the certificate `name`.
@@ -59,16 +63,20 @@ impl Files {
     }
 
     pub(crate) fn client(&self, gateway: &Gateway, name: Option<&str>) -> Result<GrpcClient> {
-        GrpcClient::connect(&format!("https://127.0.0.1:{}", gateway.port()), Some(&self.of_client(name)))
+        GrpcClient::connect(
+            &format!("https://127.0.0.1:{}", gateway.port()),
+            Some(&self.of_client(name)),
+        )
     }
 
-    /// Makes a JSON call with the certificate `name` and an empty request, and returns the body of the response.
+    /// Makes a JSON call with the certificate `name` and an empty request, and returns the body of
+    /// the response.
     pub(crate) fn post(&self, port: u16, name: &str, path: &str) -> Result<String> {
         require_program("curl");
         let mut command = Command::new("curl");
-        command.args(
-            self.options(&format!("-s --noproxy * --cacert @ca.crt --cert @{name}.crt --key @{name}.key")),
-        );
+        command.args(self.options(&format!(
+            "-s --noproxy * --cacert @ca.crt --cert @{name}.crt --key @{name}.key"
+        )));
         command.args(["-d", "{}", &format!("https://127.0.0.1:{port}/v3/{path}")]);
         Ok(run(command, b"")?.text().to_owned())
     }
@@ -81,7 +89,10 @@ impl Files {
             "--noproxy",
             "*",
         ]);
-        command.arg("--cacert").arg(self.path("ca.crt")).arg(format!("https://127.0.0.1:{port}/version"));
+        command
+            .arg("--cacert")
+            .arg(self.path("ca.crt"))
+            .arg(format!("https://127.0.0.1:{port}/version"));
         Ok(run(command, b"")?.text().contains("etcdserver"))
     }
 }
@@ -140,14 +151,18 @@ fn gateway_accepts_the_same_client_certificates_as_etcd() -> Result<()> {
     require_etcd();
     let files = Files::new();
     let options = files.options(
-        "--cert-file @nameless.crt --key-file @nameless.key --trusted-ca-file @trusted.crt --client-crl-file @list.crl",
+        "--cert-file @nameless.crt --key-file @nameless.key --trusted-ca-file @trusted.crt \
+         --client-crl-file @list.crl",
     );
     let etcd = Etcd::start_with(1, &words(&options), Some(files.of_client(Some("alice"))))?;
     let cluster = setup::bootstrapped(1)?;
     let mut gateway = Gateway::start_with(&cluster, &words(&options))?;
     for (name, reason) in ACCEPTED.map(|name| (name, "")).into_iter().chain(REJECTED) {
-        let caller =
-            if name.is_empty() { String::new() } else { format!("--cert @{name}.crt --key @{name}.key") };
+        let caller = if name.is_empty() {
+            String::new()
+        } else {
+            format!("--cert @{name}.crt --key @{name}.key")
+        };
         let is_accepted = reason.is_empty();
         assert_eq!(
             files.is_served(etcd.port(0), &caller)?,
@@ -194,7 +209,8 @@ fn changed_files_take_effect_and_a_bad_one_leaves_the_old_in_force() -> Result<(
     mount("1", ["sec1.crt", "sec1.key", "empty.crl"])?;
     let cluster = setup::bootstrapped(1)?;
     let options = files.options(
-        "--cert-file @data/tls.crt --key-file @data/tls.key --client-crl-file @data/crl --trusted-ca-file @trusted.crt",
+        "--cert-file @data/tls.crt --key-file @data/tls.key --client-crl-file @data/crl \
+         --trusted-ca-file @trusted.crt",
     );
     let mut gateway = Gateway::start_with(&cluster, &words(&options))?;
     let [mut alice, mut bob, mut revoked] =
@@ -205,7 +221,8 @@ fn changed_files_take_effect_and_a_bad_one_leaves_the_old_in_force() -> Result<(
         files.client(gateway, Some(name)).is_ok_and(|mut client| get(&mut client).is_ok())
     };
 
-    // The new certificate arrives before its key. That delays neither the revocation nor the removal of a CA.
+    // The new certificate arrives before its key. That delays neither the revocation nor the
+    // removal of a CA.
     mount("2", ["elsewhere.crt", "sec1.key", "list.der"])?;
     let mut log = gateway.wait_for_log("closing 1 connections")?;
     assert!(get(&mut revoked).is_err() && get(&mut alice).is_ok());
@@ -231,7 +248,8 @@ fn unusable_file_stops_the_start_with_one_line() -> Result<()> {
     let mut list = fs::read(files.path("list.der"))?;
     fs::write(files.path("short.der"), &list[..list.len() - 1])?;
     // The last date in the list is that of a revocation. It becomes a boolean.
-    let date = list.windows(3).rposition(|bytes| bytes[..2] == [0x17, 13] && bytes[2].is_ascii_digit());
+    let date =
+        list.windows(3).rposition(|bytes| bytes[..2] == [0x17, 13] && bytes[2].is_ascii_digit());
     list[date.unwrap()] = 1;
     fs::write(files.path("damaged.der"), list)?;
     let text = fs::read_to_string(files.path("list.crl"))?;
@@ -241,10 +259,16 @@ fn unusable_file_stops_the_start_with_one_line() -> Result<()> {
     let server = |certificate, key| format!("--cert-file @{certificate} --key-file @{key}");
     let cas = |file| format!("{} --trusted-ca-file @{file}", server("sec1.crt", "sec1.key"));
     let list = |file| {
-        (format!("{} --client-crl-file @{file}", cas("ca.crt")), "not a complete certificate revocation")
+        (
+            format!("{} --client-crl-file @{file}", cas("ca.crt")),
+            "not a complete certificate revocation",
+        )
     };
     for (options, expected) in [
-        (server("sec1.crt", "rsa.key"), "the private key does not match the certificate \"CN=sec1\""),
+        (
+            server("sec1.crt", "rsa.key"),
+            "the private key does not match the certificate \"CN=sec1\"",
+        ),
         (server("sec1.key", "sec1.crt"), "it has no certificate"),
         (server("sec1.crt", "sec1.crt"), "has no private key"),
         (server("sec1.crt", "missing"), "missing: No such file"),
@@ -259,7 +283,8 @@ fn unusable_file_stops_the_start_with_one_line() -> Result<()> {
         list("damaged.der"),
     ] {
         let mut command = Command::new(GATEWAY);
-        // The address shows that TLS needs no `--insecure`, which would be a usage error with the status 2.
+        // The address shows that TLS needs no `--insecure`, which would be a usage error with the
+        // status 2.
         command.args(files.options(&format!("--port 1 --listen 192.0.2.1:1 {options}")));
         let output = run(command, b"")?;
         let is_explained = output.stderr.lines().count() == 1 && output.stderr.contains(expected);

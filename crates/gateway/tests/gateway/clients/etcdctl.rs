@@ -11,7 +11,9 @@ use kvstore_local_cluster::Cluster;
 use rustix::process::Signal;
 use serde_json::Value;
 use testkit::require_program;
-use testkit::setup::{bootstrapped, bootstrapped_with, eventually, kv_client, program, run, running};
+use testkit::setup::{
+    bootstrapped, bootstrapped_with, eventually, kv_client, program, run, running,
+};
 
 use super::Process;
 use crate::harness::{Gateway, kill_leader};
@@ -80,7 +82,10 @@ fn etcdctl_watch_resumes_after_the_end_of_its_token_and_ends_after_a_removal() -
     for command in ["get key", "watch key"] {
         etcdctl.expect_error(command, "etcdserver: user name is empty")?;
     }
-    etcdctl.expect_error("--user=a:wrong get key", "authentication failed, invalid user ID or password")?;
+    etcdctl.expect_error(
+        "--user=a:wrong get key",
+        "authentication failed, invalid user ID or password",
+    )?;
     etcdctl.expect_error("--user=a:a-secret put key value", "etcdserver: permission denied")?;
     let mut watch = etcdctl.start("--user=a:a-secret watch --rev=1 key")?;
     root.run("put key before")?;
@@ -115,8 +120,12 @@ fn etcdctl_reads_writes_and_compacts() -> Result<()> {
     assert_eq!(etcdctl.output("del a c --range --prev-kv")?, "2\na\n3\nb\n2");
 
     let next = first + 1;
-    assert_eq!(etcdctl.output(&format!("compaction {next}"))?, format!("compacted revision {next}"));
-    etcdctl.expect_error(&format!("get a --rev={first}"), "required revision has been compacted")?;
+    assert_eq!(
+        etcdctl.output(&format!("compaction {next}"))?,
+        format!("compacted revision {next}")
+    );
+    etcdctl
+        .expect_error(&format!("get a --rev={first}"), "required revision has been compacted")?;
     etcdctl.expect_error("get a --rev=1000", "required revision is a future revision")
 }
 
@@ -138,7 +147,10 @@ fn etcdctl_watch_and_keep_alive_continue_through_a_leader_kill() -> Result<()> {
     keep_alive.wait_for(&renewed)?;
     assert_eq!(etcdctl.output("lease list")?, format!("found 1 leases\n{lease}"));
     let remaining = etcdctl.output(&format!("lease timetolive {lease} --keys"))?;
-    assert!(remaining.contains("TTL(20s)") && remaining.ends_with("attached keys([key])"), "{remaining}");
+    assert!(
+        remaining.contains("TTL(20s)") && remaining.ends_with("attached keys([key])"),
+        "{remaining}"
+    );
 
     assert_eq!(etcdctl.output(&format!("lease revoke {lease}"))?, format!("lease {lease} revoked"));
     etcdctl.expect_error(&format!("lease revoke {lease}"), "requested lease not found")?;
@@ -166,10 +178,19 @@ fn etcdctl_lock_and_kv_client_lock_exclude_each_other() -> Result<()> {
     holder.signal(Signal::INT)?;
     holder.finish()?;
 
-    // The holder creates this file just before it releases the lock, and the waiter fails without it.
+    // The holder creates this file just before it releases the lock, and the waiter fails without
+    // it.
     let released = cluster.directory().join("released");
     let mut command = Command::new(program().with_file_name("kv_client"));
-    command.args(["--port", &cluster.port(0).to_string(), "--timeout-ms", "20000", "lock", "job", "--"]);
+    command.args([
+        "--port",
+        &cluster.port(0).to_string(),
+        "--timeout-ms",
+        "20000",
+        "lock",
+        "job",
+        "--",
+    ]);
     command.args(["sh", "-c", r#"echo holding; read line; touch "$0""#]).arg(&released);
     let mut holder = Process::start(command)?;
     holder.wait_for("holding")?;
@@ -196,10 +217,21 @@ fn lock_service_etcdctl_and_kv_client_take_turns_through_leader_kills() -> Resul
     let mut second = etcdctl.start("lock job --ttl=600")?;
     etcdctl.wait_for_queue("job", 2)?;
     let mut third = client.open()?;
-    client.send(&mut third, &CampaignRequest { name: "job".into(), lease: 2, value: "third".into() })?;
+    client.send(
+        &mut third,
+        &CampaignRequest { name: "job".into(), lease: 2, value: "third".into() },
+    )?;
     etcdctl.wait_for_queue("job", 3)?;
     let mut command = Command::new(program().with_file_name("kv_client"));
-    command.args(["--port", &cluster.port(0).to_string(), "--timeout-ms", "20000", "lock", "job", "--"]);
+    command.args([
+        "--port",
+        &cluster.port(0).to_string(),
+        "--timeout-ms",
+        "20000",
+        "lock",
+        "job",
+        "--",
+    ]);
     command.args(["sh", "-c", "echo token $KVSTORE_LOCK_TOKEN; read line"]);
     let mut fourth = Process::start(command)?;
     etcdctl.wait_for_queue("job", 4)?;
@@ -221,7 +253,8 @@ fn lock_service_etcdctl_and_kv_client_take_turns_through_leader_kills() -> Resul
     fourth.send_line("release")?;
 
     // The Lock service granted the lock at a revision at which every older key had gone.
-    let granted = client.receive(&mut fifth)?.and_then(|granted| granted.header).context("no response")?;
+    let granted =
+        client.receive(&mut fifth)?.and_then(|granted| granted.header).context("no response")?;
     let queue = RangeRequest { key: "job/".into(), range_end: "job0".into(), ..Default::default() };
     let pairs = client.call(&RangeRequest { revision: granted.revision, ..queue })?.kvs;
     assert!(
@@ -254,7 +287,8 @@ fn etcdctl_elect_keeps_its_leader_until_it_resigns() -> Result<()> {
 }
 
 #[test]
-fn idle_etcdctl_watch_lock_and_election_survive_their_gateway_after_the_history_has_moved_on() -> Result<()> {
+fn idle_etcdctl_watch_lock_and_election_survive_their_gateway_after_the_history_has_moved_on()
+-> Result<()> {
     require_program("etcdctl");
     let cluster = bootstrapped(1)?;
     let client = cluster.client()?;
@@ -268,14 +302,22 @@ fn idle_etcdctl_watch_lock_and_election_survive_their_gateway_after_the_history_
     for signal in [Signal::TERM, Signal::KILL] {
         eventually("three watches", || {
             let resources = cluster.status(0).ok()?.resources;
-            resources.iter().any(|resource| resource.name == "watches" && resource.used == 3).then_some(())
+            resources
+                .iter()
+                .any(|resource| resource.name == "watches" && resource.used == 3)
+                .then_some(())
         })?;
-        // A watch that starts in the past is created in two steps. When a later one is ready, those three are too.
+        // A watch that starts in the past is created in two steps. When a later one is ready, those
+        // three are too.
         let start_revision = client.put("other", "")?.revision.0.cast_signed();
-        let create = WatchCreateRequest { key: "later".into(), start_revision, ..Default::default() };
+        let create =
+            WatchCreateRequest { key: "later".into(), start_revision, ..Default::default() };
         let mut grpc = etcdctl.0.client()?;
         let mut stream = grpc.open()?;
-        grpc.send(&mut stream, &WatchRequest { create_request: Some(create), ..Default::default() })?;
+        grpc.send(
+            &mut stream,
+            &WatchRequest { create_request: Some(create), ..Default::default() },
+        )?;
         grpc.receive(&mut stream)?;
         drop((stream, grpc));
 

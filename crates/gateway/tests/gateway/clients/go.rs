@@ -30,8 +30,8 @@ fn go_client_and_its_concurrency_recipes_work_through_leader_kills() -> Result<(
     let (mut cluster, _) = running(3)?;
     // The client compacts, which needs the role `root`.
     enable_with_admin(&cluster, "go")?;
-    // The client spreads consecutive calls over its endpoints, which checks that gateways keep no state, and accept
-    // each other's tokens.
+    // The client spreads consecutive calls over its endpoints, which checks that gateways keep no
+    // state, and accept each other's tokens.
     let gateways = [Gateway::start(&cluster)?, Gateway::start(&cluster)?];
     let mut command = Command::new(program);
     command.args(gateways.iter().map(Gateway::url));

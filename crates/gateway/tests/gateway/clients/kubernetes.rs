@@ -1,9 +1,9 @@
-//! Runs kube-apiserver on the gateway, with the certificates and options that kubeadm gives to etcd.
-//! `kubernetes.py` generates the load and checks the results.
+//! Runs kube-apiserver on the gateway, with the certificates and options that kubeadm gives to
+//! etcd. `kubernetes.py` generates the load and checks the results.
 //!
-//! By default the leader is killed twice and frozen once. `KUBERNETES_SECONDS=600` spreads ten kills and
-//! three freezes over ten minutes, which is long enough for kube-apiserver to compare its caches with the
-//! store.
+//! By default the leader is killed twice and frozen once. `KUBERNETES_SECONDS=600` spreads ten
+//! kills and three freezes over ten minutes, which is long enough for kube-apiserver to compare its
+//! caches with the store.
 
 use std::path::Path;
 use std::process::Command;
@@ -53,11 +53,14 @@ fn start_gateway(directory: &Path, cluster: &Cluster) -> Result<Gateway> {
     fs::write(directory.join("kubeadm.yaml"), config)?;
     for certificate in ["etcd-ca", "etcd-server", "apiserver-etcd-client"] {
         let mut kubeadm = Command::new("kubeadm");
-        kubeadm.args(["init", "phase", "certs", certificate, "--config"]).arg(directory.join("kubeadm.yaml"));
+        kubeadm
+            .args(["init", "phase", "certs", certificate, "--config"])
+            .arg(directory.join("kubeadm.yaml"));
         let output = run(kubeadm, b"")?;
         ensure!(output.status == 0, "{output:?}");
     }
-    let option = |name, file| format!("--{name}={}", directory.join("pki/etcd").join(file).display());
+    let option =
+        |name, file| format!("--{name}={}", directory.join("pki/etcd").join(file).display());
     let certificate = option("cert-file", "server.crt");
     let key = option("key-file", "server.key");
     let cas = option("trusted-ca-file", "ca.crt");
@@ -65,7 +68,8 @@ fn start_gateway(directory: &Path, cluster: &Cluster) -> Result<Gateway> {
 }
 
 fn start_apiserver(directory: &Path, port: u16, gateway: &Gateway) -> Result<Process> {
-    let mut command = apiserver_command(directory, port, &format!("https://127.0.0.1:{}", gateway.port()))?;
+    let mut command =
+        apiserver_command(directory, port, &format!("https://127.0.0.1:{}", gateway.port()))?;
     command.args([
         "--etcd-cafile=pki/etcd/ca.crt",
         "--etcd-certfile=pki/apiserver-etcd-client.crt",

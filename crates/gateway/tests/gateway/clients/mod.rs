@@ -1,7 +1,9 @@
-//! Runs unmodified etcd clients against the gateway, while the cluster's leader is killed or frozen.
+//! Runs unmodified etcd clients against the gateway, while the cluster's leader is killed or
+//! frozen.
 //!
-//! Some tests are programs in the client's language. Such a program asks for a fault by printing `kill the
-//! leader` or `freeze the leader`, and reads one line from stdin to learn that the cluster has recovered.
+//! Some tests are programs in the client's language. Such a program asks for a fault by printing
+//! `kill the leader` or `freeze the leader`, and reads one line from stdin to learn that the
+//! cluster has recovered.
 
 mod etcdctl;
 mod go;
@@ -32,7 +34,8 @@ fn source(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/gateway/clients").join(name)
 }
 
-/// A running client, whose stdout and stderr are read as one sequence of lines. Dropping it kills it.
+/// A running client, whose stdout and stderr are read as one sequence of lines. Dropping it kills
+/// it.
 pub(crate) struct Process {
     name: String,
     child: ChildGuard,
@@ -70,7 +73,9 @@ impl Process {
     /// Consumes lines up to the first one that contains `text`, and returns that line.
     pub(crate) fn wait_for(&mut self, text: &str) -> Result<String> {
         let deadline = Instant::now() + OUTPUT_TIMEOUT;
-        while let Some(line) = self.next_line(deadline).with_context(|| format!("waiting for {text:?}"))? {
+        while let Some(line) =
+            self.next_line(deadline).with_context(|| format!("waiting for {text:?}"))?
+        {
             if line.contains(text) {
                 return Ok(line);
             }

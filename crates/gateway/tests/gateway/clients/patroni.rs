@@ -1,4 +1,5 @@
-//! Runs a PostgreSQL primary and a replica under Patroni: on a gateway, and through a conversion of its etcd.
+//! Runs a PostgreSQL primary and a replica under Patroni: on a gateway, and through a conversion of
+//! its etcd.
 
 use std::fs;
 use std::os::unix::fs::chown;
@@ -65,7 +66,8 @@ fn patroni_keeps_its_primary_through_leader_kills_and_replaces_a_dead_one() -> R
     first.wait_for_new_round(IS_PRIMARY)?;
     second.wait_for_new_round(IS_REPLICA)?;
     for (patroni, start) in [&mut first, &mut second].into_iter().zip(startup_lines) {
-        let is_bad = |line: &&String| ["ERROR", "demot", "promot"].iter().any(|word| line.contains(word));
+        let is_bad =
+            |line: &&String| ["ERROR", "demot", "promot"].iter().any(|word| line.contains(word));
         let bad_lines: Vec<_> = patroni.process.output()[start..].iter().filter(is_bad).collect();
         ensure!(bad_lines.is_empty(), "{bad_lines:#?}");
     }
@@ -74,7 +76,9 @@ fn patroni_keeps_its_primary_through_leader_kills_and_replaces_a_dead_one() -> R
 
     drop(first);
     second.process.wait_for("promoted self to leader")?;
-    eventually("a write on the new primary", || second.query("INSERT INTO writes VALUES ('second')").ok())?;
+    eventually("a write on the new primary", || {
+        second.query("INSERT INTO writes VALUES ('second')").ok()
+    })?;
     assert_eq!(second.query("SELECT server FROM writes ORDER BY server")?, "first\nsecond");
     Ok(())
 }
@@ -85,8 +89,7 @@ fn patroni_keeps_running_while_its_etcd_is_converted_and_taken_back() -> Result<
     let programs = require_patroni();
     let mut etcd = Etcd::start(3)?;
     raise_term(&etcd)?;
-    let store =
-        json!({"hosts": Vec::from_iter((0..3).map(|member| format!("127.0.0.1:{}", etcd.port(member))))});
+    let store = json!({"hosts": Vec::from_iter((0..3).map(|member| format!("127.0.0.1:{}", etcd.port(member))))});
     let mut first = Patroni::start("first", &programs, &store, None)?;
     first.process.wait_for(IS_PRIMARY)?;
     let mut second = Patroni::start("second", &programs, &store, None)?;
@@ -122,7 +125,8 @@ fn patroni_keeps_running_while_its_etcd_is_converted_and_taken_back() -> Result<
         let data = etcd.data(member);
         let url = etcd.peer_url(member);
         let members = etcd.initial_cluster();
-        let settings = format!("NAME=m{member} DATA_DIR={} PEER_URL={url} MEMBERS={members}", data.display());
+        let settings =
+            format!("NAME=m{member} DATA_DIR={} PEER_URL={url} MEMBERS={members}", data.display());
         first.shell(&etcd, &format!("{settings}\n{restore}"))?;
     }
     // Without the pause, the primary would demote itself at this point.
@@ -133,7 +137,10 @@ fn patroni_keeps_running_while_its_etcd_is_converted_and_taken_back() -> Result<
     first.wait_for_new_round(IS_PRIMARY)?;
     insert()?;
     let restored = header(&etcd)?;
-    assert_ne!(restored.cluster_id, last.cluster_id, "the term may fall only under a new cluster id");
+    assert_ne!(
+        restored.cluster_id, last.cluster_id,
+        "the term may fall only under a new cluster id"
+    );
     ensure!(restored.revision > last.revision, "{last:?} became {restored:?}");
 
     // This conversion is slow and has no pause, so either server may be the primary afterwards.
@@ -155,10 +162,16 @@ fn patroni_keeps_running_while_its_etcd_is_converted_and_taken_back() -> Result<
 /// Returns the `sh` blocks under `heading` in the guide, and fails unless there are `N` of them.
 fn commands_of_the_guide<const N: usize>(heading: &str) -> Result<[String; N]> {
     let guide = fs::read_to_string(GUIDE)?;
-    let section =
-        guide.split("\n## ").find(|section| section.starts_with(heading)).context("no such section")?;
-    let blocks = section.split("```").filter_map(|block| block.strip_prefix("sh\n")).map(str::to_owned);
-    Vec::from_iter(blocks).try_into().ok().with_context(|| format!("{heading:?} does not have {N} blocks"))
+    let section = guide
+        .split("\n## ")
+        .find(|section| section.starts_with(heading))
+        .context("no such section")?;
+    let blocks =
+        section.split("```").filter_map(|block| block.strip_prefix("sh\n")).map(str::to_owned);
+    Vec::from_iter(blocks)
+        .try_into()
+        .ok()
+        .with_context(|| format!("{heading:?} does not have {N} blocks"))
 }
 
 /// Returns the header of a linearizable read.
@@ -179,7 +192,8 @@ fn raise_term(etcd: &Etcd) -> Result<()> {
     Ok(())
 }
 
-/// Skips the test unless Patroni and PostgreSQL are installed. Returns the directory of PostgreSQL's programs.
+/// Skips the test unless Patroni and PostgreSQL are installed. Returns the directory of
+/// PostgreSQL's programs.
 fn require_patroni() -> PathBuf {
     require_program("patroni");
     postgresql_programs().unwrap_or_else(|| skip_for_missing("PostgreSQL"))
@@ -192,7 +206,8 @@ fn postgresql_programs() -> Option<PathBuf> {
     directory.join("pg_ctl").is_file().then_some(directory)
 }
 
-/// Patroni and its PostgreSQL server. Dropping it stops both as a crash would, without releasing the lock.
+/// Patroni and its PostgreSQL server. Dropping it stops both as a crash would, without releasing
+/// the lock.
 struct Patroni {
     process: Process,
     programs: PathBuf,
@@ -202,7 +217,8 @@ struct Patroni {
 }
 
 impl Patroni {
-    /// Starts Patroni with `store` as its `etcd3` section, and with the CA of `files` in its working directory.
+    /// Starts Patroni with `store` as its `etcd3` section, and with the CA of `files` in its
+    /// working directory.
     fn start(name: &str, programs: &Path, store: &Value, files: Option<&Files>) -> Result<Self> {
         let directory = tempfile::tempdir()?;
         let ports = free_ports(2)?;
@@ -251,10 +267,16 @@ impl Patroni {
         }
         let mut command = unprivileged(Path::new("patroni"), directory.path());
         command.arg(file);
-        Ok(Self { process: Process::start(command)?, programs: programs.to_owned(), directory, ports })
+        Ok(Self {
+            process: Process::start(command)?,
+            programs: programs.to_owned(),
+            directory,
+            ports,
+        })
     }
 
-    /// Runs `script` with the settings that `patronictl` and `etcdctl` need, and fails if one of its commands does.
+    /// Runs `script` with the settings that `patronictl` and `etcdctl` need, and fails if one of
+    /// its commands does.
     fn shell(&self, etcd: &Etcd, script: &str) -> Result<()> {
         let mut shell = Command::new("sh");
         shell.args(["-exc", script]).current_dir(self.directory.path());
@@ -296,7 +318,8 @@ impl Patroni {
 
 impl Drop for Patroni {
     fn drop(&mut self) {
-        // Kill Patroni first, or it would restart PostgreSQL. Either of them may have exited already.
+        // Kill Patroni first, or it would restart PostgreSQL. Either of them may have exited
+        // already.
         let _ = self.process.signal(Signal::KILL);
         let mut stop = unprivileged(&self.programs.join("pg_ctl"), self.directory.path());
         let _ = stop.args(["stop", "--mode=immediate", "--pgdata=data"]).output();

@@ -23,9 +23,14 @@ fn etcd3gw_works_through_a_leader_kill() -> Result<()> {
     run_script("etcd3gw", None, &[], &[])
 }
 
-/// Starts a gateway with `options`, and passes its port and then `arguments` to the script for `module`. If the script
-/// has a `user`, authentication is on.
-fn run_script(module: &str, user: Option<&str>, options: &[String], arguments: &[String]) -> Result<()> {
+/// Starts a gateway with `options`, and passes its port and then `arguments` to the script for
+/// `module`. If the script has a `user`, authentication is on.
+fn run_script(
+    module: &str,
+    user: Option<&str>,
+    options: &[String],
+    arguments: &[String],
+) -> Result<()> {
     // Debian installs modules for its own interpreter, which need not be the first one in `PATH`.
     let has_module = |python: &&str| {
         let import = Command::new(python).args(["-c", &format!("import {module}")]).output();

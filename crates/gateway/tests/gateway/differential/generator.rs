@@ -1,4 +1,5 @@
-//! Makes random requests over few keys, values and leases, so that the requests often affect each other.
+//! Makes random requests over few keys, values and leases, so that the requests often affect each
+//! other.
 
 use bytes::Bytes;
 use kv_gateway::api::*;
@@ -46,7 +47,8 @@ impl Generator {
         choices[self.random.random_range(0..choices.len())]
     }
 
-    /// Returns the result of `make` with a probability of `percent` in 100, and otherwise the default.
+    /// Returns the result of `make` with a probability of `percent` in 100, and otherwise the
+    /// default.
     fn sometimes<T: Default>(&mut self, percent: u32, make: impl FnOnce(&mut Self) -> T) -> T {
         if self.percent(percent) { make(self) } else { T::default() }
     }
@@ -63,7 +65,8 @@ impl Generator {
             100..108 => self.delete().into(),
             108..168 => self.txn(2).into(),
             168..170 => {
-                CompactionRequest { revision: self.any_revision(), physical: self.percent(10) }.into()
+                CompactionRequest { revision: self.any_revision(), physical: self.percent(10) }
+                    .into()
             }
             170..182 => self.grant().into(),
             182..185 => LeaseRevokeRequest { id: self.lease() }.into(),
@@ -74,11 +77,16 @@ impl Generator {
         }
     }
 
-    /// Returns a request that is just within or just beyond a limit, or that has an undefined enum value.
+    /// Returns a request that is just within or just beyond a limit, or that has an undefined enum
+    /// value.
     fn at_a_limit(&mut self) -> Request {
         let read = RangeRequest { key: "a".into(), ..Default::default() };
-        let reads =
-            |count| vec![RequestOp { request_range: Some(read.clone().into()), ..Default::default() }; count];
+        let reads = |count| {
+            vec![
+                RequestOp { request_range: Some(read.clone().into()), ..Default::default() };
+                count
+            ]
+        };
         let count = self.random.random_range(127..=129);
         match self.random.random_range(0..9) {
             0 => TxnRequest { success: reads(count), ..Default::default() }.into(),
@@ -86,13 +94,17 @@ impl Generator {
             2 => TxnRequest { compare: vec![self.compare(); count], ..Default::default() }.into(),
             3 => {
                 let nested = TxnRequest { success: reads(count - 1), ..Default::default() };
-                let success = vec![RequestOp { request_txn: Some(nested.into()), ..Default::default() }];
+                let success =
+                    vec![RequestOp { request_txn: Some(nested.into()), ..Default::default() }];
                 TxnRequest { success, ..Default::default() }.into()
             }
             4 => TxnRequest { failure: vec![RequestOp::default()], ..Default::default() }.into(),
-            5 => {
-                PutRequest { key: "a".into(), value: vec![0; 1_600_000].into(), ..Default::default() }.into()
+            5 => PutRequest {
+                key: "a".into(),
+                value: vec![0; 1_600_000].into(),
+                ..Default::default()
             }
+            .into(),
             6 => PutRequest { key: vec![b'k'; 4097].into(), ..Default::default() }.into(),
             7 => RangeRequest { sort_order: 3, ..read }.into(),
             _ => RangeRequest { sort_target: 5, ..read }.into(),
@@ -141,7 +153,8 @@ impl Generator {
         RangeRequest {
             key,
             range_end,
-            limit: self.sometimes(40, |this| this.pick(&[-1, 1, 1, 2, 3, 5, i64::from(u32::MAX) + 2])),
+            limit: self
+                .sometimes(40, |this| this.pick(&[-1, 1, 1, 2, 3, 5, i64::from(u32::MAX) + 2])),
             revision: self.sometimes(25, Self::any_revision),
             sort_order: self.sometimes(50, |this| this.random.random_range(1..=2)),
             sort_target: self.sometimes(40, |this| this.random.random_range(1..=4)),
@@ -226,7 +239,8 @@ impl Generator {
         WatchCreateRequest {
             key,
             range_end,
-            start_revision: self.sometimes(75, |this| this.any_revision() + this.pick(&[0, 0, 0, 5])),
+            start_revision: self
+                .sometimes(75, |this| this.any_revision() + this.pick(&[0, 0, 0, 5])),
             // Periodic progress depends on time, so it cannot be compared.
             progress_notify: false,
             filters: self.sometimes(40, |this| vec![this.random.random_range(0..=2)]),

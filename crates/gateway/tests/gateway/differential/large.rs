@@ -1,4 +1,5 @@
-//! Compares results that exceed one response of a node, which random requests are too small to reach.
+//! Compares results that exceed one response of a node, which random requests are too small to
+//! reach.
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
@@ -35,8 +36,13 @@ fn compare<R: Rpc<Response: Serialize> + Serialize>(
 }
 
 fn put(key: impl Into<Bytes>, value: impl Into<Bytes>, lease: i64) -> RequestOp {
-    let put =
-        PutRequest { key: key.into(), value: value.into(), lease, prev_kv: true, ..PutRequest::default() };
+    let put = PutRequest {
+        key: key.into(),
+        value: value.into(),
+        lease,
+        prev_kv: true,
+        ..PutRequest::default()
+    };
     RequestOp { request_put: Some(put.into()), ..RequestOp::default() }
 }
 
@@ -69,16 +75,27 @@ fn results_above_3_mib_are_the_same_as_from_etcd() -> Result<()> {
         }
         compare(servers, &txn([read(&all)]), is_json)?;
         let one_key = DeleteRangeRequest { key: "b".into(), range_end: "c".into(), prev_kv: true };
-        let deletion = RequestOp { request_delete_range: Some(one_key.into()), ..RequestOp::default() };
-        let nested =
-            RequestOp { request_txn: Some(txn([deletion, read(&all)]).into()), ..RequestOp::default() };
-        compare(servers, &txn([put("a", "new", 0), read(&newest), nested, put("h", "later", 0)]), is_json)?;
+        let deletion =
+            RequestOp { request_delete_range: Some(one_key.into()), ..RequestOp::default() };
+        let nested = RequestOp {
+            request_txn: Some(txn([deletion, read(&all)]).into()),
+            ..RequestOp::default()
+        };
+        compare(
+            servers,
+            &txn([put("a", "new", 0), read(&newest), nested, put("h", "later", 0)]),
+            is_json,
+        )?;
         compare(servers, &delete, is_json)?;
     }
 
     compare(servers, &LeaseGrantRequest { id: 7, ttl: 600 }, false)?;
     for batch in 0..8 {
-        compare(servers, &txn((0..100).map(|number| put(format!("{batch}{number:04000}"), "", 7))), false)?;
+        compare(
+            servers,
+            &txn((0..100).map(|number| put(format!("{batch}{number:04000}"), "", 7))),
+            false,
+        )?;
     }
     compare(servers, &LeaseTimeToLiveRequest { id: 7, keys: true }, false)
 }

@@ -54,11 +54,15 @@ fn transcript(port: u16, is_json: bool) -> Result<Vec<Value>> {
     log.record(&other.call(&LeaseTimeToLiveRequest { id, keys: false })?.granted_ttl);
     log.call(LeaseRevokeRequest { id })?;
 
-    let campaign =
-        |lease, value: &'static str| CampaignRequest { name: name.clone(), lease, value: value.into() };
+    let campaign = |lease, value: &'static str| CampaignRequest {
+        name: name.clone(),
+        lease,
+        value: value.into(),
+    };
     log.call(LeaderRequest { name: name.clone() })?;
     log.call(campaign(99, "unknown lease"))?;
-    let leader: LeaderKey = serde_json::from_value(log.call(campaign(10, "first"))?["leader"].take())?;
+    let leader: LeaderKey =
+        serde_json::from_value(log.call(campaign(10, "first"))?["leader"].take())?;
     let mut observer = other.open()?;
     other.send(&mut observer, &ObserveRequest { name: name.clone() })?;
     log.record(&other.receive(&mut observer)?);

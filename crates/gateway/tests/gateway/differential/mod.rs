@@ -1,8 +1,9 @@
 //! Sends the same random requests to a gateway and to etcd, and requires equal responses.
 //!
-//! Both responses are compared in their JSON form, without cluster ids, member ids, terms and remaining TTLs.
-//! `rules` lists every other difference that is allowed, and the test prints how often each one occurred.
-//! `DIFFERENTIAL_REQUESTS` sets the number of requests, and `DIFFERENTIAL_SEED` selects them.
+//! Both responses are compared in their JSON form, without cluster ids, member ids, terms and
+//! remaining TTLs. `rules` lists every other difference that is allowed, and the test prints how
+//! often each one occurred. `DIFFERENTIAL_REQUESTS` sets the number of requests, and
+//! `DIFFERENTIAL_SEED` selects them.
 
 pub(crate) mod generator;
 mod large;
@@ -17,7 +18,9 @@ use std::env;
 
 use anyhow::{Context, Result, ensure};
 use generator::Generator;
-use kv_gateway::api::{LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, Request, Rpc, TxnRequest};
+use kv_gateway::api::{
+    LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, Request, Rpc, TxnRequest,
+};
 use serde::Serialize;
 use serde_json::Value;
 use server::Server;
@@ -48,8 +51,8 @@ fn random_requests_get_the_same_responses_as_from_etcd() -> Result<()> {
     while run.requests < requests {
         run.round().with_context(|| {
             format!(
-                "request {} failed. Replay it with:\nDIFFERENTIAL_SEED={seed} DIFFERENTIAL_REQUESTS={requests} \
-                 cargo test --test gateway differential",
+                "request {} failed. Replay it with:\nDIFFERENTIAL_SEED={seed} \
+                 DIFFERENTIAL_REQUESTS={requests} cargo test --test gateway differential",
                 run.requests
             )
         })?;
@@ -60,7 +63,8 @@ fn random_requests_get_the_same_responses_as_from_etcd() -> Result<()> {
 }
 
 fn variable(name: &str, default: u64) -> Result<u64> {
-    env::var(name).map_or(Ok(default), |text| text.parse().with_context(|| format!("{name} is not a number")))
+    env::var(name)
+        .map_or(Ok(default), |text| text.parse().with_context(|| format!("{name} is not a number")))
 }
 
 /// The two servers, which hold the same data between any two requests.
@@ -92,7 +96,8 @@ impl Run {
                     self.exchange(&request, &for_etcd).map(drop)
                 }
                 Request::Compact(request) => {
-                    // etcd looks up `prev_kv` when it sends an event, so a compaction must not overtake that.
+                    // etcd looks up `prev_kv` when it sends an event, so a compaction must not
+                    // overtake that.
                     watches.compare_events(self)?;
                     if self.exchange(&request, &request)?[0]["error"].is_null() {
                         self.generator.compacted = request.revision;
@@ -131,7 +136,8 @@ impl Run {
         }
     }
 
-    /// Compares a grant whose lease must not stay, because it would expire or has a different id in each server.
+    /// Compares a grant whose lease must not stay, because it would expire or has a different id in
+    /// each server.
     fn grant_and_revoke(&mut self, request: LeaseGrantRequest) -> Result<()> {
         let responses = self.exchange(&request, &request)?;
         for (server, response) in [&mut self.gateway, &mut self.etcd].into_iter().zip(responses) {
@@ -141,11 +147,15 @@ impl Run {
         Ok(())
     }
 
-    fn compare<R: Rpc<Response: Serialize> + Serialize + Clone>(&mut self, request: R) -> Result<()> {
+    fn compare<R: Rpc<Response: Serialize> + Serialize + Clone>(
+        &mut self,
+        request: R,
+    ) -> Result<()> {
         self.exchange(&request, &request).map(drop)
     }
 
-    /// Sends a request to both servers and compares the responses. Returns the gateway's and then etcd's.
+    /// Sends a request to both servers and compares the responses. Returns the gateway's and then
+    /// etcd's.
     fn exchange<R: Rpc<Response: Serialize> + Serialize + Clone>(
         &mut self,
         message: &R,
@@ -160,7 +170,8 @@ impl Run {
             return Ok([ours, Value::Null]);
         }
         let theirs = self.etcd.call(for_etcd, is_json)?;
-        self.generator.revision = self.generator.revision.max(number(&theirs["header"]["revision"]));
+        self.generator.revision =
+            self.generator.revision.max(number(&theirs["header"]["revision"]));
         if let Some(error) = theirs["error"].as_str() {
             self.count(format!("error: {error}"), 1);
         }
@@ -170,14 +181,20 @@ impl Run {
         Ok([ours, theirs])
     }
 
-    /// Returns whether a rule allows the gateway to reject `request` with `response` although etcd would not.
+    /// Returns whether a rule allows the gateway to reject `request` with `response` although etcd
+    /// would not.
     fn is_intended_rejection(&mut self, request: &Request, response: &Value) -> bool {
         let rule = rules::REJECTIONS.iter().find(|rule| (rule.applies)(request, response));
         rule.inspect(|rule| self.count(format!("rule: {}", rule.name), 1)).is_some()
     }
 
     /// Fails if two responses differ by more than the rules allow.
-    fn require_equal(&mut self, request: &Request, mut ours: Value, mut theirs: Value) -> Result<()> {
+    fn require_equal(
+        &mut self,
+        request: &Request,
+        mut ours: Value,
+        mut theirs: Value,
+    ) -> Result<()> {
         remove_identifiers(&mut ours);
         remove_identifiers(&mut theirs);
         for rule in rules::ADJUSTMENTS {
@@ -208,7 +225,9 @@ fn remove_identifiers(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(remove_identifiers),
         Value::Object(fields) => {
-            fields.retain(|name, _| !["cluster_id", "member_id", "raft_term"].contains(&name.as_str()));
+            fields.retain(|name, _| {
+                !["cluster_id", "member_id", "raft_term"].contains(&name.as_str())
+            });
             if let (Some(granted), Some(remaining)) = (fields.get("grantedTTL"), fields.get("TTL"))
                 && (1..=number(granted)).contains(&number(remaining))
             {

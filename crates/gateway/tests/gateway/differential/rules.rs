@@ -1,4 +1,5 @@
-//! The intended differences between the gateway and etcd 3.5. `docs/operating/etcd.md` lists them for users.
+//! The intended differences between the gateway and etcd 3.5. `docs/operating/etcd.md` lists them
+//! for users.
 
 use kv_gateway::api::*;
 use kvstore_core::wire::MAX_KEY_BYTES;
@@ -7,7 +8,8 @@ use serde_json::Value;
 use super::generator::Generator;
 use super::number;
 
-/// A kind of request that only the gateway rejects. It is not sent to etcd, so that the data stays equal.
+/// A kind of request that only the gateway rejects. It is not sent to etcd, so that the data stays
+/// equal.
 pub(super) struct Rejection {
     pub(super) name: &'static str,
     /// Takes a request and the gateway's response.
@@ -23,7 +25,8 @@ pub(super) const REJECTIONS: &[Rejection] = &[
                 && response["code"] == Code::INVALID_ARGUMENT.0
         },
     },
-    // The gateway responds as etcd 3.6 does. etcd 3.5 ignores an undefined order, and crashes on such a target.
+    // The gateway responds as etcd 3.6 does. etcd 3.5 ignores an undefined order, and crashes on
+    // such a target.
     Rejection {
         name: "an undefined sort option is rejected",
         applies: |request, response| {
@@ -39,7 +42,8 @@ pub(super) const REJECTIONS: &[Rejection] = &[
                 && response["cancel_reason"] == *Status::COMPACTED.message
         },
     },
-    // etcd forbids a put of a key that the same transaction deletes, but its check misses two cases.
+    // etcd forbids a put of a key that the same transaction deletes, but its check misses two
+    // cases.
     Rejection {
         name: "every put inside a deleted range is rejected",
         applies: |request, response| {
@@ -49,15 +53,18 @@ pub(super) const REJECTIONS: &[Rejection] = &[
     },
 ];
 
-/// Returns whether a put is inside a delete that has no end, or both are in nested transactions and the put is first.
+/// Returns whether a put is inside a delete that has no end, or both are in nested transactions and
+/// the put is first.
 fn has_overlap_that_etcd_misses(txn: &TxnRequest) -> bool {
     let overlaps = |branch: &[RequestOp], first: usize, second: usize| {
-        let are_nested_in_order =
-            first < second && branch[first].request_txn.is_some() && branch[second].request_txn.is_some();
+        let are_nested_in_order = first < second
+            && branch[first].request_txn.is_some()
+            && branch[second].request_txn.is_some();
         let puts = leaves(&branch[first]).into_iter().filter_map(|leaf| leaf.request_put.as_ref());
         puts.into_iter().any(|put| {
-            let mut deletes =
-                leaves(&branch[second]).into_iter().filter_map(|leaf| leaf.request_delete_range.as_ref());
+            let mut deletes = leaves(&branch[second])
+                .into_iter()
+                .filter_map(|leaf| leaf.request_delete_range.as_ref());
             deletes.any(|delete| match &delete.range_end[..] {
                 b"\0" => delete.key <= put.key,
                 b"" => are_nested_in_order && delete.key == put.key,
@@ -67,13 +74,12 @@ fn has_overlap_that_etcd_misses(txn: &TxnRequest) -> bool {
     };
     [&txn.success, &txn.failure].into_iter().any(|branch| {
         let positions = 0..branch.len();
-        positions
-            .clone()
-            .any(|put| positions.clone().any(|delete| put != delete && overlaps(branch, put, delete)))
-            || branch
-                .iter()
-                .filter_map(|operation| operation.request_txn.as_deref())
-                .any(has_overlap_that_etcd_misses)
+        positions.clone().any(|put| {
+            positions.clone().any(|delete| put != delete && overlaps(branch, put, delete))
+        }) || branch
+            .iter()
+            .filter_map(|operation| operation.request_txn.as_deref())
+            .any(has_overlap_that_etcd_misses)
     })
 }
 
@@ -85,7 +91,8 @@ fn leaves(operation: &RequestOp) -> Vec<&RequestOp> {
     }
 }
 
-/// A kind of range that etcd gets wrong. etcd receives an equivalent one, so that the results can still be compared.
+/// A kind of range that etcd gets wrong. etcd receives an equivalent one, so that the results can
+/// still be compared.
 pub(super) struct Rewrite {
     pub(super) name: &'static str,
     /// Takes a range and whether it is in a transaction. Returns whether it changed the range.
@@ -93,7 +100,8 @@ pub(super) struct Rewrite {
 }
 
 pub(super) const REWRITES: &[Rewrite] = &[
-    // A sort target without an order means ascending. But etcd then sorts only the first `limit` + 1 keys.
+    // A sort target without an order means ascending. But etcd then sorts only the first `limit` +
+    // 1 keys.
     Rewrite {
         name: "a range with a sort target but no order is sorted before the limit applies",
         apply: |range, _| {
@@ -103,17 +111,21 @@ pub(super) const REWRITES: &[Rewrite] = &[
                 && replace(&mut range.sort_order, SortOrder::Ascend as i32)
         },
     },
-    // A negative revision means the current one. But in a transaction, etcd reports it as compacted.
+    // A negative revision means the current one. But in a transaction, etcd reports it as
+    // compacted.
     Rewrite {
         name: "a negative revision also means the current one in a transaction",
-        apply: |range, is_in_txn| is_in_txn && range.revision < 0 && replace(&mut range.revision, 0),
+        apply: |range, is_in_txn| {
+            is_in_txn && range.revision < 0 && replace(&mut range.revision, 0)
+        },
     },
 ];
 
 /// A way in which two responses may differ.
 pub(super) struct Adjustment {
     pub(super) name: &'static str,
-    /// Removes the difference from the gateway's response and etcd's, and returns whether there was one.
+    /// Removes the difference from the gateway's response and etcd's, and returns whether there was
+    /// one.
     pub(super) apply: fn(&Request, &Generator, &mut Value, &mut Value) -> bool,
 }
 
@@ -166,6 +178,7 @@ fn replace<T: PartialEq>(field: &mut T, value: T) -> bool {
     std::mem::replace(field, value) != *field
 }
 
-/// etcd reserves the id of a watch that it has cancelled until the client cancels the watch too. So the test sends
-/// that request to etcd only.
-pub(super) const COMPACTED_ID_IS_FREE: &str = "the id of a compacted watch is free without a cancel request";
+/// etcd reserves the id of a watch that it has cancelled until the client cancels the watch too. So
+/// the test sends that request to etcd only.
+pub(super) const COMPACTED_ID_IS_FREE: &str =
+    "the id of a compacted watch is free without a cancel request";

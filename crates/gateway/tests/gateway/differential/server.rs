@@ -45,7 +45,8 @@ impl Server {
         }
         if status != 200 {
             response["http_status"] = status.into();
-            // Debian builds etcd with a newer JSON proxy than etcd's releases have, which sends only `message`.
+            // Debian builds etcd with a newer JSON proxy than etcd's releases have, which sends
+            // only `message`.
             if response["error"].is_null() {
                 response["error"] = response["message"].clone();
             }
@@ -55,10 +56,14 @@ impl Server {
 
     /// Returns the HTTP status and the body.
     fn post(&mut self, path: &str, body: &str) -> Result<(u16, Vec<u8>)> {
-        let head = format!("POST /v3/{path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: {}", body.len());
+        let head = format!(
+            "POST /v3/{path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: {}",
+            body.len()
+        );
         self.http.get_mut().write_all(format!("{head}\r\n\r\n{body}").as_bytes())?;
         let head = self.read_until_empty_line()?;
-        let status = head.first().and_then(|line| line.split(' ').nth(1)).context("no status")?.parse()?;
+        let status =
+            head.first().and_then(|line| line.split(' ').nth(1)).context("no status")?.parse()?;
         let header = |name| head.iter().find_map(|line| line.strip_prefix(name));
         let mut body = Vec::new();
         if let Some(length) = header("content-length: ") {

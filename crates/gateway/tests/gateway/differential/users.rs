@@ -1,6 +1,8 @@
-//! Compares the verdicts on users' calls with those of etcd 3.5.30, which checks more than the etcd of the other tests.
+//! Compares the verdicts on users' calls with those of etcd 3.5.30, which checks more than the etcd
+//! of the other tests.
 //!
-//! The last table of `docs/reference/users.md` lists the intended differences, and the tests here run etcd through each.
+//! The last table of `docs/reference/users.md` lists the intended differences, and the tests here
+//! run etcd through each.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -18,22 +20,29 @@ use crate::certificates::{Files, words};
 use crate::harness::{Etcd, Gateway};
 use crate::session::{CHEAP_HASHES, Call, Session};
 
-/// The program that `.ci/fetch strict-etcd` downloads. It is etcd 3.5.30, or whatever has replaced that in Debian sid.
+/// The program that `.ci/fetch strict-etcd` downloads. It is etcd 3.5.30, or whatever has replaced
+/// that in Debian sid.
 const STRICT_ETCD: &str = "etcd-strict";
 
 const DEFAULT_REQUESTS: u64 = 1_000;
 const USERS: [&str; 4] = ["root", "alice", "bob", "carol"];
 const ROLES: [&str; 3] = ["red", "green", "blue"];
-/// The ranges of the grants, which overlap and touch. The last three are invalid. The valid ones have different first
-/// keys, because etcd could otherwise fail to replace a grant.
-const RANGES: [&str; 13] =
-    ["\0 b", "\0\0 \0", "a", "a\0 a/2", "a/ a0", "a/1", "a/2 c", "a0 b/1", "b \0", "c", "c a", "b b", " a"];
+/// The ranges of the grants, which overlap and touch. The last three are invalid. The valid ones
+/// have different first keys, because etcd could otherwise fail to replace a grant.
+const RANGES: [&str; 13] = [
+    "\0 b", "\0\0 \0", "a", "a\0 a/2", "a/ a0", "a/1", "a/2 c", "a0 b/1", "b \0", "c", "c a",
+    "b b", " a",
+];
 
 type Outcome = Result<Value, Status>;
 
 /// Skips the calling test unless [`STRICT_ETCD`] is in `PATH` and has the right version.
 fn require_strict_etcd() {
-    if !Command::new(STRICT_ETCD).arg("--version").output().is_ok_and(|output| output.status.success()) {
+    if !Command::new(STRICT_ETCD)
+        .arg("--version")
+        .output()
+        .is_ok_and(|output| output.status.success())
+    {
         testkit::skip(&format!(
             "{STRICT_ETCD} is not in PATH (run `PATH=$(.ci/fetch strict-etcd)/bin:$PATH`)"
         ));
@@ -51,7 +60,8 @@ struct Servers {
 impl Servers {
     fn start() -> Result<Self> {
         require_strict_etcd();
-        let cluster = bootstrapped_with(1, &[&CALM[..], &CHEAP_HASHES, &["--unsafe-no-fsync"]].concat())?;
+        let cluster =
+            bootstrapped_with(1, &[&CALM[..], &CHEAP_HASHES, &["--unsafe-no-fsync"]].concat())?;
         let gateway = Gateway::start(&cluster)?;
         let etcd = Etcd::start_program(STRICT_ETCD, 1, &CHEAP_HASHES, None)?;
         Ok(Self {
@@ -83,9 +93,9 @@ impl Servers {
 
     /// Returns the text of each server's error, or `ok`.
     fn verdicts(&mut self, command: &str) -> [String; 2] {
-        self.sessions
-            .each_mut()
-            .map(|session| session.run(command).map_or_else(|error| error.message.into(), |()| "ok".into()))
+        self.sessions.each_mut().map(|session| {
+            session.run(command).map_or_else(|error| error.message.into(), |()| "ok".into())
+        })
     }
 }
 
@@ -124,12 +134,16 @@ fn random_calls_of_random_users_get_the_same_verdicts_as_from_etcd() -> Result<(
     run.counts.iter().for_each(|(name, count)| println!("{count:>8}  {name}"));
     ensure!(
         run.differences.is_empty(),
-        "{}\nThe first difference may have caused the others. Replay them with:\nDIFFERENTIAL_SEED={seed} \
-         DIFFERENTIAL_REQUESTS={requests} cargo test --test gateway differential::users",
+        "{}\nThe first difference may have caused the others. Replay them \
+         with:\nDIFFERENTIAL_SEED={seed} DIFFERENTIAL_REQUESTS={requests} cargo test --test \
+         gateway differential::users",
         run.differences.join("\n")
     );
     for verdict in ["allowed", "denied"] {
-        ensure!(run.counts.contains_key(&format!("Txn: {verdict}")), "no user's transaction was {verdict}");
+        ensure!(
+            run.counts.contains_key(&format!("Txn: {verdict}")),
+            "no user's transaction was {verdict}"
+        );
     }
     Ok(())
 }
@@ -140,7 +154,8 @@ struct Password {
     has_token: bool,
 }
 
-/// The state of the random test. The servers have the same keys, leases and users between any two calls.
+/// The state of the random test. The servers have the same keys, leases and users between any two
+/// calls.
 struct Run {
     servers: Servers,
     generator: Generator,
@@ -157,16 +172,22 @@ struct Run {
 impl Run {
     fn step(&mut self, step: u64) {
         if !self.is_enabled && self.generator.percent(20) {
-            for command in [&format!("user add root p{step}"), "user grant-role root root", "auth enable"] {
+            for command in
+                [&format!("user add root p{step}"), "user grant-role root root", "auth enable"]
+            {
                 self.compare("root", &Call::parse(command));
             }
         }
         let (caller, call) = if self.generator.percent(20) {
             ("root", self.auth_call(step))
         } else {
-            let callers =
-                if self.generator.percent(80) { &USERS[1..] } else { &["root", "anonymous", "forger"] };
-            let call = if self.generator.percent(10) { self.auth_call(step) } else { self.other_call() };
+            let callers = if self.generator.percent(80) {
+                &USERS[1..]
+            } else {
+                &["root", "anonymous", "forger"]
+            };
+            let call =
+                if self.generator.percent(10) { self.auth_call(step) } else { self.other_call() };
             (self.generator.pick(callers), call)
         };
         if let Some(Password { text, has_token: false }) = self.passwords.get(caller)
@@ -222,7 +243,9 @@ impl Run {
             ),
             _ => match random.request() {
                 Request::Range(request) => Call(Method::Range, json!(request)),
-                Request::Put(request) if request.value.len() < 100 => Call(Method::Put, json!(request)),
+                Request::Put(request) if request.value.len() < 100 => {
+                    Call(Method::Put, json!(request))
+                }
                 Request::DeleteRange(request) => Call(Method::DeleteRange, json!(request)),
                 Request::Txn(request) => Call(Method::Txn, json!(request)),
                 Request::Compact(request) => Call(Method::Compact, json!(request)),
@@ -239,7 +262,8 @@ impl Run {
         call
     }
 
-    /// Sends a call to both servers. The verdicts must be equal, and so must the responses of the Auth service.
+    /// Sends a call to both servers. The verdicts must be equal, and so must the responses of the
+    /// Auth service.
     fn compare(&mut self, caller: &'static str, call: &Call) {
         let method = call.0;
         let request = call.request();
@@ -267,11 +291,14 @@ impl Run {
                 Some(name) => format!("rule: {name}"),
                 None => {
                     let name = format!(
-                        "{method:?} (JSON: {is_json}): the gateway has {ours:?}, etcd has {theirs:?}"
+                        "{method:?} (JSON: {is_json}): the gateway has {ours:?}, etcd has \
+                         {theirs:?}"
                     );
                     if !self.counts.contains_key(&name) {
-                        self.differences
-                            .push(format!("{name}\n    {caller} sent {:.3000}", call.1.to_string()));
+                        self.differences.push(format!(
+                            "{name}\n    {caller} sent {:.3000}",
+                            call.1.to_string()
+                        ));
                     }
                     name
                 }
@@ -291,7 +318,8 @@ impl Run {
 
     /// Keeps track of which users can log in.
     fn on_success(&mut self, request: Request) {
-        let mut set = |name, text, has_token| _ = self.passwords.insert(name, Password { text, has_token });
+        let mut set =
+            |name, text, has_token| _ = self.passwords.insert(name, Password { text, has_token });
         match request {
             Request::UserAdd(request) => set(request.name, request.password, false),
             Request::UserChangePassword(request) => set(request.name, request.password, false),
@@ -307,7 +335,8 @@ impl Run {
     }
 }
 
-/// Removes the revisions that the servers treat differently for any caller. `rules` describes those differences.
+/// Removes the revisions that the servers treat differently for any caller. `rules` describes those
+/// differences.
 fn remove_negative_revisions(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(remove_negative_revisions),
@@ -321,8 +350,8 @@ fn remove_negative_revisions(value: &mut Value) {
     }
 }
 
-/// Replaces each range that ends before its start with one that ends at its start. Both are empty, but etcd's verdict on
-/// the first kind depends on the shape of its tree of grants.
+/// Replaces each range that ends before its start with one that ends at its start. Both are empty,
+/// but etcd's verdict on the first kind depends on the shape of its tree of grants.
 fn replace_inverted_ranges(value: &mut Value) {
     let bytes = |name| BASE64_STANDARD.decode(value[name].as_str()?).ok();
     if let (Some(key), Some(end)) = (bytes("key"), bytes("range_end"))
@@ -338,14 +367,16 @@ fn replace_inverted_ranges(value: &mut Value) {
     }
 }
 
-/// Returns the name of the rule that allows two outcomes to differ. No such call has changed either server.
+/// Returns the name of the rule that allows two outcomes to differ. No such call has changed either
+/// server.
 fn intended_difference(
     request: &Request,
     is_json: bool,
     ours: &Outcome,
     theirs: &Outcome,
 ) -> Option<&'static str> {
-    let lacks_user = |error: &Status| [Status::USER_EMPTY, Status::INVALID_AUTH_TOKEN].contains(error);
+    let lacks_user =
+        |error: &Status| [Status::USER_EMPTY, Status::INVALID_AUTH_TOKEN].contains(error);
     let is_denied = |error: &Status| *error == Status::PERMISSION_DENIED;
     let is_invalid = |error: &Status| {
         [Status::DUPLICATE_KEY, Status::LEASE_TTL_TOO_LARGE].contains(error)
@@ -376,12 +407,16 @@ fn intended_difference(
             Request::Defragment(_) | Request::Snapshot(_) | Request::Hash(_) | Request::HashKv(_),
             Err(ours),
             Err(theirs),
-        ) if *theirs == Status::new(Code::UNKNOWN, ours.message.replace("etcdserver: ", "auth: ")) => {
+        ) if *theirs
+            == Status::new(Code::UNKNOWN, ours.message.replace("etcdserver: ", "auth: ")) =>
+        {
             "maintenance calls fail with the usual codes and texts"
         }
         (_, Err(ours), Err(theirs))
             if [ours, theirs].into_iter().any(is_invalid)
-                && [ours, theirs].into_iter().any(|error| lacks_user(error) || is_denied(error)) =>
+                && [ours, theirs]
+                    .into_iter()
+                    .any(|error| lacks_user(error) || is_denied(error)) =>
         {
             "a request that is both invalid and forbidden can get either error"
         }
@@ -402,9 +437,13 @@ fn intended_difference(
 
 #[test]
 fn documented_differences_in_verdicts_are_real() -> Result<()> {
-    let [denied, invalid, no_user, failed] =
-        [Status::PERMISSION_DENIED, Status::INVALID_AUTH_TOKEN, Status::USER_EMPTY, Status::AUTH_FAILED]
-            .map(|status| status.message);
+    let [denied, invalid, no_user, failed] = [
+        Status::PERMISSION_DENIED,
+        Status::INVALID_AUTH_TOKEN,
+        Status::USER_EMPTY,
+        Status::AUTH_FAILED,
+    ]
+    .map(|status| status.message);
     let [denied, invalid, no_user, failed] = [&*denied, &*invalid, &*no_user, &*failed];
     let mut servers = Servers::start()?;
     let root = servers.tokens();
@@ -423,7 +462,11 @@ fn documented_differences_in_verdicts_are_real() -> Result<()> {
     assert_eq!(servers.verdicts("watch a \0"), [denied, "ok"]);
     assert_eq!(servers.verdicts("watch z y"), ["mvcc: watcher range is empty", denied]);
     assert_eq!(servers.verdicts("get b1 a"), ["ok", denied]);
-    assert_eq!(servers.verdicts("put b1"), [denied, "ok"], "the last grant should replace the one before");
+    assert_eq!(
+        servers.verdicts("put b1"),
+        [denied, "ok"],
+        "the last grant should replace the one before"
+    );
 
     let user = servers.tokens();
     let mut watches = [servers.sessions[0].watch("a")?, servers.sessions[1].watch("a")?];
@@ -434,7 +477,11 @@ fn documented_differences_in_verdicts_are_real() -> Result<()> {
         [None, Some(1)]
     );
     servers.use_tokens(user);
-    assert_eq!(servers.verdicts("get b"), ["ok", invalid], "the password was set to its current value");
+    assert_eq!(
+        servers.verdicts("get b"),
+        ["ok", invalid],
+        "the password was set to its current value"
+    );
 
     servers.use_tokens([None, None]);
     let empty_txn = Call(Method::Txn, json!({}));
@@ -461,10 +508,15 @@ fn etcd_issues_jwts_and_rejects_a_common_name_in_json() -> Result<()> {
     require_strict_etcd();
     let files = Files::new();
     let options = files.options(
-        "--cert-file @sec1.crt --key-file @sec1.key --trusted-ca-file @trusted.crt --client-cert-auth --bcrypt-cost 4 \
-         --auth-token jwt,priv-key=@rsa.key,sign-method=RS256",
+        "--cert-file @sec1.crt --key-file @sec1.key --trusted-ca-file @trusted.crt \
+         --client-cert-auth --bcrypt-cost 4 --auth-token jwt,priv-key=@rsa.key,sign-method=RS256",
     );
-    let etcd = Etcd::start_program(STRICT_ETCD, 1, &words(&options), Some(files.of_client(Some("alice"))))?;
+    let etcd = Etcd::start_program(
+        STRICT_ETCD,
+        1,
+        &words(&options),
+        Some(files.of_client(Some("alice"))),
+    )?;
     let token = Session::enable(etcd.client()?)?.token.context("no token")?;
     assert_eq!(token.split('.').count(), 3, "{token}");
     assert_eq!(Session::anonymous(etcd.client()?).run("user list"), Err(Status::USER_NOT_FOUND));

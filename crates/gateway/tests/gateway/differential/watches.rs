@@ -1,7 +1,7 @@
 //! Runs the same watches on both servers, and compares what each watch receives.
 //!
-//! The servers may group events into responses differently, and may interleave the watches of a stream
-//! differently. So the test compares one flat list for each watch.
+//! The servers may group events into responses differently, and may interleave the watches of a
+//! stream differently. So the test compares one flat list for each watch.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,9 +31,12 @@ impl Watches {
         let mut watches = Self { ours, theirs, open: BTreeMap::new() };
         for _ in 0..WATCHES_PER_STREAM {
             let create = run.generator.watch();
-            // Wait for the end of a watch that starts too early, so that its id is free in both servers.
-            let is_compacted = create.start_revision != 0 && create.start_revision < run.generator.compacted;
-            let request = WatchRequest { create_request: Some(create.clone()), ..Default::default() };
+            // Wait for the end of a watch that starts too early, so that its id is free in both
+            // servers.
+            let is_compacted =
+                create.start_revision != 0 && create.start_revision < run.generator.compacted;
+            let request =
+                WatchRequest { create_request: Some(create.clone()), ..Default::default() };
             let response = watches.exchange(run, &request, |response| response.created)?;
             if !response.canceled {
                 watches.open.insert(response.watch_id, create);
@@ -52,7 +55,8 @@ impl Watches {
 
     /// Compares all events up to the current revision.
     pub(super) fn compare_events(&mut self, run: &mut Run) -> Result<()> {
-        // etcd ignores a progress request while a watch is behind. So put and delete a key of each watch, and read up to that event.
+        // etcd ignores a progress request while a watch is behind. So put and delete a key of each
+        // watch, and read up to that event.
         let first_key = |watch: &WatchCreateRequest| watch.key.clone().max("\0".into());
         let keys: BTreeSet<Bytes> = self.open.values().map(first_key).collect();
         let mut puts = TxnRequest::default();
@@ -61,9 +65,10 @@ impl Watches {
             let put = PutRequest { key: key.clone(), ..Default::default() };
             puts.success.push(RequestOp { request_put: Some(put.into()), ..Default::default() });
             let delete = DeleteRangeRequest { key, ..Default::default() };
-            deletes
-                .success
-                .push(RequestOp { request_delete_range: Some(delete.into()), ..Default::default() });
+            deletes.success.push(RequestOp {
+                request_delete_range: Some(delete.into()),
+                ..Default::default()
+            });
         }
         run.compare(puts)?;
         run.compare(deletes)?;
@@ -102,16 +107,20 @@ impl Watches {
         }
         run.etcd.grpc.send(&mut self.theirs.stream, request)?;
         let theirs = self.theirs.take(&mut run.etcd.grpc, is_response).with_context(context)?;
-        run.require_equal(&request.clone().into(), to_json(&ours), to_json(&theirs)).with_context(context)?;
+        run.require_equal(&request.clone().into(), to_json(&ours), to_json(&theirs))
+            .with_context(context)?;
         Ok(theirs)
     }
 
     /// Compares what one watch receives until it has an event at `revision`, or ends.
     fn compare_watch(&mut self, run: &mut Run, id: i64, revision: i64) -> Result<()> {
-        let request = WatchRequest { create_request: Some(self.open[&id].clone()), ..Default::default() };
+        let request =
+            WatchRequest { create_request: Some(self.open[&id].clone()), ..Default::default() };
         let context = || format!("watch {id} up to revision {revision}: {}", to_json(&request));
-        let ours = self.ours.read_watch(&mut run.gateway.grpc, id, revision).with_context(context)?;
-        let theirs = self.theirs.read_watch(&mut run.etcd.grpc, id, revision).with_context(context)?;
+        let ours =
+            self.ours.read_watch(&mut run.gateway.grpc, id, revision).with_context(context)?;
+        let theirs =
+            self.theirs.read_watch(&mut run.etcd.grpc, id, revision).with_context(context)?;
         run.count(
             "watch events".to_owned(),
             theirs.iter().filter(|item| item["kv"].is_object()).count() as u64,
@@ -120,7 +129,9 @@ impl Watches {
             self.open.remove(&id);
             run.count(format!("rule: {}", rules::COMPACTED_ID_IS_FREE), 1);
             run.etcd.grpc.send(&mut self.theirs.stream, &cancel_request(id))?;
-            self.theirs.take(&mut run.etcd.grpc, |response| response.canceled && response.watch_id == id)?;
+            self.theirs.take(&mut run.etcd.grpc, |response| {
+                response.canceled && response.watch_id == id
+            })?;
         }
         run.require_equal(&request.clone().into(), ours.into(), theirs.into()).with_context(context)
     }
@@ -142,7 +153,8 @@ impl Receiver {
         Ok(Self { stream: client.open()?, unread: Vec::new() })
     }
 
-    /// Removes and returns the first response that matches `is_wanted`, and waits for it if necessary.
+    /// Removes and returns the first response that matches `is_wanted`, and waits for it if
+    /// necessary.
     fn take(
         &mut self,
         client: &mut GrpcClient,
@@ -157,7 +169,12 @@ impl Receiver {
     }
 
     /// Returns a watch's events up to `revision`. A response without events is also in the list.
-    fn read_watch(&mut self, client: &mut GrpcClient, id: i64, revision: i64) -> Result<Vec<Value>> {
+    fn read_watch(
+        &mut self,
+        client: &mut GrpcClient,
+        id: i64,
+        revision: i64,
+    ) -> Result<Vec<Value>> {
         let mut items = Vec::new();
         loop {
             let response = self.take(client, |response| response.watch_id == id)?;

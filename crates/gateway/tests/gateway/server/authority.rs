@@ -1,5 +1,5 @@
-//! Tests that a request is accepted whatever its `:authority` is and however HPACK encodes it, and that malformed
-//! headers are rejected with a reason.
+//! Tests that a request is accepted whatever its `:authority` is and however HPACK encodes it, and
+//! that malformed headers are rejected with a reason.
 
 use std::collections::VecDeque;
 use std::iter;
@@ -46,7 +46,8 @@ impl Encoder {
     }
 
     fn field(&mut self, name: &'static str, value: &[u8]) -> Vec<u8> {
-        let dynamic = (62..).zip(&self.table).map(|(index, (name, value))| (index, *name, &value[..]));
+        let dynamic =
+            (62..).zip(&self.table).map(|(index, (name, value))| (index, *name, &value[..]));
         let named = dynamic.chain([(1, ":authority", &[][..])]).filter(|entry| entry.1 == name);
         if let Some((index, ..)) = named.clone().find(|entry| entry.2 == value)
             && self.rng.random_ratio(9, 10)
@@ -112,15 +113,18 @@ fn integer(tag: u8, mask: u8, value: usize) -> Vec<u8> {
 
 #[test]
 fn any_authority_is_accepted_in_any_request_and_the_other_headers_are_unchanged() {
-    let authorities = [GO_AUTHORITY, GO_AUTHORITY, b"http://[::1]:2379", b"a", b"", b"\xff\0", &[b'/'; 5000]];
+    let authorities =
+        [GO_AUTHORITY, GO_AUTHORITY, b"http://[::1]:2379", b"a", b"", b"\xff\0", &[b'/'; 5000]];
     for (seed, chunk_bytes) in (0..).zip([1, 7, 100, 1 << 16]) {
         let mut encoder =
             Encoder { rng: StdRng::seed_from_u64(seed), table: VecDeque::new(), capacity: 4096 };
         let mut bytes = preface();
         let mut expected = Vec::new();
         for stream in streams(500) {
-            let method = *[Method::Put, Method::Range, Method::Txn].choose(&mut encoder.rng).unwrap();
-            // The last authority empties the table, so it is rare. As with a real client, timeouts fill the table.
+            let method =
+                *[Method::Put, Method::Range, Method::Txn].choose(&mut encoder.rng).unwrap();
+            // The last authority empties the table, so it is rare. As with a real client, timeouts
+            // fill the table.
             let authority =
                 authorities[..6 + usize::from(stream % 101 == 0)].choose(&mut encoder.rng).unwrap();
             let millis = encoder.rng.random_range(1..200);
@@ -136,13 +140,14 @@ fn any_authority_is_accepted_in_any_request_and_the_other_headers_are_unchanged(
             expected.push((method, Some(Instant::ZERO + Duration::from_millis(millis))));
         }
 
-        let mut protocol =
-            detect(HTTP2_PREFACE, &Rc::default(), Caller::NONE, Default::default()).expect("HTTP/2");
+        let mut protocol = detect(HTTP2_PREFACE, &Rc::default(), Caller::NONE, Default::default())
+            .expect("HTTP/2");
         bytes.chunks(chunk_bytes).for_each(|chunk| protocol.receive(Instant::ZERO, chunk.into()));
-        let opened = iter::from_fn(|| protocol.next_event(Instant::ZERO)).map(|event| match event {
-            Event::Call(_, Input::Opened(head)) => (head.method, head.deadline),
-            other => panic!("unexpected {other:?}"),
-        });
+        let opened =
+            iter::from_fn(|| protocol.next_event(Instant::ZERO)).map(|event| match event {
+                Event::Call(_, Input::Opened(head)) => (head.method, head.deadline),
+                other => panic!("unexpected {other:?}"),
+            });
         assert_eq!(opened.collect::<Vec<_>>(), expected, "seed {seed}");
     }
 }
@@ -170,7 +175,10 @@ fn the_reason_for_rejecting_a_stream_or_a_connection_is_reported() {
         assert_eq!(wire.protocol.take_rejection(), None);
         wire.write(&bytes);
         let reported = wire.protocol.take_rejection();
-        assert!(reported.as_ref().is_some_and(|text| text.contains(reason)), "{reason}: {reported:?}");
+        assert!(
+            reported.as_ref().is_some_and(|text| text.contains(reason)),
+            "{reason}: {reported:?}"
+        );
         wire.read();
         assert_eq!(wire.protocol.is_closed(), is_closed, "{reason}");
     }

@@ -7,11 +7,15 @@ use anyhow::Result;
 
 use crate::harness::GATEWAY;
 
-/// Runs the gateway with these options and environment variables, and returns its exit code and its error.
+/// Runs the gateway with these options and environment variables, and returns its exit code and its
+/// error.
 fn fail(options: &str, variables: &[(&str, &str)]) -> Result<(Option<i32>, String)> {
     let mut command = Command::new(GATEWAY);
-    let output =
-        command.args(options.split_whitespace()).env_clear().envs(variables.iter().copied()).output()?;
+    let output = command
+        .args(options.split_whitespace())
+        .env_clear()
+        .envs(variables.iter().copied())
+        .output()?;
     let error = String::from_utf8(output.stderr)?;
     assert!(output.stdout.is_empty() && error.lines().count() == 1, "{options}: {error}");
     Ok((output.status.code(), error))
@@ -21,12 +25,20 @@ fn fail(options: &str, variables: &[(&str, &str)]) -> Result<(Option<i32>, Strin
 fn wrong_options_get_one_line_that_says_what_to_do() -> Result<()> {
     for (options, variables, expected) in [
         ("", &[][..], "no node given: use --port, or set KVSTORE_ENDPOINTS"),
-        ("", &[("KVSTORE_ENDPOINTS", "x")], "KVSTORE_ENDPOINTS: \"x\" is not PORT, HOST:PORT or a URL"),
+        (
+            "",
+            &[("KVSTORE_ENDPOINTS", "x")],
+            "KVSTORE_ENDPOINTS: \"x\" is not PORT, HOST:PORT or a URL",
+        ),
         ("--host a", &[("KVSTORE_ENDPOINTS", "1")], "--host a has no port: add --port"),
         ("--port 1", &[("KVSTORE_CACERT", "")], "KVSTORE_CACERT is empty"),
         ("--port 1", &[("KVSTORE_TLS", "x")], "KVSTORE_TLS was removed: use --cacert"),
         ("--port 1 --tls x", &[], "--tls was removed: use --cacert"),
-        ("--port 1", &[("KVSTORE_GATEWAY_LISTEN_TLS", "x")], "LISTEN_TLS was removed: use --cert-file"),
+        (
+            "--port 1",
+            &[("KVSTORE_GATEWAY_LISTEN_TLS", "x")],
+            "LISTEN_TLS was removed: use --cert-file",
+        ),
         ("--port 1 --cert x", &[], "--cert and --key must be given together"),
         ("--endpoints http://a:1 --cacert x", &[], "an http:// URL is plain text"),
         ("--port 1", &[("KV_GATEWAY_CERT_FILE", "x")], "rename it to KVSTORE_GATEWAY_CERT_FILE"),
@@ -35,7 +47,11 @@ fn wrong_options_get_one_line_that_says_what_to_do() -> Result<()> {
         ("--port 1 --listen 0.0.0.0:1 --insecure", &[], "--advertise"),
         ("--port 1 --advertise a:1", &[], "--advertise: \"a:1\" is neither http://HOST:PORT"),
         ("--port 1 --advertise http://0.0.0.0:1", &[], "wildcard address in \"http://0.0.0.0:1\""),
-        ("--port 1 --advertise http://a:1,http://[::]:1", &[], "wildcard address in \"http://[::]:1\""),
+        (
+            "--port 1 --advertise http://a:1,http://[::]:1",
+            &[],
+            "wildcard address in \"http://[::]:1\"",
+        ),
         ("--port 1 --listen-tls x", &[], "--listen-tls was removed: use --cert-file"),
         ("--port 1 --cert-file x --key-file x --advertise http://a:1", &[], "use https://"),
         ("--port 1 --cert-file x --key-file x --insecure", &[], "cannot be used with"),
@@ -43,13 +59,21 @@ fn wrong_options_get_one_line_that_says_what_to_do() -> Result<()> {
         ("--port 1 --key-file x", &[], "--key-file requires --cert-file"),
         ("--port 1 --trusted-ca-file x", &[], "--trusted-ca-file requires --cert-file"),
         ("--port 1 --client-crl-file x", &[], "--client-crl-file requires --trusted-ca-file"),
-        ("--port 1 --cert-file x --key-file x --client-cert-auth", &[], "requires --trusted-ca-file"),
+        (
+            "--port 1 --cert-file x --key-file x --client-cert-auth",
+            &[],
+            "requires --trusted-ca-file",
+        ),
         ("--port 1", &[("KVSTORE_GATEWAY_CLIENT_CERT_AUTH", "true")], "requires --trusted-ca-file"),
         ("--port 1 --http 2381", &[], "--http \"2381\" is not ADDR:PORT"),
         ("--port 1 --http 0.0.0.0:2379", &[], "is the port of --listen"),
         ("--port 1 --auth-token-ttl 60", &[], "an option of the nodes"),
         ("--port 1 --no-discovery", &[], "lists only its --advertise URLs"),
-        ("--port 1", &[("KVSTORE_GATEWAY_NO_DISCOVERY", "true")], "lists only its --advertise URLs"),
+        (
+            "--port 1",
+            &[("KVSTORE_GATEWAY_NO_DISCOVERY", "true")],
+            "lists only its --advertise URLs",
+        ),
         ("--port 1 --access users.toml", &[], "`etcdctl user add`"),
         ("--port 1 --access=users.toml", &[], "`etcdctl user add`"),
         ("--port 1", &[("KVSTORE_GATEWAY_ACCESS", "users.toml")], "`etcdctl user add`"),

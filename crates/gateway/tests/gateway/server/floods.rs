@@ -2,8 +2,8 @@
 
 use kv_gateway::api::{Event, PutRequest, Status, WatchResponse};
 use kv_gateway::api::{
-    KeyValue, LeaseKeepAliveResponse, Method, PutResponse, RangeRequest, RangeResponse, RangeStreamRequest,
-    Response,
+    KeyValue, LeaseKeepAliveResponse, Method, PutResponse, RangeRequest, RangeResponse,
+    RangeStreamRequest, Response,
 };
 use kv_gateway::call::Input;
 use kv_gateway::server::limits::*;
@@ -46,8 +46,11 @@ fn respond_to_all(wire: &mut Wire, response: &Response) -> usize {
 
 #[test]
 fn pings_and_settings_whose_replies_are_not_read_stop_the_reading() {
-    for flood in [frame(PING, 0, 0, &[0; 8]), frame(PING, 0, 0, &GO_PING_PAYLOAD), frame(SETTINGS, 0, 0, &[])]
-    {
+    for flood in [
+        frame(PING, 0, 0, &[0; 8]),
+        frame(PING, 0, 0, &GO_PING_PAYLOAD),
+        frame(SETTINGS, 0, 0, &[]),
+    ] {
         let mut wire = Wire::http2();
         assert!(wire.write(&flood.repeat(200_000)) < MIB / 4);
         assert!(wire.protocol.held_bytes() < MIB / 4);
@@ -114,12 +117,17 @@ fn provoking_resets_closes_the_connection() {
     assert!(wire.protocol.is_closed());
 }
 
-/// Opens and resets more calls than are allowed in a second, 500 at a time. Returns the server's output.
+/// Opens and resets more calls than are allowed in a second, 500 at a time. Returns the server's
+/// output.
 fn cancel_many(wire: &mut Wire, pause: Duration) -> Vec<u8> {
     let mut output = Vec::new();
     for batch in streams(MAX_RESETS_PER_SECOND + 1_000).collect::<Vec<_>>().chunks(500) {
         wire.write(
-            &batch.iter().flat_map(|id| [open(*id, Method::Watch), reset(*id)]).flatten().collect::<Vec<_>>(),
+            &batch
+                .iter()
+                .flat_map(|id| [open(*id, Method::Watch), reset(*id)])
+                .flatten()
+                .collect::<Vec<_>>(),
         );
         output.extend(wire.read());
         wire.wait(pause);
@@ -143,7 +151,9 @@ fn rapid_resets_close_the_connection_but_bursts_of_cancellations_do_not() {
 #[test]
 fn streams_above_the_limit_are_rejected() {
     let mut wire = Wire::http2();
-    wire.write(&streams(MAX_STREAMS + 10).flat_map(|id| open(id, Method::Watch)).collect::<Vec<_>>());
+    wire.write(
+        &streams(MAX_STREAMS + 10).flat_map(|id| open(id, Method::Watch)).collect::<Vec<_>>(),
+    );
     assert_eq!(parse(&wire.read()).iter().filter(|frame| frame.0 == RST_STREAM).count(), 10);
     assert_eq!(wire.inputs.len(), MAX_STREAMS as usize);
 }
@@ -177,7 +187,9 @@ fn unread_responses_hold_back_other_calls_but_not_keep_alives() {
     wire.read();
     assert!(wire.inputs.is_empty());
 
-    wire.write(&[open(4_001, Method::LeaseKeepAlive), frame(DATA, 0, 4_001, &prefixed(&[8, 1]))].concat());
+    wire.write(
+        &[open(4_001, Method::LeaseKeepAlive), frame(DATA, 0, 4_001, &prefixed(&[8, 1]))].concat(),
+    );
     assert_eq!(wire.take_requests().len(), 1);
     wire.protocol.send(2_000, LeaseKeepAliveResponse::default().into());
     assert!(wire.protocol.has_capacity(2_000));
@@ -185,7 +197,8 @@ fn unread_responses_hold_back_other_calls_but_not_keep_alives() {
     wire.write(&streams(6).flat_map(reset).collect::<Vec<_>>());
     wire.read();
     assert_eq!(wire.count(|input| matches!(input, Input::Writable)), 4);
-    (6..MAX_CALLS_IN_FLIGHT as u64).for_each(|call| wire.protocol.finish(call, Err(Status::TIMED_OUT)));
+    (6..MAX_CALLS_IN_FLIGHT as u64)
+        .for_each(|call| wire.protocol.finish(call, Err(Status::TIMED_OUT)));
     wire.read();
     assert_eq!(respond_to_all(&mut wire, &range_response(0)), 2_000 - MAX_CALLS_IN_FLIGHT);
 }
@@ -223,7 +236,9 @@ fn watches_that_wait_for_their_connection_are_all_resumed() {
 #[test]
 fn unread_range_streams_leave_capacity_for_the_other_calls_of_their_connection() {
     let mut wire = Wire::http2();
-    wire.write(&streams(10).flat_map(|id| call(id, &RangeStreamRequest::default())).collect::<Vec<_>>());
+    wire.write(
+        &streams(10).flat_map(|id| call(id, &RangeStreamRequest::default())).collect::<Vec<_>>(),
+    );
     for (number, _) in wire.take_requests() {
         if wire.protocol.has_capacity(number) {
             wire.protocol.send(number, range_response(MIB));
@@ -267,7 +282,8 @@ fn many_large_puts_take_turns_and_all_arrive() {
         }
         for (kind, id, payload) in parse(&wire.read()) {
             if kind == WINDOW_UPDATE && id != 0 {
-                uploads[id as usize / 2].1 += u32::from_be_bytes(payload.try_into().unwrap()) as usize;
+                uploads[id as usize / 2].1 +=
+                    u32::from_be_bytes(payload.try_into().unwrap()) as usize;
             }
         }
     }
@@ -277,8 +293,13 @@ fn many_large_puts_take_turns_and_all_arrive() {
 fn incomplete_requests_time_out_but_idle_streams_do_not() {
     let mut wire = Wire::http2();
     wire.write(
-        &[open(1, Method::Put), open(3, Method::Put), open(5, Method::Watch), open(7, Method::Watch)]
-            .concat(),
+        &[
+            open(1, Method::Put),
+            open(3, Method::Put),
+            open(5, Method::Watch),
+            open(7, Method::Watch),
+        ]
+        .concat(),
     );
     wire.write(&[frame(DATA, 0, 3, &prefix(MIB)), frame(DATA, 0, 5, &prefix(10))].concat());
     wire.wait(REQUEST_TIMEOUT - Duration::from_secs(1));

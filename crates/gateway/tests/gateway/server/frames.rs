@@ -17,7 +17,8 @@ pub(super) const ACK: u8 = 1;
 pub(super) const END_HEADERS: u8 = 4;
 
 pub(super) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+    [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload]
+        .concat()
 }
 
 /// Returns what a client sends first.
@@ -34,7 +35,8 @@ pub(super) fn streams(count: u32) -> impl Iterator<Item = u32> {
 pub(super) fn header_block(method: Method) -> Vec<u8> {
     let path = method.grpc_path();
     let grpc = "application/grpc";
-    let headers = [(":method", "POST"), (":scheme", "http"), (":path", path), ("content-type", grpc)];
+    let headers =
+        [(":method", "POST"), (":scheme", "http"), (":path", path), ("content-type", grpc)];
     let literal = |(name, value): (&str, &str)| {
         [&[0, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
     };
@@ -64,14 +66,16 @@ pub(super) fn prefixed(message: &[u8]) -> Vec<u8> {
 
 /// Returns a whole unary call with a small request.
 pub(super) fn call<R: Rpc>(stream: u32, request: &R) -> Vec<u8> {
-    [open(stream, R::METHOD), frame(DATA, END_STREAM, stream, &prefixed(&request.encode_to_vec()))].concat()
+    [open(stream, R::METHOD), frame(DATA, END_STREAM, stream, &prefixed(&request.encode_to_vec()))]
+        .concat()
 }
 
 /// Splits a server's output into the kind, stream and payload of each complete frame.
 pub(super) fn parse(mut bytes: &[u8]) -> Vec<(u8, u32, &[u8])> {
     let mut frames = Vec::new();
     while let Some((&[a, b, c, kind, _, ref stream @ ..], rest)) = bytes.split_first_chunk::<9>()
-        && let Some((payload, rest)) = rest.split_at_checked(u32::from_be_bytes([0, a, b, c]) as usize)
+        && let Some((payload, rest)) =
+            rest.split_at_checked(u32::from_be_bytes([0, a, b, c]) as usize)
     {
         frames.push((kind, u32::from_be_bytes(*stream), payload));
         bytes = rest;

@@ -15,9 +15,9 @@ const MUTATIONS_PER_INPUT: usize = 500;
 #[test]
 fn any_bytes_reach_the_service_in_order_or_not_at_all() -> Result<()> {
     let mut inputs = 0;
-    for file in
-        fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus/gateway_protocols"))?
-    {
+    for file in fs::read_dir(
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus/gateway_protocols"),
+    )? {
         let file = file?;
         let name = file.file_name().to_string_lossy().into_owned();
         // Skip the files that `cargo fuzz` generated. Their names have no dash.
@@ -25,11 +25,18 @@ fn any_bytes_reach_the_service_in_order_or_not_at_all() -> Result<()> {
             continue;
         }
         let original = fs::read(file.path())?;
-        assert!(gateway_protocols(&original) > 0 || name.starts_with("regression"), "{name} has no request");
+        assert!(
+            gateway_protocols(&original) > 0 || name.starts_with("regression"),
+            "{name} has no request"
+        );
         let mut rng = StdRng::seed_from_u64(1);
         for _ in 0..MUTATIONS_PER_INPUT {
             let input = mutate(original.clone(), &mut rng);
-            assert!(catch_unwind(|| gateway_protocols(&input)).is_ok(), "fails on {}", input.escape_ascii());
+            assert!(
+                catch_unwind(|| gateway_protocols(&input)).is_ok(),
+                "fails on {}",
+                input.escape_ascii()
+            );
         }
         inputs += 1;
     }

@@ -1,4 +1,5 @@
-//! The fuzz target for both of the gateway's protocols. `fuzz/targets/gateway_protocols.rs` includes this file.
+//! The fuzz target for both of the gateway's protocols. `fuzz/targets/gateway_protocols.rs`
+//! includes this file.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -10,31 +11,40 @@ use kv_gateway::server::protocol::{self, Event, HTTP2_PREFACE, Protocol};
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Caller;
 
-/// Passes `data` to a connection, whole and in pieces, and returns the number of requests in it. The first byte
-/// selects the protocol and the size of the pieces.
+/// Passes `data` to a connection, whole and in pieces, and returns the number of requests in it.
+/// The first byte selects the protocol and the size of the pieces.
 ///
 /// # Panics
-/// If the service would get inputs out of order, if a call is forgotten, or if the requests in HTTP/1.1 depend on
-/// how they are split.
+/// If the service would get inputs out of order, if a call is forgotten, or if the requests in
+/// HTTP/1.1 depend on how they are split.
 pub(crate) fn gateway_protocols(data: &[u8]) -> usize {
     let Some((mode, data)) = data.split_first() else { return 0 };
     let is_http2 = mode & 1 == 1;
     let bytes = [if is_http2 { HTTP2_PREFACE } else { &[] }, data].concat();
     let whole = run(&bytes, usize::MAX);
     let split = run(&bytes, usize::from(mode >> 1) + 1);
-    // An error can end the connection earlier in one of the runs. In HTTP/2, a reset can also overtake a request.
+    // An error can end the connection earlier in one of the runs. In HTTP/2, a reset can also
+    // overtake a request.
     if !bytes.starts_with(HTTP2_PREFACE) {
-        assert!(whole.starts_with(&split) || split.starts_with(&whole), "{whole:?} differs from {split:?}");
+        assert!(
+            whole.starts_with(&split) || split.starts_with(&whole),
+            "{whole:?} differs from {split:?}"
+        );
     }
     split.len()
 }
 
 fn run(bytes: &[u8], piece_bytes: usize) -> Vec<Request> {
-    let Some(protocol) = protocol::detect(bytes, &Rc::default(), Caller::NONE, Default::default()) else {
+    let Some(protocol) = protocol::detect(bytes, &Rc::default(), Caller::NONE, Default::default())
+    else {
         return Vec::new();
     };
-    let mut service =
-        CheckingService { protocol, open: BTreeMap::new(), last_opened: None, requests: Vec::new() };
+    let mut service = CheckingService {
+        protocol,
+        open: BTreeMap::new(),
+        last_opened: None,
+        requests: Vec::new(),
+    };
     for piece in bytes.chunks(piece_bytes) {
         if service.protocol.is_closed() {
             break;
@@ -45,7 +55,10 @@ fn run(bytes: &[u8], piece_bytes: usize) -> Vec<Request> {
     let later = Instant::ZERO + REQUEST_TIMEOUT;
     service.protocol.on_deadline(later);
     service.settle(later);
-    assert!(service.protocol.deadline() > later, "a deadline that has passed would make the loop spin");
+    assert!(
+        service.protocol.deadline() > later,
+        "a deadline that has passed would make the loop spin"
+    );
     assert_eq!(service.protocol.abort(), service.open.into_keys().collect::<Vec<_>>());
     service.requests
 }
@@ -66,7 +79,9 @@ impl CheckingService {
             while let Some(event) = self.protocol.next_event(now) {
                 match event {
                     Event::Call(call, input) => self.on_input(call, input),
-                    Event::Page(page) => self.protocol.send_page(page.render(true, Default::default)),
+                    Event::Page(page) => {
+                        self.protocol.send_page(page.render(true, Default::default))
+                    }
                 }
             }
             if self.protocol.take_output(now).is_empty() && !self.protocol.has_work() {
@@ -77,7 +92,10 @@ impl CheckingService {
 
     fn on_input(&mut self, call: u64, input: Input) {
         if let Input::Opened(head) = input {
-            assert!(self.last_opened.replace(call) < Some(call), "call {call} is opened out of order");
+            assert!(
+                self.last_opened.replace(call) < Some(call),
+                "call {call} is opened out of order"
+            );
             self.open.insert(call, (head.method, false));
             return;
         }

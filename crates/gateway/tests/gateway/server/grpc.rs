@@ -42,7 +42,11 @@ impl AsyncRead for Socket {
 }
 
 impl AsyncWrite for Socket {
-    fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let skipped = std::mem::take(&mut self.skipped);
         Poll::Ready(Ok(skipped + self.wire.borrow_mut().write(&bytes[skipped..])))
     }
@@ -56,18 +60,24 @@ impl AsyncWrite for Socket {
     }
 }
 
-/// Makes one call, which the service ends with a fixed error if the request reaches it. Returns the status as
-/// `CODE TEXT`, and the service's inputs.
-fn call(path: &str, headers: &[(&'static str, &str)], body: Vec<u8>) -> (String, Vec<(u64, Input)>) {
+/// Makes one call, which the service ends with a fixed error if the request reaches it. Returns the
+/// status as `CODE TEXT`, and the service's inputs.
+fn call(
+    path: &str,
+    headers: &[(&'static str, &str)],
+    body: Vec<u8>,
+) -> (String, Vec<(u64, Input)>) {
     let context = &mut Context::from_waker(Waker::noop());
     let wire = Rc::new(RefCell::new(Wire::new(HTTP2_PREFACE)));
-    let socket = Socket { wire: Rc::clone(&wire), skipped: HTTP2_PREFACE.len(), unread: Vec::new() };
-    let Poll::Ready(Ok((mut client, mut connection))) = pin!(h2::client::handshake(socket)).poll(context)
+    let socket =
+        Socket { wire: Rc::clone(&wire), skipped: HTTP2_PREFACE.len(), unread: Vec::new() };
+    let Poll::Ready(Ok((mut client, mut connection))) =
+        pin!(h2::client::handshake(socket)).poll(context)
     else {
         panic!("the handshake failed");
     };
-    let request =
-        http::Request::post(format!("http://gateway{path}")).header("content-type", "application/grpc");
+    let request = http::Request::post(format!("http://gateway{path}"))
+        .header("content-type", "application/grpc");
     let mut request = request.body(()).unwrap();
     for (name, value) in headers {
         request.headers_mut().insert(*name, value.parse().unwrap());
@@ -75,7 +85,10 @@ fn call(path: &str, headers: &[(&'static str, &str)], body: Vec<u8>) -> (String,
     let (mut response, mut sender) = client.send_request(request, false).unwrap();
     sender.send_data(body.into(), true).unwrap();
     for _ in 0..1_000 {
-        assert!(Pin::new(&mut connection).poll(context).is_pending(), "the connection must survive");
+        assert!(
+            Pin::new(&mut connection).poll(context).is_pending(),
+            "the connection must survive"
+        );
         let mut wire = wire.borrow_mut();
         if let Poll::Ready(response) = Pin::new(&mut response).poll(context) {
             let response = response.unwrap();
@@ -94,18 +107,25 @@ fn call(path: &str, headers: &[(&'static str, &str)], body: Vec<u8>) -> (String,
 fn assert_status(path: &str, headers: &[(&'static str, &str)], body: Vec<u8>, expected: &str) {
     let (status, inputs) = call(path, headers, body);
     assert!(status.starts_with(expected), "{status}");
-    assert!(matches!(inputs[..], [] | [(0, Input::Opened(_)), (0, Input::Cancelled)]), "{inputs:?}");
+    assert!(
+        matches!(inputs[..], [] | [(0, Input::Opened(_)), (0, Input::Cancelled)]),
+        "{inputs:?}"
+    );
 }
 
 #[test]
 fn metadata_reaches_the_service_and_its_error_is_percent_encoded() {
-    let (status, inputs) = call(PUT, &[("grpc-timeout", "1500m"), ("hasleader", "true")], prefixed(&[]));
+    let (status, inputs) =
+        call(PUT, &[("grpc-timeout", "1500m"), ("hasleader", "true")], prefixed(&[]));
     assert_eq!(status, "2 100%25 caf%C3%A9%0A!");
     let [(0, Input::Opened(head)), (0, Input::Request(Request::Put(_)))] = &inputs[..] else {
         panic!("{inputs:?}")
     };
     let deadline = Instant::ZERO + Duration::from_millis(1_500);
-    assert_eq!((head.method, head.deadline, head.requires_leader), (Method::Put, Some(deadline), true));
+    assert_eq!(
+        (head.method, head.deadline, head.requires_leader),
+        (Method::Put, Some(deadline), true)
+    );
     assert!(call(PUT, &[("grpc-timeout", "99999999H")], prefixed(&[])).0.starts_with("2 "));
 }
 
@@ -126,9 +146,15 @@ fn bad_headers_are_rejected() {
     for (header, expected) in [
         (("grpc-timeout", "soon"), "13 malformed grpc-timeout"),
         (("grpc-timeout", "S"), "13 malformed grpc-timeout"),
-        (("grpc-encoding", "gzip"), "12 grpc: Decompressor is not installed for grpc-encoding \"gzip\""),
+        (
+            ("grpc-encoding", "gzip"),
+            "12 grpc: Decompressor is not installed for grpc-encoding \"gzip\"",
+        ),
         (("content-type", "application/json"), "3 HTTP/2 serves only gRPC"),
-        (("origin", "http://example.com"), "7 kvstore: requests that have an Origin header are rejected"),
+        (
+            ("origin", "http://example.com"),
+            "7 kvstore: requests that have an Origin header are rejected",
+        ),
     ] {
         assert_status(PUT, &[header], prefixed(&[]), expected);
     }
@@ -162,5 +188,10 @@ fn a_million_empty_operations_are_rejected_before_they_are_decoded() {
 
     // `prost` decodes a field that overruns its parent completely before it notices.
     let overrun = [&[0x12, 4, 0x22, 0x80, 0x89, 0x7a][..], &empty].concat();
-    assert_status(TXN, &[], prefixed(&overrun), "13 grpc: error unmarshalling request: unexpected EOF");
+    assert_status(
+        TXN,
+        &[],
+        prefixed(&overrun),
+        "13 grpc: error unmarshalling request: unexpected EOF",
+    );
 }

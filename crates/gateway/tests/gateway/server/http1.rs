@@ -3,17 +3,21 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use kv_gateway::api::{KeyValue, PutResponse, RangeResponse, Request, ResponseHeader, Status, WatchResponse};
+use kv_gateway::api::{
+    KeyValue, PutResponse, RangeResponse, Request, ResponseHeader, Status, WatchResponse,
+};
 use kv_gateway::call::Input;
 use kv_gateway::server::limits::{CALL_UNSENT_BYTES, REQUEST_TIMEOUT};
 use kv_gateway::server::protocol::Shared;
 
 use super::wire::Wire;
 
-const CHUNKED_WATCH: &[u8] = b"POST /v3/watch HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n";
+const CHUNKED_WATCH: &[u8] =
+    b"POST /v3/watch HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n";
 
 fn post(path: &str, body: &str) -> Vec<u8> {
-    format!("POST {path} HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n{body}", body.len()).into_bytes()
+    format!("POST {path} HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n{body}", body.len())
+        .into_bytes()
 }
 
 fn text(wire: &mut Wire) -> String {
@@ -26,8 +30,9 @@ fn created() -> kv_gateway::api::Response {
 
 #[test]
 fn pipelined_requests_are_served_one_at_a_time() {
-    let mut wire =
-        Wire::new(&[post("/v3/kv/put", r#"{"key":"YQ=="}"#), post("/v3alpha/kv/put?x=1", "")].concat());
+    let mut wire = Wire::new(
+        &[post("/v3/kv/put", r#"{"key":"YQ=="}"#), post("/v3alpha/kv/put?x=1", "")].concat(),
+    );
     assert!(matches!(&wire.take_requests()[..], [(0, Request::Put(put))] if put.key == "a"));
     wire.protocol.send(0, PutResponse::default().into());
     wire.protocol.finish(0, Ok(()));
@@ -40,7 +45,10 @@ fn pipelined_requests_are_served_one_at_a_time() {
     let response = text(&mut wire);
     let error = "\"etcdserver: requested lease not found\"";
     assert!(response.starts_with("HTTP/1.1 404 Not Found\r\n"));
-    assert!(response.ends_with(&format!(r#"{{"error":{error},"code":5,"message":{error}}}"#)), "{response}");
+    assert!(
+        response.ends_with(&format!(r#"{{"error":{error},"code":5,"message":{error}}}"#)),
+        "{response}"
+    );
     assert!(!wire.protocol.is_closed());
 }
 
@@ -66,7 +74,8 @@ fn a_call_beyond_max_streams_waits_until_another_ends() {
 
 /// Returns a range of 5 MiB, and its JSON form.
 fn large_range() -> (RangeResponse, String) {
-    let pair = |version| KeyValue { version, value: vec![7; 64 << 10].into(), ..KeyValue::default() };
+    let pair =
+        |version| KeyValue { version, value: vec![7; 64 << 10].into(), ..KeyValue::default() };
     let header = Some(ResponseHeader { revision: 9, ..ResponseHeader::default() });
     let range = RangeResponse { header, kvs: (0..80).map(pair).collect(), more: true, count: 81 };
     let json = serde_json::to_string(&range).unwrap();
@@ -81,7 +90,9 @@ fn a_large_range_is_encoded_as_it_is_read_and_precedes_the_next_request() {
     wire.protocol.send(0, range.into());
     wire.protocol.finish(0, Ok(()));
     let first = String::from_utf8(wire.protocol.take_output(wire.now)).unwrap();
-    assert!(first.len() < 1 << 20 && wire.protocol.held_bytes() > 4 << 20 && !wire.protocol.is_idle());
+    assert!(
+        first.len() < 1 << 20 && wire.protocol.held_bytes() > 4 << 20 && !wire.protocol.is_idle()
+    );
     assert!(wire.protocol.next_event(wire.now).is_none());
 
     let response = first + &text(&mut wire);
@@ -106,7 +117,8 @@ fn an_http_1_0_connection_closes_only_after_a_large_range() {
 #[test]
 fn a_chunked_body_follows_100_continue_byte_by_byte() {
     let mut wire = Wire::new(
-        b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n",
+        b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nTransfer-Encoding: \
+          chunked\r\n\r\n",
     );
     assert_eq!(text(&mut wire), "HTTP/1.1 100 Continue\r\n\r\n");
     for byte in b"4;x=y\r\n{\"ke\r\nA\r\ny\":\"YQ==\"}\r\n0\r\nTrailer: 1\r\n\r\n" {
@@ -157,7 +169,11 @@ fn bad_calls_get_an_error_and_keep_the_connection() {
         (post("/v3/kv/put", r#"{"key":"#), 400, r#"{"error":"unexpected EOF","#),
         (post("/v3/kv/put", r#"{"key":"!"}"#), 400, "expected base64"),
         (post("/v3/watch", "{]"), 400, r#""code":3"#),
-        (post("/v3/kv/txn", &empty_operations), 400, "etcdserver: too many operations in txn request"),
+        (
+            post("/v3/kv/txn", &empty_operations),
+            400,
+            "etcdserver: too many operations in txn request",
+        ),
         (post("/v3/kv/range", &deep), 400, "etcdserver: request is too large"),
         (post("/v3/maintenance/downgrade", "{}"), 501, "operations.md"),
         (post("/v3/kv/nothing", "{}"), 404, "Not Found\n"),
@@ -190,7 +206,10 @@ fn requests_without_a_clear_end_close_the_connection() {
         let mut wire = Wire::new(&request);
         let response = text(&mut wire);
         assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{response}");
-        assert!(response.contains("Connection: close\r\n") && wire.protocol.is_closed(), "{response}");
+        assert!(
+            response.contains("Connection: close\r\n") && wire.protocol.is_closed(),
+            "{response}"
+        );
     }
 }
 

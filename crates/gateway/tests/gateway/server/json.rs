@@ -23,8 +23,10 @@ impl Http {
 
     /// Sends a request. `start` is its method and path.
     pub(super) fn send(&mut self, start: &str, host: &str, body: &str) -> Result<()> {
-        let request =
-            format!("{start} HTTP/1.1\r\nHost: {host}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        let request = format!(
+            "{start} HTTP/1.1\r\nHost: {host}\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
         Ok(self.0.get_mut().write_all(request.as_bytes())?)
     }
 
@@ -57,8 +59,9 @@ impl Http {
     pub(super) fn await_metric(&mut self, name: &str, wanted: impl Fn(u64) -> bool) -> Result<()> {
         eventually(name, || {
             let (_, page) = self.request("GET /metrics", "").ok()?;
-            let value =
-                page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
+            let value = page
+                .lines()
+                .find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
             value.filter(|value| wanted(*value)).map(drop)
         })
     }
@@ -92,7 +95,10 @@ fn calls_and_streams_work_under_every_prefix() -> Result<()> {
         );
         let (_, body) = http.request(&format!("POST /{prefix}/kv/range"), r#"{"key":"YQ=="}"#)?;
         let pair = &serde_json::from_str::<Value>(&body)?["kvs"][0];
-        assert_eq!((&pair["value"], &pair["version"]), (&json!("Yg=="), &json!(version.to_string())));
+        assert_eq!(
+            (&pair["value"], &pair["version"]),
+            (&json!("Yg=="), &json!(version.to_string()))
+        );
         assert_eq!(&watch.message()?["result"]["events"][0]["kv"], pair);
     }
 
@@ -103,7 +109,10 @@ fn calls_and_streams_work_under_every_prefix() -> Result<()> {
 
     let mut observer = Http::connect(&gateway)?;
     observer.send("POST /v3/election/observe", "localhost", r#"{"name":"ZQ=="}"#)?;
-    assert_eq!(http.request("POST /v3/election/campaign", r#"{"name":"ZQ==","value":"Yg=="}"#)?.0, 200);
+    assert_eq!(
+        http.request("POST /v3/election/campaign", r#"{"name":"ZQ==","value":"Yg=="}"#)?.0,
+        200
+    );
     assert_eq!(observer.receive()?.0, 200);
     assert_eq!(observer.message()?["result"]["kv"]["value"], "Yg==");
     drop(observer);
@@ -118,9 +127,10 @@ fn calls_and_streams_work_under_every_prefix() -> Result<()> {
     http.await_metric("kv_gateway_watches", |count| count == 1)?;
     drop(watch);
     let watch = r#"grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream""#;
-    http.await_metric(&format!(r#"grpc_server_handled_total{{grpc_code="Canceled",{watch}}}"#), |count| {
-        count == 1
-    })?;
+    http.await_metric(
+        &format!(r#"grpc_server_handled_total{{grpc_code="Canceled",{watch}}}"#),
+        |count| count == 1,
+    )?;
     http.await_metric("kv_gateway_watches", |count| count == 0)
 }
 
@@ -146,8 +156,12 @@ fn only_loopback_and_advertised_hosts_are_served() -> Result<()> {
 fn an_oversized_request_gets_its_error_although_it_is_not_read() -> Result<()> {
     let (cluster, _) = setup::running(1)?;
     let gateway = Gateway::start(&cluster)?;
-    let (status, body) = Http::connect(&gateway)?.request("POST /v3/kv/put", &" ".repeat(8 << 20))?;
-    assert!(status == 429 && body.contains("grpc: received message larger than max"), "{status} {body}");
+    let (status, body) =
+        Http::connect(&gateway)?.request("POST /v3/kv/put", &" ".repeat(8 << 20))?;
+    assert!(
+        status == 429 && body.contains("grpc: received message larger than max"),
+        "{status} {body}"
+    );
     Ok(())
 }
 
@@ -159,7 +173,9 @@ fn probes_and_calls_report_a_cluster_that_is_down() -> Result<()> {
     let version = r#"{"etcdserver":"3.6.4","etcdcluster":"3.6.0"}"#;
     assert_eq!(http.request("GET /version", "")?, (200, version.to_owned()));
     let mut await_page = |start: &str, status: u16, body: &str| {
-        eventually(start, || (http.request(start, "").ok()? == (status, body.to_owned())).then_some(()))
+        eventually(start, || {
+            (http.request(start, "").ok()? == (status, body.to_owned())).then_some(())
+        })
     };
     await_page("GET /health", 200, r#"{"health":"true","reason":""}"#)?;
     await_page("GET /readyz", 200, "ok\n")?;
@@ -179,9 +195,13 @@ fn snapshot_is_a_stream_that_ends_with_its_checksum() -> Result<()> {
     let mut http = Http::connect(&gateway)?;
     for body in ["{}", ""] {
         assert_eq!(http.request("POST /v3/maintenance/snapshot", body)?.0, 200);
-        let mut blob_length = || anyhow::Ok(http.message()?["result"]["blob"].as_str().map(str::len));
+        let mut blob_length =
+            || anyhow::Ok(http.message()?["result"]["blob"].as_str().map(str::len));
         // In base64, these are 14 pages and 32 bytes.
-        assert_eq!([blob_length()?, blob_length()?, blob_length()?], [Some(76_460), Some(44), None]);
+        assert_eq!(
+            [blob_length()?, blob_length()?, blob_length()?],
+            [Some(76_460), Some(44), None]
+        );
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Tests the transports: the protocols on plain bytes with a simulated clock, and the process on real sockets.
+//! Tests the transports: the protocols on plain bytes with a simulated clock, and the process on
+//! real sockets.
 
 mod authority;
 mod command_line;

@@ -43,7 +43,9 @@ fn get(port: &Port, path: &str) -> Result<String> {
 }
 
 fn await_status(port: &Port, path: &str, status: u16) -> Result<()> {
-    eventually(path, || get(port, path).ok()?.starts_with(&format!("HTTP/1.1 {status} ")).then_some(()))
+    eventually(path, || {
+        get(port, path).ok()?.starts_with(&format!("HTTP/1.1 {status} ")).then_some(())
+    })
 }
 
 #[test]
@@ -56,7 +58,10 @@ fn readiness_follows_the_cluster_and_the_shutdown_and_liveness_does_not() -> Res
     let mut watch = client.open::<HealthWatchRequest>()?;
     client.send(&mut watch, &HealthWatchRequest::default())?;
     let mut expect = |status: ServingStatus, health: &str, leader_changes: u32| {
-        assert_eq!(client.receive(&mut watch)?.map(|response| response.status), Some(status as i32));
+        assert_eq!(
+            client.receive(&mut watch)?.map(|response| response.status),
+            Some(status as i32)
+        );
         assert_eq!(client.call(&HealthCheckRequest::default())?.status, status as i32);
         let (code, has_leader) = if status == Serving { (200, 1) } else { (503, 0) };
         for path in ["/readyz", "/health", "/health?serializable=false"] {
@@ -69,7 +74,10 @@ fn readiness_follows_the_cluster_and_the_shutdown_and_liveness_does_not() -> Res
         }
         let metrics = get(&port, "/metrics")?;
         assert!(metrics.contains(&format!("\netcd_server_has_leader {has_leader}\n")));
-        assert!(metrics.contains(&format!("\netcd_server_leader_changes_seen_total {leader_changes}\n")));
+        assert!(
+            metrics
+                .contains(&format!("\netcd_server_leader_changes_seen_total {leader_changes}\n"))
+        );
         anyhow::Ok(())
     };
     expect(Serving, r#"{"health":"true","reason":""}"#, 1)?;
@@ -80,7 +88,10 @@ fn readiness_follows_the_cluster_and_the_shutdown_and_liveness_does_not() -> Res
     expect(Serving, r#"{"health":"true","reason":""}"#, 2)?;
 
     kill_process(gateway.pid(), Signal::TERM)?;
-    assert_eq!(client.receive(&mut watch)?.map(|response| response.status), Some(NotServing as i32));
+    assert_eq!(
+        client.receive(&mut watch)?.map(|response| response.status),
+        Some(NotServing as i32)
+    );
     assert_eq!(client.receive(&mut watch), Err(Status::STOPPED));
     drop(client);
     assert!(gateway.wait_for_exit()?.success());
@@ -92,8 +103,9 @@ fn health_calls_report_unknown_services_and_are_limited() -> Result<()> {
     let (cluster, _) = setup::running(1)?;
     let gateway = Gateway::start(&cluster)?;
     let mut client = gateway.client()?;
-    let mut check =
-        |service: String| client.call(&HealthCheckRequest { service }).map_err(|status| status.code);
+    let mut check = |service: String| {
+        client.call(&HealthCheckRequest { service }).map_err(|status| status.code)
+    };
     assert_eq!(check("etcdserverpb.KV".into()), Err(Code::NOT_FOUND));
     assert_eq!(check("x".repeat(20_000)), Err(Code::RESOURCE_EXHAUSTED));
     let mut watches = Vec::new();
@@ -113,7 +125,8 @@ fn health_calls_report_unknown_services_and_are_limited() -> Result<()> {
 fn nothing_but_probes_and_metrics_is_served() -> Result<()> {
     let (cluster, _) = setup::running(1)?;
     let (gateway, port) = start(&cluster, None)?;
-    let put = "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nContent-Length: 14\r\n\r\n{\"key\":\"YQ==\"}";
+    let put = "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nContent-Length: \
+         14\r\n\r\n{\"key\":\"YQ==\"}";
     for (request, status) in [
         (put, 404),
         (&format!("GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n{put}"), 200),
@@ -127,7 +140,9 @@ fn nothing_but_probes_and_metrics_is_served() -> Result<()> {
         assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{request}: {response}");
         assert_eq!(response.matches("HTTP/1.1").count(), 1, "{response}");
     }
-    assert!(exchange(&port, "HEAD /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n")?.ends_with("\r\n\r\n"));
+    assert!(
+        exchange(&port, "HEAD /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n")?.ends_with("\r\n\r\n")
+    );
 
     let grpc = GrpcClient::connect(&format!("http://127.0.0.1:{}", port.number()), None);
     let put = PutRequest { key: "a".into(), ..PutRequest::default() };
@@ -155,15 +170,15 @@ fn callers_and_probes_cannot_evict_each_other() -> Result<()> {
     let watches = (1..CALLERS).map(|_| watch()).collect::<Result<Vec<_>>>()?;
     let (accepted, rejected) = watches.split_at(CALLERS / 16 * 15);
     assert!(accepted.iter().all(|(_, message)| message["result"]["created"] == true));
-    assert!(
-        rejected
-            .iter()
-            .all(|(_, message)| message["error"].to_string().contains("its share of the limit connections="))
-    );
+    assert!(rejected.iter().all(|(_, message)| {
+        message["error"].to_string().contains("its share of the limit connections=")
+    }));
 
-    // Without a limit, these would use up the descriptors. With a shared limit, they would evict `idle`.
-    let stalled =
-        (0..4 * MAX_PROBE_CONNECTIONS).map(|_| send(&port, "GET /li")).collect::<Result<Vec<_>>>()?;
+    // Without a limit, these would use up the descriptors. With a shared limit, they would evict
+    // `idle`.
+    let stalled = (0..4 * MAX_PROBE_CONNECTIONS)
+        .map(|_| send(&port, "GET /li"))
+        .collect::<Result<Vec<_>>>()?;
     assert!(get(&port, "/metrics")?.contains(&format!("\nkv_gateway_connections {CALLERS}\n")));
     assert_eq!(idle.request("GET /livez", "")?.0, 200);
     let mut newest = &stalled[stalled.len() - 1];

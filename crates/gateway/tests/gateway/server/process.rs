@@ -8,7 +8,9 @@ use anyhow::{Error, Result};
 use kv_gateway::api::{
     Code, LeaseGrantRequest, LeaseKeepAliveRequest, Method, PutRequest, RangeRequest, Status,
 };
-use kv_gateway::server::limits::{CONNECTION_UNSENT_BYTES, OVER_BUDGET_GRACE, READING_BYTES, READING_TIME};
+use kv_gateway::server::limits::{
+    CONNECTION_UNSENT_BYTES, OVER_BUDGET_GRACE, READING_BYTES, READING_TIME,
+};
 use kvstore_client::unstable::Admin;
 use kvstore_protocol::client::Operation;
 use rustix::process::{Signal, kill_process};
@@ -33,10 +35,16 @@ fn connections_that_hold_the_memory_budget_are_closed_and_others_are_not() -> Re
     let id = client.call(&LeaseGrantRequest { ttl: 600, id: 0 })?.id;
     let mut renewals = client.open::<LeaseKeepAliveRequest>()?;
 
-    // Each of these connections fills the window of 200 streams with an incomplete request, which is 13 MiB.
+    // Each of these connections fills the window of 200 streams with an incomplete request, which
+    // is 13 MiB.
     let mut holders = Vec::new();
     let data = |stream| {
-        frames::frame(frames::DATA, 0, stream, &[&frames::prefix(1 << 20)[..], &[0; 16_378]].concat())
+        frames::frame(
+            frames::DATA,
+            0,
+            stream,
+            &[&frames::prefix(1 << 20)[..], &[0; 16_378]].concat(),
+        )
     };
     for _ in 0..3 {
         let mut socket = TcpStream::connect(("127.0.0.1", gateway.port()))?;
@@ -66,7 +74,8 @@ fn a_thousand_large_gets_that_are_never_read_hold_little_memory() -> Result<()> 
     let mut http = Http::connect(&gateway)?;
     client.call(&put("large", 1_500_000))?;
     let get = RangeRequest { key: "large".into(), ..RangeRequest::default() };
-    let gets: Vec<u8> = frames::streams(1_000).flat_map(|stream| frames::call(stream, &get)).collect();
+    let gets: Vec<u8> =
+        frames::streams(1_000).flat_map(|stream| frames::call(stream, &get)).collect();
     let mut socket = TcpStream::connect(("127.0.0.1", gateway.port()))?;
     socket.write_all(&[frames::preface(), gets].concat())?;
 
@@ -77,14 +86,19 @@ fn a_thousand_large_gets_that_are_never_read_hold_little_memory() -> Result<()> 
 }
 
 #[test]
-fn callers_that_keep_reading_are_not_closed_although_their_results_exceed_the_budget() -> Result<()> {
+fn callers_that_keep_reading_are_not_closed_although_their_results_exceed_the_budget() -> Result<()>
+{
     let (cluster, _) = setup::running(1)?;
     let gateway = Gateway::start_with(&cluster, &["--limit", "buffer-bytes=5000000"])?;
     let native = cluster.client()?;
     let mut http = Http::connect(&gateway)?;
     (0..12).try_for_each(|key| native.put(format!("k{key}"), vec![0; 1 << 20]).map(drop))?;
-    let first =
-        |limit| RangeRequest { key: "k".into(), range_end: "l".into(), limit, ..RangeRequest::default() };
+    let first = |limit| RangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        limit,
+        ..RangeRequest::default()
+    };
 
     // These results count against `result-bytes`.
     let mut callers = Vec::new();
@@ -98,13 +112,16 @@ fn callers_that_keep_reading_are_not_closed_although_their_results_exceed_the_bu
         assert_eq!(client.receive(&mut call)?.map(|range| range.kvs.len()), Some(12));
     }
 
-    // This one counts against the budget. Its caller reads less than half of it in two grace periods.
+    // This one counts against the budget. Its caller reads less than half of it in two grace
+    // periods.
     let mut slow = TcpStream::connect(("127.0.0.1", gateway.port()))?;
     slow.write_all(&[frames::preface(), frames::call(1, &first(7))].concat())?;
     http.await_metric("kv_gateway_held_bytes", |bytes| bytes > 7 << 20)?;
     let began = Instant::now();
     while began.elapsed() < 2 * OVER_BUDGET_GRACE {
-        slow.write_all(&[0, 1].map(|stream| frames::window_update(stream, READING_BYTES as u32)).concat())?;
+        slow.write_all(
+            &[0, 1].map(|stream| frames::window_update(stream, READING_BYTES as u32)).concat(),
+        )?;
         slow.read_exact(&mut vec![0; READING_BYTES])?;
         std::thread::sleep(OVER_BUDGET_GRACE / 20);
     }
@@ -125,7 +142,9 @@ fn slow_reader_that_makes_all_clients_wait_is_closed() -> Result<()> {
     slow.write_all(&[frames::preface(), frames::call(1, &all)].concat())?;
     let mut read = || {
         std::thread::sleep(READING_TIME / 20);
-        slow.write_all(&[0, 1].map(|stream| frames::window_update(stream, READING_BYTES as u32)).concat())?;
+        slow.write_all(
+            &[0, 1].map(|stream| frames::window_update(stream, READING_BYTES as u32)).concat(),
+        )?;
         slow.read_exact(&mut vec![0; READING_BYTES])
     };
     assert!((0..100).any(|_| read().is_err()), "the caller has read most of its result");
@@ -136,8 +155,9 @@ fn slow_reader_that_makes_all_clients_wait_is_closed() -> Result<()> {
 #[test]
 fn caller_that_takes_leases_until_it_fails_leaves_some_for_others() -> Result<()> {
     let (cluster, _) = setup::running(1)?;
-    let set_limit =
-        |max_leases| cluster.client()?.write(Operation::SetLeaseLimit { max_leases }).map_err(Error::from);
+    let set_limit = |max_leases| {
+        cluster.client()?.write(Operation::SetLeaseLimit { max_leases }).map_err(Error::from)
+    };
     set_limit(64)?;
     let gateway = Gateway::start(&cluster)?;
     let mut greedy = gateway.client()?;
@@ -146,7 +166,10 @@ fn caller_that_takes_leases_until_it_fails_leaves_some_for_others() -> Result<()
     (0..56).try_for_each(|_| greedy.call(&grant).map(drop))?;
     let status = greedy.call(&grant).expect_err("the caller has used its share");
     assert_eq!(status.code, Code::RESOURCE_EXHAUSTED);
-    assert!(status.message.contains("64 leases") && status.message.contains("raise the limit"), "{status}");
+    assert!(
+        status.message.contains("64 leases") && status.message.contains("raise the limit"),
+        "{status}"
+    );
 
     let lease = other.call(&grant)?.id;
     other.call(&PutRequest { lease, ..put("lock", 0) })?;

@@ -12,8 +12,9 @@ use super::wire::Wire;
 
 /// Returns two fragments of about 1 MiB, with values of every length modulo 3.
 fn fragments() -> Vec<SharedResponse> {
-    let pair =
-        |length| Some(KeyValue { key: "k".into(), value: vec![7; length].into(), ..KeyValue::default() });
+    let pair = |length| {
+        Some(KeyValue { key: "k".into(), value: vec![7; length].into(), ..KeyValue::default() })
+    };
     let event = |length| Event { r#type: 0, kv: pair(length), prev_kv: pair(2_000 - length) };
     let all = Rc::new(Vec::from_iter((0..1_000).map(event)));
     let filter = EventFilter {
@@ -34,12 +35,15 @@ fn fragments() -> Vec<SharedResponse> {
     [(0..500, true), (500..1_000, false)].map(fragment).into()
 }
 
-/// Returns the output of a watch stream that is sent the fragments between two other responses, and then fails.
+/// Returns the output of a watch stream that is sent the fragments between two other responses, and
+/// then fails.
 fn output(mut wire: Wire, is_shared: bool, window_updates: &[u8]) -> Vec<u8> {
     wire.protocol.send(0, WatchResponse::default().into());
     if is_shared {
         wire.protocol.send_shared(0, fragments());
-        assert!(!wire.protocol.has_capacity(0) && wire.protocol.held_bytes() < 2 * CALL_UNSENT_BYTES);
+        assert!(
+            !wire.protocol.has_capacity(0) && wire.protocol.held_bytes() < 2 * CALL_UNSENT_BYTES
+        );
         assert_eq!(wire.protocol.large_progress(), Some(0));
     } else {
         fragments().into_iter().for_each(|fragment| wire.protocol.send(0, fragment.into()));
@@ -57,16 +61,20 @@ fn output(mut wire: Wire, is_shared: bool, window_updates: &[u8]) -> Vec<u8> {
 #[test]
 fn shared_events_have_the_same_bytes_as_ordinary_ones() {
     for version in ["1.0", "1.1"] {
-        let request =
-            format!("POST /v3/watch HTTP/{version}\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n{{}}");
+        let request = format!(
+            "POST /v3/watch HTTP/{version}\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n{{}}"
+        );
         let json = |is_shared| output(Wire::new(request.as_bytes()), is_shared, &[]);
         assert!(json(true) == json(false), "HTTP/{version}");
     }
     let grpc = |is_shared| {
         let mut wire = Wire::http2();
         wire.write(&open(1, Method::Watch));
-        let output =
-            output(wire, is_shared, &[window_update(0, 1 << 30), window_update(1, 1 << 30)].concat());
+        let output = output(
+            wire,
+            is_shared,
+            &[window_update(0, 1 << 30), window_update(1, 1 << 30)].concat(),
+        );
         let frames = parse(&output).into_iter().filter(|(kind, ..)| *kind == DATA);
         frames.map(|(.., data)| data).collect::<Vec<_>>().concat()
     };

@@ -25,8 +25,8 @@ impl Wire {
 
     /// Like [`new`](Self::new), for one of several connections to the same server.
     pub(super) fn with_shared(first_bytes: &[u8], shared: &Rc<protocol::Shared>) -> Self {
-        let protocol =
-            protocol::detect(first_bytes, shared, Caller::NONE, Default::default()).expect("enough bytes");
+        let protocol = protocol::detect(first_bytes, shared, Caller::NONE, Default::default())
+            .expect("enough bytes");
         let mut wire = Self { protocol, now: Instant::ZERO, inputs: Vec::new() };
         wire.write(first_bytes);
         wire
@@ -39,7 +39,8 @@ impl Wire {
         wire
     }
 
-    /// Passes bytes in as long as the protocol takes them, and returns their number. Nothing is read.
+    /// Passes bytes in as long as the protocol takes them, and returns their number. Nothing is
+    /// read.
     pub(super) fn write(&mut self, bytes: &[u8]) -> usize {
         let mut written = 0;
         for piece in bytes.chunks(64 << 10) {

@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 use kv_gateway::api::{
-    CompactionRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, KeyValue, PutRequest,
-    RangeRequest, RequestOp, ResponseHeader, SortOrder, SortTarget, Status, TxnRequest,
+    CompactionRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, KeyValue,
+    PutRequest, RangeRequest, RequestOp, ResponseHeader, SortOrder, SortTarget, Status, TxnRequest,
 };
 
 use super::{bytes, get, get_all, grant, keys, put, put_op, range_op, revision, start, txn};
@@ -55,7 +55,10 @@ fn put_and_delete_return_the_previous_pairs() -> Result<()> {
     client.call(&put("b", ""))?;
 
     let deleted = client.call(&delete("a", "c"))?;
-    assert_eq!((deleted.deleted, revision(&deleted.header), keys(&deleted.prev_kvs)), (2, 6, vec!["a", "b"]));
+    assert_eq!(
+        (deleted.deleted, revision(&deleted.header), keys(&deleted.prev_kvs)),
+        (2, 6, vec!["a", "b"])
+    );
     assert_eq!(deleted.prev_kvs[0], KeyValue { mod_revision: 4, version: 3, lease: 0, ..second });
     let missed = client.call(&delete("a", ""))?;
     assert_eq!((missed.deleted, revision(&missed.header)), (0, 6));
@@ -80,16 +83,27 @@ fn range_counts_before_it_filters_sorts_and_limits() -> Result<()> {
         (RangeRequest { range_end: bytes("a"), ..get("b") }, &[], 0, false),
         (RangeRequest { revision: 3, ..get_all() }, &["a", "c"], 2, false),
         (RangeRequest { min_mod_revision: 4, limit: 2, ..get_all() }, &["a", "b"], 3, false),
-        (RangeRequest { max_create_revision: 3, min_mod_revision: -1, ..get_all() }, &["a", "c"], 3, false),
+        (
+            RangeRequest { max_create_revision: 3, min_mod_revision: -1, ..get_all() },
+            &["a", "c"],
+            3,
+            false,
+        ),
         (RangeRequest { max_mod_revision: -1, ..get_all() }, &[], 3, false),
         (sorted(SortTarget::Key, SortOrder::Descend), &["c", "b", "a"], 3, false),
         (sorted(SortTarget::Value, SortOrder::None), &["b", "c", "a"], 3, false),
         (sorted(SortTarget::Mod, SortOrder::Ascend), &["c", "b", "a"], 3, false),
-        (RangeRequest { limit: 1, ..sorted(SortTarget::Create, SortOrder::Descend) }, &["b"], 3, true),
+        (
+            RangeRequest { limit: 1, ..sorted(SortTarget::Create, SortOrder::Descend) },
+            &["b"],
+            3,
+            true,
+        ),
     ];
     for (request, expected, count, more) in cases {
         let response = client.call(&request)?;
-        let actual = (keys(&response.kvs), response.count, response.more, revision(&response.header));
+        let actual =
+            (keys(&response.kvs), response.count, response.more, revision(&response.header));
         assert_eq!(actual, (expected.to_vec(), count, more, 5), "{request:?}");
     }
     assert_eq!(client.call(&RangeRequest { keys_only: true, ..get("a") })?.kvs[0].value, "");
@@ -109,19 +123,30 @@ fn range_of_several_pages_has_the_same_semantics() -> Result<()> {
         (RangeRequest { limit: 6, ..get_all() }, "abcdef", false),
         (RangeRequest { limit: 4, ..sorted(SortTarget::Key, SortOrder::Descend) }, "fedc", true),
         (RangeRequest { min_mod_revision: 4, ..get_all() }, "acef", false),
-        (RangeRequest { limit: 5, ..sorted(SortTarget::Create, SortOrder::Descend) }, "ceafb", true),
+        (
+            RangeRequest { limit: 5, ..sorted(SortTarget::Create, SortOrder::Descend) },
+            "ceafb",
+            true,
+        ),
         (sorted(SortTarget::Value, SortOrder::Ascend), "dacfbe", false),
         (sorted(SortTarget::Version, SortOrder::Descend), "abcdef", false),
     ];
     for (request, expected, more) in cases {
         let response = client.call(&request)?;
-        let actual =
-            (keys(&response.kvs).concat(), response.count, response.more, revision(&response.header));
+        let actual = (
+            keys(&response.kvs).concat(),
+            response.count,
+            response.more,
+            revision(&response.header),
+        );
         assert_eq!(actual, (expected.to_owned(), 6, more, 7), "{request:?}");
         assert!(response.kvs.iter().all(|pair| pair.value.len() == 400 << 10));
     }
     let past = client.call(&RangeRequest { revision: 6, ..get_all() })?;
-    assert_eq!((keys(&past.kvs).concat(), past.count, revision(&past.header)), ("abdef".to_owned(), 5, 7));
+    assert_eq!(
+        (keys(&past.kvs).concat(), past.count, revision(&past.header)),
+        ("abdef".to_owned(), 5, 7)
+    );
     Ok(())
 }
 
@@ -130,8 +155,12 @@ fn operations_see_earlier_writes_and_compares_do_not() -> Result<()> {
     let (_cluster, _gateway, mut client) = start(1)?;
     let is_absent = vec![version_is("k", CompareResult::Equal, 0)];
     let nested = TxnRequest { compare: is_absent, ..txn([range_op(get("k"))]) };
-    let request =
-        txn([range_op(get("k")), delete_op(delete("x", "")), put_op(put("k", "v")), txn_op(nested)]);
+    let request = txn([
+        range_op(get("k")),
+        delete_op(delete("x", "")),
+        put_op(put("k", "v")),
+        txn_op(nested),
+    ]);
     let response = client.call(&request)?;
     assert_eq!((response.succeeded, revision(&response.header)), (true, 2));
 
@@ -156,8 +185,10 @@ fn read_only_txn_compares_negative_operands_and_skips_the_log() -> Result<()> {
     let last_index = cluster.status(0)?.last_index;
     for key in ["k", "absent"] {
         for (result, holds) in [(Equal, false), (Less, false), (Greater, true), (NotEqual, true)] {
-            let request =
-                TxnRequest { compare: vec![version_is(key, result, -1)], ..txn([range_op(get("k"))]) };
+            let request = TxnRequest {
+                compare: vec![version_is(key, result, -1)],
+                ..txn([range_op(get("k"))])
+            };
             let response = client.call(&request)?;
             assert_eq!((response.succeeded, response.responses.len()), (holds, usize::from(holds)));
         }
@@ -200,7 +231,10 @@ fn invalid_requests_get_the_errors_of_etcd_and_change_nothing() -> Result<()> {
     let txns = [
         (txn(vec![range_op(get("")); 129]), Status::TOO_MANY_OPERATIONS),
         (txn([txn_op(txn(reads(128)))]), Status::TOO_MANY_OPERATIONS),
-        (TxnRequest { compare: vec![Compare::default()], ..txn([write(), write()]) }, Status::EMPTY_KEY),
+        (
+            TxnRequest { compare: vec![Compare::default()], ..txn([write(), write()]) },
+            Status::EMPTY_KEY,
+        ),
         (TxnRequest { failure: vec![write(), write()], ..txn([]) }, Status::DUPLICATE_KEY),
         (txn([delete_op(delete("a", "b")), write()]), Status::DUPLICATE_KEY),
         (txn([RequestOp::default()]), Status::KEY_NOT_FOUND),
@@ -256,7 +290,13 @@ fn range_that_is_encoded_in_pieces_arrives_whole() -> Result<()> {
     }
     let response = client.call(&RangeRequest { limit: 7, ..get_all() })?;
     assert_eq!((revision(&response.header), response.more, response.count), (9, true, 8));
-    assert!(response.kvs.iter().map(|pair| &pair.value[..]).eq(values[..7].iter().map(String::as_bytes)));
+    assert!(
+        response
+            .kvs
+            .iter()
+            .map(|pair| &pair.value[..])
+            .eq(values[..7].iter().map(String::as_bytes))
+    );
     Ok(())
 }
 
@@ -267,15 +307,21 @@ fn max_txn_ops_applies_to_each_of_the_three_lists() -> Result<()> {
     let mut client = gateway.client()?;
     let key = |number| format!("key-{number}");
     let request = |count| TxnRequest {
-        compare: (0..4096).map(|number| Compare { key: key(number).into(), ..Compare::default() }).collect(),
+        compare: (0..4096)
+            .map(|number| Compare { key: key(number).into(), ..Compare::default() })
+            .collect(),
         success: (0..count).map(|number| put_op(put(&key(number), "value"))).collect(),
         failure: (0..4096).map(|number| range_op(get(&key(number)))).collect(),
     };
     assert_eq!(client.call(&request(4097)), Err(Status::TOO_MANY_OPERATIONS));
     let written = client.call(&request(4096))?;
-    assert_eq!((written.succeeded, written.responses.len(), revision(&written.header)), (true, 4096, 2));
+    assert_eq!(
+        (written.succeeded, written.responses.len(), revision(&written.header)),
+        (true, 4096, 2)
+    );
     let read = client.call(&request(4096))?;
-    let pairs = read.responses.iter().flat_map(|op| &op.response_range).flat_map(|range| &range.kvs);
+    let pairs =
+        read.responses.iter().flat_map(|op| &op.response_range).flat_map(|range| &range.kvs);
     assert_eq!((read.succeeded, pairs.count()), (false, 4096));
     Ok(())
 }

@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 use kv_gateway::api::{
-    LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseStatus, LeaseTimeToLiveRequest,
-    PutRequest, Status,
+    LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseStatus,
+    LeaseTimeToLiveRequest, PutRequest, Status,
 };
 use testkit::setup::eventually;
 
@@ -44,8 +44,9 @@ fn ttl_is_checked_and_only_some_calls_fail_for_an_unknown_lease() -> Result<()> 
     let short = client.call(&grant(0, -5))?;
     assert!(short.id > 0 && short.ttl == 2, "{short:?}");
     let state = LeaseTimeToLiveRequest { id: short.id, keys: false };
-    let ended =
-        eventually("the lease's expiry", || client.call(&state).ok().filter(|state| state.ttl == -1))?;
+    let ended = eventually("the lease's expiry", || {
+        client.call(&state).ok().filter(|state| state.ttl == -1)
+    })?;
     assert_eq!((ended.id, ended.granted_ttl), (short.id, 0));
     let renewed = client.call(&LeaseKeepAliveRequest { id: short.id })?;
     assert_eq!((renewed.id, renewed.ttl), (short.id, 0));
@@ -64,7 +65,10 @@ fn keep_alive_responses_are_in_the_order_of_their_requests() -> Result<()> {
         client.send(&mut stream, &LeaseKeepAliveRequest { id })?;
     }
     for renewal in expected {
-        assert_eq!(client.receive(&mut stream)?.map(|response| (response.id, response.ttl)), Some(renewal));
+        assert_eq!(
+            client.receive(&mut stream)?.map(|response| (response.id, response.ttl)),
+            Some(renewal)
+        );
     }
     Ok(())
 }

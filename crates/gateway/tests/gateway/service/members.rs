@@ -3,8 +3,9 @@
 use anyhow::Result;
 use kv_gateway::api::{
     AlarmAction, AlarmMember, AlarmRequest, AlarmType, Code, DefragmentRequest, DeleteRangeRequest,
-    HealthCheckRequest, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
-    MemberUpdateRequest, MoveLeaderRequest, ServingStatus, Status, StatusRequest,
+    HealthCheckRequest, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
+    MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, ServingStatus, Status,
+    StatusRequest,
 };
 use testkit::setup::{CALM, bootstrapped, bootstrapped_with};
 
@@ -14,7 +15,8 @@ use crate::harness::Gateway;
 #[test]
 fn advertised_urls_are_spread_over_the_members() -> Result<()> {
     let cluster = bootstrapped(3)?;
-    let gateway = Gateway::start_with(&cluster, &["--advertise", "http://a.test:1,http://b.test:1"])?;
+    let gateway =
+        Gateway::start_with(&cluster, &["--advertise", "http://a.test:1,http://b.test:1"])?;
     let members = gateway.client()?.call(&MemberListRequest { linearizable: true })?.members;
     let urls: Vec<_> = members.into_iter().map(|member| member.client_urls).collect();
     // Each of the three members needs a URL, so one is repeated.
@@ -34,16 +36,24 @@ fn gateway_claims_to_be_the_leader_and_can_move_it() -> Result<()> {
     }
     let before = client.call(&StatusRequest {})?;
     assert_eq!((before.leader, before.header.as_ref().unwrap().member_id), (1, 1));
-    assert!(before.db_size > 0 && before.errors.is_empty() && before.version == "3.6.4", "{before:?}");
+    assert!(
+        before.db_size > 0 && before.errors.is_empty() && before.version == "3.6.4",
+        "{before:?}"
+    );
 
-    assert_eq!(client.call(&MoveLeaderRequest { target_id: 4 }), Err(Status::BAD_LEADER_TRANSFEREE));
+    assert_eq!(
+        client.call(&MoveLeaderRequest { target_id: 4 }),
+        Err(Status::BAD_LEADER_TRANSFEREE)
+    );
     client.call(&MoveLeaderRequest { target_id: 3 })?;
     assert_eq!(cluster.wait_until_whole()?, 2);
     let after = client.call(&StatusRequest {})?;
     let old = before.header.unwrap();
     let new = after.header.unwrap();
     assert_eq!((after.leader, new.member_id), (3, 3));
-    assert!(new.cluster_id != 0 && new.cluster_id == old.cluster_id && new.raft_term > old.raft_term);
+    assert!(
+        new.cluster_id != 0 && new.cluster_id == old.cluster_id && new.raft_term > old.raft_term
+    );
     Ok(())
 }
 
@@ -68,7 +78,10 @@ fn full_store_raises_an_alarm_that_ends_once_keys_are_deleted() -> Result<()> {
     assert_eq!(client.call(&put("b", &value)), Err(Status::NO_SPACE));
     assert_eq!(client.call(&txn([put_op(put("b", &value))])), Err(Status::NO_SPACE));
     client.call(&AlarmRequest { action: AlarmAction::Deactivate as i32, ..Default::default() })?;
-    assert_eq!(client.call(&list)?.alarms, [AlarmMember { member_id: 1, alarm: AlarmType::NoSpace as i32 }]);
+    assert_eq!(
+        client.call(&list)?.alarms,
+        [AlarmMember { member_id: 1, alarm: AlarmType::NoSpace as i32 }]
+    );
     let status = client.call(&StatusRequest {})?;
     assert_eq!((status.db_size / 1_000, status.db_size_quota), (1_000, 1 << 20));
     assert_eq!(status.errors, ["memberID:1 alarm:NOSPACE "]);
@@ -92,7 +105,8 @@ fn standalone_gateway_does_not_change_the_members() -> Result<()> {
         client.call(&MemberRemoveRequest::default()).unwrap_err(),
     ] {
         assert!(
-            status.code == Code::UNIMPLEMENTED && status.message.contains("change the members at a node"),
+            status.code == Code::UNIMPLEMENTED
+                && status.message.contains("change the members at a node"),
             "{status}"
         );
     }

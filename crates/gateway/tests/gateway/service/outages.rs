@@ -6,8 +6,8 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{
-    Code, HashRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, LockRequest, MemberListRequest,
-    PutRequest, RangeRequest, Status, StatusRequest,
+    Code, HashRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, LockRequest,
+    MemberListRequest, PutRequest, RangeRequest, Status, StatusRequest,
 };
 use kvstore_local_cluster::Cluster;
 use testkit::grpc_client::GrpcClient;
@@ -17,17 +17,20 @@ use testkit::setup::{bootstrapped, eventually, kv, program, run, running, stop};
 use super::{get, grant, kill, put, revision, start};
 use crate::harness::{Gateway, freeze_leader, kill_leader};
 
-/// Writes and reads `key`, and renews lease 1, until `stop` is set. Returns the revisions of its writes.
+/// Writes and reads `key`, and renews lease 1, until `stop` is set. Returns the revisions of its
+/// writes.
 fn work(mut client: GrpcClient, key: &str, stop: &AtomicBool) -> Result<Vec<i64>> {
     let mut revisions = Vec::new();
     let mut term = 0;
     let mut renewals = client.open_with(&[("hasleader", "true")])?;
     while !stop.load(Ordering::Relaxed) {
-        let header = client.call(&PutRequest { lease: 1, ..put(key, "v") })?.header.context("no header")?;
+        let header =
+            client.call(&PutRequest { lease: 1, ..put(key, "v") })?.header.context("no header")?;
         ensure!(header.raft_term >= term, "the term fell");
         term = header.raft_term;
         revisions.push(header.revision);
-        let read = client.call(&RangeRequest { serializable: revisions.len() % 2 == 0, ..get(key) })?;
+        let read =
+            client.call(&RangeRequest { serializable: revisions.len() % 2 == 0, ..get(key) })?;
         ensure!(
             read.kvs.iter().all(|pair| pair.version <= revisions.len() as i64),
             "a put was applied twice"
@@ -47,9 +50,11 @@ fn no_call_fails_and_no_write_repeats_when_leaders_are_killed_and_frozen() -> Re
     let stop = &AtomicBool::new(false);
     let mut revisions = thread::scope(|scope| -> Result<Vec<i64>> {
         let gateway = &gateway;
-        let workers = ["a", "b", "c"].map(|key| scope.spawn(move || work(gateway.client()?, key, stop)));
-        let failures =
-            [kill_leader, freeze_leader, kill_leader, freeze_leader].into_iter().try_for_each(|fail| {
+        let workers =
+            ["a", "b", "c"].map(|key| scope.spawn(move || work(gateway.client()?, key, stop)));
+        let failures = [kill_leader, freeze_leader, kill_leader, freeze_leader]
+            .into_iter()
+            .try_for_each(|fail| {
                 let before = revision(&client.call(&get("a"))?.header);
                 eventually("a write", || {
                     (revision(&client.call(&get("a")).ok()?.header) > before).then_some(())
@@ -192,7 +197,10 @@ fn restore_ends_the_streams_and_changes_the_cluster_id() -> Result<()> {
     assert_eq!(read.kvs[0].value, "v");
     // #16028: a cache must not mistake the restored history for the one that it has followed.
     assert!(new.cluster_id != old.cluster_id && new.revision > old.revision, "{old:?} {new:?}");
-    assert_eq!(client.call(&RangeRequest { revision: old.revision, ..get("k") }), Err(Status::COMPACTED));
+    assert_eq!(
+        client.call(&RangeRequest { revision: old.revision, ..get("k") }),
+        Err(Status::COMPACTED)
+    );
     Ok(())
 }
 
@@ -241,7 +249,8 @@ fn restored_cluster_is_rejected_while_an_old_node_responds() -> Result<()> {
     restore(&mut cluster, 0)?;
     gateway.wait_for_log("a node of the old one still responds")?;
 
-    // The old cluster recovers, so the restore was a mistake, and a later outage must not make it take over.
+    // The old cluster recovers, so the restore was a mistake, and a later outage must not make it
+    // take over.
     cluster.start(1)?;
     gateway.wait_for_log("the cluster is available")?;
     kill(&mut cluster, 1)?;
@@ -250,14 +259,16 @@ fn restored_cluster_is_rejected_while_an_old_node_responds() -> Result<()> {
 }
 
 #[test]
-fn mistaken_restore_is_rejected_even_if_it_was_stopped_before_the_old_cluster_last_served() -> Result<()> {
+fn mistaken_restore_is_rejected_even_if_it_was_stopped_before_the_old_cluster_last_served()
+-> Result<()> {
     let (mut cluster, mut gateway, mut client) = start(3)?;
     client.call(&put("k", "old"))?;
     kill(&mut cluster, 2)?;
     restore(&mut cluster, 2)?;
     gateway.wait_for_log("a node of another cluster")?;
     kill(&mut cluster, 2)?;
-    // During this outage, the gateway dials all addresses, and so learns that the restored node has stopped.
+    // During this outage, the gateway dials all addresses, and so learns that the restored node has
+    // stopped.
     kill(&mut cluster, 1)?;
     client.call_with(&get("k"), &[("hasleader", "true")]).unwrap_err();
     cluster.start(1)?;
@@ -290,7 +301,8 @@ fn gateway_outlives_the_only_node_in_its_endpoints() -> Result<()> {
     ensure!(removal.status == 0, "{removal:?}");
     cluster.wait_for_exit(removed)?;
     client.call(&put("k", "w"))?;
-    // Like a serializable read during an outage, a hash normally comes only from one of the endpoints.
+    // Like a serializable read during an outage, a hash normally comes only from one of the
+    // endpoints.
     assert_ne!(client.call(&HashRequest {})?.header.unwrap().member_id, removed as u64 + 1);
     Ok(())
 }

@@ -6,14 +6,20 @@ use testkit::grpc_client::{GrpcClient, Stream};
 
 use super::{get, get_all, keys, kill, put, revision, start};
 
-fn open(client: &mut GrpcClient, request: &RangeRequest) -> Result<Stream<RangeStreamRequest>, Status> {
+fn open(
+    client: &mut GrpcClient,
+    request: &RangeRequest,
+) -> Result<Stream<RangeStreamRequest>, Status> {
     let mut stream = client.open()?;
     client.send(&mut stream, &RangeStreamRequest(request.clone()))?;
     Ok(stream)
 }
 
 /// Merges the remaining parts of a stream, of which only the last may have anything except pairs.
-fn merge(client: &mut GrpcClient, mut stream: Stream<RangeStreamRequest>) -> Result<RangeResponse, Status> {
+fn merge(
+    client: &mut GrpcClient,
+    mut stream: Stream<RangeStreamRequest>,
+) -> Result<RangeResponse, Status> {
     let mut whole = RangeResponse::default();
     while let Some(part) = client.receive(&mut stream)? {
         assert_eq!((&whole.header, whole.more, whole.count), (&None, false, 0));
@@ -31,7 +37,10 @@ fn merged_parts_equal_the_range_and_sorts_and_filters_are_rejected() -> Result<(
         client.call(&put(key, &"v".repeat(400 << 10)))?;
     }
     let mut streamed = |request: &RangeRequest| {
-        (open(&mut client, request).and_then(|stream| merge(&mut client, stream)), client.call(request))
+        (
+            open(&mut client, request).and_then(|stream| merge(&mut client, stream)),
+            client.call(request),
+        )
     };
     let limited = (1..=6).map(|limit| RangeRequest { limit, ..get_all() });
     for request in limited.chain([
@@ -53,7 +62,8 @@ fn merged_parts_equal_the_range_and_sorts_and_filters_are_rejected() -> Result<(
         (RangeRequest { sort_target: 1, ..get_all() }, "custom sort orders"),
         (RangeRequest { min_mod_revision: -1, ..get_all() }, "revision filters"),
     ] {
-        let expected = Status::new(Code::UNIMPLEMENTED, format!("RangeStream does not support {what}"));
+        let expected =
+            Status::new(Code::UNIMPLEMENTED, format!("RangeStream does not support {what}"));
         assert_eq!(streamed(&request).0.err(), Some(expected));
     }
     Ok(())

@@ -1,5 +1,6 @@
-//! Tests when the service starts, holds and rejects calls. These tests take the place of the transport, so that they
-//! decide when a caller has capacity and which inputs arrive in the same turn.
+//! Tests when the service starts, holds and rejects calls. These tests take the place of the
+//! transport, so that they decide when a caller has capacity and which inputs arrive in the same
+//! turn.
 
 mod locks;
 mod watches;
@@ -119,8 +120,10 @@ impl Fixture {
         let cluster = bootstrapped(1)?;
         let poll = Poll::new()?;
         let clock = Clock::start();
-        let registration =
-            Registration { registry: Arc::new(poll.registry().try_clone()?), first_token: Token(0) };
+        let registration = Registration {
+            registry: Arc::new(poll.registry().try_clone()?),
+            first_token: Token(0),
+        };
         let config = ServiceConfig {
             endpoints: vec![cluster.endpoint(0)],
             tls: None,
@@ -191,7 +194,11 @@ impl Fixture {
     }
 
     fn result(&self, call: CallKey) -> Option<Result<(), Status>> {
-        self.callers.ended.iter().find(|(ended, _)| *ended == call).map(|(_, result)| result.clone())
+        self.callers
+            .ended
+            .iter()
+            .find(|(ended, _)| *ended == call)
+            .map(|(_, result)| result.clone())
     }
 
     fn wait_for(&mut self, call: CallKey) -> Result<Result<(), Status>> {
@@ -199,7 +206,8 @@ impl Fixture {
         Ok(self.result(call).expect("the call has ended"))
     }
 
-    /// Runs until the service has found that `call` has no capacity, which it has `times` times before that.
+    /// Runs until the service has found that `call` has no capacity, which it has `times` times
+    /// before that.
     fn block(&mut self, call: CallKey, times: usize) -> Result<()> {
         self.callers.capacity.insert(call, times);
         self.run_until(|fixture| fixture.callers.blocked.contains(&call))
@@ -313,7 +321,11 @@ fn streamed_range_waits_for_its_caller_and_stays_at_one_revision() -> Result<()>
         let describe = |response: &Response| {
             let Response::RangeStream(part) = response else { panic!("not a part of a range") };
             let range = part.range_response.as_ref().expect("every part has a range");
-            (keys(&range.kvs).concat(), range.header.as_ref().map(|header| header.revision), range.count)
+            (
+                keys(&range.kvs).concat(),
+                range.header.as_ref().map(|header| header.revision),
+                range.count,
+            )
         };
         fixture.callers.responses[&call].iter().map(describe).collect()
     };
@@ -372,7 +384,9 @@ fn caller_that_never_reads_does_not_hold_its_pages_until_its_deadline() -> Resul
     let call = fixture.call(get_all());
     fixture.block(call, 2)?;
     let start = fixture.clock.now();
-    for (seconds, are_reading, result) in [(30, true, None), (60, false, Some(Err(Status::TIMED_OUT)))] {
+    for (seconds, are_reading, result) in
+        [(30, true, None), (60, false, Some(Err(Status::TIMED_OUT)))]
+    {
         fixture.callers.are_reading = are_reading;
         fixture.service.turn(start + Duration::from_secs(seconds), &mut fixture.callers);
         assert_eq!(fixture.result(call), result);
@@ -391,7 +405,11 @@ fn flood_of_calls_is_limited_and_does_not_delay_a_renewal() -> Result<()> {
     let stream = fixture.call(LeaseKeepAliveRequest { id: 1 });
     fixture.input(stream, Input::RequestsEnded);
     fixture.wait_for(stream)??;
-    assert_eq!(fixture.result(flood[flood.len() - 1]), None, "the renewal overtakes the queued calls");
+    assert_eq!(
+        fixture.result(flood[flood.len() - 1]),
+        None,
+        "the renewal overtakes the queued calls"
+    );
     fixture.run_until(|fixture| fixture.service.is_idle())?;
     assert!(fixture.callers.ended[1..].iter().all(|(_, result)| result.is_ok()));
     Ok(())
@@ -400,7 +418,8 @@ fn flood_of_calls_is_limited_and_does_not_delay_a_renewal() -> Result<()> {
 #[test]
 fn cancelled_calls_keep_their_place_until_the_node_has_responded() -> Result<()> {
     let mut fixture = Fixture::start()?;
-    // No poll event reaches the service in this loop, so it sees no response, and its time stands still.
+    // No poll event reaches the service in this loop, so it sees no response, and its time stands
+    // still.
     let now = fixture.clock.now();
     for _ in 0..600 {
         let call = fixture.call(put("k", ""));
@@ -460,8 +479,9 @@ fn connection_that_stops_reading_has_few_started_writes_that_return_pairs() -> R
     let writes: Vec<CallKey> = (0..100).map(|_| fixture.call(request.clone())).collect();
     fixture.run_until(|_| true)?;
     fixture.callers.capacity.extend(writes.iter().map(|write| (*write, 0)));
-    fixture
-        .run_until(|fixture| fixture.callers.ended.len() + fixture.callers.blocked.len() == writes.len())?;
+    fixture.run_until(|fixture| {
+        fixture.callers.ended.len() + fixture.callers.blocked.len() == writes.len()
+    })?;
     assert_eq!(fixture.callers.ended.len(), 32);
     Ok(())
 }
@@ -490,7 +510,10 @@ fn keep_alive_stream_that_is_not_read_is_paused() -> Result<()> {
             fixture.callers.responses.get(&stream).is_some_and(|all| all.len() == sent)
         })?;
         assert!(fixture.callers.paused.is_empty());
-        fixture.input(stream, Input::Request(Request::LeaseKeepAlive(LeaseKeepAliveRequest { id: 1 })));
+        fixture.input(
+            stream,
+            Input::Request(Request::LeaseKeepAlive(LeaseKeepAliveRequest { id: 1 })),
+        );
     }
     assert!(fixture.callers.paused.contains(&stream));
     fixture.unblock(stream);
@@ -567,7 +590,10 @@ fn shutdown_ends_streams_and_finishes_unary_calls() -> Result<()> {
     let stream = fixture.call(LeaseKeepAliveRequest { id: 1 });
     fixture.service.shut_down(fixture.clock.now(), &mut fixture.callers);
     let late = fixture.call(LeaseKeepAliveRequest { id: 1 });
-    assert_eq!(fixture.callers.ended, [(stream, Err(Status::STOPPED)), (late, Err(Status::STOPPED))]);
+    assert_eq!(
+        fixture.callers.ended,
+        [(stream, Err(Status::STOPPED)), (late, Err(Status::STOPPED))]
+    );
     assert!(!fixture.service.is_idle());
     fixture.wait_for(write)??;
     assert!(fixture.service.is_idle());
@@ -590,8 +616,11 @@ fn calls_on_the_same_connection_overtake_a_flood_of_range_compares() -> Result<(
         fixture.callers.ended.clear();
         let request = TxnRequest { compare: vec![compare.clone(); 128], ..txn([op]) };
         let flood: Vec<_> = (0..FLOOD).map(|_| fixture.call(request.clone())).collect();
-        let like_a_lock = txn([put_op(put("lock", "")), range_op(RangeRequest { limit: 1, ..get_all() })]);
-        for call in [fixture.call(put("key", "")), fixture.call(get("key")), fixture.call(like_a_lock)] {
+        let like_a_lock =
+            txn([put_op(put("lock", "")), range_op(RangeRequest { limit: 1, ..get_all() })]);
+        for call in
+            [fixture.call(put("key", "")), fixture.call(get("key")), fixture.call(like_a_lock)]
+        {
             fixture.wait_for(call)??;
         }
         fixture.wait_for(flood[0])??;
@@ -634,20 +663,28 @@ fn unread_pages_do_not_fail_a_write_that_has_been_applied() -> Result<()> {
     let too_large = fixture.call(write_and_read(3));
     let Status { code, message } = fixture.wait_for(too_large)?.unwrap_err();
     assert_eq!(code, Code::UNAVAILABLE);
-    assert!(message.contains("was applied") && message.contains("the limit result-bytes="), "{message}");
+    assert!(
+        message.contains("was applied") && message.contains("the limit result-bytes="),
+        "{message}"
+    );
     Ok(())
 }
 
 /// Returns the number of exports that the node is serving.
 fn exports(fixture: &Fixture) -> u64 {
     let resources = fixture.cluster.status(0).expect("the node runs").resources;
-    resources.into_iter().find(|resource| resource.name == "exports").expect("exports have a limit").used
+    resources
+        .into_iter()
+        .find(|resource| resource.name == "exports")
+        .expect("exports have a limit")
+        .used
 }
 
 #[test]
 fn cancelled_snapshot_stops_waiting_for_a_slot() -> Result<()> {
     let mut fixture = Fixture::start()?;
-    // The file is larger than all buffers, so downloads that are not read keep the node's four slots.
+    // The file is larger than all buffers, so downloads that are not read keep the node's four
+    // slots.
     for key in 0..4 {
         fixture.native.put(key.to_string(), vec![1; 1 << 20])?;
     }
@@ -669,7 +706,8 @@ fn cancelled_snapshot_stops_waiting_for_a_slot() -> Result<()> {
 }
 
 #[test]
-fn snapshots_are_limited_wait_for_capacity_and_are_released_if_cancelled_or_stalled() -> Result<()> {
+fn snapshots_are_limited_wait_for_capacity_and_are_released_if_cancelled_or_stalled() -> Result<()>
+{
     let mut fixture = Fixture::with_limits(&["snapshots=1"])?;
     fixture.timeout = Duration::from_secs(3600);
     fixture.fill()?;

@@ -44,7 +44,9 @@ fn all_calls_of_the_auth_service_work_over_grpc_and_json() -> Result<()> {
         ("role grant-permission editor write a c", done()),
         (
             "role get editor",
-            Ok(json!({"perm": [{"permType": "WRITE", "key": "YQ==", "range_end": "Yw=="}, {"key": "Yg=="}]})),
+            Ok(
+                json!({"perm": [{"permType": "WRITE", "key": "YQ==", "range_end": "Yw=="}, {"key": "Yg=="}]}),
+            ),
         ),
         ("role revoke-permission editor a", Err(Status::PERMISSION_NOT_GRANTED)),
         ("role revoke-permission editor a c", done()),
@@ -66,7 +68,10 @@ fn all_calls_of_the_auth_service_work_over_grpc_and_json() -> Result<()> {
         ("user delete root", done()),
     ];
     let methods = BTreeSet::from_iter(steps.iter().map(|(command, _)| Call::parse(command).0));
-    assert!(methods.len() == 17 && methods.iter().eq(Method::ALL.iter().filter(|method| method.is_auth())));
+    assert!(
+        methods.len() == 17
+            && methods.iter().eq(Method::ALL.iter().filter(|method| method.is_auth()))
+    );
     for is_json in [false, true] {
         let cluster = start_nodes(1, &[])?;
         let gateway = Gateway::start(&cluster)?;
@@ -79,7 +84,8 @@ fn all_calls_of_the_auth_service_work_over_grpc_and_json() -> Result<()> {
     Ok(())
 }
 
-/// Returns a valid call of `method` that concerns the keys under `a`, lease 1, or the user and the role `root`.
+/// Returns a valid call of `method` that concerns the keys under `a`, lease 1, or the user and the
+/// role `root`.
 fn sample(method: Method) -> Call {
     let name = if method.is_auth() { "root" } else { "YQ==" };
     // Each method ignores the fields of the others.
@@ -97,7 +103,8 @@ fn sample(method: Method) -> Call {
     Call(method, body)
 }
 
-/// Calls every method with the token of `session`, and returns those that succeed. The others must fail with `error`.
+/// Calls every method with the token of `session`, and returns those that succeed. The others must
+/// fail with `error`.
 fn allowed_methods(session: &mut Session, error: &Status) -> Vec<Method> {
     let token = session.token.clone();
     let is_json = session.json_port.is_some();
@@ -107,9 +114,12 @@ fn allowed_methods(session: &mut Session, error: &Status) -> Vec<Method> {
             Ok(_) => allowed.push(method),
             // Only `kv_etcd` serves these.
             Err(status) if method.changes_members() => assert_eq!(status.code, Code::UNIMPLEMENTED),
-            // Patroni retries a renewal only after `Unavailable`, and only if the text is not etcd's.
+            // Patroni retries a renewal only after `Unavailable`, and only if the text is not
+            // etcd's.
             Err(status)
-                if is_json && method == Method::LeaseKeepAlive && *error != Status::PERMISSION_DENIED =>
+                if is_json
+                    && method == Method::LeaseKeepAlive
+                    && *error != Status::PERMISSION_DENIED =>
             {
                 assert!(
                     status.code == Code::UNAVAILABLE && !status.message.contains("etcdserver"),
@@ -123,8 +133,8 @@ fn allowed_methods(session: &mut Session, error: &Status) -> Vec<Method> {
     allowed
 }
 
-/// In etcd, several methods had no check (CVE-2026-33413). This test and the next cover the whole method table, so a new
-/// method cannot be left open by mistake.
+/// In etcd, several methods had no check (CVE-2026-33413). This test and the next cover the whole
+/// method table, so a new method cannot be left open by mistake.
 #[test]
 fn caller_without_a_valid_token_can_use_only_the_public_methods_and_pages() -> Result<()> {
     let store = Protected::start()?;
@@ -137,10 +147,16 @@ fn caller_without_a_valid_token_can_use_only_the_public_methods_and_pages() -> R
             [Method::HealthCheck, Method::Authenticate, Method::HealthWatch]
         );
         session.json_port = Some(store.gateway.port());
-        assert_eq!(allowed_methods(&mut session, &error), [Method::Authenticate, Method::MemberList]);
+        assert_eq!(
+            allowed_methods(&mut session, &error),
+            [Method::Authenticate, Method::MemberList]
+        );
     }
     for request in ["GET /version", "GET /metrics", "GET /health", "GET /readyz"] {
-        assert!(http(store.gateway.port(), request, "", "")?.starts_with("HTTP/1.1 200"), "{request}");
+        assert!(
+            http(store.gateway.port(), request, "", "")?.starts_with("HTTP/1.1 200"),
+            "{request}"
+        );
     }
     Ok(())
 }
@@ -150,7 +166,9 @@ fn limited_user_can_use_no_method_on_the_data_of_others() -> Result<()> {
     let mut store = Protected::start()?;
     let mut user = store.user("limited", &["readwrite b c"])?;
     store.root.run_all("lease grant 1 600; lock a 1")?;
-    let state = |root: &mut Session| ["get \0 \0", "auth status"].map(|command| root.query(command).unwrap());
+    let state = |root: &mut Session| {
+        ["get \0 \0", "auth status"].map(|command| root.query(command).unwrap())
+    };
     let before = state(&mut store.root);
     for json_port in [None, Some(store.gateway.port())] {
         user.json_port = json_port;
@@ -158,7 +176,13 @@ fn limited_user_can_use_no_method_on_the_data_of_others() -> Result<()> {
         allowed.retain(|method| !method.is_probe());
         assert_eq!(
             allowed,
-            [Method::LeaseGrant, Method::Authenticate, Method::MemberList, Method::Status, Method::Alarm]
+            [
+                Method::LeaseGrant,
+                Method::Authenticate,
+                Method::MemberList,
+                Method::Status,
+                Method::Alarm
+            ]
         );
         assert_eq!([user.run("alarm disarm"), user.run("user passwd limited new")], [DENIED; 2]);
         user.run_all("put b; get b c; watch b c; del b c; user get limited; role get limited")?;
@@ -215,7 +239,8 @@ fn watch_without_a_valid_token_is_rejected_but_its_stream_stays_open() -> Result
 }
 
 #[test]
-fn common_name_is_the_user_only_without_a_token_and_through_a_gateway_that_may_state_it() -> Result<()> {
+fn common_name_is_the_user_only_without_a_token_and_through_a_gateway_that_may_state_it()
+-> Result<()> {
     let files = Files::new();
     let certificates = Certificates::new()?;
     certificates.issue("bob")?;
@@ -279,19 +304,23 @@ fn calls_of_pigsty_work_and_can_be_repeated() -> Result<()> {
     root.run_all(&format!(
         "{grant}; user get meta; user passwd meta meta-secret; user grant-role meta meta"
     ))?;
-    assert_eq!([patroni.run("put /pg/meta/leader"), patroni.run("put /pg/other/leader")], [ALLOWED, DENIED]);
+    assert_eq!(
+        [patroni.run("put /pg/meta/leader"), patroni.run("put /pg/other/leader")],
+        [ALLOWED, DENIED]
+    );
     assert_eq!(patroni.next_events(&mut watch), Ok(1));
     Ok(())
 }
 
-/// Kamaji identifies itself and its tenants by their certificates, and removes tenants while others run.
+/// Kamaji identifies itself and its tenants by their certificates, and removes tenants while others
+/// run.
 #[test]
 fn calls_of_kamaji_add_and_remove_tenants() -> Result<()> {
     let files = Files::new();
     let certificates = Certificates::new()?;
     let cluster = certificates.start_node()?;
-    let listener =
-        "--cert-file @sec1.crt --key-file @sec1.key --trusted-ca-file @trusted.crt --client-cert-auth";
+    let listener = "--cert-file @sec1.crt --key-file @sec1.key --trusted-ca-file @trusted.crt \
+         --client-cert-auth";
     let options = files.options(&format!("{listener} {}", certificates.dialling("root").join(" ")));
     let gateway = Gateway::start_with(&cluster, &words(&options))?;
     let connect = |name| files.client(&gateway, Some(name)).map(Session::anonymous);
@@ -299,18 +328,21 @@ fn calls_of_kamaji_add_and_remove_tenants() -> Result<()> {
     let mut alice = connect("alice")?;
     let mut bob = connect("bob")?;
     root.run_all(
-        "user add root --no-password; role add root; user grant-role root root; auth enable; auth status",
+        "user add root --no-password; role add root; user grant-role root root; auth enable; auth \
+         status",
     )?;
     for name in ["alice", "bob"] {
         assert_eq!(root.run(&format!("user get {name}")), Err(Status::USER_NOT_FOUND));
         assert_eq!(root.run(&format!("role get {name}")), Err(Status::ROLE_NOT_FOUND));
         root.run_all(&format!(
-            "user add {name} --no-password; role add {name}; role grant-permission {name} readwrite /{name}/ /{name}0; \
-             user grant-role {name} {name}; role get {name}"
+            "user add {name} --no-password; role add {name}; role grant-permission {name} \
+             readwrite /{name}/ /{name}0; user grant-role {name} {name}; role get {name}"
         ))?;
         assert_eq!(root.query(&format!("user get {name}"))?["roles"], json!([name]));
     }
-    alice.run_all("endpoint status; lease grant 1 600; put /alice/event --lease 1; watch /alice/ /alice0")?;
+    alice.run_all(
+        "endpoint status; lease grant 1 600; put /alice/event --lease 1; watch /alice/ /alice0",
+    )?;
     assert_eq!(bob.run("get /alice/event"), DENIED);
     let mut watch = bob.watch("/bob/pod")?;
 
@@ -326,7 +358,11 @@ fn user_that_is_added_with_a_hash_has_that_password_and_not_the_empty_one() -> R
     // The bcrypt hash of the password "kept", with cost 4.
     let hashed_password =
         BASE64_STANDARD.encode("$2a$04$abcdefghijklmnopqrstuuGzgBxXRI25TdVfKDIvNPwWAItXvRTIu");
-    store.root.call(&AuthUserAddRequest { name: "old".into(), hashed_password, ..Default::default() })?;
+    store.root.call(&AuthUserAddRequest {
+        name: "old".into(),
+        hashed_password,
+        ..Default::default()
+    })?;
     for (password, expected) in [("kept", Ok(())), ("", Err(Status::AUTH_FAILED))] {
         let login = AuthenticateRequest { name: "old".into(), password: password.into() };
         assert_eq!(store.root.call(&login).map(drop), expected);

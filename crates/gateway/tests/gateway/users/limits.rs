@@ -18,7 +18,11 @@ fn invalid_name_or_password_gets_an_error_that_states_the_limit() -> Result<()> 
     for (command, code, text) in [
         (format!("user add {name}n secret"), Code::INVALID_ARGUMENT, "256 bytes"),
         (format!("role add {name}n"), Code::INVALID_ARGUMENT, "256 bytes"),
-        ("user add two\nlines --no-password".to_owned(), Code::INVALID_ARGUMENT, "control characters"),
+        (
+            "user add two\nlines --no-password".to_owned(),
+            Code::INVALID_ARGUMENT,
+            "control characters",
+        ),
         (format!("user add user {password}p"), Code::INVALID_ARGUMENT, "72 bytes"),
         (format!("user passwd root {password}p"), Code::INVALID_ARGUMENT, "72 bytes"),
         (format!("login root {}", "p".repeat(20_000)), Code::RESOURCE_EXHAUSTED, "16384"),
@@ -26,7 +30,9 @@ fn invalid_name_or_password_gets_an_error_that_states_the_limit() -> Result<()> 
         let error = store.root.run(&command).expect_err(&command);
         assert!(error.code == code && error.message.contains(text), "{command:.30}: {error}");
     }
-    store.root.run_all(&format!("role add {name}; user add {name} {password}; login {name} {password}"))
+    store
+        .root
+        .run_all(&format!("role add {name}; user add {name} {password}; login {name} {password}"))
 }
 
 #[test]
@@ -37,9 +43,13 @@ fn full_table_rejects_additions_until_something_is_deleted() -> Result<()> {
     let grant = |number| format!("role grant-permission large read {}", range(number));
     store.root.run("role add large")?;
     let too_many = MAX_USER_TABLE_BYTES / (2 * KEY_BYTES);
-    let rejection = (0..=too_many).find_map(|number| Some((number, store.root.run(&grant(number)).err()?)));
+    let rejection =
+        (0..=too_many).find_map(|number| Some((number, store.root.run(&grant(number)).err()?)));
     let (count, error) = rejection.context("the table has no limit")?;
-    assert!(error.code == Code::RESOURCE_EXHAUSTED && error.message.contains("2097152 bytes"), "{error}");
+    assert!(
+        error.code == Code::RESOURCE_EXHAUSTED && error.message.contains("2097152 bytes"),
+        "{error}"
+    );
     assert_eq!(store.root.query("role get large")?["perm"].as_array().map(Vec::len), Some(count));
     store.root.run_all("user passwd root new; login root new; put a")?;
     store.root.run_all(&format!("role revoke-permission large {}; {}", range(0), grant(count)))
@@ -97,7 +107,8 @@ fn streams_without_a_user_do_not_keep_their_connections() -> Result<()> {
         unauthenticated.push((client, rejected, health));
     }
     let mut second = Session::log_in(gateway.client()?, "root")?;
-    // The last two are still connected. Their activity does not make the newer connection the next to close.
+    // The last two are still connected. Their activity does not make the newer connection the next
+    // to close.
     for (client, ..) in &mut unauthenticated[4..] {
         client.call(&HealthCheckRequest::default())?;
     }

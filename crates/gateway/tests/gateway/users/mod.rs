@@ -1,4 +1,5 @@
-//! Tests users, roles and tokens through the gateway. `differential/users.rs` compares the verdicts with etcd's.
+//! Tests users, roles and tokens through the gateway. `differential/users.rs` compares the verdicts
+//! with etcd's.
 
 mod calls;
 mod limits;
@@ -56,10 +57,12 @@ fn start_nodes(count: usize, options: &[&str]) -> Result<Cluster> {
     bootstrapped_with(count, &[&CALM[..], &CHEAP_HASHES, options].concat())
 }
 
-/// Sends an HTTP request such as `GET /health`, with these header lines, and returns the whole response.
+/// Sends an HTTP request such as `GET /health`, with these header lines, and returns the whole
+/// response.
 fn http(port: u16, request: &str, headers: &str, body: &str) -> Result<String> {
     let mut socket = TcpStream::connect(("127.0.0.1", port))?;
-    let request = format!("{request} HTTP/1.0\r\n{headers}Content-Length: {}\r\n\r\n{body}", body.len());
+    let request =
+        format!("{request} HTTP/1.0\r\n{headers}Content-Length: {}\r\n\r\n{body}", body.len());
     socket.write_all(request.as_bytes())?;
     Ok(io::read_to_string(socket)?)
 }

@@ -1,5 +1,6 @@
-//! Tests that kvstore does not have the faults that have been published for etcd's authentication. The numbers of issues and
-//! pull requests are those of etcd's repository. `calls.rs` covers CVE-2026-33413.
+//! Tests that kvstore does not have the faults that have been published for etcd's authentication.
+//! The numbers of issues and pull requests are those of etcd's repository. `calls.rs` covers
+//! CVE-2026-33413.
 
 use std::path::Path;
 use std::process::Command;
@@ -29,8 +30,11 @@ fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
     cluster.wait_for_exit(node).map(drop)
 }
 
-/// Starts a cluster whose [`FOLLOWER`] learns of the users, and of the effects of `prepare`, only from a snapshot.
-fn with_installed_snapshot<T>(prepare: impl FnOnce(&mut Protected) -> Result<T>) -> Result<(Protected, T)> {
+/// Starts a cluster whose [`FOLLOWER`] learns of the users, and of the effects of `prepare`, only
+/// from a snapshot.
+fn with_installed_snapshot<T>(
+    prepare: impl FnOnce(&mut Protected) -> Result<T>,
+) -> Result<(Protected, T)> {
     let mut cluster = start_nodes(3, &["--snapshot-log-kib", "64"])?;
     kill(&mut cluster, FOLLOWER)?;
     let mut store = Protected::new(cluster, &[])?;
@@ -62,7 +66,8 @@ fn node_applies_the_same_writes_after_a_snapshot_and_after_a_restart() -> Result
         let mut states = Vec::new();
         for node in [0, FOLLOWER] {
             let gateway = Gateway::start_for(&[store.cluster.endpoint(node)])?;
-            let mut session = Session { token: user.token.clone(), ..Session::anonymous(gateway.client()?) };
+            let mut session =
+                Session { token: user.token.clone(), ..Session::anonymous(gateway.client()?) };
             assert_eq!(["get a", "get b", "get c"].map(|command| session.run(command)), expected);
             session.token.clone_from(&store.root.token);
             states.push([session.query("endpoint hashkv")?, session.query("auth status")?]);
@@ -86,10 +91,13 @@ fn lease_expires_under_a_leader_that_got_the_users_from_a_snapshot() -> Result<(
     move_leader(&mut store, FOLLOWER)?;
     user.run_all("lease grant 1 3; put a --lease 1")?;
     store.root.run("user delete user")?;
-    eventually("the expiry of the lease", || store.root.query("get a").ok()?["kvs"].is_null().then_some(()))
+    eventually("the expiry of the lease", || {
+        store.root.query("get a").ok()?["kvs"].is_null().then_some(())
+    })
 }
 
-/// CVE-2026-33343: nested transactions were not checked. CVE-2026-44283: nor were `prev_kv` and the lease of a put.
+/// CVE-2026-33343: nested transactions were not checked. CVE-2026-44283: nor were `prev_kv` and the
+/// lease of a put.
 #[test]
 fn every_part_of_a_transaction_is_checked_in_both_branches_at_every_depth() -> Result<()> {
     let mut store = Protected::start()?;
@@ -136,7 +144,10 @@ fn grant_of_one_key_does_not_allow_a_watch_from_that_key_on() -> Result<()> {
     let mut store = Protected::start()?;
     let mut user = store.user("user", &["read a", "read \0"])?;
     user.run("watch a")?;
-    assert_eq!(["watch a \0", "watch a b", "watch \0 \0"].map(|command| user.run(command)), [DENIED; 3]);
+    assert_eq!(
+        ["watch a \0", "watch a b", "watch \0 \0"].map(|command| user.run(command)),
+        [DENIED; 3]
+    );
     Ok(())
 }
 
@@ -152,8 +163,8 @@ fn json_call_does_not_run_as_the_user_in_a_certificate_of_the_gateway() -> Resul
     assert_eq!(session.run("user list"), NO_USER);
 
     store.root.run_all("user add sec1 --no-password; user grant-role sec1 root")?;
-    let listener =
-        "--cert-file @sec1.crt --key-file @sec1.key --trusted-ca-file @trusted.crt --client-cert-auth";
+    let listener = "--cert-file @sec1.crt --key-file @sec1.key --trusted-ca-file @trusted.crt \
+         --client-cert-auth";
     let gateway = Gateway::start_with(
         &store.cluster,
         &words(&files.options(&format!("{listener} {}", tls.join(" ")))),
@@ -175,7 +186,8 @@ fn read_all(path: &Path) -> Result<String> {
     fs::read_dir(path)?.map(|entry| read_all(&entry?.path())).collect()
 }
 
-/// CVE-2021-28235: passwords reached the debug log. Pull request 11943: they reached the write-ahead log.
+/// CVE-2021-28235: passwords reached the debug log. Pull request 11943: they reached the
+/// write-ahead log.
 #[test]
 fn no_password_or_token_reaches_a_log_the_disk_or_a_metric() -> Result<()> {
     let since = Instant::now();
@@ -206,18 +218,20 @@ fn no_password_or_token_reaches_a_log_the_disk_or_a_metric() -> Result<()> {
     }
     for malformed in [r#""bare-secret""#, r#"{"password": "unfinished-secret"#] {
         assert!(
-            http(port.number(), "POST /v3/auth/authenticate", "", malformed)?.starts_with("HTTP/1.1 400")
+            http(port.number(), "POST /v3/auth/authenticate", "", malformed)?
+                .starts_with("HTTP/1.1 400")
         );
     }
-    let metrics =
-        http(port.number(), "GET /metrics", "", "")? + &http(cluster.port(0), "GET /metrics", "", "")?;
+    let metrics = http(port.number(), "GET /metrics", "", "")?
+        + &http(cluster.port(0), "GET /metrics", "", "")?;
     gateway.signal(Signal::TERM)?;
     let token = root.token.take().expect("root has logged in");
     drop(root);
     let (_, gateway_log) = gateway.wait_for_exit()?;
     cluster.signal(0, Signal::TERM)?;
     cluster.wait_for_exit(0)?;
-    let node_log = cluster.lines_since(since, |_| true).into_iter().map(|line| line.text + "\n").collect();
+    let node_log =
+        cluster.lines_since(since, |_| true).into_iter().map(|line| line.text + "\n").collect();
     // Each marker shows that the text has been read.
     for (text, marker) in [
         (metrics, "Authenticate"),
@@ -226,7 +240,10 @@ fn no_password_or_token_reaches_a_log_the_disk_or_a_metric() -> Result<()> {
         (read_all(&cluster.data(0))?, "visible"),
     ] {
         assert!(text.contains(marker), "{marker}");
-        assert_eq!(text.lines().find(|line| line.contains("-secret") || line.contains(&token)), None);
+        assert_eq!(
+            text.lines().find(|line| line.contains("-secret") || line.contains(&token)),
+            None
+        );
     }
     Ok(())
 }
@@ -250,7 +267,8 @@ fn unused_token_expires_but_that_of_an_idle_watch_does_not() -> Result<()> {
     let mut store = Protected::new(start_nodes(1, &["--auth-token-ttl", "3"])?, &[])?;
     let mut watcher = store.user("watcher", &["read a"])?;
     let mut watch = watcher.watch("a")?;
-    // Polling for the expiry would keep the token in use. It may last for 1.2 times its TTL and a second.
+    // Polling for the expiry would keep the token in use. It may last for 1.2 times its TTL and a
+    // second.
     thread::sleep(Duration::from_secs(6));
     assert_eq!(store.root.run("put a"), INVALID_TOKEN);
     // As with Go's client, the expired token accompanies the login.
@@ -266,9 +284,9 @@ fn token_and_watch_survive_changes_of_other_users_and_of_grants() -> Result<()> 
     let mut user = store.user("user", &["readwrite a"])?;
     let mut watch = user.watch("a")?;
     store.user("other", &["read a"])?;
-    store
-        .root
-        .run_all("user passwd other new; user delete other; user grant-role user other; role delete other")?;
+    store.root.run_all(
+        "user passwd other new; user delete other; user grant-role user other; role delete other",
+    )?;
     store.root.run("role grant-permission user write b")?;
     user.run_all("put a; put b")?;
     assert_eq!(user.next_events(&mut watch), Ok(1));

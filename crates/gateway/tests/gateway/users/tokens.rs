@@ -18,14 +18,16 @@ fn token_works_in_each_header_at_any_gateway_and_after_a_failover() -> Result<()
     let other = Gateway::start(&store.cluster)?;
     let token = user.token.expect("the user has logged in");
     for header in ["Authorization: ", "authorization: Bearer ", "Grpc-Metadata-Token: "] {
-        let put = |body| http(other.port(), "POST /v3/kv/put", &format!("{header}{token}\r\n"), body);
+        let put =
+            |body| http(other.port(), "POST /v3/kv/put", &format!("{header}{token}\r\n"), body);
         assert!(put(r#"{"key":"YXBwL2E="}"#)?.starts_with("HTTP/1.1 200")); // app/a
         assert!(put(r#"{"key":"YQ=="}"#)?.starts_with("HTTP/1.1 403"));
     }
     for header in ["token", "authorization"] {
-        other
-            .client()?
-            .call_with(&PutRequest { key: "app/a".into(), ..PutRequest::default() }, &[(header, &token)])?;
+        other.client()?.call_with(
+            &PutRequest { key: "app/a".into(), ..PutRequest::default() },
+            &[(header, &token)],
+        )?;
     }
     Ok(())
 }
@@ -45,7 +47,11 @@ fn wrong_password_and_forged_token_are_rejected_and_logged() -> Result<()> {
         assert_eq!([session.run("get a"), session.run("put a")], [INVALID_TOKEN; 2]);
     }
     store.root.run_all("auth disable; auth enable")?;
-    assert_eq!(store.root.run("get a"), INVALID_TOKEN, "turning authentication off ends all tokens");
+    assert_eq!(
+        store.root.run("get a"),
+        INVALID_TOKEN,
+        "turning authentication off ends all tokens"
+    );
     Ok(())
 }
 
@@ -53,8 +59,9 @@ fn wrong_password_and_forged_token_are_rejected_and_logged() -> Result<()> {
 fn revocation_holds_on_every_node_and_ends_only_the_watches_that_it_forbids() -> Result<()> {
     let mut store = Protected::new(start_nodes(3, &[])?, &[])?;
     let token = store.user("user", &["read kept"])?.token;
-    let gateways =
-        (0..3).map(|node| Gateway::start_for(&[store.cluster.endpoint(node)])).collect::<Result<Vec<_>>>()?;
+    let gateways = (0..3)
+        .map(|node| Gateway::start_for(&[store.cluster.endpoint(node)]))
+        .collect::<Result<Vec<_>>>()?;
     store.root.run("role add extra")?;
     for revocation in [
         "role revoke-permission extra lost",
@@ -65,12 +72,17 @@ fn revocation_holds_on_every_node_and_ends_only_the_watches_that_it_forbids() ->
         store.root.run_all("role grant-permission extra read lost; user grant-role user extra")?;
         let mut watchers = Vec::new();
         for gateway in &gateways {
-            let mut session = Session { token: token.clone(), ..Session::anonymous(gateway.client()?) };
+            let mut session =
+                Session { token: token.clone(), ..Session::anonymous(gateway.client()?) };
             watchers.push((session.watch("lost")?, session.watch("kept")?, session));
         }
         store.root.run(revocation)?;
         for (.., session) in &mut watchers {
-            assert_eq!([session.run("get lost"), session.run("get kept")], [DENIED, ALLOWED], "{revocation}");
+            assert_eq!(
+                [session.run("get lost"), session.run("get kept")],
+                [DENIED, ALLOWED],
+                "{revocation}"
+            );
         }
         store.root.run_all("put lost; put kept")?;
         for (lost, kept, session) in &mut watchers {
@@ -85,7 +97,9 @@ fn revocation_holds_on_every_node_and_ends_only_the_watches_that_it_forbids() ->
 #[test]
 fn new_password_or_deletion_ends_the_tokens_and_open_calls_of_that_user() -> Result<()> {
     let mut store = Protected::start()?;
-    for (name, change) in [("changed", "user passwd changed new"), ("removed", "user delete removed")] {
+    for (name, change) in
+        [("changed", "user passwd changed new"), ("removed", "user delete removed")]
+    {
         let mut session = store.user(name, &["readwrite a"])?;
         let mut second = Session::log_in(store.gateway.client()?, name)?;
         let renewal = LeaseKeepAliveRequest { id: 1 };
@@ -98,7 +112,10 @@ fn new_password_or_deletion_ends_the_tokens_and_open_calls_of_that_user() -> Res
         store.root.run_all(&format!("{change}; put a"))?;
         assert_eq!([session.run("get a"), second.run("put a")], [INVALID_TOKEN; 2]);
         let error = session.next_events(&mut watch).expect_err("the token has ended");
-        assert!(error.code == Code::UNAVAILABLE && error.message.contains("log in again"), "{error}");
+        assert!(
+            error.code == Code::UNAVAILABLE && error.message.contains("log in again"),
+            "{error}"
+        );
         let client = &mut session.client;
         client.send(&mut renewals, &renewal)?;
         client.send(&mut withheld, &PutRequest { key: "a".into(), ..PutRequest::default() })?;
@@ -114,15 +131,19 @@ fn new_password_or_deletion_ends_the_tokens_and_open_calls_of_that_user() -> Res
 #[test]
 fn lock_waiter_that_loses_its_permission_or_its_token_leaves_the_queue() -> Result<()> {
     let certificates = Certificates::new()?;
-    let mut store =
-        Protected::new(certificates.start_node_with(&CHEAP_HASHES)?, &words(&certificates.dialling("root")))?;
+    let mut store = Protected::new(
+        certificates.start_node_with(&CHEAP_HASHES)?,
+        &words(&certificates.dialling("root")),
+    )?;
     store.root.run_all("lease grant 1 600; lease grant 2 600; lock job 1")?;
     let wait_for_queue = |root: &mut Session, length: &str| {
         eventually(&format!("{length} keys of the lock"), || {
             (root.query("get job/ job0").ok()?["count"] == length).then_some(())
         })
     };
-    for (name, change) in [("revoked", "role delete revoked"), ("changed", "user passwd changed new")] {
+    for (name, change) in
+        [("revoked", "role delete revoked"), ("changed", "user passwd changed new")]
+    {
         let mut waiter = store.user(name, &["readwrite job/ job0"])?;
         let mut call = waiter.start(&LockRequest { name: "job".into(), lease: 2 })?;
         wait_for_queue(&mut store.root, "2")?;
@@ -144,6 +165,10 @@ fn turning_authentication_on_ends_the_watches_that_have_no_user() -> Result<()> 
     let mut session = Session::anonymous(gateway.client()?);
     let mut watch = session.watch("a")?;
     Session::enable(gateway.client()?)?.run("put a")?;
-    assert!(session.next_events(&mut watch).is_err_and(|status| status.message.contains("log in again")));
+    assert!(
+        session
+            .next_events(&mut watch)
+            .is_err_and(|status| status.message.contains("log in again"))
+    );
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Reads a bbolt database from an untrusted file.
 //!
-//! No page is read twice, and no two entries share a byte. The work is therefore proportional to the size of the
-//! file, whatever its pages refer to.
+//! No page is read twice, and no two entries share a byte. The work is therefore proportional to
+//! the size of the file, whatever its pages refer to.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -9,15 +9,16 @@ use std::io::{self, Read, Seek, SeekFrom};
 use bytes::{Buf, Bytes};
 
 use super::{
-    BRANCH_PAGE, BUCKET_BYTES, ELEMENT_BYTES, LEAF_PAGE, MAGIC, META_FIELD_BYTES, PAGE_HEADER_BYTES, VERSION,
-    meta_checksum,
+    BRANCH_PAGE, BUCKET_BYTES, ELEMENT_BYTES, LEAF_PAGE, MAGIC, META_FIELD_BYTES,
+    PAGE_HEADER_BYTES, VERSION, meta_checksum,
 };
 use crate::etcd_snapshot::EtcdSnapshotError as Error;
 
-/// The base-2 logarithms of the supported page sizes. bbolt uses the page size of the machine that created the file.
+/// The base-2 logarithms of the supported page sizes. bbolt uses the page size of the machine that
+/// created the file.
 const PAGE_SIZE_BITS: std::ops::RangeInclusive<u32> = 9..=24;
-/// The maximum size of a page with the further pages that it occupies, in bytes. It must fit in memory. bbolt
-/// splits a large leaf once it has five entries, so this allows values of 64 MiB.
+/// The maximum size of a page with the further pages that it occupies, in bytes. It must fit in
+/// memory. bbolt splits a large leaf once it has five entries, so this allows values of 64 MiB.
 const MAX_NODE_BYTES: u64 = 256 << 20;
 
 /// An entry of a bucket.
@@ -48,7 +49,8 @@ struct Meta {
 impl Meta {
     /// Reads the meta page at `offset`. Returns `None` if there is no valid one.
     fn read(file: &mut (impl Read + Seek), offset: u64) -> io::Result<Option<Self>> {
-        let mut bytes = match read_at(file, offset + PAGE_HEADER_BYTES as u64, META_FIELD_BYTES + 8) {
+        let mut bytes = match read_at(file, offset + PAGE_HEADER_BYTES as u64, META_FIELD_BYTES + 8)
+        {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
             read => read?,
         };
@@ -105,8 +107,12 @@ impl<R: Read + Seek> BoltReader<R> {
         read_at(&mut self.file, offset, bytes)
     }
 
-    /// Returns the entries of the root bucket with these keys. Each is a bucket for [`for_each`](Self::for_each).
-    pub(crate) fn buckets<const N: usize>(&mut self, names: [&[u8]; N]) -> Result<[Option<Entry>; N], Error> {
+    /// Returns the entries of the root bucket with these keys. Each is a bucket for
+    /// [`for_each`](Self::for_each).
+    pub(crate) fn buckets<const N: usize>(
+        &mut self,
+        names: [&[u8]; N],
+    ) -> Result<[Option<Entry>; N], Error> {
         let mut buckets = [const { None }; N];
         let root = self.read_page(self.meta.root, 0)?;
         self.walk(root, |entry| {
@@ -118,8 +124,8 @@ impl<R: Read + Seek> BoltReader<R> {
         Ok(buckets)
     }
 
-    /// Calls `visit` for each entry of `bucket`, in ascending order. A bucket can be read only once, and a missing one
-    /// counts as empty.
+    /// Calls `visit` for each entry of `bucket`, in ascending order. A bucket can be read only
+    /// once, and a missing one counts as empty.
     pub(crate) fn for_each(
         &mut self,
         bucket: Option<Entry>,
@@ -178,11 +184,15 @@ impl<R: Read + Seek> BoltReader<R> {
         }
     }
 
-    /// Reads page `id` with the further pages that it occupies. The reference to it is at the offset `referrer`.
+    /// Reads page `id` with the further pages that it occupies. The reference to it is at the
+    /// offset `referrer`.
     fn read_page(&mut self, id: u64, referrer: u64) -> Result<Page, Error> {
         let Meta { page_bytes, page_count, .. } = self.meta;
         if id >= page_count {
-            return Err(Error::Damaged { offset: referrer, what: "it refers to a page beyond the end" });
+            return Err(Error::Damaged {
+                offset: referrer,
+                what: "it refers to a page beyond the end",
+            });
         }
         let offset = id * page_bytes;
         let damaged = |what| Err(Error::Damaged { offset, what });
@@ -217,19 +227,25 @@ enum Node {
 impl Page {
     fn parse(&self) -> Result<Node, Error> {
         let damaged = |what| Error::Damaged { offset: self.offset, what };
-        let mut header = self.bytes.get(..PAGE_HEADER_BYTES).ok_or(damaged("a page is too short"))?;
+        let mut header =
+            self.bytes.get(..PAGE_HEADER_BYTES).ok_or(damaged("a page is too short"))?;
         let _id = header.get_u64_le();
         let kind = header.get_u16_le();
         let count = header.get_u16_le();
         let elements_end = PAGE_HEADER_BYTES + usize::from(count) * ELEMENT_BYTES;
         let elements = self.bytes.get(PAGE_HEADER_BYTES..elements_end);
-        let elements = elements.ok_or(damaged("a page has too many elements"))?.chunks(ELEMENT_BYTES);
+        let elements =
+            elements.ok_or(damaged("a page has too many elements"))?.chunks(ELEMENT_BYTES);
         match kind {
-            BRANCH_PAGE => Ok(Node::Branch(elements.map(|element| (&element[8..]).get_u64_le()).collect())),
+            BRANCH_PAGE => {
+                Ok(Node::Branch(elements.map(|element| (&element[8..]).get_u64_le()).collect()))
+            }
             LEAF_PAGE => {
                 let mut entries = Vec::new();
                 let mut used = elements_end as u64;
-                for (at, mut element) in (PAGE_HEADER_BYTES as u64..).step_by(ELEMENT_BYTES).zip(elements) {
+                for (at, mut element) in
+                    (PAGE_HEADER_BYTES as u64..).step_by(ELEMENT_BYTES).zip(elements)
+                {
                     let [_flags, distance, key_bytes, value_bytes] =
                         [(); 4].map(|()| u64::from(element.get_u32_le()));
                     let start = at + distance;

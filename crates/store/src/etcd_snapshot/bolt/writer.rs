@@ -1,21 +1,22 @@
 //! Writes a bbolt database from front to back, without holding its content.
 //!
-//! The meta pages come first, and name the last page. So the writer reads every entry twice: once to lay out the
-//! pages, and once to encode them.
+//! The meta pages come first, and name the last page. So the writer reads every entry twice: once
+//! to lay out the pages, and once to encode them.
 
 use std::ops::Range;
 
 use bytes::BufMut;
 
 use super::{
-    BRANCH_PAGE, ELEMENT_BYTES, FREE_LIST_PAGE, LEAF_PAGE, MAGIC, META_PAGE, PAGE_HEADER_BYTES, VERSION,
-    meta_checksum,
+    BRANCH_PAGE, ELEMENT_BYTES, FREE_LIST_PAGE, LEAF_PAGE, MAGIC, META_PAGE, PAGE_HEADER_BYTES,
+    VERSION, meta_checksum,
 };
 
 const PAGE_BYTES: usize = 4096;
 /// The maximum size of a key, in bytes. The longest keys are the names of users and roles.
 const MAX_KEY_BYTES: usize = 256;
-/// A branch leaves at least this many bytes for each key, which is enough for a revision or the id of a lease.
+/// A branch leaves at least this many bytes for each key, which is enough for a revision or the id
+/// of a lease.
 const USUAL_KEY_BYTES: usize = 24;
 /// The flag of a leaf element whose value is a bucket.
 const IS_BUCKET: u32 = 0x01;
@@ -31,8 +32,9 @@ pub(crate) struct Bucket {
 }
 
 impl Bucket {
-    /// Creates a bucket of `len` entries, which `entry` computes from their position. It must always return the same
-    /// entry for a position. The keys must ascend, and have at most [`MAX_KEY_BYTES`].
+    /// Creates a bucket of `len` entries, which `entry` computes from their position. It must
+    /// always return the same entry for a position. The keys must ascend, and have at most
+    /// [`MAX_KEY_BYTES`].
     pub(crate) fn computed(len: usize, entry: impl Fn(usize) -> Entry + Send + 'static) -> Self {
         Self { len, entry: Box::new(entry), element_flags: 0 }
     }
@@ -61,7 +63,8 @@ enum Content {
 
 /// Encodes a database one page at a time.
 ///
-/// Invariant: `pages` is in the order of the file, has no gaps, and ends with the root of the root bucket.
+/// Invariant: `pages` is in the order of the file, has no gaps, and ends with the root of the root
+/// bucket.
 pub(crate) struct BoltWriter {
     buckets: Vec<Bucket>,
     pages: Vec<Page>,
@@ -106,7 +109,11 @@ impl BoltWriter {
         let mut longest_key = USUAL_KEY_BYTES;
         for at in 0..bucket.len {
             let (key, value) = (bucket.entry)(at);
-            assert!(key.len() <= MAX_KEY_BYTES, "a branch has no space for keys of {} bytes", key.len());
+            assert!(
+                key.len() <= MAX_KEY_BYTES,
+                "a branch has no space for keys of {} bytes",
+                key.len()
+            );
             longest_key = longest_key.max(key.len());
             let entry_bytes = ELEMENT_BYTES + key.len() + value.len();
             if at > start && bytes + entry_bytes > PAGE_BYTES {
@@ -121,7 +128,8 @@ impl BoltWriter {
         let max_children = (PAGE_BYTES - PAGE_HEADER_BYTES) / (ELEMENT_BYTES + longest_key);
         let mut level = first_leaf..self.pages.len();
         while level.len() > 1 {
-            // Divide the children evenly, because bbolt panics when it deletes below a branch with only one.
+            // Divide the children evenly, because bbolt panics when it deletes below a branch with
+            // only one.
             let branches = level.len().div_ceil(max_children);
             let boundary = |branch: usize| level.start + level.len() * branch / branches;
             for branch in 0..branches {
@@ -144,8 +152,12 @@ impl BoltWriter {
         let (kind, count, body) = match content {
             Content::Meta => (META_PAGE, 0, self.meta(*id)),
             Content::FreeList => (FREE_LIST_PAGE, 0, Vec::new()),
-            Content::Leaf(bucket, entries) => (LEAF_PAGE, entries.len(), self.leaf(*bucket, entries.clone())),
-            Content::Branch(children) => (BRANCH_PAGE, children.len(), self.branch(children.clone())),
+            Content::Leaf(bucket, entries) => {
+                (LEAF_PAGE, entries.len(), self.leaf(*bucket, entries.clone()))
+            }
+            Content::Branch(children) => {
+                (BRANCH_PAGE, children.len(), self.branch(children.clone()))
+            }
         };
         let bytes = (PAGE_HEADER_BYTES + body.len()).next_multiple_of(PAGE_BYTES);
         let mut page = Vec::with_capacity(bytes);
@@ -161,7 +173,8 @@ impl BoltWriter {
     fn meta(&self, id: u64) -> Vec<u8> {
         let mut fields = [MAGIC, VERSION, length(PAGE_BYTES), 0].map(u32::to_le_bytes).concat();
         fields.put_slice(&self.last_bucket());
-        // The free list follows the meta pages. bbolt keeps even transactions in page 0, and odd ones in page 1.
+        // The free list follows the meta pages. bbolt keeps even transactions in page 0, and odd
+        // ones in page 1.
         let free_list = 2;
         let transaction = id;
         fields.put_slice(&[free_list, self.page_count, transaction].map(u64::to_le_bytes).concat());
@@ -173,7 +186,8 @@ impl BoltWriter {
         let Bucket { entry, element_flags, .. } = &self.buckets[bucket];
         let mut body = vec![0; entries.len() * ELEMENT_BYTES];
         for (at, (key, value)) in (0..).step_by(ELEMENT_BYTES).zip(entries.map(entry)) {
-            let fields = [*element_flags, length(body.len() - at), length(key.len()), length(value.len())];
+            let fields =
+                [*element_flags, length(body.len() - at), length(key.len()), length(value.len())];
             (&mut body[at..]).put_slice(fields.map(u32::to_le_bytes).as_flattened());
             body.put_slice(&key);
             body.put_slice(&value);

@@ -1,4 +1,5 @@
-//! A linked list of a history's calls and returns, from which operations can be removed and restored.
+//! A linked list of a history's calls and returns, from which operations can be removed and
+//! restored.
 
 use super::{Model, Operation};
 
@@ -12,9 +13,10 @@ pub(super) enum HistoryEvent {
 /// A doubly linked list of the events of all unplaced operations, ordered by time.
 ///
 /// Invariants:
-/// - Links are indexes into `events`. The index `events.len()` is a sentinel for both ends of the list.
-/// - Removed events keep the links to their former neighbours, so operations must be restored in the reverse
-///   order of their removal.
+/// - Links are indexes into `events`. The index `events.len()` is a sentinel for both ends of the
+///   list.
+/// - Removed events keep the links to their former neighbours, so operations must be restored in
+///   the reverse order of their removal.
 pub(super) struct EventList {
     events: Vec<HistoryEvent>,
     next: Vec<usize>,
@@ -29,7 +31,10 @@ impl EventList {
         for (number, operation) in operations.iter().enumerate() {
             timestamped.push((operation.call, false, number));
             if let Some(response) = &operation.response {
-                assert!(operation.call <= response.at, "an operation returns before its call: {operation}");
+                assert!(
+                    operation.call <= response.at,
+                    "an operation returns before its call: {operation}"
+                );
                 timestamped.push((response.at, true, number));
             }
         }

@@ -1,4 +1,5 @@
-//! Tracks the states that unplaced operations require, and whether any remaining operation can produce them.
+//! Tracks the states that unplaced operations require, and whether any remaining operation can
+//! produce them.
 
 use std::collections::HashMap;
 
@@ -6,7 +7,8 @@ use super::{Makes, Model, Operation};
 
 /// Counts, for each state, the unplaced operations that require it and those that can produce it.
 ///
-/// Invariant: `stranded` is the number of states that some unplaced operation requires and none produces.
+/// Invariant: `stranded` is the number of states that some unplaced operation requires and none
+/// produces.
 pub(super) struct Needs<S> {
     by_operation: Vec<(Option<usize>, Makes<usize>)>,
     numbers: HashMap<S, usize>,
@@ -38,7 +40,8 @@ impl<S: Clone + Eq + std::hash::Hash> Needs<S> {
         let makers = vec![0; numbers.len()];
         let makers_of_anything = 0;
         let stranded = 0;
-        let mut needs = Self { by_operation, numbers, waiting, makers, makers_of_anything, stranded };
+        let mut needs =
+            Self { by_operation, numbers, waiting, makers, makers_of_anything, stranded };
         (0..operations.len()).for_each(|operation| needs.take_back(operation));
         needs
     }
@@ -53,8 +56,8 @@ impl<S: Clone + Eq + std::hash::Hash> Needs<S> {
         self.count(operation, |count| *count += 1);
     }
 
-    /// Returns whether some operation requires a state other than `state` that no unplaced operation can
-    /// produce.
+    /// Returns whether some operation requires a state other than `state` that no unplaced
+    /// operation can produce.
     pub(super) fn is_hopeless_at(&self, state: &S) -> bool {
         let is_here = self.numbers.get(state).is_some_and(|number| self.is_stranded(*number));
         self.makers_of_anything == 0 && self.stranded > usize::from(is_here)
@@ -68,7 +71,8 @@ impl<S: Clone + Eq + std::hash::Hash> Needs<S> {
         let (needs, makes) = self.by_operation[operation];
         let made = if let Makes::State(state) = makes { Some(state) } else { None };
         let touched = [needs, made.filter(|made| Some(*made) != needs)];
-        let stranded = |of: &Self| touched.iter().flatten().filter(|state| of.is_stranded(**state)).count();
+        let stranded =
+            |of: &Self| touched.iter().flatten().filter(|state| of.is_stranded(**state)).count();
         self.stranded -= stranded(self);
         if let Some(state) = needs {
             change(&mut self.waiting[state]);
@@ -83,8 +87,8 @@ impl<S: Clone + Eq + std::hash::Hash> Needs<S> {
     }
 }
 
-/// Returns whether some response is impossible in every order: it requires a state that no operation called
-/// before it returned can produce, or it does not match that state.
+/// Returns whether some response is impossible in every order: it requires a state that no
+/// operation called before it returned can produce, or it does not match that state.
 pub(super) fn is_impossible<M: Model>(operations: &[Operation<M>]) -> bool {
     operations.iter().any(|operation| {
         let Some(response) = &operation.response else { return false };

@@ -9,8 +9,8 @@ use super::{Model, Operation};
 
 /// The result of a search.
 pub(super) enum SearchResult {
-    /// The indexes of the operations in an order that explains all responses. Operations without a response
-    /// appear only if they are needed.
+    /// The indexes of the operations in an order that explains all responses. Operations without a
+    /// response appear only if they are needed.
     Order(Vec<usize>),
     /// No valid order exists.
     NoOrder,
@@ -74,7 +74,10 @@ impl<M: Model> Search<M> {
             if self.steps >= step_limit {
                 return SearchResult::Undecided;
             }
-            at = match self.events.get(at).expect("an unplaced operation with a response has a return event")
+            at = match self
+                .events
+                .get(at)
+                .expect("an unplaced operation with a response has a return event")
             {
                 HistoryEvent::Call(operation) if self.choose(operation) => self.events.first(),
                 HistoryEvent::Call(_) => self.events.after(at),
@@ -87,7 +90,8 @@ impl<M: Model> Search<M> {
         SearchResult::Order(self.order.iter().map(|placement| placement.operation).collect())
     }
 
-    /// Places `operation` next if the model allows it and the result is unexplored. Returns whether it did.
+    /// Places `operation` next if the model allows it and the result is unexplored. Returns whether
+    /// it did.
     fn choose(&mut self, operation: usize) -> bool {
         let Some(after) = self.step(operation) else { return false };
         if self.is_pointless(operation, &after) {
@@ -106,8 +110,8 @@ impl<M: Model> Search<M> {
         is_new
     }
 
-    /// Places every read-only operation whose response matches the current state. This needs no backtracking,
-    /// because such an operation can come first in any valid continuation.
+    /// Places every read-only operation whose response matches the current state. This needs no
+    /// backtracking, because such an operation can come first in any valid continuation.
     fn place_what_only_looks(&mut self) {
         let mut at = self.events.first();
         while let Some(HistoryEvent::Call(operation)) = self.events.get(at) {
@@ -141,9 +145,9 @@ impl<M: Model> Search<M> {
         self.placed.flip(operation, self.operations[operation].response.is_some());
     }
 
-    /// Returns whether placing `operation` is redundant. That is the case if its outcome is unknown and it
-    /// changes nothing or has an unplaced earlier twin, or if it hides the effect of a preceding operation
-    /// with an unknown outcome.
+    /// Returns whether placing `operation` is redundant. That is the case if its outcome is unknown
+    /// and it changes nothing or has an unplaced earlier twin, or if it hides the effect of a
+    /// preceding operation with an unknown outcome.
     fn is_pointless(&self, operation: usize, after: &M::State) -> bool {
         let unanswered = |operation: usize| self.operations[operation].response.is_none();
         if unanswered(operation) {
@@ -158,7 +162,8 @@ impl<M: Model> Search<M> {
         })
     }
 
-    /// Backtracks: undoes the last chosen placement and all later ones. Returns the chosen operation.
+    /// Backtracks: undoes the last chosen placement and all later ones. Returns the chosen
+    /// operation.
     fn take_back(&mut self) -> Option<usize> {
         loop {
             let Placement { operation, state_before, chosen } = self.order.pop()?;
@@ -174,8 +179,8 @@ impl<M: Model> Search<M> {
     }
 }
 
-/// Returns each operation's twin: for an operation without a response, the latest earlier one with the same
-/// input that also has none.
+/// Returns each operation's twin: for an operation without a response, the latest earlier one with
+/// the same input that also has none.
 fn twins<M: Model>(operations: &[Operation<M>]) -> Vec<Option<usize>> {
     let mut unanswered: Vec<usize> = (0..operations.len()).collect();
     unanswered.retain(|operation| operations[*operation].response.is_none());
@@ -183,8 +188,9 @@ fn twins<M: Model>(operations: &[Operation<M>]) -> Vec<Option<usize>> {
     let mut twins = vec![None; operations.len()];
     for (at, operation) in unanswered.iter().enumerate() {
         let mut earlier = unanswered[..at].iter().rev();
-        twins[*operation] =
-            earlier.find(|earlier| operations[**earlier].input == operations[*operation].input).copied();
+        twins[*operation] = earlier
+            .find(|earlier| operations[**earlier].input == operations[*operation].input)
+            .copied();
     }
     twins
 }

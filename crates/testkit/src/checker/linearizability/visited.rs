@@ -12,9 +12,9 @@ pub(super) struct Placed {
 
 /// The explored search states.
 ///
-/// If two branches place the same completed operations and reach the same state, the one that used a subset
-/// of the other's unknown-outcome operations can finish whenever the other can. So only minimal sets are
-/// kept.
+/// If two branches place the same completed operations and reach the same state, the one that used
+/// a subset of the other's unknown-outcome operations can finish whenever the other can. So only
+/// minimal sets are kept.
 pub(super) struct Visited<S> {
     unanswered: HashMap<(Bits, S), Vec<Bits>>,
 }

@@ -5,7 +5,11 @@ use kvstore_core::wire::cluster_version::MEMBER_METADATA;
 use super::*;
 
 fn describe(id: u64, address: &str) -> MemberChange {
-    MemberChange::Describe { id: NodeId(id), address: Some(address.to_owned()), metadata: "m".into() }
+    MemberChange::Describe {
+        id: NodeId(id),
+        address: Some(address.to_owned()),
+        metadata: "m".into(),
+    }
 }
 
 fn invite(id: u64, address: &str) -> MemberChange {
@@ -18,7 +22,8 @@ fn invite(id: u64, address: &str) -> MemberChange {
 }
 
 fn three() -> Configuration {
-    Configuration::new(ClusterId(1), MEMBER_METADATA, cluster(&[1, 2, 3]).records().to_vec()).unwrap()
+    Configuration::new(ClusterId(1), MEMBER_METADATA, cluster(&[1, 2, 3]).records().to_vec())
+        .unwrap()
 }
 
 fn addresses(now: &Configuration, id: u64) -> Vec<&str> {
@@ -30,10 +35,14 @@ fn responsive_member_keeps_its_address_until_it_is_reached_at_the_next_one() {
     let mistyped = wish(&three(), &[2, 3], &describe(1, "typo:1")).unwrap();
     let corrected = wish(&mistyped, &[2, 3], &describe(1, "new:1")).unwrap();
     assert_eq!(addresses(&corrected, 1), ["db1:9001", "new:1"]);
-    assert_eq!(addresses(&wish(&corrected, &[2, 3], &describe(1, "db1:9001")).unwrap(), 1), ["db1:9001"]);
+    assert_eq!(
+        addresses(&wish(&corrected, &[2, 3], &describe(1, "db1:9001")).unwrap(), 1),
+        ["db1:9001"]
+    );
 
     let found_at = |address: &str| {
-        let known = ClusterFacts { local_address: Some(address.to_owned()), ..facts(&corrected, &[2, 3]) };
+        let known =
+            ClusterFacts { local_address: Some(address.to_owned()), ..facts(&corrected, &[2, 3]) };
         addresses_are_noted(&corrected, &known)
     };
     assert_eq!(found_at("db1:9001"), None);
@@ -81,7 +90,8 @@ fn member_that_a_majority_needs_keeps_its_address_while_it_pauses() {
 
 #[test]
 fn invitation_to_a_full_cluster_names_the_limit() {
-    let grown = (4..=32).try_fold(three(), |now, id| wish(&now, &[2, 3], &invite(id, &format!("new:{id}"))));
+    let grown = (4..=32)
+        .try_fold(three(), |now, id| wish(&now, &[2, 3], &invite(id, &format!("new:{id}"))));
     assert_eq!(grown.unwrap_err(), "a cluster has at most 31 members: remove one first");
 }
 
@@ -101,7 +111,8 @@ fn key_is_recorded_once_and_does_not_pass_to_a_replacement() {
     assert_eq!(with_keys(&now, &keys, ClusterSecret([2; 32])), None, "the first secret stays");
 
     let lost =
-        with_record(&now, NodeId(3), |record| record.goal = Some(Goal::ReplacedBy(record.id))).unwrap();
+        with_record(&now, NodeId(3), |record| record.goal = Some(Goal::ReplacedBy(record.id)))
+            .unwrap();
     let Some(replaced) = newcomers_are_filled_in(&lost, &come(&lost, &[2])).next() else {
         panic!("the replacement has not joined")
     };

@@ -39,15 +39,17 @@ fn advised(text: &str) -> Option<MemberChange> {
     })
 }
 
-/// Checks that every command suggested by a message is accepted, in every configuration that two `member`
-/// commands can produce.
+/// Checks that every command suggested by a message is accepted, in every configuration that two
+/// `member` commands can produce.
 #[test]
 fn suggested_command_is_accepted() {
     let of = |id| {
         let add = |read_only| MemberChange::Add { id: NodeId(id), read_only };
         let others = (2..=5).filter(move |new| *new != id).map(move |new| replace(id, Some(new)));
         let promote = MemberChange::Promote { id: NodeId(id) };
-        [add(false), add(true), promote, remove(&[id], true), replace(id, None)].into_iter().chain(others)
+        [add(false), add(true), promote, remove(&[id], true), replace(id, None)]
+            .into_iter()
+            .chain(others)
     };
     let changes: Vec<MemberChange> = (2..=5).flat_map(of).collect();
     let reader = MemberChange::Add { id: NodeId(4), read_only: true };
@@ -57,20 +59,23 @@ fn suggested_command_is_accepted() {
         let after = |now: &Configuration, change: &MemberChange| {
             let next = wish(now, answering, change).ok()?;
             with_records(&next, |records| {
-                records.iter_mut().for_each(|record| record.directory = Some(Incarnation(record.id.0)))
+                records
+                    .iter_mut()
+                    .for_each(|record| record.directory = Some(Incarnation(record.id.0)))
             })
         };
         let start = after(&cluster(&[1, 2, 3]), &reader).unwrap();
         let once = changes.iter().filter_map(|change| after(&start, change));
-        let twice = once.flat_map(|now| changes.iter().filter_map(move |change| after(&now, change)));
+        let twice =
+            once.flat_map(|now| changes.iter().filter_map(move |change| after(&now, change)));
         for now in twice {
             let known = facts(&now, answering);
             let rejected = changes.iter().filter_map(|change| plan(&now, &known, change).err());
             for text in rejected {
                 let Some(next) = advised(&text) else { continue };
                 let why = plan(&now, &known, &next).err();
-                // The suggested command may fail with the two errors below, because they apply equally to the
-                // original command.
+                // The suggested command may fail with the two errors below, because they apply
+                // equally to the original command.
                 let is_known = |why: &String| {
                     why.contains("the cluster would stop")
                         || why.starts_with("other voters are already being removed")
@@ -87,12 +92,14 @@ fn suggested_command_is_accepted() {
 #[test]
 fn removing_the_last_voter_suggests_a_replacement() {
     let one = cluster(&[1]);
-    let rejected =
-        |now: &Configuration| wish(now, &[], &remove(&[1], true)).expect_err("the change is rejected");
+    let rejected = |now: &Configuration| {
+        wish(now, &[], &remove(&[1], true)).expect_err("the change is rejected")
+    };
     assert!(rejected(&one).starts_with("the last voter cannot be removed"));
     for read_only in [false, true] {
         let invited = wish(&one, &[], &MemberChange::Add { id: NodeId(2), read_only }).unwrap();
-        let reported = "no voter would be left. To replace node 1 with node 2, run: member replace 1 2";
+        let reported =
+            "no voter would be left. To replace node 1 with node 2, run: member replace 1 2";
         assert_eq!(rejected(&invited), reported);
     }
 }
@@ -100,15 +107,19 @@ fn removing_the_last_voter_suggests_a_replacement() {
 #[test]
 fn removal_and_replacement_of_one_member_never_undo_each_other() {
     let three = cluster(&[1, 2, 3]);
-    let rejected =
-        |now: &Configuration, change| wish(now, &[2, 3], &change).expect_err("the change is rejected");
+    let rejected = |now: &Configuration, change| {
+        wish(now, &[2, 3], &change).expect_err("the change is rejected")
+    };
     let leaving = wish(&three, &[2, 3], &remove(&[2], true)).unwrap();
     for replaced in [replace(2, Some(4)), replace(2, None)] {
-        assert_eq!(rejected(&leaving, replaced), "node 2 is being removed. To keep it, run: member add 2");
+        assert_eq!(
+            rejected(&leaving, replaced),
+            "node 2 is being removed. To keep it, run: member add 2"
+        );
     }
     let replaced = wish(&three, &[2, 3], &replace(2, Some(4))).unwrap();
-    let reported = "node 4 is already replacing node 2, which will then be removed. To cancel that, run: member \
-         remove 4";
+    let reported = "node 4 is already replacing node 2, which will then be removed. To cancel \
+         that, run: member remove 4";
     assert_eq!(rejected(&replaced, remove(&[2], true)), reported);
     assert_eq!(
         run(wish(&replaced, &[2, 3], &remove(&[2, 4], true)).unwrap(), &[2, 3]).0.last(),
@@ -120,7 +131,8 @@ fn removal_and_replacement_of_one_member_never_undo_each_other() {
 fn replacement_by_an_invited_node_does_not_invite_it_again() {
     let three = cluster(&[1, 2, 3]);
     for read_only in [false, true] {
-        let invited = wish(&three, &[2, 3], &MemberChange::Add { id: NodeId(4), read_only }).unwrap();
+        let invited =
+            wish(&three, &[2, 3], &MemberChange::Add { id: NodeId(4), read_only }).unwrap();
         let known = facts(&invited, &[2, 3]);
         assert_eq!(plan(&invited, &known, &replace(4, None)), Ok(ChangePlan::Nothing));
         let change = replace(2, Some(4));
@@ -142,8 +154,8 @@ fn removal_error_lists_the_remaining_voters_grammatically() {
     assert_eq!(
         rejected(&[2]),
         format!(
-            "removal would leave voters 1, 3, 4 and 5, and 4 and 5 are unresponsive: {stops} nodes 4 and \
-             5 first"
+            "removal would leave voters 1, 3, 4 and 5, and 4 and 5 are unresponsive: {stops} nodes \
+             4 and 5 first"
         )
     );
 }

@@ -5,7 +5,8 @@ use kvstore_protocol::client::{HistoryInfo, QuotaStatus};
 use super::*;
 
 impl Script {
-    /// Returns a dispatcher with connections to `a` and `b`, whose read `a` has rejected and `b` has served.
+    /// Returns a dispatcher with connections to `a` and `b`, whose read `a` has rejected and `b`
+    /// has served.
     fn with_first_endpoint_cut_off() -> Self {
         let mut script = Self::with_get_served_by_the_only_endpoint();
         script.get(false);
@@ -39,20 +40,32 @@ fn reads_avoid_an_endpoint_without_a_leader_until_it_has_one_again() {
     assert_eq!(script.get_from(B, false), "ask b");
     for _ in 0..3 {
         script.advance(5_000);
-        assert_eq!(script.get_from(B, false), "ask b, ask a", "the read does not wait for the check");
+        assert_eq!(
+            script.get_from(B, false),
+            "ask b, ask a",
+            "the read does not wait for the check"
+        );
         script.rejected(A, RequestError::NoLeader);
         assert_eq!(script.get_from(B, false), "ask b");
     }
     script.advance(5_000);
     script.get_from(B, false);
-    script.respond(A, 10, ResponseBody::History(HistoryInfo::default(), QuotaStatus::default(), None));
+    script.respond(
+        A,
+        10,
+        ResponseBody::History(HistoryInfo::default(), QuotaStatus::default(), None),
+    );
     assert_eq!(script.get_from(A, false), "ask a");
 }
 
 #[test]
 fn new_watch_avoids_an_endpoint_without_a_leader() {
     let mut script = Script::with_first_endpoint_cut_off();
-    script.dispatcher.watch(kvstore_protocol::client::KeyRange::prefix("k"), WatchOptions::default(), None);
+    script.dispatcher.watch(
+        kvstore_protocol::client::KeyRange::prefix("k"),
+        WatchOptions::default(),
+        None,
+    );
     assert!(script.pull().starts_with("ask b, wait"));
 }
 
@@ -77,8 +90,16 @@ fn no_read_waits_for_the_checks_of_an_unresponsive_endpoint() {
     script.advance(5_000);
     assert!(script.get_from(B, false).starts_with("ask b, dial a"));
     script.server_hello(A);
-    assert_eq!(script.get_from(B, false), "ask b, ask a", "a server hello does not show that reads work");
-    script.respond(A, 10, ResponseBody::History(HistoryInfo::default(), QuotaStatus::default(), None));
+    assert_eq!(
+        script.get_from(B, false),
+        "ask b, ask a",
+        "a server hello does not show that reads work"
+    );
+    script.respond(
+        A,
+        10,
+        ResponseBody::History(HistoryInfo::default(), QuotaStatus::default(), None),
+    );
     assert_eq!(script.get_from(A, false), "ask a");
 }
 

@@ -10,7 +10,10 @@ fn with_put_redirected_to_unresponsive_leader() -> Script {
     script.pull();
     script.server_hello(B);
     script.server_hello(C);
-    assert_eq!(script.pull(), "put b seq 1 ack 1 silent 1@5, put c seq 1 ack 1 silent 1@5, wait 300");
+    assert_eq!(
+        script.pull(),
+        "put b seq 1 ack 1 silent 1@5, put c seq 1 ack 1 silent 1@5, wait 300"
+    );
     script.advance(150);
     script.redirect(B, 5, Some(A));
     script.redirect(C, 5, Some(A));
@@ -63,7 +66,10 @@ fn busy_leader_gets_no_relayed_attempts() {
     // Any response to the status request counts.
     script.rejected(A, RequestError::Busy(String::new()));
     script.advance(100);
-    assert_eq!(script.pull(), "put b seq 1 ack 1 silent 1@5, put c seq 1 ack 1 silent 1@5, wait 550");
+    assert_eq!(
+        script.pull(),
+        "put b seq 1 ack 1 silent 1@5, put c seq 1 ack 1 silent 1@5, wait 550"
+    );
 }
 
 #[test]
@@ -90,7 +96,8 @@ fn follower_that_is_elected_during_a_detour_becomes_the_leader() {
     script.pull();
     let body = ResponseBody::Written { outcome: Outcome::Done, cached: false };
     let request = script.sent[B].as_ref().unwrap().id;
-    let response = Response { id: request, revision: Revision(12), index: LogIndex(51), term: Term(6), body };
+    let response =
+        Response { id: request, revision: Revision(12), index: LogIndex(51), term: Term(6), body };
     script.dispatcher.on_response(script.now, script.links[B], response);
     assert_eq!(script.done().node, id(B));
     script.put();

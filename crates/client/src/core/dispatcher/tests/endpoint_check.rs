@@ -1,10 +1,10 @@
-//! Tests of the check that endpoints missing from the first node's member list are not in a different
-//! cluster.
+//! Tests of the check that endpoints missing from the first node's member list are not in a
+//! different cluster.
 
 use super::*;
 
-/// Returns a dispatcher for all three nodes with a put pending. Node `a` has responded, and lists only
-/// itself.
+/// Returns a dispatcher for all three nodes with a put pending. Node `a` has responded, and lists
+/// only itself.
 fn checking_b_and_c() -> Script {
     let mut script = Script::new(&[A, B, C]);
     script.put();
@@ -20,10 +20,14 @@ fn unlisted_endpoint_of_another_cluster_fails_every_request_before_it_is_sent() 
     script.cluster = Some(2);
     script.server_hello(C);
     assert_eq!(script.pull(), "close c, failed");
-    let both = format!("a:1 is in cluster {}, and c:1 is in cluster {}", ClusterId(1), ClusterId(2));
+    let both =
+        format!("a:1 is in cluster {}, and c:1 is in cluster {}", ClusterId(1), ClusterId(2));
     let error = script.error();
     let addresses = ["a:1".into(), "c:1".into()];
-    assert_eq!(error, Error::DifferentClusters { addresses, clusters: [ClusterId(1), ClusterId(2)] });
+    assert_eq!(
+        error,
+        Error::DifferentClusters { addresses, clusters: [ClusterId(1), ClusterId(2)] }
+    );
     assert!(error.to_string().contains(&both), "{error}");
     script.get(true);
     assert_eq!(script.pull(), "failed");
@@ -55,7 +59,11 @@ fn unresponsive_endpoints_delay_only_the_first_request_and_only_briefly() {
 #[test]
 fn check_takes_at_most_a_quarter_of_a_short_timeout() {
     let mut script = Script::new(&[A, B]);
-    script.dispatcher.begin(script.now, script.now + Duration::from_millis(200), RequestBody::Status);
+    script.dispatcher.begin(
+        script.now,
+        script.now + Duration::from_millis(200),
+        RequestBody::Status,
+    );
     script.pull();
     script.server_hello_of(A, &[A]);
     assert_eq!(script.pull(), "dial b, wait 50");

@@ -14,7 +14,8 @@ impl Script {
         (script, client)
     }
 
-    /// Returns a dispatcher whose second put is overdue at node `a`, and was rejected as expired by `b`.
+    /// Returns a dispatcher whose second put is overdue at node `a`, and was rejected as expired by
+    /// `b`.
     fn with_hedged_put_that_expired() -> (Self, ClientId) {
         let (mut script, client) = Self::with_open_session();
         script.put();
@@ -46,7 +47,10 @@ fn session_is_reused_only_while_the_cluster_must_keep_it() {
         script.done();
     }
     script.now += SESSION_GRACE;
-    assert!(matches!(script.client_of_next_put(), ClientId::Ephemeral { born: ClusterTime(2_030_000), .. }));
+    assert!(matches!(
+        script.client_of_next_put(),
+        ClientId::Ephemeral { born: ClusterTime(2_030_000), .. }
+    ));
 }
 
 #[test]
@@ -83,7 +87,10 @@ fn follower_corrects_an_estimate_that_ran_ahead_during_an_outage() {
     script.pull();
     script.server_hello(B);
     script.pull();
-    assert!(matches!(script.identity(B).0, ClientId::Ephemeral { born: ClusterTime(1_150_000), .. }));
+    assert!(matches!(
+        script.identity(B).0,
+        ClientId::Ephemeral { born: ClusterTime(1_150_000), .. }
+    ));
 }
 
 #[test]

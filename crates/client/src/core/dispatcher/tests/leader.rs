@@ -107,14 +107,15 @@ fn hedge_delay_is_twice_the_recent_leader_latency() {
     script.advance(90);
     script.written(A, 11, false);
     script.done();
-    // The average write latency is now 22.5 ms. Twice that is below the minimum hedge delay, so the client
-    // still waits 100 ms for the leader.
+    // The average write latency is now 22.5 ms. Twice that is below the minimum hedge delay, so the
+    // client still waits 100 ms for the leader.
     script.put();
     assert_eq!(script.pull(), "put a seq 2 ack 2, wait 190");
     script.advance(800);
     script.written(A, 12, false);
     script.done();
-    // The average write latency is now 216.9 ms, so the client waits twice that long for the leader.
+    // The average write latency is now 216.9 ms, so the client waits twice that long for the
+    // leader.
     script.put();
     assert_eq!(script.pull(), "put a seq 3 ack 3, dial b, wait 990", "b is dialled as a spare");
     script.server_hello(B);
@@ -151,14 +152,20 @@ fn followers_without_a_leader_are_retried_after_a_pause() {
     script.pull();
     script.server_hello(B);
     script.server_hello(C);
-    assert_eq!(script.pull(), "put b seq 1 ack 1 silent 1@5, put c seq 1 ack 1 silent 1@5, wait 300");
+    assert_eq!(
+        script.pull(),
+        "put b seq 1 ack 1 silent 1@5, put c seq 1 ack 1 silent 1@5, wait 300"
+    );
     script.advance(150);
     script.rejected(B, RequestError::NoLeader);
     script.rejected(C, RequestError::NoLeader);
     assert!(script.pull().starts_with("wait 2"));
     script.advance(20);
     let words = script.pull();
-    assert!(words.starts_with("put b seq 1 ack 1 silent 1@5, put c seq 1 ack 1 silent 1@5,"), "{words}");
+    assert!(
+        words.starts_with("put b seq 1 ack 1 silent 1@5, put c seq 1 ack 1 silent 1@5,"),
+        "{words}"
+    );
     script.redirect(C, 6, Some(B));
     script.written(B, 12, false);
     assert_eq!(script.done().attempts, 5);
@@ -189,8 +196,8 @@ fn leader_that_closed_the_connection_is_retried_in_the_same_round() {
     assert!(!script.pull().contains("dial a"), "a is redialled only once per round");
 }
 
-/// Returns a dispatcher that has failed over from `a` to `b`. Later server hellos report `b` as the leader in
-/// `term`.
+/// Returns a dispatcher that has failed over from `a` to `b`. Later server hellos report `b` as the
+/// leader in `term`.
 fn after_a_failover_to_b(term: u64) -> Script {
     let mut script = Script::with_put_at_leader();
     script.lost(A);
@@ -268,7 +275,11 @@ fn failover_does_not_increase_the_hedge_delay() {
         script.written(B, 11, false);
         script.done();
         script.put();
-        assert_eq!(script.pull(), "put b seq 2 ack 2, wait 1000", "the hedge delay is still 100 ms");
+        assert_eq!(
+            script.pull(),
+            "put b seq 2 ack 2, wait 1000",
+            "the hedge delay is still 100 ms"
+        );
     }
 }
 
@@ -283,8 +294,8 @@ fn partly_written_attempt_triggers_fan_out() {
     assert_eq!(script.pull(), "put c seq 1 ack 1 silent 1@5, wait 100");
 }
 
-/// Returns a dispatcher with a pending put, in which dialling the address of leader `a` reached node `b`
-/// instead.
+/// Returns a dispatcher with a pending put, in which dialling the address of leader `a` reached
+/// node `b` instead.
 fn with_put_at_wrong_node() -> Script {
     let mut script = Script::new(&[A]);
     script.put();
@@ -316,8 +327,8 @@ fn leader_address_that_always_reaches_a_follower_is_reported() {
     );
 }
 
-/// Returns a dispatcher with a pending put whose only endpoint, `c`, is a load balancer that picked node 2.
-/// Node 1 is the leader and cannot be dialled.
+/// Returns a dispatcher with a pending put whose only endpoint, `c`, is a load balancer that picked
+/// node 2. Node 1 is the leader and cannot be dialled.
 fn with_put_behind_a_balancer() -> Script {
     let mut script = Script::new(&[C]);
     script.put();
@@ -351,7 +362,11 @@ fn connection_to_a_load_balancer_is_closed_if_no_descriptor_is_left_for_the_lead
     script.pull();
     script.server_hello_from(id(B), C, &[A, B]);
     script.pull();
-    script.dispatcher.on_lost(script.now, script.links[A], &std::io::Error::from_raw_os_error(EMFILE));
+    script.dispatcher.on_lost(
+        script.now,
+        script.links[A],
+        &std::io::Error::from_raw_os_error(EMFILE),
+    );
     assert!(script.pull().starts_with("put c"));
     script.lost(B);
     script.redirect(C, 5, Some(A));
@@ -361,5 +376,8 @@ fn connection_to_a_load_balancer_is_closed_if_no_descriptor_is_left_for_the_lead
 #[test]
 fn load_balancer_that_never_picks_the_leader_gives_leader_unreachable() {
     let error = with_put_behind_a_balancer().error_at_deadline();
-    assert!(matches!(&error, Error::LeaderUnreachable { address, .. } if address == "a:1"), "{error}");
+    assert!(
+        matches!(&error, Error::LeaderUnreachable { address, .. } if address == "a:1"),
+        "{error}"
+    );
 }

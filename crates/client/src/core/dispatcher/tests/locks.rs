@@ -1,10 +1,13 @@
-//! Runs a contender against a model of its queue, and deletes each key at every step, in every combination.
+//! Runs a contender against a model of its queue, and deletes each key at every step, in every
+//! combination.
 //!
-//! A lease that expires deletes its key. No time passes here, so the contender must notice that without a renewal.
+//! A lease that expires deletes its key. No time passes here, so the contender must notice that
+//! without a renewal.
 
 use kvstore_core::types::LeaseId;
 use kvstore_protocol::client::{
-    Compare, CompareTarget, Event, EventKind, KeyValue, Op, OpResult, RangeResult, StoreError, Txn, TxnResult,
+    Compare, CompareTarget, Event, EventKind, KeyValue, Op, OpResult, RangeResult, StoreError, Txn,
+    TxnResult,
 };
 
 use super::*;
@@ -12,8 +15,8 @@ use crate::core::dispatcher::locks::{Contender, LockRequest, Standing};
 
 /// The revisions that created the keys of the holder, the predecessor and the contender.
 const CREATED: [Revision; 3] = [Revision(8), Revision(9), Revision(10)];
-/// The steps of a contender that waits twice: the watch of its key, and then twice a new watch, an event and a read.
-/// In the last step, it holds the lock.
+/// The steps of a contender that waits twice: the watch of its key, and then twice a new watch, an
+/// event and a read. In the last step, it holds the lock.
 const STEPS: usize = 8;
 
 #[derive(Clone, Copy, Debug)]
@@ -82,7 +85,9 @@ impl Node {
     fn serve(&mut self, is_reversed: bool) -> Option<(u64, ResponseBody)> {
         while let Some(Request { id, body, .. }) = self.requests.pop_front() {
             match body {
-                RequestBody::Read { txn, .. } => return Some((id, ResponseBody::Txn(self.read(&txn)))),
+                RequestBody::Read { txn, .. } => {
+                    return Some((id, ResponseBody::Txn(self.read(&txn))));
+                }
                 RequestBody::Watch { keys, from, .. } => {
                     let from = if from == Revision(0) { self.revision.next() } else { from };
                     if from < self.oldest {
@@ -95,14 +100,16 @@ impl Node {
                 other => panic!("{other:?}"),
             }
         }
-        let mut due = self.watches.iter().filter(|(_, (key, from))| self.deleted[*key] >= Some(*from));
+        let mut due =
+            self.watches.iter().filter(|(_, (key, from))| self.deleted[*key] >= Some(*from));
         let (&id, &(key, _)) = if is_reversed { due.next_back() } else { due.next() }?;
         self.watches.remove(&id);
         let deleted = self.deleted[key]?;
         if deleted < self.oldest {
             return Some((id, self.compacted()));
         }
-        let events = vec![Event { kind: EventKind::Delete, pair: self.pair(key, deleted), previous: None }];
+        let events =
+            vec![Event { kind: EventKind::Delete, pair: self.pair(key, deleted), previous: None }];
         Some((id, ResponseBody::Events { events, complete: self.revision }))
     }
 
@@ -131,7 +138,9 @@ fn settle(Script { dispatcher, now, .. }: &mut Script, node: &mut Node, contende
     loop {
         match dispatcher.pull(*now) {
             Action::Send { request, .. } => node.requests.push_back(request),
-            Action::Finished { result, .. } => _ = contender.advance(dispatcher, *now, Some(result)),
+            Action::Finished { result, .. } => {
+                _ = contender.advance(dispatcher, *now, Some(result))
+            }
             Action::Wait { .. } if contender.advance(dispatcher, *now, None) => {}
             Action::Wait { .. } => return,
             other => panic!("{other:?}"),
@@ -139,7 +148,8 @@ fn settle(Script { dispatcher, now, .. }: &mut Script, node: &mut Node, contende
     }
 }
 
-/// Returns the contender's final standing. Asserts that it takes the lock only while its key is the only one.
+/// Returns the contender's final standing. Asserts that it takes the lock only while its key is the
+/// only one.
 fn run(scenario: Scenario) -> Standing {
     let (mut script, mut node, mut contender) = join();
     settle(&mut script, &mut node, &mut contender);
@@ -149,11 +159,15 @@ fn run(scenario: Scenario) -> Standing {
         }
         let Some((id, body)) = node.serve(scenario.is_reversed) else { continue };
         let was_queued = *contender.standing() == Standing::Queued;
-        let response = Response { id, revision: node.revision, index: LogIndex(50), term: Term(5), body };
+        let response =
+            Response { id, revision: node.revision, index: LogIndex(50), term: Term(5), body };
         script.dispatcher.on_response(script.now, script.links[A], response);
         settle(&mut script, &mut node, &mut contender);
         if was_queued && *contender.standing() == Standing::Holding {
-            assert!(matches!(node.deleted, [Some(_), Some(_), None]), "step {step} of {scenario:?}");
+            assert!(
+                matches!(node.deleted, [Some(_), Some(_), None]),
+                "step {step} of {scenario:?}"
+            );
         }
     }
     contender.standing().clone()
@@ -162,13 +176,16 @@ fn run(scenario: Scenario) -> Standing {
 #[test]
 fn contender_notices_a_deletion_at_any_step() {
     let steps = || (0..STEPS).map(Some).chain([None]);
-    for deletions in steps().flat_map(|a| steps().flat_map(move |b| steps().map(move |c| [a, b, c]))) {
+    for deletions in
+        steps().flat_map(|a| steps().flat_map(move |b| steps().map(move |c| [a, b, c])))
+    {
         let expected = match deletions {
             [_, _, Some(_)] => Standing::Lost(Error::LockLost),
             [Some(_), Some(_), None] => Standing::Holding,
             _ => Standing::Queued,
         };
-        for (compacts, is_reversed) in [(false, false), (false, true), (true, false), (true, true)] {
+        for (compacts, is_reversed) in [(false, false), (false, true), (true, false), (true, true)]
+        {
             let scenario = Scenario { deletions, compacts, is_reversed };
             assert_eq!(run(scenario), expected, "{scenario:?}");
         }

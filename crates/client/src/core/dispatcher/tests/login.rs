@@ -12,8 +12,8 @@ impl Script {
         script
     }
 
-    /// Makes a read with a timeout of 50 ms, which the node rejects for lack of a user. Returns whether the dispatcher
-    /// sends a login immediately.
+    /// Makes a read with a timeout of 50 ms, which the node rejects for lack of a user. Returns
+    /// whether the dispatcher sends a login immediately.
     fn short_read_starts_a_login(&mut self) -> bool {
         let body = RequestBody::Get { key: Bytes::from_static(b"k"), stale: false };
         self.dispatcher.begin(self.now, self.now + Duration::from_millis(50), body);

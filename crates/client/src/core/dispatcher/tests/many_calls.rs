@@ -38,7 +38,9 @@ impl Script {
                 }
                 Action::Send { link, request } => batch.sent.push((self.node_of(link), request)),
                 Action::Close { link } => batch.closes.push(self.node_of(link)),
-                Action::Finished { call, result } => assert!(batch.results.insert(call, result).is_none()),
+                Action::Finished { call, result } => {
+                    assert!(batch.results.insert(call, result).is_none())
+                }
                 Action::Wait { .. } => return batch,
             }
         }
@@ -73,7 +75,8 @@ fn write_id(attempt: &(usize, Request)) -> (ClientId, Sequence) {
 #[test]
 fn write_acknowledges_only_results_below_the_lowest_unfinished_write() {
     let (mut script, sent) = Script::with_puts_at_leader(3);
-    let numbers = |attempt: &(usize, Request)| (write(attempt).sequence.0, write(attempt).acknowledged.0);
+    let numbers =
+        |attempt: &(usize, Request)| (write(attempt).sequence.0, write(attempt).acknowledged.0);
     assert_eq!(sent.iter().map(numbers).collect::<Vec<_>>(), [(1, 1), (2, 1), (3, 1)]);
     script.apply(&sent[1]);
     assert_eq!(numbers(&script.next_put()), (4, 1));
@@ -88,7 +91,11 @@ fn full_window_opens_another_session_and_all_are_closed() {
     assert!(sent.iter().all(|attempt| write(attempt).client == first));
     sent[1..].iter().for_each(|attempt| script.apply(attempt));
     let overflow = script.next_put();
-    assert_ne!(write(&overflow).client, first, "the cluster must still keep the result of the first write");
+    assert_ne!(
+        write(&overflow).client,
+        first,
+        "the cluster must still keep the result of the first write"
+    );
     script.apply(&overflow);
     script.apply(&sent[0]);
     let next = script.next_put();
@@ -100,8 +107,12 @@ fn full_window_opens_another_session_and_all_are_closed() {
 #[test]
 fn unknown_outcome_is_never_acknowledged_and_disturbs_no_other_write() {
     let mut script = Script::new(&[A, B, C]);
-    let hasty =
-        script.dispatcher.begin_write(script.now, Instant::from_millis(50), Script::operation(), None);
+    let hasty = script.dispatcher.begin_write(
+        script.now,
+        Instant::from_millis(50),
+        Script::operation(),
+        None,
+    );
     script.put();
     script.batch();
     script.server_hello(A);
@@ -132,7 +143,9 @@ fn thousand_writes_survive_the_death_of_the_leader_with_their_ids() {
     script.server_hello(B);
     let retries = script.batch().sent;
     assert!(retries.iter().map(write_id).eq(sent.iter().map(write_id)));
-    assert!(retries.iter().all(|(node, request)| *node == B && request.unresponsive_leader.is_some()));
+    assert!(
+        retries.iter().all(|(node, request)| *node == B && request.unresponsive_leader.is_some())
+    );
     retries.iter().for_each(|attempt| script.apply(attempt));
     let results = script.batch().results;
     assert!(results.len() == 1_000 && results.values().all(Result::is_ok));
@@ -142,7 +155,8 @@ fn thousand_writes_survive_the_death_of_the_leader_with_their_ids() {
 fn expired_sessions_are_replaced_together() {
     let (mut script, sent) = Script::with_puts_at_leader(3 * SESSION_WINDOW);
     sent.iter().for_each(|attempt| script.apply(attempt));
-    let expired = RequestError::SessionExpired { cluster_time: ClusterTime(2_000_000), unused: false };
+    let expired =
+        RequestError::SessionExpired { cluster_time: ClusterTime(2_000_000), unused: false };
     for attempt in [script.next_put(), script.next_put()] {
         script.respond_to(&attempt, ResponseBody::Error(expired.clone()));
     }
@@ -204,7 +218,9 @@ fn overdue_call_does_not_divert_others_from_a_responsive_leader() {
     script.advance(100);
     assert_eq!(script.batch().dials, [B, C]);
     script.server_hello(B);
-    assert!(matches!(&script.batch().sent[..], [(B, request)] if request.unresponsive_leader.is_some()));
+    assert!(
+        matches!(&script.batch().sent[..], [(B, request)] if request.unresponsive_leader.is_some())
+    );
     assert_eq!(script.next_put().0, A);
 }
 
@@ -249,10 +265,16 @@ fn cancelled_write_reports_nothing_and_its_session_is_reused() {
     let (mut script, sent) = Script::with_puts_at_leader(1);
     script.dispatcher.cancel(CallId(1));
     assert!(
-        script.dispatcher.has_abandoned_attempts(CallId(1)) && script.dispatcher.close_request().is_none()
+        script.dispatcher.has_abandoned_attempts(CallId(1))
+            && script.dispatcher.close_request().is_none()
     );
     script.apply(&sent[0]);
-    assert!(script.batch().results.is_empty() && !script.dispatcher.has_abandoned_attempts(CallId(1)));
+    assert!(
+        script.batch().results.is_empty() && !script.dispatcher.has_abandoned_attempts(CallId(1))
+    );
     let next = script.next_put();
-    assert_eq!((&write(&next).client, write(&next).acknowledged), (&write(&sent[0]).client, Sequence(2)));
+    assert_eq!(
+        (&write(&next).client, write(&next).acknowledged),
+        (&write(&sent[0]).client, Sequence(2))
+    );
 }

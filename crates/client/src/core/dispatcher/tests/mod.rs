@@ -1,8 +1,10 @@
-//! Scripted dispatcher tests: each feeds events to a dispatcher and checks its actions. Nodes `a`, `b` and
-//! `c` have ids 1, 2 and 3.
+//! Scripted dispatcher tests: each feeds events to a dispatcher and checks its actions. Nodes `a`,
+//! `b` and `c` have ids 1, 2 and 3.
 
 use bytes::Bytes;
-use kvstore_core::types::{ClientId, ClientName, ClusterId, ClusterTime, LogIndex, NodeId, Sequence, Term};
+use kvstore_core::types::{
+    ClientId, ClientName, ClusterId, ClusterTime, LogIndex, NodeId, Sequence, Term,
+};
 use kvstore_protocol::client::Outcome;
 use kvstore_protocol::hello::{Reject, RejectReason};
 
@@ -24,8 +26,8 @@ mod replacement;
 mod slow_commits;
 mod slow_link;
 
-/// Drives a dispatcher step by step and renders its actions as text. Times are in milliseconds since the
-/// start.
+/// Drives a dispatcher step by step and renders its actions as text. Times are in milliseconds
+/// since the start.
 struct Script {
     dispatcher: Dispatcher,
     now: Instant,
@@ -36,7 +38,8 @@ struct Script {
     term: u64,
     cluster: Option<u128>,
     cluster_time: u64,
-    /// The id of the latest connection to each node. `sent` holds the latest request sent to each node.
+    /// The id of the latest connection to each node. `sent` holds the latest request sent to each
+    /// node.
     links: [LinkId; 3],
     sent: [Option<Request>; 3],
     result: Option<Result<Completion, Error>>,
@@ -87,8 +90,8 @@ impl Script {
         script
     }
 
-    /// Returns a dispatcher whose put succeeded on node `a`, but so late that a second attempt was sent to
-    /// `b`. That attempt is still in flight.
+    /// Returns a dispatcher whose put succeeded on node `a`, but so late that a second attempt was
+    /// sent to `b`. That attempt is still in flight.
     fn with_put_done_and_an_attempt_in_flight() -> Self {
         let mut script = Self::with_put_at_leader();
         script.advance(100);
@@ -157,12 +160,22 @@ impl Script {
         let node = self.node_of(link);
         let words = match &request.body {
             RequestBody::Write(write) => {
-                format!("put {} seq {} ack {}", &NAMES[node][..1], write.sequence, write.acknowledged)
+                format!(
+                    "put {} seq {} ack {}",
+                    &NAMES[node][..1],
+                    write.sequence,
+                    write.acknowledged
+                )
             }
             _ => format!("ask {}", &NAMES[node][..1]),
         };
         let unresponsive = request.unresponsive_leader.map(|leader| {
-            format!(" {} {}@{}", if leader.relay { "relay" } else { "silent" }, leader.id, leader.term)
+            format!(
+                " {} {}@{}",
+                if leader.relay { "relay" } else { "silent" },
+                leader.id,
+                leader.term
+            )
         });
         self.sent[node] = Some(request);
         words + &unresponsive.unwrap_or_default()
@@ -176,8 +189,8 @@ impl Script {
         self.server_hello_of(node, &[A, B, C]);
     }
 
-    /// Delivers a server hello from `node` that lists all members, but gives addresses only for those in
-    /// `known`.
+    /// Delivers a server hello from `node` that lists all members, but gives addresses only for
+    /// those in `known`.
     fn server_hello_of(&mut self, node: usize, known: &[usize]) {
         self.server_hello_from(id(node), node, known);
     }
@@ -206,7 +219,10 @@ impl Script {
 
     /// Fails the connection to `node` with a certificate error.
     fn unauthenticated(&mut self, node: usize) {
-        let error = std::io::Error::other(Reject::new(RejectReason::Certificate, "revoked: ask for another"));
+        let error = std::io::Error::other(Reject::new(
+            RejectReason::Certificate,
+            "revoked: ask for another",
+        ));
         self.dispatcher.on_lost(self.now, self.links[node], &error);
     }
 
@@ -236,13 +252,18 @@ impl Script {
         self.respond(node, 10, ResponseBody::Error(error));
     }
 
-    /// Makes `node` reject the write with `SessionExpired`. `unused` says that the client id was never used.
+    /// Makes `node` reject the write with `SessionExpired`. `unused` says that the client id was
+    /// never used.
     fn expired(&mut self, node: usize, cluster_time: u64, unused: bool) {
-        self.rejected(node, RequestError::SessionExpired { cluster_time: ClusterTime(cluster_time), unused });
+        self.rejected(
+            node,
+            RequestError::SessionExpired { cluster_time: ClusterTime(cluster_time), unused },
+        );
     }
 
     fn redirect(&mut self, node: usize, term: u64, leader: Option<usize>) {
-        let leader = leader.map(|leader| MemberAddress { id: id(leader), address: NAMES[leader].into() });
+        let leader =
+            leader.map(|leader| MemberAddress { id: id(leader), address: NAMES[leader].into() });
         self.rejected(node, RequestError::NotLeader { term: Term(term), leader });
     }
 

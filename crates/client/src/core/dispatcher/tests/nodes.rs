@@ -1,5 +1,5 @@
-//! Tests of which node a dispatcher tries, when it drops a connection, and when it closes its ephemeral
-//! dispatcher.
+//! Tests of which node a dispatcher tries, when it drops a connection, and when it closes its
+//! ephemeral dispatcher.
 
 use kvstore_protocol::client::ExportStep;
 
@@ -43,7 +43,11 @@ fn authentication_error_is_reported_once_no_other_node_is_left() {
     script.advance(100);
     assert_eq!(script.pull(), "dial c, wait 200", "b is unresponsive");
     script.lost(C);
-    assert_eq!(script.pull(), "wait 1000", "b may still respond, and a would reject the client again");
+    assert_eq!(
+        script.pull(),
+        "wait 1000",
+        "b may still respond, and a would reject the client again"
+    );
     script.advance(900);
     assert_eq!(script.pull(), "close b, failed");
     assert_eq!(script.error(), Error::Unauthenticated(failure("a:1", "revoked: ask for another")));
@@ -86,14 +90,22 @@ fn revocation_during_a_write_makes_its_outcome_unknown() {
     let Error::Unknown { reason: UnknownReason::LaterRejection(why), .. } = script.error() else {
         panic!("the write may have been applied, so its outcome must be unknown")
     };
-    assert!(matches!(&*why, Error::Unauthenticated(failure) if failure.cause.contains("revoked")), "{why}");
+    assert!(
+        matches!(&*why, Error::Unauthenticated(failure) if failure.cause.contains("revoked")),
+        "{why}"
+    );
 }
 
 #[test]
 fn backup_continues_only_on_its_node_and_fails_early_if_that_is_dead() {
     let mut script = with_export_begun();
-    let export = kvstore_protocol::client::ExportId { node: NodeId(1), index: LogIndex(7), number: 0 };
-    script.respond(A, 7, ResponseBody::ExportChunk { export, remaining_bytes: 90, chunk: vec![0; 9].into() });
+    let export =
+        kvstore_protocol::client::ExportId { node: NodeId(1), index: LogIndex(7), number: 0 };
+    script.respond(
+        A,
+        7,
+        ResponseBody::ExportChunk { export, remaining_bytes: 90, chunk: vec![0; 9].into() },
+    );
     script.done();
     let body = RequestBody::Export(ExportStep::Read { export, offset: 9 });
     script.dispatcher.begin(script.now, script.now + Duration::from_secs(600), body);
@@ -108,19 +120,30 @@ fn backup_continues_only_on_its_node_and_fails_early_if_that_is_dead() {
 #[test]
 fn snapshot_that_no_node_accepts_fails_before_its_deadline() {
     let mut script = Script::new(&[A]);
-    script.dispatcher.begin(script.now, script.now + Duration::from_secs(60), RequestBody::Snapshot);
+    script.dispatcher.begin(
+        script.now,
+        script.now + Duration::from_secs(60),
+        RequestBody::Snapshot,
+    );
     script.pull();
     script.lost(A);
     script.pull();
     script.advance(5_000);
     assert_eq!(script.pull(), "failed");
-    assert_eq!(script.error(), Error::Unreachable { failures: vec![failure("a:1", "connection refused")] });
+    assert_eq!(
+        script.error(),
+        Error::Unreachable { failures: vec![failure("a:1", "connection refused")] }
+    );
 }
 
 #[test]
 fn snapshot_in_progress_is_awaited_until_the_deadline() {
     let mut script = Script::new(&[A]);
-    script.dispatcher.begin(script.now, script.now + Duration::from_secs(60), RequestBody::Snapshot);
+    script.dispatcher.begin(
+        script.now,
+        script.now + Duration::from_secs(60),
+        RequestBody::Snapshot,
+    );
     script.pull();
     script.server_hello(A);
     assert_eq!(script.pull(), "ask a, wait 5000");
@@ -175,7 +198,10 @@ fn slow_dial_keeps_the_previous_dial_error() {
     assert_eq!(script.pull(), "dial a, wait 4950");
     script.advance(150);
     assert_eq!(script.pull(), "failed");
-    assert_eq!(script.error(), Error::Unreachable { failures: vec![failure("a:1", "connection refused")] });
+    assert_eq!(
+        script.error(),
+        Error::Unreachable { failures: vec![failure("a:1", "connection refused")] }
+    );
 }
 
 #[test]
@@ -248,7 +274,10 @@ fn new_id_uses_the_current_time_even_after_an_old_server_hello() {
     script.advance(61_000);
     script.put();
     assert!(script.pull().starts_with("put a seq 1 ack 1"));
-    assert!(matches!(script.identity(A).0, ClientId::Ephemeral { born: ClusterTime(1_061_000), .. }));
+    assert!(matches!(
+        script.identity(A).0,
+        ClientId::Ephemeral { born: ClusterTime(1_061_000), .. }
+    ));
 }
 
 #[test]
@@ -401,7 +430,8 @@ fn session_is_closed_once_all_attempts_have_responses() {
     let client = script.identity(A).0;
     let (link, request) = script.dispatcher.close_request().expect("a dispatcher is open");
     let operation = Operation::CloseSession { client: client.clone() };
-    let close_request = Write { client, sequence: Sequence(2), acknowledged: Sequence(2), operation };
+    let close_request =
+        Write { client, sequence: Sequence(2), acknowledged: Sequence(2), operation };
     assert_eq!((link, request.body), (script.links[A], RequestBody::Write(close_request)));
     assert!(script.dispatcher.close_request().is_none(), "the dispatcher is closed only once");
 }
@@ -409,9 +439,15 @@ fn session_is_closed_once_all_attempts_have_responses() {
 #[test]
 fn session_is_not_closed_while_an_attempt_is_in_flight() {
     let mut script = Script::with_put_done_and_an_attempt_in_flight();
-    assert!(script.dispatcher.close_request().is_none(), "the attempt at b could reopen the dispatcher");
+    assert!(
+        script.dispatcher.close_request().is_none(),
+        "the attempt at b could reopen the dispatcher"
+    );
     script.rejected(B, RequestError::NoLeader);
-    assert!(script.dispatcher.close_request().is_some(), "the attempt at b can no longer be applied");
+    assert!(
+        script.dispatcher.close_request().is_some(),
+        "the attempt at b can no longer be applied"
+    );
 }
 
 #[test]
@@ -447,7 +483,10 @@ fn response_on_the_wrong_connection_is_ignored() {
 fn session_is_closed_once_a_late_attempt_succeeds() {
     let mut script = Script::with_put_done_and_an_attempt_in_flight();
     script.written(B, 11, true);
-    assert!(script.dispatcher.close_request().is_some(), "no attempt needs the cached results any more");
+    assert!(
+        script.dispatcher.close_request().is_some(),
+        "no attempt needs the cached results any more"
+    );
 }
 
 #[test]
@@ -549,7 +588,10 @@ fn long_lived_client_uses_spare_connections_in_a_failover() {
         script.advance(pause);
         script.put();
         let words = script.pull();
-        assert!(words.starts_with("put a ") && words.contains(&format!(", dial {name}, wait")), "{words}");
+        assert!(
+            words.starts_with("put a ") && words.contains(&format!(", dial {name}, wait")),
+            "{words}"
+        );
         script.server_hello(node);
         script.written(A, 11, false);
         script.done();
@@ -558,7 +600,10 @@ fn long_lived_client_uses_spare_connections_in_a_failover() {
     script.pull();
     script.lost(A);
     let words = script.pull();
-    assert!(words.starts_with("put b seq 4 ack 4 silent 1@5, put c seq 4 ack 4 silent 1@5, "), "{words}");
+    assert!(
+        words.starts_with("put b seq 4 ack 4 silent 1@5, put c seq 4 ack 4 silent 1@5, "),
+        "{words}"
+    );
 }
 
 #[test]
@@ -588,7 +633,10 @@ fn proxy_keeps_dialling_a_member_that_is_down_for_an_hour() {
             script.lost(C);
             dialled_at = script.now;
         }
-        assert!(script.now.since(dialled_at) <= Duration::from_secs(7), "no dial since {dialled_at:?}");
+        assert!(
+            script.now.since(dialled_at) <= Duration::from_secs(7),
+            "no dial since {dialled_at:?}"
+        );
         script.written(A, 11, false);
         script.done();
         script.advance(250);

@@ -194,7 +194,10 @@ fn expired_session_after_a_lost_attempt_makes_the_outcome_unknown() {
     script.expired(B, 2_000_000, false);
     assert_eq!(script.pull(), "failed");
     let error = script.error();
-    assert!(matches!(error, Error::Unknown { reason: UnknownReason::SessionExpired, .. }), "{error}");
+    assert!(
+        matches!(error, Error::Unknown { reason: UnknownReason::SessionExpired, .. }),
+        "{error}"
+    );
 }
 
 #[test]
@@ -254,8 +257,8 @@ fn caller_write_id_is_kept_and_acknowledges_nothing() {
 
 #[test]
 fn cached_is_set_only_for_writes_applied_before_the_call() {
-    // Each case is (attempts, revision of the result, expected `cached`). The server hello reported revision
-    // 10.
+    // Each case is (attempts, revision of the result, expected `cached`). The server hello reported
+    // revision 10.
     let cases = [(1, 11, true), (1, 9, true), (2, 11, false), (2, 10, true)];
     for (attempts, revision, expected) in cases {
         let mut script = Script::with_put_at_leader();
@@ -271,8 +274,8 @@ fn cached_is_set_only_for_writes_applied_before_the_call() {
     let mut script = Script::with_put_at_leader();
     script.lost(A);
     script.pull();
-    // This server hello arrives after the first attempt was sent, so its revision does not prove that the
-    // write was applied before this call.
+    // This server hello arrives after the first attempt was sent, so its revision does not prove
+    // that the write was applied before this call.
     script.revision = 50;
     script.server_hello(B);
     script.pull();
@@ -282,14 +285,19 @@ fn cached_is_set_only_for_writes_applied_before_the_call() {
 
 #[test]
 fn retried_write_that_changed_no_key_is_not_reported_as_cached() {
-    // The first attempt leaves the store at revision 10, which the server hello had already reported.
+    // The first attempt leaves the store at revision 10, which the server hello had already
+    // reported.
     for (revision, expected) in [(10, false), (9, true)] {
         let mut script = Script::with_put_at_leader();
         script.advance(100);
         script.pull();
         script.server_hello(B);
         script.pull();
-        script.respond(A, revision, ResponseBody::Written { outcome: Outcome::NotFound, cached: true });
+        script.respond(
+            A,
+            revision,
+            ResponseBody::Written { outcome: Outcome::NotFound, cached: true },
+        );
         assert_eq!(script.done().cached, expected, "revision {revision}");
     }
 }
@@ -316,7 +324,10 @@ fn session_that_expired_with_an_unknown_outcome_is_replaced() {
     script.expired(B, 2_000_000, false);
     script.pull();
     let error = script.error();
-    assert!(matches!(error, Error::Unknown { reason: UnknownReason::SessionExpired, .. }), "{error}");
+    assert!(
+        matches!(error, Error::Unknown { reason: UnknownReason::SessionExpired, .. }),
+        "{error}"
+    );
     script.put();
     script.pull();
     assert_ne!(script.identity(B).0, client);

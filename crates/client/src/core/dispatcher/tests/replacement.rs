@@ -6,8 +6,8 @@ use super::*;
 
 const DELAY_MS: u64 = 5_000;
 
-/// Returns a dispatcher that was connected to node `a` of cluster 1, and then lost that node with a put in
-/// flight.
+/// Returns a dispatcher that was connected to node `a` of cluster 1, and then lost that node with a
+/// put in flight.
 fn after_losing_a(endpoints: &[usize]) -> Script {
     let mut script = Script::new(endpoints);
     script.dispatcher.begin_write(script.now, Instant::MAX, Script::operation(), None);
@@ -19,8 +19,8 @@ fn after_losing_a(endpoints: &[usize]) -> Script {
     script
 }
 
-/// Runs the dispatcher for `millis`, and returns the errors of the calls that ended. The nodes in `foreign`
-/// are in cluster 2, and the others are down.
+/// Runs the dispatcher for `millis`, and returns the errors of the calls that ended. The nodes in
+/// `foreign` are in cluster 2, and the others are down.
 fn run(script: &mut Script, foreign: &[usize], millis: u64) -> Vec<Error> {
     let end = script.now + Duration::from_millis(millis);
     let mut errors = Vec::new();
@@ -68,7 +68,10 @@ fn only_a_write_that_was_never_sent_fails_definitely() {
     let mut script = after_losing_a(&[A]);
     script.dispatcher.begin_write(script.now, Instant::MAX, Script::operation(), None);
     let errors = run(&mut script, &[A], 2 * DELAY_MS);
-    assert!(matches!(errors[..], [Error::Unknown { .. }, Error::ClusterReplaced { .. }]), "{errors:?}");
+    assert!(
+        matches!(errors[..], [Error::Unknown { .. }, Error::ClusterReplaced { .. }]),
+        "{errors:?}"
+    );
     assert!(errors.iter().all(|error| !error.is_transient()));
     script.get(false);
     assert_eq!((script.pull().as_str(), &script.error()), ("failed", &errors[1]));

@@ -12,7 +12,8 @@ fn connect_and_wait(script: &mut Script) {
     script.pull();
 }
 
-/// Responds to the status request with which the dispatcher has checked `a`. Any response is a sign of life.
+/// Responds to the status request with which the dispatcher has checked `a`. Any response is a sign
+/// of life.
 fn respond_to_check(script: &mut Script) {
     assert_eq!(script.sent[A].as_ref().unwrap().body, RequestBody::Status);
     script.rejected(A, RequestError::Busy(String::new()));
@@ -42,8 +43,12 @@ fn overdue_calls_share_one_check_and_keep_their_connection_while_the_node_respon
 #[test]
 fn call_that_a_responsive_leader_holds_does_not_report_a_missing_leader() {
     let mut script = Script::new(&[A]);
-    let call =
-        script.dispatcher.begin_write(script.now, Instant::from_millis(5_000), Script::operation(), None);
+    let call = script.dispatcher.begin_write(
+        script.now,
+        Instant::from_millis(5_000),
+        Script::operation(),
+        None,
+    );
     script.pull();
     script.server_hello_of(A, &[A, B]);
     script.pull();

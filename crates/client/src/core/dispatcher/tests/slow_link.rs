@@ -7,13 +7,15 @@ use super::*;
 
 const MIB: usize = 1 << 20;
 
-/// A dispatcher behind a link that buffers without limit. Node `a` leads, and responds as soon as it has
-/// received a request, unless it is frozen. The other nodes never respond, unless a test gives them a role.
+/// A dispatcher behind a link that buffers without limit. Node `a` leads, and responds as soon as
+/// it has received a request, unless it is frozen. The other nodes never respond, unless a test
+/// gives them a role.
 struct SlowLink {
     script: Script,
     bytes_per_ms: usize,
     is_frozen: bool,
-    /// The leader in the view of `b` and `c`. With one, they serve reads, and relay or redirect other requests.
+    /// The leader in the view of `b` and `c`. With one, they serve reads, and relay or redirect
+    /// other requests.
     leader_of_others: Option<usize>,
     /// The requests in the link's buffer, each with its node and the bytes that are left of it.
     buffer: VecDeque<(usize, Request, usize)>,
@@ -73,7 +75,8 @@ impl SlowLink {
     fn run(&mut self, millis: u64) {
         for _ in 0..millis {
             self.perform_actions();
-            self.most_buffered = self.most_buffered.max(self.buffer.iter().map(|(.., left)| left).sum());
+            self.most_buffered =
+                self.most_buffered.max(self.buffer.iter().map(|(.., left)| left).sum());
             self.script.advance(1);
             self.transfer();
         }
@@ -108,17 +111,26 @@ impl SlowLink {
     /// Delivers the bytes of one millisecond.
     fn transfer(&mut self) {
         let mut budget = self.bytes_per_ms;
-        while let Some((node, request, left)) = self.buffer.pop_front_if(|(.., left)| *left <= budget) {
+        while let Some((node, request, left)) =
+            self.buffer.pop_front_if(|(.., left)| *left <= budget)
+        {
             budget -= left;
-            let leader = if node == A { Some(A).filter(|_| !self.is_frozen) } else { self.leader_of_others };
+            let leader =
+                if node == A { Some(A).filter(|_| !self.is_frozen) } else { self.leader_of_others };
             let Some(leader) = leader else { continue };
-            let is_relayed = leader == A && request.unresponsive_leader.is_some_and(|leader| leader.relay);
+            let is_relayed =
+                leader == A && request.unresponsive_leader.is_some_and(|leader| leader.relay);
             let body = match request.body {
                 RequestBody::Get { .. } => ResponseBody::Value(None),
-                _ if node != leader && !is_relayed => ResponseBody::Error(RequestError::NotLeader {
-                    term: Term(if leader == A { 5 } else { 6 }),
-                    leader: Some(MemberAddress { id: id(leader), address: NAMES[leader].into() }),
-                }),
+                _ if node != leader && !is_relayed => {
+                    ResponseBody::Error(RequestError::NotLeader {
+                        term: Term(if leader == A { 5 } else { 6 }),
+                        leader: Some(MemberAddress {
+                            id: id(leader),
+                            address: NAMES[leader].into(),
+                        }),
+                    })
+                }
                 RequestBody::Members => ResponseBody::Members(MemberList {
                     seen: SeenMembers { term: Term(5), index: LogIndex(1) },
                     members: Vec::new(),
@@ -126,7 +138,9 @@ impl SlowLink {
                     cluster_version: 1,
                     upgrade: String::new(),
                 }),
-                RequestBody::Write(_) => ResponseBody::Written { outcome: Outcome::Done, cached: false },
+                RequestBody::Write(_) => {
+                    ResponseBody::Written { outcome: Outcome::Done, cached: false }
+                }
                 _ => ResponseBody::LeaseRenewed { ttl_ms: 1_000 },
             };
             self.script.sent[node] = Some(request);
@@ -155,7 +169,10 @@ fn flood_of_ended_calls_fills_no_buffer_and_delays_no_small_request() {
         link.run(300);
         assert!(link.most_buffered < 3 * MIB, "{} bytes", link.most_buffered);
         assert!(small.iter().all(|call| link.results[call].is_ok()));
-        assert!(link.writes.iter().all(|(_, client)| *client == link.writes[0].1), "one session is enough");
+        assert!(
+            link.writes.iter().all(|(_, client)| *client == link.writes[0].1),
+            "one session is enough"
+        );
         assert_eq!(link.closes, 0);
     }
 }
@@ -298,7 +315,11 @@ fn one_stall_of_the_leader_does_not_make_the_link_seem_slow() {
 #[test]
 fn connection_is_not_replaced_while_that_would_block_other_calls() {
     let mut script = Script::with_get_served_by_the_only_endpoint();
-    script.dispatcher.begin(script.now, script.now + Duration::from_secs(600), RequestBody::Snapshot);
+    script.dispatcher.begin(
+        script.now,
+        script.now + Duration::from_secs(600),
+        RequestBody::Snapshot,
+    );
     script.pull();
     let snapshot = script.sent[A].clone();
     script.dispatcher.replace_connection(script.links[A], "renewed");

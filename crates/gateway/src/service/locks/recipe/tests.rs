@@ -1,4 +1,5 @@
-//! Runs a waiter against a model of its queue, and deletes each key at every step, in every combination.
+//! Runs a waiter against a model of its queue, and deletes each key at every step, in every
+//! combination.
 //!
 //! A lease that expires deletes its key, so the two differ only before the waiter has joined.
 
@@ -8,7 +9,8 @@ use crate::api::{LockRequest, RangeResponse, ResponseOp, WatchResponse};
 /// The keys of the holder, the predecessor and the waiter.
 const KEYS: [&str; 3] = ["job/1", "job/2", "job/3"];
 const WAITER: usize = 2;
-/// The steps of a waiter that waits twice: the join, and then twice two new watches, an event and a read.
+/// The steps of a waiter that waits twice: the join, and then twice two new watches, an event and a
+/// read.
 const STEPS: usize = 9;
 
 #[derive(Clone, Copy, Debug)]
@@ -48,8 +50,9 @@ impl Store {
     }
 
     fn txn(&mut self, txn: &TxnRequest) -> Result<Response, Status> {
-        let holds =
-            |compare: &Compare| compare.create_revision == Some(self.create_revision(index(&compare.key)));
+        let holds = |compare: &Compare| {
+            compare.create_revision == Some(self.create_revision(index(&compare.key)))
+        };
         let succeeded = txn.compare.iter().all(holds);
         let mut responses = Vec::new();
         for op in if succeeded { &txn.success } else { &txn.failure } {
@@ -77,7 +80,8 @@ impl Store {
     }
 
     fn watch(&mut self, create: &WatchCreateRequest) -> Response {
-        let start = if create.start_revision == 0 { self.revision + 1 } else { create.start_revision };
+        let start =
+            if create.start_revision == 0 { self.revision + 1 } else { create.start_revision };
         self.watches.push((index(&create.key), start));
         WatchResponse { created: true, ..WatchResponse::default() }.into()
     }
@@ -98,7 +102,9 @@ impl Store {
     fn serve(&mut self, recipe: &Recipe, is_reversed: bool) -> Option<Result<Response, Status>> {
         match recipe.requests().unwrap().get(self.watches.len()) {
             Some(Request::Txn(txn)) => Some(self.txn(txn)),
-            Some(Request::Watch(watch)) => Some(Ok(self.watch(watch.create_request.as_ref().unwrap()))),
+            Some(Request::Watch(watch)) => {
+                Some(Ok(self.watch(watch.create_request.as_ref().unwrap())))
+            }
             Some(other) => panic!("{other:?}"),
             None => {
                 let mut due = self.watches.iter().filter_map(|watch| self.report(*watch)).map(Ok);
@@ -141,8 +147,11 @@ fn run(scenario: Scenario) -> (Option<Result<(), Status>>, Store) {
 #[test]
 fn waiter_notices_a_deletion_at_any_step() {
     let steps = || (0..STEPS).map(Some).chain([None]);
-    for deletions in steps().flat_map(|a| steps().flat_map(move |b| steps().map(move |c| [a, b, c]))) {
-        for (compacts, is_reversed) in [(false, false), (false, true), (true, false), (true, true)] {
+    for deletions in
+        steps().flat_map(|a| steps().flat_map(move |b| steps().map(move |c| [a, b, c])))
+    {
+        for (compacts, is_reversed) in [(false, false), (false, true), (true, false), (true, true)]
+        {
             let scenario = Scenario { deletions, compacts, is_reversed };
             let (result, store) = run(scenario);
             let expected = match store.deleted {

@@ -1,4 +1,5 @@
-//! Sends the changes of a stream's watches, or leaves them in the driver while the transport has no capacity.
+//! Sends the changes of a stream's watches, or leaves them in the driver while the transport has no
+//! capacity.
 
 use std::collections::VecDeque;
 
@@ -18,9 +19,12 @@ const SMALL_BYTES: u64 = 16 << 10;
 /// The changes that a stream has left in the driver.
 ///
 /// Invariants:
-/// - `waiting` lists the watches with unread changes that no barrier has deferred, and some that are suspended since.
-/// - If `waiting` is not empty, the transport has reported that it has no capacity, so `Input::Writable` will follow.
-/// - `bytes` is the sum of the watches' `unread_bytes`, and is included in the total of all streams.
+/// - `waiting` lists the watches with unread changes that no barrier has deferred, and some that
+///   are suspended since.
+/// - If `waiting` is not empty, the transport has reported that it has no capacity, so
+///   `Input::Writable` will follow.
+/// - `bytes` is the sum of the watches' `unread_bytes`, and is included in the total of all
+///   streams.
 #[derive(Default)]
 pub(super) struct Backlog {
     /// The watches whose changes wait for the transport, longest waiting first.
@@ -29,9 +33,11 @@ pub(super) struct Backlog {
 }
 
 impl Stream {
-    /// Sends the new changes or the error of a watch, or leaves the changes in the driver until it is their turn.
+    /// Sends the new changes or the error of a watch, or leaves the changes in the driver until it
+    /// is their turn.
     pub(super) fn on_changes(&mut self, id: i64, context: &mut Context) {
-        let Some(&Watch { source: Source::Open(source), unread_bytes, .. }) = self.watches.get(&id) else {
+        let Some(&Watch { source: Source::Open(source), unread_bytes, .. }) = self.watches.get(&id)
+        else {
             return;
         };
         if unread_bytes == 0 {
@@ -44,7 +50,8 @@ impl Stream {
         self.leave_unread(id, source, context);
     }
 
-    /// Sends the changes of the watch that has waited longest. Returns `false` if there is none, or no capacity.
+    /// Sends the changes of the watch that has waited longest. Returns `false` if there is none, or
+    /// no capacity.
     pub(super) fn forward_waiting(&mut self, context: &mut Context) -> bool {
         let Some(&id) = self.backlog.waiting.front() else { return false };
         if !self.can_send(self.watches[&id].unread_bytes, context) {
@@ -54,7 +61,8 @@ impl Stream {
         if let Source::Open(source) = self.watches[&id].source {
             let is_behind = context.shared.without_credit.contains(&source);
             self.forward_changes(id, source, context);
-            // Suspended watches wait until the stream is drained, which a watch with a backlog would prevent.
+            // Suspended watches wait until the stream is drained, which a watch with a backlog
+            // would prevent.
             if is_behind && !self.suspended.is_empty() {
                 self.suspend(id, context);
             }
@@ -62,7 +70,8 @@ impl Stream {
         true
     }
 
-    /// Takes all changes of a watch up to the barrier, and sends them. The driver then renews the watch's credit.
+    /// Takes all changes of a watch up to the barrier, and sends them. The driver then renews the
+    /// watch's credit.
     fn forward_changes(&mut self, id: i64, source: WatchId, context: &mut Context) {
         self.set_unread(id, 0, context);
         context.shared.without_credit.remove(&source);
@@ -111,7 +120,8 @@ impl Stream {
     }
 
     fn can_send(&self, bytes: u64, context: &mut Context) -> bool {
-        context.out.has_capacity(self.call) || bytes <= SMALL_BYTES && context.out.has_own_capacity(self.call)
+        context.out.has_capacity(self.call)
+            || bytes <= SMALL_BYTES && context.out.has_own_capacity(self.call)
     }
 
     /// Returns whether no changes wait, and the caller has read most of those that were sent.
@@ -119,7 +129,8 @@ impl Stream {
         self.backlog.waiting.is_empty() && context.out.has_own_capacity(self.call)
     }
 
-    /// Counts the changes that a watch leaves in the driver, and suspends the watch if they exceed a limit.
+    /// Counts the changes that a watch leaves in the driver, and suspends the watch if they exceed
+    /// a limit.
     fn leave_unread(&mut self, id: i64, source: WatchId, context: &mut Context) {
         let status = context.cluster.driver.dispatcher.watch_status(source);
         self.set_unread(id, status.unread_bytes, context);

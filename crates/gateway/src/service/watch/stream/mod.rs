@@ -33,7 +33,8 @@ use crate::shares::Permit;
 const NO_WATCH: i64 = -1;
 
 /// Invariants:
-/// - `watches` holds the watches whose `created` response has been sent, and whose `canceled` response has not.
+/// - `watches` holds the watches whose `created` response has been sent, and whose `canceled`
+///   response has not.
 /// - No watch is being created unless `progress` is [`Progress::Idle`].
 /// - No watch is suspended while `progress` is [`Progress::Barrier`].
 pub(super) struct Stream {
@@ -59,13 +60,14 @@ struct Watch {
     source: Source,
     /// The bytes of its changes that have been left in the driver.
     unread_bytes: u64,
-    /// The compacted revision when the watch was created. etcd no longer has the pairs that this revision replaced,
-    /// and Kubernetes' tests rely on their absence.
+    /// The compacted revision when the watch was created. etcd no longer has the pairs that this
+    /// revision replaced, and Kubernetes' tests rely on their absence.
     compacted: Revision,
     /// Whether nothing has been sent since the last round of progress notifications.
     is_idle: bool,
-    /// The lowest revision at which a client would resume after the responses so far. After a progress notification,
-    /// that is the notification's own revision for Go clients up to 3.4, and the next one for later versions.
+    /// The lowest revision at which a client would resume after the responses so far. After a
+    /// progress notification, that is the notification's own revision for Go clients up to 3.4, and
+    /// the next one for later versions.
     resumes_at: Revision,
 }
 
@@ -110,7 +112,9 @@ impl Stream {
             self.continue_probe(context);
             self.continue_progress(context);
             // Requests go first, so that a caller can cancel a watch that keeps the transport full.
-            if self.ending.is_some() || !self.start_next_request(context) && !self.forward_waiting(context) {
+            if self.ending.is_some()
+                || !self.start_next_request(context) && !self.forward_waiting(context)
+            {
                 break;
             }
         }
@@ -118,7 +122,9 @@ impl Stream {
             context.shared.asking_nodes = Some(self.call);
         }
         self.reopen_suspended(context);
-        if !self.suspended.awaiting_large.is_empty() && !self.suspended.is_queued && self.is_drained(context)
+        if !self.suspended.awaiting_large.is_empty()
+            && !self.suspended.is_queued
+            && self.is_drained(context)
         {
             self.suspended.is_queued = true;
             context.shared.large.enqueue(self.call);
@@ -130,12 +136,16 @@ impl Stream {
         self.ending.take()
     }
 
-    /// Sends their progress to the watches that asked for it and have had no response since the last call.
+    /// Sends their progress to the watches that asked for it and have had no response since the
+    /// last call.
     pub(super) fn notify_idle_watches(&mut self, context: &mut Context) {
         let may_notify = self.may_notify(context);
-        for (&id, watch) in self.watches.iter_mut().filter(|(_, watch)| watch.selection.with_progress) {
+        for (&id, watch) in
+            self.watches.iter_mut().filter(|(_, watch)| watch.selection.with_progress)
+        {
             let position = watch.position(context);
-            // A client would resume from a revision below the start, and get events that it did not ask for.
+            // A client would resume from a revision below the start, and get events that it did not
+            // ask for.
             if may_notify && watch.is_idle && position >= watch.selection.start {
                 watch.notify(self.call, id, position, context);
                 self.is_reading = false;
@@ -144,13 +154,16 @@ impl Stream {
         }
     }
 
-    /// Sends their progress to the watches that accept it, would resume before `horizon`, and have reached it. Returns
-    /// the lowest revision at which a watch that accepts progress would then resume.
+    /// Sends their progress to the watches that accept it, would resume before `horizon`, and have
+    /// reached it. Returns the lowest revision at which a watch that accepts progress would then
+    /// resume.
     pub(super) fn refresh(&mut self, horizon: Revision, context: &mut Context) -> Option<Revision> {
         let may_notify = self.may_notify(context);
-        let accepting = self.watches.iter_mut().filter(|(_, watch)| watch.accepts_progress(&self.head));
+        let accepting =
+            self.watches.iter_mut().filter(|(_, watch)| watch.accepts_progress(&self.head));
         let refreshed = accepting.map(|(&id, watch)| {
-            // The notification is then above the watch's start and its last event, so no client repeats an event.
+            // The notification is then above the watch's start and its last event, so no client
+            // repeats an event.
             if may_notify
                 && watch.resumes_at < horizon
                 && let position = watch.position(context)
@@ -164,11 +177,13 @@ impl Stream {
         refreshed.min()
     }
 
-    /// Returns whether a round of progress notifications may be sent. One busy watch can keep the transport full,
-    /// so it is enough that the caller has read since the last round. Large ranges can keep the connection full, so it
-    /// is also enough that the caller reads those, as long as this stream's unsent responses are within their limit.
+    /// Returns whether a round of progress notifications may be sent. One busy watch can keep the
+    /// transport full, so it is enough that the caller has read since the last round. Large ranges
+    /// can keep the connection full, so it is also enough that the caller reads those, as long as
+    /// this stream's unsent responses are within their limit.
     fn may_notify(&self, context: &mut Context) -> bool {
-        let reads_other_calls = context.out.is_reading(self.call) && !context.out.is_full(self.call);
+        let reads_other_calls =
+            context.out.is_reading(self.call) && !context.out.is_full(self.call);
         !matches!(self.progress, Progress::Barrier { .. })
             && (self.is_reading || reads_other_calls || context.out.has_own_capacity(self.call))
     }
@@ -188,8 +203,15 @@ impl Stream {
         context.shared.unread_bytes -= self.backlog.bytes;
     }
 
-    fn open_watch(&self, id: i64, selection: &Selection, from: Revision, context: &mut Context) -> WatchId {
-        let options = WatchOptions::default().with_from(from).with_previous(selection.filter.with_previous);
+    fn open_watch(
+        &self,
+        id: i64,
+        selection: &Selection,
+        from: Revision,
+        context: &mut Context,
+    ) -> WatchId {
+        let options =
+            WatchOptions::default().with_from(from).with_previous(selection.filter.with_previous);
         self.open_source(Some(id), selection.filter.keys.clone(), options, context)
     }
 

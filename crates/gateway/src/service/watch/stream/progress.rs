@@ -1,12 +1,14 @@
 //! Responds to the progress requests of a stream.
 //!
-//! The response names one revision for all watches. It must follow their events up to that revision, and precede
-//! all later ones.
+//! The response names one revision for all watches. It must follow their events up to that
+//! revision, and precede all later ones.
 //!
-//! 1. A *probe*, which is a watch on no keys, reads the store's revision. Creating a watch is a linearizable read.
-//! 2. That revision becomes a *barrier*: later changes are deferred in the driver. Without the barrier, a busy watch
-//!    could stay ahead of an idle one indefinitely.
-//! 3. Once every watch has reached the barrier, the response is sent, followed by the deferred events.
+//! 1. A *probe*, which is a watch on no keys, reads the store's revision. Creating a watch is a
+//!    linearizable read.
+//! 2. That revision becomes a *barrier*: later changes are deferred in the driver. Without the
+//!    barrier, a busy watch could stay ahead of an idle one indefinitely.
+//! 3. Once every watch has reached the barrier, the response is sent, followed by the deferred
+//!    events.
 //!
 //! If a watch is suspended or fails meanwhile, the request starts again later.
 
@@ -23,18 +25,24 @@ pub(super) enum Progress {
     Idle,
     /// A node has yet to create this probe.
     Probing(WatchId),
-    /// Not all watches have reached `revision`. Those with an id below `lagging` have, and the node of `lagging` has
-    /// been asked for its progress. The next changes of the watches in `deferred` are above `revision`.
+    /// Not all watches have reached `revision`. Those with an id below `lagging` have, and the node
+    /// of `lagging` has been asked for its progress. The next changes of the watches in `deferred`
+    /// are above `revision`.
     Barrier { revision: Revision, lagging: Option<i64>, deferred: Vec<i64> },
 }
 
 impl Stream {
     pub(super) fn start_probe(&mut self, context: &mut Context) {
-        // Even an empty range must be within the caller's permissions, as the start of any of its watches is.
+        // Even an empty range must be within the caller's permissions, as the start of any of its
+        // watches is.
         let first = self.watches.values().next();
         let key = first.map(|watch| watch.selection.filter.keys.start.clone()).unwrap_or_default();
-        let probe =
-            self.open_source(None, KeyRange::between(key.clone(), key), WatchOptions::default(), context);
+        let probe = self.open_source(
+            None,
+            KeyRange::between(key.clone(), key),
+            WatchOptions::default(),
+            context,
+        );
         self.progress = Progress::Probing(probe);
     }
 
@@ -50,11 +58,11 @@ impl Stream {
         // A watch may have been sent later events since the node read its revision.
         let positions = self.watches.values().map(|watch| watch.position(context));
         let revision = status.revision.map(|current| positions.fold(current, Revision::max));
-        // A client would resume a watch that starts in the future from this lower revision. etcd also does not
-        // respond then.
-        match revision
-            .filter(|revision| self.watches.values().all(|watch| watch.selection.start <= *revision))
-        {
+        // A client would resume a watch that starts in the future from this lower revision. etcd
+        // also does not respond then.
+        match revision.filter(|revision| {
+            self.watches.values().all(|watch| watch.selection.start <= *revision)
+        }) {
             None => self.requests.progress -= 1,
             Some(_) if !self.suspended.is_empty() => {}
             Some(revision) => {
@@ -71,12 +79,18 @@ impl Stream {
             return;
         }
         let mut unchecked = self.watches.range(lagging.unwrap_or(i64::MIN)..);
-        let Some((&id, watch)) = unchecked.find(|(_, watch)| watch.position(context) < revision) else {
-            context.send(self.call, revision, WatchResponse { watch_id: NO_WATCH, ..Default::default() });
+        let Some((&id, watch)) = unchecked.find(|(_, watch)| watch.position(context) < revision)
+        else {
+            context.send(
+                self.call,
+                revision,
+                WatchResponse { watch_id: NO_WATCH, ..Default::default() },
+            );
             self.requests.progress -= 1;
             return self.remove_barrier(context);
         };
-        // The node's response advances all watches on its connection. If it is too low, the periodic notices follow.
+        // The node's response advances all watches on its connection. If it is too low, the
+        // periodic notices follow.
         if let Source::Open(source) = watch.source
             && *lagging != Some(id)
         {
@@ -85,7 +99,8 @@ impl Stream {
         *lagging = Some(id);
     }
 
-    /// Forgets that the nodes have been asked for progress, so that the next advance asks them again.
+    /// Forgets that the nodes have been asked for progress, so that the next advance asks them
+    /// again.
     pub(in crate::service::watch) fn ask_again(&mut self, _: &mut Context) {
         if let Progress::Barrier { lagging, .. } = &mut self.progress {
             *lagging = None;

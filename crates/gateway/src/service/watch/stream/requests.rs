@@ -2,33 +2,38 @@
 //!
 //! # Creating a watch
 //!
-//! The driver's watch first starts at the current revision, because the `created` response must report that
-//! revision. If the caller asked for an earlier start, the driver's watch is then replaced. If it asked for a later
-//! one, the events before it are skipped.
+//! The driver's watch first starts at the current revision, because the `created` response must
+//! report that revision. If the caller asked for an earlier start, the driver's watch is then
+//! replaced. If it asked for a later one, the events before it are skipped.
 //!
-//! Consecutive create requests go to the nodes together, and are completed in order. Any other request waits for them.
+//! Consecutive create requests go to the nodes together, and are completed in order. Any other
+//! request waits for them.
 
 use std::collections::VecDeque;
 
 use kvstore_client::nonblocking::WatchId;
 use kvstore_client::{Error, Revision, StoreError};
 
-use super::{Command, Context, NO_WATCH, Permits, Progress, Selection, Source, Stream, Watch, close_source};
+use super::{
+    Command, Context, NO_WATCH, Permits, Progress, Selection, Source, Stream, Watch, close_source,
+};
 use crate::api::{Code, Status, WatchResponse};
 use crate::call::Encoding;
 use crate::service::convert;
 use crate::shares::Quota;
 
-/// The most unanswered progress requests on one stream. Further ones are ignored, as etcd ignores all while a watch
-/// is behind.
+/// The most unanswered progress requests on one stream. Further ones are ignored, as etcd ignores
+/// all while a watch is behind.
 const MAX_PROGRESS_REQUESTS: usize = 16;
-/// How many watches of a stream are created at a time. Each can buffer 1 MiB in the driver until its turn comes.
+/// How many watches of a stream are created at a time. Each can buffer 1 MiB in the driver until
+/// its turn comes.
 const MAX_CREATING: usize = 16;
 
 /// The requests that have no response yet.
 #[derive(Default)]
 pub(super) struct Requests {
-    /// The requests that wait for earlier ones or for capacity. The transport is paused while there are any.
+    /// The requests that wait for earlier ones or for capacity. The transport is paused while there
+    /// are any.
     pub(super) queued: VecDeque<Command>,
     pub(super) is_paused: bool,
     /// The create requests that have started, oldest first.
@@ -74,8 +79,8 @@ impl Stream {
         true
     }
 
-    /// Returns whether the next request may start before the earlier creates are complete. It must not be one that
-    /// is responded to immediately.
+    /// Returns whether the next request may start before the earlier creates are complete. It must
+    /// not be one that is responded to immediately.
     fn may_create_ahead(&self, context: &Context) -> bool {
         self.requests.creating.len() < MAX_CREATING
             && matches!(self.requests.queued.front(), Some(Command::Create(id, selection))
@@ -92,8 +97,9 @@ impl Stream {
         if id.is_some_and(|id| self.is_in_use(id)) {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".to_owned());
         }
-        let take =
-            |quota: &Quota, amount| quota.take(self.head.caller, amount).map_err(|status| status.message);
+        let take = |quota: &Quota, amount| {
+            quota.take(self.head.caller, amount).map_err(|status| status.message)
+        };
         Ok([
             take(&context.shared.watches, 1)?,
             take(&context.shared.key_bytes, selection.filter.keys.payload_bytes())?,
@@ -111,7 +117,8 @@ impl Stream {
     }
 
     fn is_in_use(&self, id: i64) -> bool {
-        self.watches.contains_key(&id) || self.requests.creating.iter().any(|create| create.id == id)
+        self.watches.contains_key(&id)
+            || self.requests.creating.iter().any(|create| create.id == id)
     }
 
     fn take_free_id(&mut self) -> i64 {
@@ -124,13 +131,15 @@ impl Stream {
 
     /// Advances the oldest create request. Returns whether it has been responded to.
     pub(super) fn continue_create(&mut self, context: &mut Context) -> bool {
-        let Some(Create { id, selection, permits, source, current }) = self.requests.creating.pop_front()
+        let Some(Create { id, selection, permits, source, current }) =
+            self.requests.creating.pop_front()
         else {
             return false;
         };
         let status = context.cluster.driver.dispatcher.watch_status(source);
         let revision = match (current, status.revision, status.error) {
-            // If the start is compacted, `forward_changes` says so in a second response, as etcd does.
+            // If the start is compacted, `forward_changes` says so in a second response, as etcd
+            // does.
             (Some(current), _, error) if status.is_created || error.is_some() => current,
             (None, Some(current), _) if (Revision(1)..=current).contains(&selection.start) => {
                 close_source(source, context);
@@ -152,7 +161,13 @@ impl Stream {
                 return true;
             }
             _ => {
-                self.requests.creating.push_front(Create { id, selection, permits, source, current });
+                self.requests.creating.push_front(Create {
+                    id,
+                    selection,
+                    permits,
+                    source,
+                    current,
+                });
                 return false;
             }
         };
@@ -177,8 +192,9 @@ impl Stream {
         true
     }
 
-    /// Rejects a create request because of its user. A gRPC stream stays open: Go's client logs in again only after a
-    /// response with exactly this text, and deadlocks if the stream ends with it. Patroni ignores that response.
+    /// Rejects a create request because of its user. A gRPC stream stays open: Go's client logs in
+    /// again only after a response with exactly this text, and deadlocks if the stream ends with
+    /// it. Patroni ignores that response.
     fn deny(&mut self, status: Status, context: &mut Context) {
         let code = match status.code {
             Code::UNAUTHENTICATED => "Unauthenticated",
@@ -208,19 +224,23 @@ impl Stream {
     pub(super) fn fail(&mut self, id: i64, error: &Error, context: &mut Context) {
         self.remove_barrier(context);
         let response = match (error, convert::status(error)) {
-            (Error::Store(StoreError::Compacted { oldest }), _) => {
-                WatchResponse { compact_revision: convert::signed(oldest.0), ..WatchResponse::default() }
-            }
+            (Error::Store(StoreError::Compacted { oldest }), _) => WatchResponse {
+                compact_revision: convert::signed(oldest.0),
+                ..WatchResponse::default()
+            },
             (Error::Store(StoreError::Auth(error)), _) if error.needs_login() => {
                 self.ending = Some(Err(convert::LOG_IN_AGAIN));
                 return;
             }
-            // Clients resume their watches if the stream ends with this code, but not after a `canceled` response.
+            // Clients resume their watches if the stream ends with this code, but not after a
+            // `canceled` response.
             (_, status) if status.code == Code::UNAVAILABLE => {
                 self.ending = Some(Err(status));
                 return;
             }
-            (_, status) => WatchResponse { cancel_reason: status.message.into_owned(), ..Default::default() },
+            (_, status) => {
+                WatchResponse { cancel_reason: status.message.into_owned(), ..Default::default() }
+            }
         };
         self.cancel(id, response, context);
         self.end_if_json();
@@ -230,7 +250,11 @@ impl Stream {
     fn cancel(&mut self, id: i64, response: WatchResponse, context: &mut Context) {
         let Some(watch) = self.watches.remove(&id) else { return };
         let revision = watch.position(context).max(context.cluster.revision());
-        context.send(self.call, revision, WatchResponse { watch_id: id, canceled: true, ..response });
+        context.send(
+            self.call,
+            revision,
+            WatchResponse { watch_id: id, canceled: true, ..response },
+        );
         watch.source.close(context);
         self.suspended.reopening.remove(&id);
         self.backlog.bytes -= watch.unread_bytes;
@@ -242,8 +266,8 @@ impl Stream {
         }
     }
 
-    /// Ends a JSON stream after a cancellation that its caller did not ask for. Patroni 3.0.2 and etcd3gw ignore
-    /// `canceled`, and would otherwise wait forever.
+    /// Ends a JSON stream after a cancellation that its caller did not ask for. Patroni 3.0.2 and
+    /// etcd3gw ignore `canceled`, and would otherwise wait forever.
     fn end_if_json(&mut self) {
         if self.head.encoding == Encoding::Json {
             self.ending.get_or_insert(Ok(()));

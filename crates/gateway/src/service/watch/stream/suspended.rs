@@ -1,4 +1,5 @@
-//! Suspends watches and reopens them. The [service](crate::service::watch) lists the reasons for a suspension.
+//! Suspends watches and reopens them. The [service](crate::service::watch) lists the reasons for a
+//! suspension.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -8,14 +9,15 @@ use super::{Context, Source, Stream, Watch};
 use crate::call::SharedEvents;
 use crate::service::watch::events::shared_responses;
 
-/// How many suspended watches of a stream are reopened at a time. If thousands were, their node would send far more
-/// than the stream's backlog may hold.
+/// How many suspended watches of a stream are reopened at a time. If thousands were, their node
+/// would send far more than the stream's backlog may hold.
 const MAX_REOPENING: usize = 16;
 
-/// The watches that no node serves because of a suspension. They move from `awaiting_large` through `ready` to
-/// `reopening`.
+/// The watches that no node serves because of a suspension. They move from `awaiting_large` through
+/// `ready` to `reopening`.
 ///
-/// Invariant: `awaiting_large` and `ready` together list exactly the watches whose source is [`Source::Suspended`].
+/// Invariant: `awaiting_large` and `ready` together list exactly the watches whose source is
+/// [`Source::Suspended`].
 #[derive(Default)]
 pub(super) struct Suspended {
     /// The watches whose next revision is large, longest suspended first.
@@ -57,7 +59,9 @@ impl Stream {
         revision: Revision,
         context: &mut Context,
     ) {
-        let Some(watch @ Watch { source: Source::Open(_), .. }) = self.watches.get(&id) else { return };
+        let Some(watch @ Watch { source: Source::Open(_), .. }) = self.watches.get(&id) else {
+            return;
+        };
         if watch.unread_bytes > 0 {
             self.suspend(id, context);
         } else if revision < watch.selection.start {
@@ -69,18 +73,24 @@ impl Stream {
         }
     }
 
-    /// Sends its large revision to the watch that has waited longest, after the stream has left its queue. That watch
-    /// is reopened once the caller has read the revision.
+    /// Sends its large revision to the watch that has waited longest, after the stream has left its
+    /// queue. That watch is reopened once the caller has read the revision.
     pub(in crate::service::watch) fn take_large_revision(&mut self, context: &mut Context) {
         self.suspended.is_queued = false;
-        let Some(&id) = self.suspended.awaiting_large.front().filter(|_| self.is_drained(context)) else {
+        let Some(&id) = self.suspended.awaiting_large.front().filter(|_| self.is_drained(context))
+        else {
             return;
         };
         let watch = self.watches.get_mut(&id).expect("a suspended watch exists");
         let revision = watch.position(context).next();
         let mut filter = watch.selection.filter.clone();
         filter.with_previous &= revision != watch.compacted;
-        let all = match context.shared.large.get(revision, &filter, &self.head, &mut context.cluster.driver) {
+        let all = match context.shared.large.get(
+            revision,
+            &filter,
+            &self.head,
+            &mut context.cluster.driver,
+        ) {
             Some(Ok(all)) => all,
             Some(Err(error)) => return self.fail(id, &error, context),
             None => {
@@ -89,8 +99,12 @@ impl Stream {
             }
         };
         let events = SharedEvents { indexes: 0..all.len(), all, filter };
-        let responses =
-            shared_responses(id, context.cluster.header(revision), events, watch.selection.may_fragment);
+        let responses = shared_responses(
+            id,
+            context.cluster.header(revision),
+            events,
+            watch.selection.may_fragment,
+        );
         if !responses.is_empty() {
             (watch.is_idle, watch.resumes_at) = (false, revision.next());
             context.out.send_shared(self.call, responses);
@@ -102,10 +116,12 @@ impl Stream {
     pub(super) fn reopen_suspended(&mut self, context: &mut Context) {
         while self.suspended.reopening.len() < MAX_REOPENING
             && self.backlog.waiting.is_empty()
-            && let Some(id) = self.suspended.ready.pop_front_if(|_| context.out.has_capacity(self.call))
+            && let Some(id) =
+                self.suspended.ready.pop_front_if(|_| context.out.has_capacity(self.call))
         {
             let watch = &self.watches[&id];
-            let source = self.open_watch(id, &watch.selection, watch.position(context).next(), context);
+            let source =
+                self.open_watch(id, &watch.selection, watch.position(context).next(), context);
             context.cluster.driver.dispatcher.mark_watch_reopened(source);
             self.watch_mut(id).source = Source::Open(source);
             self.suspended.reopening.insert(id);

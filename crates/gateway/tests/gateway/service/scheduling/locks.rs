@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use kv_gateway::api::{CampaignRequest, Code, LockRequest, ObserveRequest, Response, Status, UnlockRequest};
+use kv_gateway::api::{
+    CampaignRequest, Code, LockRequest, ObserveRequest, Response, Status, UnlockRequest,
+};
 use kv_gateway::call::{CallKey, Input};
 use kv_gateway::server::limits::MAX_STREAMS;
 use kvstore_client::{KeyRange, LeaseId, Range};
@@ -68,14 +70,17 @@ impl Fixture {
         self.queue()
     }
 
-    /// Calls `Lock`, and returns when a node has applied its write, but the service has not read the response.
+    /// Calls `Lock`, and returns when a node has applied its write, but the service has not read
+    /// the response.
     fn lock_unnoticed(&mut self, lease: i64) -> Result<CallKey> {
         let before = self.native.get(HOLDER)?.revision;
         let call = self.lock(lease);
         stop(&self.cluster, 0)?;
         self.run_until(|_| true)?;
         self.cluster.signal(0, Signal::CONT)?;
-        eventually("the write", || self.native.get(HOLDER).ok().filter(|reply| reply.revision > before))?;
+        eventually("the write", || {
+            self.native.get(HOLDER).ok().filter(|reply| reply.revision > before)
+        })?;
         Ok(call)
     }
 }
@@ -110,7 +115,10 @@ fn waiter_leaves_the_queue_however_it_ends() -> Result<()> {
     fixture.service.shut_down(fixture.clock.now(), &mut fixture.callers);
     let late = fixture.lock(3);
     assert_eq!(fixture.final_queue()?, [HOLDER]);
-    assert_eq!(fixture.callers.ended[4..], [stopped, late].map(|call| (call, Err(Status::STOPPED))));
+    assert_eq!(
+        fixture.callers.ended[4..],
+        [stopped, late].map(|call| (call, Err(Status::STOPPED)))
+    );
     assert_eq!(fixture.callers.responses.len(), 3, "only the grants have responses");
     Ok(())
 }
@@ -125,7 +133,8 @@ fn cancellation_spares_the_other_calls_with_the_same_lease() -> Result<()> {
     fixture.input(repeated, Input::Cancelled);
     assert_eq!(fixture.final_queue()?, ["job/1"]);
 
-    // The call that created the key is cancelled after its retry has joined. Then the retry is cancelled too.
+    // The call that created the key is cancelled after its retry has joined. Then the retry is
+    // cancelled too.
     let first = fixture.join(2)?;
     let retry = fixture.join(2)?;
     fixture.input(first, Input::Cancelled);
@@ -168,7 +177,10 @@ fn stale_waiter_does_not_take_the_lock_again_after_its_retry_has_released_it() -
     fixture.native.put("job/1", "")?;
     fixture.native.delete(HOLDER)?;
     let released = fixture.native.delete("job/1")?.revision;
-    assert_eq!(fixture.wait_for(stale)?, Err(Status::new(Code::UNKNOWN, "mutex: session is expired")));
+    assert_eq!(
+        fixture.wait_for(stale)?,
+        Err(Status::new(Code::UNKNOWN, "mutex: session is expired"))
+    );
     assert_eq!(fixture.native.get("job/1")?.revision, released);
     Ok(())
 }
@@ -203,7 +215,8 @@ fn waiters_have_a_share_and_are_served_without_watches() -> Result<()> {
     fixture.native.put(HOLDER, "")?;
     let waiter = fixture.lock(1);
     fixture.finish_step()?;
-    let observers: Vec<_> = (0..225).map(|_| fixture.call(ObserveRequest { name: "other".into() })).collect();
+    let observers: Vec<_> =
+        (0..225).map(|_| fixture.call(ObserveRequest { name: "other".into() })).collect();
     assert_eq!(fixture.callers.ended[3..], [(observers[224], rejection("waiters", 256))]);
     let unlock = fixture.call(UnlockRequest { key: HOLDER.into() });
     fixture.connection = 1;

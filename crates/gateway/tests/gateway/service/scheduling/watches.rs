@@ -13,7 +13,12 @@ const LARGE: usize = 900 << 10;
 
 /// Returns the request for a watch of the keys that start with `k`.
 fn create(watch_id: i64) -> WatchCreateRequest {
-    WatchCreateRequest { watch_id, key: "k".into(), range_end: "l".into(), ..WatchCreateRequest::default() }
+    WatchCreateRequest {
+        watch_id,
+        key: "k".into(),
+        range_end: "l".into(),
+        ..WatchCreateRequest::default()
+    }
 }
 
 fn with_previous(watch_id: i64) -> WatchCreateRequest {
@@ -21,15 +26,24 @@ fn with_previous(watch_id: i64) -> WatchCreateRequest {
 }
 
 fn cancel(watch_id: i64) -> WatchRequest {
-    WatchRequest { cancel_request: Some(WatchCancelRequest { watch_id }), ..WatchRequest::default() }
+    WatchRequest {
+        cancel_request: Some(WatchCancelRequest { watch_id }),
+        ..WatchRequest::default()
+    }
 }
 
 impl Fixture {
     /// Opens a stream, and creates its watches.
-    pub(super) fn watch(&mut self, creates: impl IntoIterator<Item = WatchCreateRequest>) -> Result<CallKey> {
+    pub(super) fn watch(
+        &mut self,
+        creates: impl IntoIterator<Item = WatchCreateRequest>,
+    ) -> Result<CallKey> {
         let stream = self.call(WatchRequest::default());
         for create in creates {
-            self.request(stream, WatchRequest { create_request: Some(create), ..WatchRequest::default() });
+            self.request(
+                stream,
+                WatchRequest { create_request: Some(create), ..WatchRequest::default() },
+            );
             ensure!(self.next(stream)?.created);
         }
         Ok(stream)
@@ -43,7 +57,8 @@ impl Fixture {
         self.callers.responses.get(&stream).is_some_and(|responses| !responses.is_empty())
     }
 
-    /// Reports the input that arrived while the service had no turn. Otherwise the node would seem unresponsive.
+    /// Reports the input that arrived while the service had no turn. Otherwise the node would seem
+    /// unresponsive.
     fn poll_now(&mut self) -> Result<()> {
         let mut events = Events::with_capacity(16);
         self.poll.poll(&mut events, Some(Duration::ZERO))?;
@@ -60,7 +75,8 @@ impl Fixture {
         }
     }
 
-    /// Requests the progress, and returns the watch id and the number of events of each response before it.
+    /// Requests the progress, and returns the watch id and the number of events of each response
+    /// before it.
     fn drain(&mut self, stream: CallKey) -> Result<Vec<(i64, usize)>> {
         let progress_request = Some(WatchProgressRequest {});
         self.request(stream, WatchRequest { progress_request, ..WatchRequest::default() });
@@ -88,7 +104,9 @@ impl Fixture {
     }
 
     fn fill_with_large(&self, count: usize) -> Result<()> {
-        (0..count).try_for_each(|key| Ok(self.native.put(format!("k/{key}"), vec![0; LARGE]).map(drop)?))
+        (0..count).try_for_each(|key| {
+            Ok(self.native.put(format!("k/{key}"), vec![0; LARGE]).map(drop)?)
+        })
     }
 
     fn delete_large(&self) -> Result<Revision> {
@@ -97,7 +115,11 @@ impl Fixture {
 
     fn node_watches(&self) -> u64 {
         let resources = self.cluster.status(0).expect("the node runs").resources;
-        resources.into_iter().find(|resource| resource.name == "watches").expect("watches have a limit").used
+        resources
+            .into_iter()
+            .find(|resource| resource.name == "watches")
+            .expect("watches have a limit")
+            .used
     }
 
     /// Ends all streams. The service then asserts that its totals are zero.
@@ -110,8 +132,12 @@ impl Fixture {
 #[test]
 fn write_right_after_the_node_has_created_a_watch_is_reported() -> Result<()> {
     let mut fixture = Fixture::start()?;
-    let stream = fixture.watch([WatchCreateRequest { key: "other".into(), ..Default::default() }])?;
-    fixture.request(stream, WatchRequest { create_request: Some(create(5)), ..WatchRequest::default() });
+    let stream =
+        fixture.watch([WatchCreateRequest { key: "other".into(), ..Default::default() }])?;
+    fixture.request(
+        stream,
+        WatchRequest { create_request: Some(create(5)), ..WatchRequest::default() },
+    );
     fixture.poll_now()?;
     fixture.service.turn(fixture.clock.now(), &mut fixture.callers);
     eventually("the second watch", || (fixture.node_watches() == 2).then_some(()))?;
@@ -136,7 +162,8 @@ fn unread_revisions_share_responses_of_up_to_1_mib() -> Result<()> {
 fn fragments_have_their_watch_id_and_at_least_one_event() -> Result<()> {
     let mut fixture = Fixture::start()?;
     let stream = fixture.watch([WatchCreateRequest { fragment: true, ..create(5) }])?;
-    let puts = [("k/1", 1 << 20), ("k/2", 1), ("k/3", 1)].map(|(key, bytes)| Put::new(key, vec![0; bytes]));
+    let puts = [("k/1", 1 << 20), ("k/2", 1), ("k/3", 1)]
+        .map(|(key, bytes)| Put::new(key, vec![0; bytes]));
     fixture.native.txn(puts.into_iter().fold(Txn::default(), Txn::then))?;
     assert_eq!(fixture.drain(stream)?, [(5, 1), (5, 2)]);
     fixture.shut_down()
@@ -179,7 +206,10 @@ fn cancellation_goes_first_and_discards_only_the_unread_changes_of_its_watch() -
 fn watch_without_changes_can_be_cancelled_after_a_stall_or_a_progress_request() -> Result<()> {
     let mut fixture = Fixture::start()?;
     let stream = fixture.watch([create(5)])?;
-    fixture.request(stream, WatchRequest { create_request: Some(create(6)), ..WatchRequest::default() });
+    fixture.request(
+        stream,
+        WatchRequest { create_request: Some(create(6)), ..WatchRequest::default() },
+    );
     fixture.stall(stream);
     assert!(fixture.next(stream)?.created);
     fixture.request(stream, cancel(6));
@@ -253,7 +283,8 @@ fn large_revision_has_no_previous_pairs_if_it_is_the_compacted_one() -> Result<(
 }
 
 #[test]
-fn revision_counts_as_large_only_if_many_watches_receive_it_and_follows_unread_changes() -> Result<()> {
+fn revision_counts_as_large_only_if_many_watches_receive_it_and_follows_unread_changes()
+-> Result<()> {
     let mut fixture = Fixture::start()?;
     fixture.fill_with_large(4)?;
     let alone = fixture.watch([with_previous(5)])?;
@@ -277,7 +308,8 @@ fn revision_counts_as_large_only_if_many_watches_receive_it_and_follows_unread_c
 #[test]
 fn progress_is_sent_after_an_idle_interval_unless_the_caller_does_not_read() -> Result<()> {
     let interval = Duration::from_secs(3_600);
-    let mut fixture = Fixture::with(&[], Tuning { progress_interval: interval, ..Tuning::default() })?;
+    let mut fixture =
+        Fixture::with(&[], Tuning { progress_interval: interval, ..Tuning::default() })?;
     let notified = || [WatchCreateRequest { progress_notify: true, ..create(5) }];
     let reading = fixture.watch(notified())?;
     let stalled = fixture.watch(notified())?;
@@ -288,7 +320,8 @@ fn progress_is_sent_after_an_idle_interval_unless_the_caller_does_not_read() -> 
         fixture.service.turn(fixture.clock.now() + interval * round, &mut fixture.callers);
         assert_eq!([reading, stalled].map(|stream| fixture.has_response(stream)), expected);
     }
-    // A connection that is full of other calls' responses holds no notification back, if the caller reads them.
+    // A connection that is full of other calls' responses holds no notification back, if the caller
+    // reads them.
     fixture.callers.are_reading = true;
     for (round, is_stream_full) in [(3, true), (4, false)] {
         fixture.callers.are_full = is_stream_full;
