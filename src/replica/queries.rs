@@ -5,13 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvstore_core::raft::{Raft, RaftEvent};
 use kvstore_core::time::Instant;
 use kvstore_core::types::{LogIndex, NodeId};
-use kvstore_core::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member};
-use kvstore_protocol::client::{NodeStatus, ResourceUsage, SecurityStatus, SeenMembers, Warning};
+use kvstore_core::wire::entry::{Configuration,  JoinRecord, Member};
+use kvstore_protocol::client::{NodeStatus, ResourceUsage, SecurityStatus,  Warning};
 use kvstore_protocol::hello::ServerHello;
 use kvstore_storage::Disk;
 use kvstore_store::StateMachine;
 
-use super::membership::seen_members;
 use super::{CatchUp, Counters, Replica, WatchCounters, resource_usage};
 
 impl<D: Disk> Replica<D> {
@@ -28,7 +27,7 @@ impl<D: Disk> Replica<D> {
     /// Returns `false` while this node has freed its data in order to load a snapshot. Reads and
     /// watches then wait. Also returns `false` while its data is quarantined.
     pub fn has_state(&self) -> bool {
-        self.snapshots.has_state() && !self.raft.is_quarantined()
+        self.snapshots.has_state() && !self.raft.status().is_quarantined
     }
 
     /// Returns whether this node is known to have applied every entry that was committed before it
@@ -44,7 +43,7 @@ impl<D: Disk> Replica<D> {
 
     /// Returns the latest cluster configuration, or `None` if this node has none yet.
     pub fn configuration(&self) -> Option<&Configuration> {
-        self.raft.configuration()
+        self.raft.log().configuration()
     }
 
     /// Returns the deadline for the next call to `tick`, or `None` if no timer is set.
@@ -57,16 +56,11 @@ impl<D: Disk> Replica<D> {
         let has_work_on_state = self.raft.log().peek_to_apply().is_some()
             || self.requests.reads.has_work(self.raft.log().applied())
             || self.watches.has_work(self.state.changes());
-        (has_work_on_state && self.has_state())
-            || self.pacer.has_work(now)
+        (has_work_on_state && self.has_state()) || self.pacer.has_work(now)
             || !self.leases.arrived.is_empty()
             || !self.responses.is_empty()
             || self.relay.has_work()
-            || self.has_snapshot_work(now)
-            || match self.storage.is_writing() {
-                true => self.raft.has_messages(now),
-                false => self.batch.is_some() || self.raft.has_ready(now),
-            }
+            || self.has_snapshot_work(now) || if self.storage.is_writing() { self.raft.status().has_messages(now) } else { self.batch.is_some() || self.raft.status().has_ready(now) }
     }
 
     /// Returns whether a log write has begun whose completion has not been handled yet.
@@ -76,7 +70,7 @@ impl<D: Disk> Replica<D> {
 
     /// Returns whether the log on disk is behind the state in memory.
     pub fn has_unsynced(&self) -> bool {
-        self.is_writing() || self.raft.has_unsynced()
+        self.is_writing() || self.raft.status().has_unsynced
     }
 
     /// Returns whether the server should read requests from its clients.
@@ -85,7 +79,7 @@ impl<D: Disk> Replica<D> {
     /// quickly. After 150 ms without a commit, reading resumes so that clients get a `Busy`
     /// response.
     pub fn takes_requests(&self, now: Instant) -> bool {
-        self.requests.back_pressure.takes_requests(now)
+        self.requests.takes_requests(now)
     }
 
     /// Returns whether a process that is shutting down may exit now.
@@ -142,30 +136,25 @@ impl<D: Disk> Replica<D> {
         self.membership.join.removed_members()
     }
 
-    /// Returns the version of the current configuration, which a client must include in a
-    /// membership change.
-    pub fn seen_members(&self) -> SeenMembers {
-        seen_members(&self.raft)
-    }
 
-    /// Returns this node's high-water mark: its boot number, and the last index that is both
-    /// committed and on its disk.
-    pub fn high_water_mark(&self) -> HighWaterMark {
-        self.membership.announcements.high_water_mark(&self.raft)
-    }
 
-    /// Returns the high-water mark of `member`: the highest boot number and log index that this
-    /// node knows it to have reached.
-    pub fn seen(&self, member: Member) -> HighWaterMark {
-        self.membership.members.seen(member)
-    }
+
+
+
 
     /// Returns the last log index that is synced to this node's disk.
     pub fn durable_index(&self) -> LogIndex {
         self.raft.log().stable()
     }
 
-    /// Returns the hello message that the server sends to a new client.
+    /// Returns whether this node's first log entries are still only in memory. After a crash, the
+    /// nodes could then bootstrap again under another cluster id.
+    pub fn may_forget_cluster(&self) -> bool {
+        self.configuration().is_some() && self.durable_index() == LogIndex::ZERO
+    }
+
+    /// Returns the hello message that the server sends to a new client. It names the cluster, so it
+    /// must not be sent while [`Replica::may_forget_cluster`] is true.
     pub fn server_hello(&self, now: Instant) -> ServerHello {
         // Report at least the log's last timestamp. After a restart the state machine's time lags
         // behind, and a client id created from that time would soon be too old to open a session.
@@ -197,7 +186,7 @@ impl<D: Disk> Replica<D> {
                 .join_record()
                 .map(|join_record| join_record.cluster)
                 .ok_or_else(String::new),
-            role: self.raft.role_name(),
+            role: self.raft.status().role,
             term: self.raft.term(),
             leader: self.raft.leader().map(|leader| leader.id),
             commit: log.committed(),
@@ -235,7 +224,7 @@ impl<D: Disk> Replica<D> {
     /// Returns why a liveness probe should fail, if this node has a problem that only a restart can
     /// end.
     pub fn restart_reason(&self, now: Instant) -> Option<&'static str> {
-        if self.raft.write_latency().is_hung(now) {
+        if self.raft.status().write_latency.is_hung(now) {
             return Some("disk hangs");
         }
         self.should_restart_to_repair().then_some("quarantined")
@@ -250,7 +239,7 @@ impl<D: Disk> Replica<D> {
                 self.raft.log().uncommitted_bytes(),
                 config.max_uncommitted_bytes,
             ),
-            ("in_flight_bytes", self.raft.in_flight_bytes(), config.window_bytes),
+            ("in_flight_bytes", self.raft.followers().in_flight_bytes(), config.window_bytes),
         ];
         let limits = raft
             .into_iter()
@@ -258,9 +247,7 @@ impl<D: Disk> Replica<D> {
             .chain(self.relay.limits())
             .chain(self.pacer.limits())
             .chain(self.watches.limits())
-            .chain([self.leases.limit()])
-            .chain([self.snapshots.downloads.limit()])
-            .chain([super::retention::limit(&self.state)]);
+            .chain([self.leases.limit(), self.snapshots.downloads.limit(), super::retention::limit(&self.state)]);
         limits.map(resource_usage).chain(self.state.resources()).collect()
     }
 

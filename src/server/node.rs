@@ -30,6 +30,8 @@ pub struct Node<D: Disk, S: Socket> {
     replica: Replica<D>,
     turns: Turns,
     pages: Pages,
+    /// The clients that wait for this node's hello. See [`Node::greet_clients`].
+    ungreeted: Vec<ClientConnection>,
     /// The configuration version that was last passed to the message bus.
     configured: u64,
     /// The log index of the configuration that removed this node from the cluster, once that is
@@ -47,7 +49,16 @@ impl<D: Disk, S: Socket> Node<D, S> {
         let configured = replica.configuration_version();
         let turns = Turns::new(heartbeat, now);
         let pages = Pages::default();
-        Self { bus, replica, turns, pages, configured, removed_at: None, unfit: None }
+        Self {
+            bus,
+            replica,
+            turns,
+            pages,
+            ungreeted: Vec::new(),
+            configured,
+            removed_at: None,
+            unfit: None,
+        }
     }
 
     /// Returns the message bus, to which the caller passes readiness events and DNS results.
@@ -184,7 +195,7 @@ impl<D: Disk, S: Socket> Node<D, S> {
             return;
         }
         let members =
-            self.replica.raft().configuration().into_iter().flat_map(|latest| latest.members());
+            self.replica.raft().log().configuration().into_iter().flat_map(|latest| latest.members());
         for member in Vec::from_iter(members.filter(|member| self.bus.has_unread(*member))) {
             self.replica.on_unread(now, Some(member));
         }
@@ -208,6 +219,7 @@ impl<D: Disk, S: Socket> Node<D, S> {
             high_water_mark,
         );
         self.follow_membership();
+        self.greet_clients(now);
         self.respond_to_logins();
         self.update_viewers(now);
         self.bus.flush();
@@ -323,8 +335,25 @@ impl<D: Disk, S: Socket> Node<D, S> {
         Report { metrics, restart_reason: self.replica.restart_reason(now) }
     }
 
+    /// Sends this node's hello to the clients that wait for it.
+    ///
+    /// A client takes the cluster's id from the hello, and rejects any other id from then on. The
+    /// hello therefore waits while a crash could still erase the log entry that holds the id.
+    fn greet_clients(&mut self, now: Instant) {
+        if self.replica.may_forget_cluster() {
+            return;
+        }
+        for client in self.ungreeted.drain(..) {
+            self.bus.server_hello(client, self.replica.server_hello(now));
+        }
+    }
+
+    /// Returns whether a client may have input that the node can handle now. No request is read
+    /// while a hello waits, because the response could overtake that hello.
     fn may_read_clients(&self, now: Instant) -> bool {
-        self.bus.ready_clients() > 0 && self.replica.takes_requests(now)
+        self.bus.ready_clients() > 0
+            && self.ungreeted.is_empty()
+            && self.replica.takes_requests(now)
     }
 
     fn deliver(&mut self, now: Instant) {
@@ -340,7 +369,8 @@ impl<D: Disk, S: Socket> Node<D, S> {
                     if self.bus.is_confined(client) {
                         self.replica.confine(client);
                     }
-                    self.bus.server_hello(client, self.replica.server_hello(now));
+                    self.ungreeted.push(client);
+                    self.greet_clients(now);
                 }
                 Inbound::ClientDrained(client) => self.replica.on_client_drained(client),
                 Inbound::ClientGone(client) => self.replica.on_client_gone(client),

@@ -65,6 +65,8 @@ pub(crate) struct MessageNode {
     pub(crate) replica: Replica<SimDisk>,
     listed: Vec<usize>,
     pub(crate) inbox: Vec<Input>,
+    /// The clients that wait for this node's hello.
+    ungreeted: Vec<Connection>,
     pub(crate) links: BTreeMap<usize, LinkEnd>,
     /// Lost links whose peer process is not yet known to be dead or alive.
     suspects: BTreeMap<usize, LinkEnd>,
@@ -89,6 +91,7 @@ impl MessageNode {
             replica,
             listed,
             inbox: Vec::new(),
+            ungreeted: Vec::new(),
             links,
             suspects,
             is_member,
@@ -123,6 +126,7 @@ impl MessageNode {
         effects.failed = result.err();
         effects.syncs = disk.operations().1 - before;
         if effects.failed.is_none() {
+            self.greet_clients(now, &mut effects);
             self.follow_membership(now, &mut effects);
             self.send_join_accepts(now, &mut effects);
         }
@@ -203,7 +207,8 @@ impl MessageNode {
                 }
             }
             Input::ClientHello { connection } => {
-                effects.server_hellos.push((connection, self.replica.server_hello(now)));
+                self.ungreeted.push(connection);
+                self.greet_clients(now, effects);
             }
             Input::ClientRequest { connection, bytes } => {
                 let request = Request::decode(bytes).expect("a client's request decodes");
@@ -216,6 +221,15 @@ impl MessageNode {
                 if self.replica.join_record().is_none() {
                     self.replica.bootstrap(now, configuration);
                 }
+            }
+        }
+    }
+
+    /// Sends the hellos that clients wait for, under the same condition as the server.
+    fn greet_clients(&mut self, now: Instant, effects: &mut TurnEffects) {
+        if !self.replica.may_forget_cluster() {
+            for connection in self.ungreeted.drain(..) {
+                effects.server_hellos.push((connection, self.replica.server_hello(now)));
             }
         }
     }

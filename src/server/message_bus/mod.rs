@@ -372,8 +372,11 @@ impl<S: Socket> MessageBus<S> {
 
     /// Returns what this node responds to a survey.
     pub(super) fn survey_response(&self, raft: &Raft) -> SurveyResponse {
+        // A starting member commits itself to joining the cluster that it finds, so it must not
+        // find one that a crash could still erase.
+        let is_durable = raft.log().stable() > LogIndex::ZERO;
         SurveyResponse {
-            configuration: raft.configuration().cloned(),
+            configuration: if is_durable { raft.log().configuration().cloned() } else { None },
             last_entry: (raft.log().last().term, raft.log().last_index()),
             is_leader: raft.is_leader(),
             high_water_marks: self.links.peers.high_water_marks(),
@@ -390,7 +393,7 @@ impl<S: Socket> MessageBus<S> {
     /// link.
     pub(super) fn linked_addresses(&self, raft: &Raft) -> Vec<String> {
         let records =
-            raft.configuration().into_iter().flat_map(|configuration| configuration.records());
+            raft.log().configuration().into_iter().flat_map(|configuration| configuration.records());
         let linked =
             records.filter(|record| record.member().and_then(|member| self.link(member)).is_some());
         linked.flat_map(|record| record.addresses()).map(str::to_owned).collect()
@@ -706,6 +709,17 @@ impl<S: Socket> MessageBus<S> {
 /// Returns whether a rejection frame comes from a node that is still loading.
 fn is_loading(rejection: &[u8]) -> bool {
     rejection.first() == Some(&(RejectReason::Loading as u8))
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl<S: Socket> MessageBus<S> {
+    /// Asserts the invariants of [`Peers`]. Call it between turns.
+    ///
+    /// # Panics
+    /// Panics if an invariant is violated.
+    pub fn check_invariants(&self) {
+        self.links.peers.check_invariants();
+    }
 }
 
 impl<S: Socket> Transport for MessageBus<S> {

@@ -23,6 +23,7 @@ use crate::server::peers::tests::{configuration_of, key_of, member, membership_o
 use crate::server::peers::{LocalIdentity, PeerEntry};
 
 mod clients;
+mod first_sync;
 mod forged;
 mod http;
 mod nodes;
@@ -243,6 +244,7 @@ impl TestNode {
         self.bus.shake_hands(now, || now + Duration::from_secs(1));
         self.inbound.extend(std::iter::from_fn(|| self.bus.next_inbound()));
         self.bus.reap();
+        self.bus.check_invariants();
         moved
     }
 }
