@@ -88,8 +88,9 @@ pub fn find_nodes(
             }
         }
     }
-    match nodes.addresses.is_empty() {
-        true => Err(format!("no node given: use --port, or set {ENDPOINTS_VARIABLE}")),
-        false => Ok(nodes),
+    if nodes.addresses.is_empty() {
+        Err(format!("no node given: use --port, or set {ENDPOINTS_VARIABLE}"))
+    } else {
+        Ok(nodes)
     }
 }

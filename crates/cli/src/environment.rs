@@ -148,7 +148,10 @@ impl Variables {
 
     /// Returns the name of an option's variable. Hidden options have none.
     fn name_of(&self, option: &Arg) -> Option<String> {
-        let long = option.get_long().filter(|_| !option.is_hide_set())?;
+        if option.is_hide_set() {
+            return None;
+        }
+        let long = option.get_long()?;
         Some(format!("{}_{}", self.prefix, long.to_uppercase().replace('-', "_")))
     }
 
@@ -214,7 +217,11 @@ impl Invocation {
         let mut notes = Vec::new();
         for word in message.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-') {
             let note = self.variables.get(word).map(|name| format!("{word} is {name}"));
-            notes.extend(note.filter(|note| !notes.contains(note)));
+            if let Some(note) = note
+                && !notes.contains(&note)
+            {
+                notes.push(note);
+            }
         }
         if notes.is_empty() {
             message.to_owned()

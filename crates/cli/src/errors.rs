@@ -3,7 +3,7 @@
 //! A client cannot know whether the nodes are `kvstore` or `kv_etcd`, so advice about a node's flag
 //! names its program.
 
-use kvstore_client::{Error, Rejection, StoreError};
+use kvstore_client::{AuthError, Error, StoreError};
 
 /// Returns the message of `error`, followed by the flags or commands that can fix it.
 pub fn with_hint(error: &Error) -> String {
@@ -24,10 +24,8 @@ fn hint(error: &Error) -> &'static str {
              addresses in kvstore's --peers"
         }
         Error::LeaderUnreachable { .. } => ", or correct its advertised address",
-        // Any other text comes from a node, and already says what that node is waiting for.
-        Error::Rejected { reason: Rejection::NoCluster, message, .. }
-            if message.ends_with("has no data") =>
-        {
+        // In the other cases of `NoCluster`, the node's message says what it is waiting for.
+        Error::Rejected { is_empty_node: true, .. } => {
             "; run `kv_client status` to see what it is waiting for"
         }
         Error::DifferentClusters { .. } => " (see `kv_client status`)",
@@ -44,7 +42,7 @@ fn hint(error: &Error) -> &'static str {
             ", or raise it on every voter with kvstore's --max-data-bytes or kv_etcd's \
              --quota-backend-bytes"
         }
-        Error::Store(StoreError::Auth(kvstore_client::AuthError::NoUser)) => " with --user NAME",
+        Error::Store(StoreError::Auth(AuthError::NoUser)) => " with --user NAME",
         _ => "",
     }
 }
@@ -52,6 +50,16 @@ fn hint(error: &Error) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn hint_for_an_empty_node_does_not_depend_on_the_message() {
+        let mut error = kvstore_client::Rejection::NoCluster.error("the node has no data");
+        assert_eq!(hint(&error), "");
+        if let Error::Rejected { is_empty_node, .. } = &mut error {
+            *is_empty_node = true;
+        }
+        assert!(hint(&error).contains("kv_client status"));
+    }
 
     #[test]
     fn only_the_hint_names_a_flag() {

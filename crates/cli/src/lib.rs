@@ -1,11 +1,12 @@
-//! The command lines of kvstore's programs: their shared options, and their tables and error
-//! messages.
+//! What the command lines of kvstore's programs share.
+//!
+//! - Input: the options for [endpoints](find_nodes) and [TLS](DialFlags), and options that come
+//!   from [environment variables](Variables).
+//! - Output: [tables](write_table), [progress](ProgressReporter), [hints for errors](with_hint),
+//!   and [man pages and shell completions](GenerateFlags).
 //!
 //! This crate is not a stable API.
 
-// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic
-// APIs.
-#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 // Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has
 // exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
@@ -40,9 +41,10 @@ pub fn print_error(line: impl Display) {
 /// Treats a broken pipe as success. A reader such as `head` may close stdout early, and that should
 /// not change the exit status. Other errors, such as a full disk, are returned.
 pub fn ignore_broken_pipe(written: io::Result<()>) -> io::Result<()> {
-    written.or_else(
-        |error| if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) },
-    )
+    match written {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        other => other,
+    }
 }
 
 /// Prints the help or version text that clap has generated.
@@ -58,13 +60,17 @@ pub fn write_table(
     heads: &[&str],
     rows: impl IntoIterator<Item = Vec<String>>,
 ) -> io::Result<()> {
-    let heads = (!heads.is_empty()).then(|| heads.iter().map(|head| (*head).to_owned()).collect());
-    let printable = |cell: String| match cell.as_str() {
-        "" => "-".to_owned(),
-        cell => cell.replace(char::is_control, "\u{FFFD}"),
-    };
-    let rows = heads.into_iter().chain(rows).map(|row| row.into_iter().map(printable).collect());
-    let rows: Vec<Vec<String>> = rows.collect();
+    let mut rows: Vec<_> = rows.into_iter().collect();
+    if !heads.is_empty() {
+        rows.insert(0, heads.iter().map(ToString::to_string).collect());
+    }
+    for cell in rows.iter_mut().flatten() {
+        *cell = if cell.is_empty() {
+            "-".to_owned()
+        } else {
+            cell.replace(char::is_control, "\u{FFFD}")
+        };
+    }
     let columns = rows.first().map_or(0, Vec::len);
     let width =
         |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);

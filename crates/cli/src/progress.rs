@@ -23,7 +23,6 @@ impl ProgressReporter {
 
     /// Starts reporting progress. Each message is prefixed with `program`, and `words` returns the
     /// current status.
-    #[expect(clippy::disallowed_methods, reason = "progress is reported in real time")]
     pub fn begin(program: &'static str, words: impl Fn() -> String + Send + 'static) -> Self {
         let (end, ended) = mpsc::channel();
         let thread = thread::spawn(move || {

@@ -84,8 +84,9 @@ pub struct ListenFlags {
     pub trusted_ca_file: Option<PathBuf>,
     /// Take the common name in a caller's certificate as its user name
     // etcd's manifests write `--client-cert-auth=true`.
-    #[arg(long, value_name = "BOOL", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
-    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
+    #[arg(long, value_name = "BOOL", action = ArgAction::Set)]
+    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub client_cert_auth: Option<bool>,
     /// Reject the certificates in this certificate revocation list (PEM or DER)
     #[arg(long, value_name = "FILE")]

@@ -25,7 +25,9 @@
 //! # use kvstore_client::{Client, Error, Options};
 //! # let client = Client::connect(Options::new(["127.0.0.1:9001"]))?;
 //! let reply = match client.put("colour", "red") {
-//!     Err(Error::Unknown { identity: Some(id), .. }) => client.with_write_id(id).put("colour", "red")?,
+//!     Err(Error::Unknown { identity: Some(id), .. }) => {
+//!         client.with_write_id(id).put("colour", "red")?
+//!     }
 //!     result => result?,
 //! };
 //! # Ok::<(), Error>(())

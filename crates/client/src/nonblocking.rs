@@ -15,8 +15,11 @@
 //! use kvstore_client::{KeyRange, WatchOptions};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let (mut poll, mut events, clock) = (Poll::new()?, Events::with_capacity(64), Clock::start());
-//! let registration = Registration { registry: Arc::new(poll.registry().try_clone()?), first_token: Token(0) };
+//! let mut poll = Poll::new()?;
+//! let mut events = Events::with_capacity(64);
+//! let clock = Clock::start();
+//! let registry = Arc::new(poll.registry().try_clone()?);
+//! let registration = Registration { registry, first_token: Token(0) };
 //! let mut driver = Driver::connect(&["127.0.0.1:9001".to_owned()], None, registration)?;
 //!
 //! driver.watch(KeyRange::prefix("config/"), WatchOptions::default(), None)?;
@@ -32,9 +35,12 @@
 //!             println!("{changes:?}");
 //!         }
 //!     }
-//!     let timeout = if driver.dispatcher.has_watch_requests() { Duration::ZERO } else { due.since(clock.now()) };
+//!     let has_requests = driver.dispatcher.has_watch_requests();
+//!     let timeout = if has_requests { Duration::ZERO } else { due.since(clock.now()) };
 //!     poll.poll(&mut events, Some(timeout))?;
-//!     events.iter().for_each(|event| driver.on_event(event));
+//!     for event in &events {
+//!         driver.on_event(event);
+//!     }
 //! }
 //! # }
 //! ```

@@ -129,7 +129,8 @@ pub trait Admin {
         let step = position
             .map_or(ExportStep::Begin, |(export, offset)| ExportStep::Read { export, offset });
         let take = part!(
-            ResponseBody::ExportChunk { export, remaining_bytes, chunk } => ExportChunk { export, remaining_bytes, chunk }
+            ResponseBody::ExportChunk { export, remaining_bytes, chunk }
+                => ExportChunk { export, remaining_bytes, chunk }
         );
         call(self.client(), RequestBody::Export(step), take)
     }

@@ -92,7 +92,11 @@ impl Client {
         /// Deletes `key`, and returns whether it existed.
         fn delete(key: impl AsRef<[u8]>) -> bool;
         /// Sets `key` to `new` if its value is `expected`.
-        fn compare_and_set(key: impl AsRef<[u8]>, expected: Option<&[u8]>, new: impl AsRef<[u8]>) -> Comparison;
+        fn compare_and_set(
+            key: impl AsRef<[u8]>,
+            expected: Option<&[u8]>,
+            new: impl AsRef<[u8]>
+        ) -> Comparison;
         /// Closes the session of `client`, and returns whether it existed.
         fn close_session(client: ClientId) -> bool;
         /// Returns the value of `key`.

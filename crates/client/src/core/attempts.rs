@@ -119,7 +119,8 @@ impl Attempt {
 /// The attempts of one request.
 #[derive(Debug, Default)]
 pub(super) struct Attempts {
-    in_flight: Vec<Attempt>,
+    /// The attempts that await a response. Only the methods below may add or remove one.
+    pub(super) in_flight: Vec<Attempt>,
     /// The number of attempts sent so far.
     sent: u32,
     /// Whether an attempt that is no longer in flight may be in a node's log.
@@ -167,14 +168,6 @@ impl Attempts {
         self.in_flight.iter().any(|attempt| attempt.request == request)
     }
 
-    pub(super) fn in_flight(&self) -> &[Attempt] {
-        &self.in_flight
-    }
-
-    pub(super) fn in_flight_mut(&mut self) -> &mut [Attempt] {
-        &mut self.in_flight
-    }
-
     /// Forgets all attempts, once it is certain that none of them was or will be applied.
     pub(super) fn on_all_void(&mut self) {
         self.in_flight.clear();
@@ -210,9 +203,9 @@ impl Attempts {
     }
 
     fn take(&mut self, request: u64, link: LinkId) -> Option<Attempt> {
-        let is_it = |attempt: &Attempt| (attempt.request, attempt.link) == (request, link);
-        let index = self.in_flight.iter().position(is_it)?;
-        Some(self.in_flight.remove(index))
+        self.in_flight
+            .extract_if(.., |attempt| attempt.request == request && attempt.link == link)
+            .next()
     }
 }
 
@@ -228,9 +221,12 @@ pub(super) fn meaning_of(
 ) -> RetryDecision {
     let unknown =
         |reason| RetryDecision::Fail(Error::Unknown { identity: identity.cloned(), reason });
-    let definite = |error: Error| match doubt {
-        true => unknown(UnknownReason::LaterRejection(Box::new(error))),
-        false => RetryDecision::Fail(error),
+    let definite = |error: Error| {
+        if doubt {
+            unknown(UnknownReason::LaterRejection(Box::new(error)))
+        } else {
+            RetryDecision::Fail(error)
+        }
     };
     let may_renew = named_by == NamedBy::Dispatcher && !renewed;
     let doubt_of_session = doubt || named_by == NamedBy::Caller;

@@ -41,7 +41,8 @@ impl ClusterClock {
 
     /// Records the time on the leader's clock, which is exact.
     pub(super) fn on_leader_time(&mut self, now: Instant, time: ClusterTime) {
-        (self.estimate, self.highest_report) = (Some((time, now)), time);
+        self.estimate = Some((time, now));
+        self.highest_report = time;
     }
 
     /// Records the time of the last entry of a node that has a leader.

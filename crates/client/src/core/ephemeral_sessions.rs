@@ -154,7 +154,10 @@ impl EphemeralSessions {
     /// Records the end of the write in `slot`, which failed if there is an `error`.
     pub(super) fn on_finished(&mut self, slot: Slot, error: Option<&Error>) {
         self.update(slot.session, |session| match error {
-            None => (session.is_open, session.alive) = (true, session.alive.max(slot.assigned_at)),
+            None => {
+                session.is_open = true;
+                session.alive = session.alive.max(slot.assigned_at);
+            }
             Some(Error::SessionExpired | Error::OutcomeForgotten | Error::Unknown { .. }) => {
                 session.is_retired = true;
             }
@@ -203,10 +206,11 @@ impl EphemeralSessions {
         let session = self.sessions.get_mut(&key).expect("a session outlives its writes");
         change(session);
         let is_full = SESSION_WINDOW as u64 <= session.next.0 - session.lowest_unacknowledged().0;
-        match session.is_retired || is_full {
-            true => self.available.remove(&key),
-            false => self.available.insert(key),
-        };
+        if session.is_retired || is_full {
+            self.available.remove(&key);
+        } else {
+            self.available.insert(key);
+        }
         if session.is_retired && session.writes == 0 {
             self.sessions.remove(&key);
         }

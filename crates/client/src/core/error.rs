@@ -34,6 +34,9 @@ pub enum Error {
         reason: Rejection,
         /// The details, for people. The protocol carries them only as text.
         message: String,
+        /// Whether this is a [`Rejection::NoCluster`] because the client's only endpoint has no
+        /// data, although the client has reached its cluster before.
+        is_empty_node: bool,
     },
     /// The request could not be delivered to any node.
     #[error(
@@ -189,6 +192,8 @@ pub struct ConnectFailure {
     pub address: String,
     /// Why the connection failed, for people.
     pub cause: String,
+    /// Whether a node of another cluster responds at the address.
+    pub(super) is_other_cluster: bool,
 }
 
 /// The reason for an [`Error::Rejected`].
@@ -235,7 +240,7 @@ impl Rejection {
 
     /// Returns an [`Error::Rejected`] with this reason and `message`.
     pub fn error(self, message: impl Into<String>) -> Error {
-        Error::Rejected { reason: self, message: message.into() }
+        Error::Rejected { reason: self, message: message.into(), is_empty_node: false }
     }
 }
 
@@ -363,9 +368,10 @@ impl Error {
 }
 
 fn unreachable_hint(failures: &[ConnectFailure]) -> &'static str {
-    match failures.iter().any(|failure| failure.cause == super::last_error::OTHER_CLUSTER) {
-        true => "if the other cluster is meant to replace the old one, restart this client",
-        false => "start a node, or correct the endpoints",
+    if failures.iter().any(|failure| failure.is_other_cluster) {
+        "if the other cluster is meant to replace the old one, restart this client"
+    } else {
+        "start a node, or correct the endpoints"
     }
 }
 

@@ -9,9 +9,6 @@ use kvstore_protocol::hello::{Reject, RejectReason};
 use super::error::{ConnectFailure, Error};
 use super::known_nodes::NO_CLUSTER;
 
-/// The error text for a node that is not in the client's cluster.
-pub(super) const OTHER_CLUSTER: &str = "belongs to another cluster";
-
 /// Evidence that no node of the client's cluster runs at an address. A timeout is no such evidence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Absence {
@@ -52,7 +49,7 @@ impl LastError {
     pub(super) fn in_other_cluster(cluster: ClusterId, revision: Revision) -> Self {
         Self {
             absence: Some(Absence::OtherCluster(cluster, revision)),
-            ..Self::from(OTHER_CLUSTER)
+            ..Self::from("belongs to another cluster")
         }
     }
 
@@ -74,7 +71,11 @@ impl LastError {
     }
 
     fn at(&self, address: &str) -> ConnectFailure {
-        ConnectFailure { address: address.to_owned(), cause: self.why.clone() }
+        ConnectFailure {
+            address: address.to_owned(),
+            cause: self.why.clone(),
+            is_other_cluster: matches!(self.absence, Some(Absence::OtherCluster(..))),
+        }
     }
 }
 
@@ -101,7 +102,7 @@ impl From<&io::Error> for LastError {
     fn from(error: &io::Error) -> Self {
         // `WouldBlock` means that the thread for a name lookup could not start.
         let is_exhausted = is_exhausted(error) || error.kind() == ErrorKind::WouldBlock;
-        let exhaustion = error.raw_os_error().filter(|_| is_exhausted);
+        let exhaustion = if is_exhausted { error.raw_os_error() } else { None };
         let why = match error.kind() {
             ErrorKind::TimedOut => "no response".to_owned(),
             _ if is_exhausted || error.get_ref().is_some() => error.to_string(),

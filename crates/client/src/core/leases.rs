@@ -106,10 +106,10 @@ impl Leases {
     /// Returns when [`next_call`](Self::next_call) has a lease to return, unless a renewal ends
     /// first.
     pub(super) fn next_due(&self) -> Instant {
-        self.due
-            .first()
-            .filter(|_| self.renewing.len() < MAX_RENEWING)
-            .map_or(Instant::MAX, |(at, _)| *at)
+        match self.due.first() {
+            Some(&(at, _)) if self.renewing.len() < MAX_RENEWING => at,
+            _ => Instant::MAX,
+        }
     }
 
     /// Returns a lease that must be renewed now, and the id for that call.
@@ -133,7 +133,8 @@ impl Leases {
         let interval = match result {
             Ok(ResponseBody::LeaseRenewed { ttl_ms }) => {
                 let ttl = Duration::from_millis(ttl_ms);
-                (lease.status.deadline, lease.status.error) = (deadline(began, ttl), None);
+                lease.status.deadline = deadline(began, ttl);
+                lease.status.error = None;
                 ttl / RENEWALS_PER_TTL
             }
             Ok(_) => unreachable!("the dispatcher accepts only responses that match the request"),

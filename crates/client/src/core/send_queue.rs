@@ -157,7 +157,8 @@ impl SendQueue {
         else {
             return;
         };
-        (self.confirmed, self.confirmed_at) = (written, now);
+        self.confirmed = written;
+        self.confirmed_at = now;
         for class in &mut self.classes {
             while let Some(first) = class.unconfirmed.pop_front_if(|first| first.written <= written)
             {

@@ -49,7 +49,14 @@ impl Driver {
     /// Returns the next call that has finished, with its result. A write that the store rejected is
     /// reported as [`Error::Store`].
     pub fn next_finished(&mut self) -> Option<(CallId, Result<Completion, Error>)> {
-        self.finished.pop_front().map(|(call, result)| (call, result.and_then(check_outcome)))
+        let (call, result) = self.finished.pop_front()?;
+        let result = result.and_then(|reply| match reply.value {
+            ResponseBody::Written { outcome: Outcome::Failed(error), .. } => {
+                Err(Error::Store(error))
+            }
+            _ => Ok(reply),
+        });
+        Some((call, result))
     }
 
     /// Opens a watch, which lasts until it is cancelled, even if it fails. It fails if no node has
@@ -65,13 +72,5 @@ impl Driver {
     ) -> Result<WatchId, Error> {
         check_keys(&keys)?;
         Ok(self.dispatcher.watch(keys, options, create_by))
-    }
-}
-
-/// Converts the outcome of a failed write to an error.
-fn check_outcome(reply: Completion) -> Result<Completion, Error> {
-    match reply.value {
-        ResponseBody::Written { outcome: Outcome::Failed(error), .. } => Err(Error::Store(error)),
-        _ => Ok(reply),
     }
 }

@@ -20,17 +20,13 @@ pub(super) fn check_endpoints(endpoints: &[String]) -> Result<(), Error> {
             Rejection::Invalid.error("no endpoint given: specify at least one node as HOST:PORT")
         );
     }
-    let is_endpoint = |endpoint: &&String| {
-        let port =
-            endpoint.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port);
-        port.is_some_and(|port| port.parse::<u16>().is_ok_and(|port| port != 0))
-    };
-    match endpoints.iter().find(|endpoint| !is_endpoint(endpoint)) {
-        Some(wrong) => {
-            Err(Rejection::Invalid.error(format!("endpoint {wrong:?} is not HOST:PORT")))
+    for endpoint in endpoints {
+        let (host, port) = endpoint.rsplit_once(':').unwrap_or_default();
+        if host.is_empty() || !matches!(port.parse::<u16>(), Ok(1..)) {
+            return Err(Rejection::Invalid.error(format!("endpoint {endpoint:?} is not HOST:PORT")));
         }
-        None => Ok(()),
     }
+    Ok(())
 }
 
 /// Checks that the key and values of `operation` are within the size limits.
@@ -40,7 +36,9 @@ pub(super) fn check_operation(operation: &Operation) -> Result<(), Error> {
         Operation::Put { key, value } => check_key(key).and_then(|()| check_value(value)),
         Operation::CompareAndSet { key, expected, new } => {
             check_key(key)?;
-            expected.as_ref().map_or(Ok(()), |expected| check_value(expected))?;
+            if let Some(expected) = expected {
+                check_value(expected)?;
+            }
             check_value(new)
         }
         Operation::Txn(txn) => check_txn(txn),
@@ -118,12 +116,19 @@ fn check_txn(txn: &Txn) -> Result<(), Error> {
 }
 
 fn check_txn_keys(txn: &Txn) -> Result<(), Error> {
-    txn.compares.iter().try_for_each(|compare| check_keys(&compare.keys))?;
-    txn.ops().try_for_each(|op| match op {
-        Op::Range(Range { keys, .. }) | Op::Delete(DeleteRange { keys, .. }) => check_keys(keys),
-        Op::Put(put) => check_length("key", put.key.len(), MAX_KEY_BYTES),
-        Op::Txn(nested) => check_txn_keys(nested),
-    })
+    for compare in &txn.compares {
+        check_keys(&compare.keys)?;
+    }
+    for op in txn.ops() {
+        match op {
+            Op::Range(Range { keys, .. }) | Op::Delete(DeleteRange { keys, .. }) => {
+                check_keys(keys)?
+            }
+            Op::Put(put) => check_length("key", put.key.len(), MAX_KEY_BYTES)?,
+            Op::Txn(nested) => check_txn_keys(nested)?,
+        }
+    }
+    Ok(())
 }
 
 /// Checks that the ends of `keys` are within the size limit.

@@ -103,7 +103,8 @@ impl Dialler {
         if let Ok(address) = name.parse() {
             return self.connect(name, &[address], now);
         }
-        let (token, (mut signal, other_end)) = (self.take_token(), UnixStream::pair()?);
+        let token = self.take_token();
+        let (mut signal, other_end) = UnixStream::pair()?;
         self.registration.registry.register_lookup(token, &mut signal)?;
         let (found, addresses) = mpsc::channel();
         let stage = Stage::Resolving { addresses, _signal: signal };
@@ -178,10 +179,12 @@ impl Link {
     /// Returns when the link must be advanced even without a poll event.
     pub(super) fn next_due(&self) -> Instant {
         let Stage::Open(open) = &self.stage else { return Instant::MAX };
-        match open.has_input() {
-            true => Instant::ZERO,
-            false if open.untried.is_empty() => Instant::MAX,
-            false => open.give_up_at,
+        if open.has_input() {
+            Instant::ZERO
+        } else if open.untried.is_empty() {
+            Instant::MAX
+        } else {
+            open.give_up_at
         }
     }
 
@@ -248,11 +251,9 @@ impl Link {
                         now,
                     )?;
                 } else if result.is_err() {
-                    open.connection
-                        .take_unsent()
-                        .into_iter()
-                        .map(LinkEvent::NotSent)
-                        .for_each(report);
+                    for request in open.connection.take_unsent() {
+                        report(LinkEvent::NotSent(request));
+                    }
                     return result;
                 }
             }
@@ -289,7 +290,11 @@ impl Open {
         match self.connection.flush() {
             Ok(true) => report(LinkEvent::Progress(None)),
             Ok(false) => {}
-            Err(requests) => requests.into_iter().map(LinkEvent::NotSent).for_each(&mut *report),
+            Err(requests) => {
+                for request in requests {
+                    report(LinkEvent::NotSent(request));
+                }
+            }
         }
         if !self.has_input() {
             return Ok(());

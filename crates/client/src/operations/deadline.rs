@@ -64,7 +64,9 @@ impl Deadline {
     /// [`Error::Cancelled`]. A lock that has already been returned stays held.
     pub fn cancel(&self) {
         let wakers = self.wakers().take();
-        wakers.into_iter().flatten().for_each(|(_, waker)| waker.wake());
+        for (_, waker) in wakers.into_iter().flatten() {
+            waker.wake();
+        }
     }
 
     /// Runs `work`, and drops it if the deadline comes first.

@@ -39,7 +39,8 @@ impl AsyncClient {
     /// # let client = AsyncClient::connect(Options::new(["127.0.0.1:9001"]))?;
     /// let lock = client.lock("report", Duration::from_secs(10), &Deadline::never()).await?;
     /// println!("holding the lock with fencing token {}", lock.token());
-    /// let publish = Txn::default().when(lock.held_condition()).then(Put::new("latest-report", "done"));
+    /// let put = Put::new("latest-report", "done");
+    /// let publish = Txn::default().when(lock.held_condition()).then(put);
     /// assert!(client.txn(publish).await?.value.succeeded, "the lock was lost");
     /// lock.release().await?;
     /// # Ok(()) }
@@ -307,7 +308,8 @@ impl AsyncLock {
     /// Waits up to `timeout` for the lock to be lost, and returns whether it is. `Duration::MAX`
     /// waits forever.
     pub async fn wait_lost(&self, timeout: Duration) -> bool {
-        let (client, (renewal, _)) = (&self.queued.client, self.lease.renewal());
+        let client = &self.queued.client;
+        let (renewal, _) = self.lease.renewal();
         let until = client.now() + timeout;
         loop {
             let deadline = client.shared().lock().driver.dispatcher.lease_status(renewal).deadline;

@@ -46,7 +46,9 @@ impl AsyncClient {
             let is_open = last.as_ref().is_some_and(|last| !last.is_definite());
             match error {
                 Error::MembersMoved | Error::Unknown { .. } if self.now() < deadline => {
-                    last = last.filter(|_| is_open).or(Some(error));
+                    if !is_open {
+                        last = Some(error);
+                    }
                     // Usually the previous membership change is not committed yet. The leader sends
                     // no notification when it commits, so sleep briefly and retry.
                     self.sleep_until(self.now() + PAUSE).await;

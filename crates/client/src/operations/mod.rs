@@ -339,7 +339,7 @@ impl AsyncClient {
             ControlFlow::Break(response) => response,
             ControlFlow::Continue(pager) => self.read_all(pager, false).await?,
         };
-        Ok(reply(response, part!(ResponseBody::Written { outcome, .. } => outcome)))
+        response.try_map(part!(ResponseBody::Written { outcome, .. } => outcome))
     }
 
     pub(crate) async fn call<T>(
@@ -348,7 +348,7 @@ impl AsyncClient {
         take: impl FnOnce(ResponseBody) -> Option<T>,
     ) -> Result<Reply<T>, Error> {
         let call = self.begin(|driver, now, deadline| driver.request(now, deadline, body))?;
-        Ok(reply(call.result().await?, take))
+        call.result().await?.try_map(take)
     }
 
     /// Sends the requests of `pager` one after another, each with the full timeout, and returns its
@@ -420,7 +420,9 @@ impl RunningCall<'_> {
             }
             // Release the lock before the callback runs, because it may block or use the client.
             let error = self.client.shared().lock().driver.dispatcher.blocking_error(self.id);
-            error.iter().for_each(callback);
+            if let Some(error) = error {
+                callback(&error);
+            }
         }
         self.wait(Instant::MAX).await.expect("the wait has no time limit")
     }
@@ -447,14 +449,6 @@ impl Drop for RunningCall<'_> {
             }
         });
     }
-}
-
-/// Extracts the result from a response body. The dispatcher has already checked that the body
-/// matches the request.
-fn reply<T>(response: Completion, take: impl FnOnce(ResponseBody) -> Option<T>) -> Reply<T> {
-    response.map(|body| {
-        take(body).expect("the dispatcher accepts only responses that match the request")
-    })
 }
 
 fn copy(bytes: impl AsRef<[u8]>) -> Bytes {

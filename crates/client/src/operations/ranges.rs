@@ -42,7 +42,8 @@ impl AsyncClient {
     /// # let client = AsyncClient::connect(Options::new(["127.0.0.1:9001"]))?;
     /// let now = client.range(Range::new(KeyRange::prefix("config/"))).await?;
     /// client.delete_range(KeyRange::prefix("config/")).await?;
-    /// let before = client.range(Range::new(KeyRange::prefix("config/")).with_revision(now.revision)).await?;
+    /// let past = Range::new(KeyRange::prefix("config/")).with_revision(now.revision);
+    /// let before = client.range(past).await?;
     /// assert_eq!(before.value, now.value);
     /// # Ok(()) }
     /// ```
@@ -162,11 +163,13 @@ impl Pages {
             match pager.on_result(result) {
                 // Only a lagging node, in a stale scan, lacks the revision of an earlier page.
                 Err(Error::Store(StoreError::FutureRevision { .. })) if self.revision.is_some() => {
-                    Err(Error::NoLeader)
+                    return Err(Error::NoLeader);
                 }
-                result => result,
-            }?;
-            if let Some(header) = header.filter(|_| pager.has_output()) {
+                result => result?,
+            }
+            if let Some(header) = header
+                && pager.has_output()
+            {
                 return Ok(header.map(|()| pager.take()));
             }
         }

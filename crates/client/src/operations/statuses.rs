@@ -7,7 +7,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClusterId, NodeId};
 use kvstore_protocol::client::{NodeStatus, RequestBody, ResponseBody, Warning};
 
-use super::{AsyncClient, Options, reply};
+use super::{AsyncClient, Options};
 use crate::core::{Error, LastError, none_reachable};
 
 /// How long [`AsyncClient::cluster_status`] waits for one node.
@@ -57,10 +57,10 @@ impl AsyncClient {
             unasked = new.cloned().collect();
         }
         if responses.values().all(Result::is_err) {
-            let troubles = responses
+            let errors = responses
                 .iter()
                 .filter_map(|(address, response)| Some((address, response.as_ref().err()?)));
-            return Err(none_reachable(troubles));
+            return Err(none_reachable(errors));
         }
         let mut views = views(&responses);
         for view in views.iter_mut().filter(|view| view.status.is_ok()) {
@@ -102,16 +102,16 @@ impl AsyncClient {
                         warnings.insert(address.clone(), list);
                     }
                     let shared = call.client.shared();
-                    call.result().await.map_err(|_| shared.lock().driver.dispatcher.first_error())
+                    let status = part!(ResponseBody::Status(status) => *status);
+                    let reply = call.result().await.and_then(|reply| reply.try_map(status));
+                    reply.map_err(|_| shared.lock().driver.dispatcher.first_error())
                 }
                 Err(Error::OutOfResources { os_error: Some(number), .. }) => {
                     Err(LastError::from(&io::Error::from_raw_os_error(number)))
                 }
                 Err(error) => Err(LastError::from(error.to_string().as_str())),
             };
-            let status =
-                |response| reply(response, part!(ResponseBody::Status(status) => *status)).value;
-            responses.insert(address, response.map(status));
+            responses.insert(address, response.map(|reply| reply.value));
         }
         responses
     }
@@ -128,7 +128,9 @@ fn views(responses: &StatusResults) -> Vec<NodeView> {
         reported.entry((cluster, status.id)).or_default();
         for member in &status.members {
             let addresses = reported.entry((cluster, member.id)).or_default();
-            addresses.extend(Some(member.address.as_str()).filter(|address| !address.is_empty()));
+            if !member.address.is_empty() {
+                addresses.insert(&member.address);
+            }
         }
     }
     let members = reported
@@ -148,10 +150,13 @@ fn views(responses: &StatusResults) -> Vec<NodeView> {
     });
     let mut views: Vec<NodeView> = members.chain(others).collect();
     for (address, response) in responses {
-        let Some(status) = response.as_ref().ok().filter(|status| status.cluster.is_ok()) else {
-            continue;
-        };
-        if !views.iter().flat_map(|view| &view.status).any(|shown| is_same_process(shown, status)) {
+        if let Ok(status) = response
+            && status.cluster.is_ok()
+            && !views
+                .iter()
+                .flat_map(|view| &view.status)
+                .any(|shown| is_same_process(shown, status))
+        {
             views.push(NodeView::new(Some(status.id), address, Ok(status.clone())));
         }
     }
@@ -194,7 +199,7 @@ fn member_view(
         ((*address).to_owned(), why)
     });
     if let Some((address, status)) = preferred {
-        let misdirected = elsewhere.filter(|_| !reported.contains(address.as_str()));
+        let misdirected = if reported.contains(address.as_str()) { None } else { elsewhere };
         return Some(NodeView {
             misdirected,
             ..NodeView::new(Some(id), address, Ok(status.clone()))

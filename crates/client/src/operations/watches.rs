@@ -30,7 +30,8 @@ impl AsyncClient {
     /// let mut watcher = client.watch(KeyRange::prefix("config/"), WatchOptions::default()).await?;
     /// while let Some(changes) = watcher.next().await {
     ///     for event in changes?.events {
-    ///         println!("{:?} {:?} at revision {}", event.kind, event.pair.key, event.pair.mod_revision);
+    ///         let pair = event.pair;
+    ///         println!("{:?} {:?} at revision {}", event.kind, pair.key, pair.mod_revision);
     ///     }
     /// }
     /// # Ok(()) }

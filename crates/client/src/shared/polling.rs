@@ -124,7 +124,9 @@ impl Poller {
     /// Wakes the background thread, whether it is polling, parked or resting.
     pub(super) fn wake_background(&mut self) {
         self.return_by(Instant::ZERO);
-        self.background.iter().for_each(Thread::unpark);
+        if let Some(thread) = &self.background {
+            thread.unpark();
+        }
     }
 
     fn is_idle(&self) -> bool {
@@ -204,7 +206,9 @@ impl Shared {
         drop(state);
         wait_for_events(&mut poll, &mut events, timeout);
         let mut state = self.lock();
-        events.iter().for_each(|event| state.driver.on_event(event));
+        for event in &events {
+            state.driver.on_event(event);
+        }
         state.poller.polling = Polling::Idle(poll, events);
         state.turn();
         state
@@ -212,7 +216,9 @@ impl Shared {
 
     /// Makes sure that another thread polls, if one is needed, after the current thread has left.
     pub(super) fn leave(self: &Arc<Self>, state: &mut State) {
-        if let Some(successor) = state.poller.parked.last().filter(|_| state.poller.is_idle()) {
+        if let Some(successor) = state.poller.parked.last()
+            && state.poller.is_idle()
+        {
             successor.unpark();
         }
         if let Err(error) = self.schedule_background(state) {
@@ -292,7 +298,9 @@ impl State {
             if events.is_empty() && self.clock.now() < self.next_turn {
                 return;
             }
-            events.iter().for_each(|event| self.driver.on_event(event));
+            for event in events.iter() {
+                self.driver.on_event(event);
+            }
             self.turn();
         }
     }

@@ -105,7 +105,9 @@ impl Waiter {
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        if let Some(number) = self.number.filter(|_| !self.shared.is_poisoned()) {
+        if let Some(number) = self.number
+            && !self.shared.is_poisoned()
+        {
             // The waker outlives the guard, which ends with this statement.
             let _waker = self.unregister(&mut self.shared.lock().waiters, number);
         }

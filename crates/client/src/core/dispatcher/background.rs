@@ -34,7 +34,10 @@ impl MemberRefresh {
     }
 
     fn next_due(&self) -> Instant {
-        self.last.filter(|_| !self.is_running).map_or(Instant::MAX, |last| last + self.interval)
+        match self.last {
+            Some(last) if !self.is_running => last + self.interval,
+            _ => Instant::MAX,
+        }
     }
 }
 
@@ -101,7 +104,8 @@ impl Dispatcher {
             self.begin_as(call, now, deadline, RequestBody::RenewLease { id });
         }
         if self.member_refresh.next_due() <= now {
-            (self.member_refresh.last, self.member_refresh.is_running) = (Some(now), true);
+            self.member_refresh.last = Some(now);
+            self.member_refresh.is_running = true;
             self.begin_call(now, now + CALL_TIMEOUT, Call::MemberRefresh, None);
         }
     }

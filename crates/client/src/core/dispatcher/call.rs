@@ -11,7 +11,7 @@ use super::{
     EXPORT_HEDGE_DELAY, GIVE_UP, LAST_ATTEMPT_MARGIN, LEADER_HEDGE_DELAY, LEADER_HEDGE_DELAY_MAX,
     PARKED_HEDGE_DELAY, READ_HEDGE_DELAY, TAKEN_WITHIN, TRANSFER_HEDGE_DELAY,
 };
-use crate::core::attempts::{Attempts, NamedBy};
+use crate::core::attempts::{Attempt, Attempts, NamedBy};
 use crate::core::ephemeral_sessions::Slot;
 use crate::core::error::{Error, Rejection, UnknownReason, WriteId};
 use crate::core::known_nodes::{KnownNode, KnownNodes, Round, Route};
@@ -173,15 +173,17 @@ impl Pending {
 
     /// Returns whether an attempt of the call is waiting for the node's response.
     pub(super) fn awaits(&self, node: &KnownNode) -> bool {
-        self.attempts.in_flight().iter().any(|attempt| node.link.id() == Some(attempt.link))
+        self.attempts_at(node).next().is_some()
+    }
+
+    /// Returns the attempts of the call that are waiting for the node's response.
+    pub(super) fn attempts_at(&self, node: &KnownNode) -> impl Iterator<Item = &Attempt> {
+        self.attempts.in_flight.iter().filter(|attempt| node.link.id() == Some(attempt.link))
     }
 
     /// Returns whether the node has an attempt of the call, and has responded to a later request.
     fn is_held_by(&self, node: &KnownNode) -> bool {
-        let mut attempts = self.attempts.in_flight().iter();
-        attempts.any(|attempt| {
-            node.link.id() == Some(attempt.link) && attempt.request < node.last_response.0
-        })
+        self.attempts_at(node).any(|attempt| attempt.request < node.last_response.0)
     }
 
     /// Returns the index of the preferred node among those that the call may still try in this
@@ -223,17 +225,19 @@ impl Pending {
     /// Returns the error for a call that ends early because retrying cannot succeed until an
     /// operator intervenes.
     pub(super) fn early_error(&self, error: Error) -> Error {
-        match self.is_in_doubt() {
-            true => self.unknown(UnknownReason::LaterRejection(Box::new(error))),
-            false => error,
+        if self.is_in_doubt() {
+            self.unknown(UnknownReason::LaterRejection(Box::new(error)))
+        } else {
+            error
         }
     }
 
     /// Returns the error for a call whose deadline has passed.
     pub(super) fn error_at_deadline(&self, known: &KnownNodes) -> Error {
-        match self.is_in_doubt() {
-            true => self.unknown(UnknownReason::Deadline),
-            false => self.blocking_error(known).unwrap_or(Error::TimedOut),
+        if self.is_in_doubt() {
+            self.unknown(UnknownReason::Deadline)
+        } else {
+            self.blocking_error(known).unwrap_or(Error::TimedOut)
         }
     }
 
@@ -261,7 +265,7 @@ impl Pending {
         // being worked on. Also keep the full deadline after `Busy`, because that node may accept
         // the request soon.
         let is_taken =
-            self.attempts.in_flight().iter().any(|attempt| attempt.sent_at + GIVE_UP <= now);
+            self.attempts.in_flight.iter().any(|attempt| attempt.sent_at + GIVE_UP <= now);
         if !takes_long
             || is_taken
             || matches!(self.rejection, Some(Error::Rejected { reason: Rejection::Busy, .. }))

@@ -89,7 +89,9 @@ impl Calls {
     /// ids.
     pub(super) fn wake_link_waiters(&mut self) -> BTreeSet<CallId> {
         let woken = std::mem::take(&mut self.link_waiters);
-        woken.iter().for_each(|id| self.wake(*id, |_| {}));
+        for id in &woken {
+            self.wake(*id, |_| {});
+        }
         woken
     }
 }

@@ -20,7 +20,7 @@ impl Dispatcher {
     /// none.
     #[must_use]
     pub fn awaits_response(&self, call: CallId) -> bool {
-        self.calls.get(call).is_some_and(|pending| !pending.attempts.in_flight().is_empty())
+        self.calls.get(call).is_some_and(|pending| !pending.attempts.in_flight.is_empty())
     }
 
     pub(super) fn queue(&mut self, link: LinkId) -> &mut SendQueue {
@@ -37,7 +37,7 @@ impl Dispatcher {
     /// Discards the call's attempts that are still waiting, so that they do not make its outcome
     /// unknown.
     pub(super) fn withdraw_waiting(&mut self, pending: &mut Pending) {
-        for attempt in pending.attempts.in_flight().to_vec() {
+        for attempt in pending.attempts.in_flight.clone() {
             if self.withdraw(attempt.link, attempt.request) {
                 pending.attempts.on_not_sent(attempt.request, attempt.link);
                 pending.rejection.get_or_insert(Error::TimedOut);
@@ -50,7 +50,7 @@ impl Dispatcher {
     /// call `is_abandoned`, the others keep their timeouts. Otherwise calls with short deadlines
     /// would never notice that a node is unresponsive.
     pub(super) fn stop_awaiting(&mut self, pending: &Pending, is_abandoned: bool) {
-        for attempt in pending.attempts.in_flight() {
+        for attempt in &pending.attempts.in_flight {
             self.known.on_not_awaited(attempt.link);
             if !self.withdraw(attempt.link, attempt.request) && is_abandoned {
                 self.queue(attempt.link).abandon(pending.id, attempt.request, attempt.give_up_at);

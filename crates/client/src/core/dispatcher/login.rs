@@ -42,8 +42,10 @@ pub(super) struct Login {
     /// The call of the login in progress, and the token that it creates.
     running: Option<(CallId, Secret)>,
     waiting: BTreeSet<CallId>,
-    /// The number of logins that have failed since the last success, and when the last one began.
-    failures: (u32, Instant),
+    /// The number of logins that have failed since the last success.
+    failures: u32,
+    /// When the last login began.
+    last_start: Instant,
     /// Whether the cluster is known to understand proofs. One of release 0.1 does not, and needs
     /// none.
     pub(super) is_supported: bool,
@@ -92,7 +94,8 @@ impl Dispatcher {
         request: u64,
     ) -> bool {
         let login = &mut self.login;
-        if !std::mem::replace(&mut login.is_supported, true) {
+        if !login.is_supported {
+            login.is_supported = true;
             login.since = self.next_request;
         }
         if request < login.since {
@@ -113,9 +116,8 @@ impl Dispatcher {
                     token: token.clone(),
                     caller: Caller::NONE,
                 };
-                let (count, last) = &mut login.failures;
-                let start = now.max(*last + FAILURE_PAUSE * *count);
-                *last = start;
+                let start = now.max(login.last_start + FAILURE_PAUSE * login.failures);
+                login.last_start = start;
                 // A login whose response is lost must not hold up the calls that follow this one.
                 let timeout = pending.deadline.since(now).clamp(MIN_TIMEOUT, DEFAULT_TIMEOUT);
                 let call = self.begin(now, start + timeout, body);
@@ -139,14 +141,14 @@ impl Dispatcher {
         if error.is_none() {
             self.login.proof = Some(Proof::Token(token));
             self.login.since = self.next_request;
-            self.login.failures.0 = 0;
+            self.login.failures = 0;
         }
         let is_final = |error: &Error| {
             !error.is_transient() && *error != Error::Store(StoreError::Auth(AuthError::NotEnabled))
         };
         let error = error.filter(is_final);
         if error.is_some() {
-            self.login.failures.0 = MAX_FAILURES.min(self.login.failures.0 + 1);
+            self.login.failures = MAX_FAILURES.min(self.login.failures + 1);
         }
         for call in std::mem::take(&mut self.login.waiting) {
             let Some(mut pending) = self.calls.take(call) else { continue };

@@ -284,9 +284,10 @@ pub struct Dispatcher {
     cluster_clock: ClusterClock,
     /// The highest revision that any node has reported.
     revision: Revision,
-    /// When to connect to one more node in advance of a failover, and the minimum delay before the
-    /// connection after that.
-    next_spare: (Instant, Duration),
+    /// When to connect to one more node in advance of a failover.
+    next_spare_at: Instant,
+    /// The minimum delay between that connection and the next.
+    spare_pause: Duration,
     /// The leader's recent write latency: an exponential moving average that gives the newest
     /// sample a weight of 1/4.
     usual: Duration,
@@ -317,7 +318,8 @@ impl Dispatcher {
             link_actions: VecDeque::new(),
             cluster_clock: ClusterClock::default(),
             revision: Revision(0),
-            next_spare: (Instant::MAX, SPARE_PAUSE_MIN),
+            next_spare_at: Instant::MAX,
+            spare_pause: SPARE_PAUSE_MIN,
             usual: Duration::ZERO,
             next_request: 1,
             rng: StdRng::seed_from_u64(seed),
@@ -390,7 +392,9 @@ impl Dispatcher {
         if let Some(pending) = self.calls.take(call) {
             self.release(&pending, true);
             // The caller never learns the write's id, so it cannot ask for the result.
-            pending.slot.into_iter().for_each(|slot| self.ephemeral.release(slot));
+            if let Some(slot) = pending.slot {
+                self.ephemeral.release(slot);
+            }
         }
     }
 
@@ -451,7 +455,7 @@ impl Dispatcher {
         if is_news {
             self.on_new_leader();
         }
-        if self.next_spare.0 == Instant::MAX {
+        if self.next_spare_at == Instant::MAX {
             self.schedule_spare(now);
         }
         self.login.is_supported |= server_hello.cluster_version >= USERS;
@@ -463,7 +467,7 @@ impl Dispatcher {
     pub fn on_lost(&mut self, now: Instant, link: LinkId, why: impl Into<LastError>) {
         let Some(index) = self.known.by_link(link) else { return };
         if self.known.node(index).is_up() {
-            self.next_spare.1 = SPARE_PAUSE_MIN;
+            self.spare_pause = SPARE_PAUSE_MIN;
             self.schedule_spare(now);
         }
         for request in self.queues.remove(&link).into_iter().flat_map(SendQueue::into_waiting) {
@@ -472,7 +476,9 @@ impl Dispatcher {
         for (_, InFlight { call, session }) in
             self.in_flight.extract_if((link, 0)..=(link, u64::MAX), |_, _| true)
         {
-            session.into_iter().for_each(|session| self.ephemeral.on_attempt_ended(session, false));
+            if let Some(session) = session {
+                self.ephemeral.on_attempt_ended(session, false);
+            }
             self.calls.wake(call, |pending| {
                 if pending.attempts.on_link_lost(link) {
                     pending.on_disconnected(self.known.node(index));
@@ -499,7 +505,7 @@ impl Dispatcher {
         };
         let has_slow_call = (self.in_flight.range((link, 0)..=(link, u64::MAX)))
             .filter_map(|(_, sent)| self.calls.get(sent.call))
-            .flat_map(|pending| pending.attempts.in_flight())
+            .flat_map(|pending| &pending.attempts.in_flight)
             .any(|attempt| attempt.link == link && attempt.hedge_delay > GIVE_UP);
         if !has_slow_call && !queue.has_waiting() && queue.drain_time() <= GIVE_UP {
             self.known.drain(index, why);
@@ -519,7 +525,9 @@ impl Dispatcher {
             return;
         };
         let index = self.known.by_link(link).expect("a lost link has no attempts in flight");
-        session.into_iter().for_each(|session| self.ephemeral.on_attempt_ended(session, true));
+        if let Some(session) = session {
+            self.ephemeral.on_attempt_ended(session, true);
+        }
         self.calls.wake(call, |pending| {
             if pending.attempts.on_not_sent(request, link) {
                 pending.on_disconnected(self.known.node(index));
@@ -564,9 +572,9 @@ impl Dispatcher {
             (body, Some(asked)) => asked.is_answered_by(body),
             (body, None) => matches!(body, ResponseBody::Written { .. }),
         };
-        sent.session
-            .into_iter()
-            .for_each(|session| self.ephemeral.on_attempt_ended(session, settles));
+        if let Some(session) = sent.session {
+            self.ephemeral.on_attempt_ended(session, settles);
+        }
         if asked.is_none() {
             return self.on_stream_frame(now, index, link, response);
         }

@@ -3,7 +3,7 @@
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Sequence;
-use kvstore_protocol::client::{Request, RequestBody, Write};
+use kvstore_protocol::client::{Request, RequestBody, UnresponsiveLeader, Write};
 use rand::RngExt;
 
 use super::call::{Call, Pending};
@@ -74,9 +74,10 @@ impl Dispatcher {
         let within_hedge_delay = pending.attempts.is_within_hedge_delay();
         // Every follower would relay its attempt, so a detour uses one at a time unless it is
         // overdue.
-        let fan_out = match to_leader && self.known.is_relaying(now) {
-            true => pending.fan_out && !within_hedge_delay,
-            false => pending.fan_out || to_leader && self.known.leader_is_demoted(now),
+        let fan_out = if to_leader && self.known.is_relaying(now) {
+            pending.fan_out && !within_hedge_delay
+        } else {
+            pending.fan_out || to_leader && self.known.leader_is_demoted(now)
         };
         let is_untried_leader = |index: usize| {
             to_leader
@@ -102,7 +103,7 @@ impl Dispatcher {
         if !pending.has_expired_session {
             return None;
         }
-        if !pending.attempts.in_flight().is_empty() {
+        if !pending.attempts.in_flight.is_empty() {
             let at = pending.attempts.next_due().min(pending.deadline);
             return Some(Step::Wait(Wake { at, on_link_change: false }));
         }
@@ -123,7 +124,7 @@ impl Dispatcher {
         // A refresh gets a single round, so that idle clients do not flood a cluster that has no
         // leader.
         if matches!(pending.asked, Call::MemberRefresh) {
-            return match pending.attempts.in_flight() {
+            return match pending.attempts.in_flight[..] {
                 [] => Step::Fail(pending.error_at_deadline(&self.known)),
                 _ => self.wait(pending, now),
             };
@@ -215,11 +216,11 @@ impl Dispatcher {
     /// Schedules the next spare connection (one opened in advance of a failover), and doubles the
     /// delay for the one after it.
     pub(super) fn schedule_spare(&mut self, now: Instant) {
-        let (at, pause) = &mut self.next_spare;
-        *at = now + *pause + *pause * self.rng.random_range(0..=1_000) / 1_000;
+        let pause = self.spare_pause;
+        self.next_spare_at = now + pause + pause * self.rng.random_range(0..=1_000) / 1_000;
         // A proxy must soon notice another cluster at the address of a member that is down.
         if !self.known.is_proxy {
-            *pause = (*pause * 2).min(SPARE_PAUSE_MAX);
+            self.spare_pause = (pause * 2).min(SPARE_PAUSE_MAX);
         }
     }
 
@@ -250,7 +251,8 @@ impl Dispatcher {
     /// one in advance of a failover.
     fn wait(&mut self, pending: &mut Pending, now: Instant) -> Step {
         let within_hedge_delay = pending.attempts.is_within_hedge_delay();
-        if self.next_spare.0 <= now && within_hedge_delay && pending.asked.route() != Route::Given {
+        if self.next_spare_at <= now && within_hedge_delay && pending.asked.route() != Route::Given
+        {
             self.schedule_spare(now);
             if let Some(index) = self.known.unconnected(now) {
                 return self.dial(index, now);
@@ -284,29 +286,15 @@ impl Dispatcher {
         let body = self.next_body(pending, now);
         let body = self.login.wrap(pending.requester.clone(), body);
         let leads = self.known.is_leader(index);
-        let is_overdue_at = |node: &KnownNode| {
-            let mut attempts = pending.attempts.in_flight().iter();
-            attempts.any(|attempt| attempt.overdue && node.link.id() == Some(attempt.link))
-        };
-        let is_overdue = self.known.leaders().any(is_overdue_at);
-        let reports_leader = pending.asked.route() == Route::Leader
-            && !leads
-            && (self.known.leader_is_demoted(now) || is_overdue);
         if pending.attempts.sent() == 0 {
             pending.revision_before = self.revision;
         }
-        let mut reported = self.known.leader_as_unresponsive(now).filter(|_| reports_leader);
-        // While a large write is in flight, a cut link looks like a slow one for seconds. A renewal
-        // cannot wait that long, and is cheap to relay.
-        if let Some(leader) = &mut reported {
-            leader.relay |= is_overdue && pending.has_living_leader && !pending.asked.has_effect();
-        }
+        let reported = if leads { None } else { self.leader_to_report(pending, now) };
         let is_relayed = reported.is_some_and(|leader| leader.relay);
-        let hedge_delay = match is_relayed {
-            true => {
-                pending.hedge_delay(true, self.usual).max(pending.hedge_delay(false, self.usual))
-            }
-            false => pending.hedge_delay(leads, self.usual),
+        let hedge_delay = if is_relayed {
+            pending.hedge_delay(true, self.usual).max(pending.hedge_delay(false, self.usual))
+        } else {
+            pending.hedge_delay(leads, self.usual)
         };
         // Every node may need longer than the hedge delay to begin a large export, and closing the
         // connection would discard its work.
@@ -328,7 +316,9 @@ impl Dispatcher {
         pending.round.on_tried(self.known.node(index));
         self.known.on_asked(index);
         let session = pending.slot.map(|slot| slot.session);
-        session.into_iter().for_each(|session| self.ephemeral.on_attempt_sent(session));
+        if let Some(session) = session {
+            self.ephemeral.on_attempt_sent(session);
+        }
         self.in_flight.insert((link, id), InFlight { call: pending.id, session });
         let time_left = pending.deadline.since(now).as_millis().max(1);
         Request {
@@ -337,6 +327,21 @@ impl Dispatcher {
             unresponsive_leader: reported,
             body,
         }
+    }
+
+    /// Returns the leader that an attempt at a follower reports as unresponsive, if any.
+    fn leader_to_report(&self, pending: &Pending, now: Instant) -> Option<UnresponsiveLeader> {
+        let mut at_leader = self.known.leaders().flat_map(|node| pending.attempts_at(node));
+        let is_overdue = at_leader.any(|attempt| attempt.overdue);
+        let is_unresponsive = is_overdue || self.known.leader_is_demoted(now);
+        if pending.asked.route() != Route::Leader || !is_unresponsive {
+            return None;
+        }
+        let mut leader = self.known.leader_as_unresponsive(now)?;
+        // While a large write is in flight, a cut link looks like a slow one for seconds. A renewal
+        // cannot wait that long, and is cheap to relay.
+        leader.relay |= is_overdue && pending.has_living_leader && !pending.asked.has_effect();
+        Some(leader)
     }
 
     fn next_body(&mut self, pending: &mut Pending, now: Instant) -> RequestBody {
@@ -355,7 +360,8 @@ impl Dispatcher {
         }
         if pending.identity.is_none() {
             let (slot, identity) = self.ephemeral.assign(cluster_time, &mut self.rng);
-            (pending.slot, pending.identity) = (Some(slot), Some(identity));
+            pending.slot = Some(slot);
+            pending.identity = Some(identity);
         }
         let WriteId { client, sequence } =
             pending.identity.clone().expect("the write has an id by now");
@@ -375,7 +381,7 @@ impl Dispatcher {
         let route = pending.asked.route();
         let mut stalled = None;
         for attempt in
-            pending.attempts.in_flight_mut().iter_mut().filter(|attempt| attempt.hedge_at <= now)
+            pending.attempts.in_flight.iter_mut().filter(|attempt| attempt.hedge_at <= now)
         {
             let index =
                 self.known.by_link(attempt.link).expect("a lost link has no attempts in flight");
@@ -423,19 +429,31 @@ impl Dispatcher {
             if attempt.give_up_at <= now {
                 stalled = Some(attempt.link);
             } else if route == Route::Leader || self.known.relies_on_relay {
-                // A commit can take many seconds on slow disks, and so can a read on a node that
-                // lags. A retry there would only wait for a later index. A response to the check
-                // keeps the connection open.
-                attempt.check_at = attempt.hedge_at.max(progress_at) + GIVE_UP / 2;
-                if attempt.check_at <= now {
-                    attempt.check_at = now + GIVE_UP / 2;
-                    if delivery.is_zero() && self.known.take_check(index, now, attempt.check_at) {
-                        self.check_node(index, RequestBody::Status, now);
-                    }
-                }
+                self.check_liveness(attempt, index, delivery, now);
             }
         }
         stalled
+    }
+
+    /// Asks node `index` for its status if its overdue `attempt` is halfway to timing out.
+    /// `delivery` is the time that the node may still need to receive the attempt.
+    ///
+    /// A commit can take many seconds on slow disks, and so can a read on a node that lags. A retry
+    /// there would only wait for a later index. A response to the check keeps the connection open.
+    fn check_liveness(
+        &mut self,
+        attempt: &mut Attempt,
+        index: usize,
+        delivery: Duration,
+        now: Instant,
+    ) {
+        attempt.check_at = attempt.hedge_at.max(self.known.node(index).progress_at) + GIVE_UP / 2;
+        if attempt.check_at <= now {
+            attempt.check_at = now + GIVE_UP / 2;
+            if delivery.is_zero() && self.known.take_check(index, now, attempt.check_at) {
+                self.check_node(index, RequestBody::Status, now);
+            }
+        }
     }
 
     pub(super) fn take_request_id(&mut self) -> u64 {

@@ -231,7 +231,9 @@ impl Dispatcher {
             }
             RequestError::SessionExpired { cluster_time, .. } => {
                 self.cluster_clock.on_leader_time(now, *cluster_time);
-                pending.slot.into_iter().for_each(|slot| self.ephemeral.on_expired(slot.session));
+                if let Some(slot) = pending.slot {
+                    self.ephemeral.on_expired(slot.session);
+                }
             }
             _ => {}
         }
@@ -243,7 +245,8 @@ impl Dispatcher {
         let node = self.known.node(index);
         let is_only_given = node.given && self.endpoints().len() == 1;
         let link = node.link.id().expect("the server hello arrived over this link");
-        let why = format!("the node at {} has no data", node.address);
+        let message = format!("the node at {} has no data", node.address);
+        let error = Error::Rejected { reason: Rejection::NoCluster, message, is_empty_node: true };
         for call in self.calls.wake_link_waiters() {
             let is_local =
                 self.calls.get(call).is_some_and(|pending| pending.asked.route() == Route::Given);
@@ -251,7 +254,7 @@ impl Dispatcher {
                 && is_local
                 && let Some(pending) = self.calls.take(call)
             {
-                self.finish(&pending, Err(Rejection::NoCluster.error(&why)));
+                self.finish(&pending, Err(error.clone()));
             }
         }
         self.give_up(now, link, LastError::in_no_cluster());
@@ -275,7 +278,8 @@ impl Dispatcher {
         self.ephemeral.release(pending.slot.take().expect("only a generated id is renewed"));
         self.stop_awaiting(pending, false);
         pending.identity = None;
-        (pending.has_expired_session, pending.renewed) = (false, true);
+        pending.has_expired_session = false;
+        pending.renewed = true;
         pending.attempts.on_all_void();
         pending.round = self.known.begin_round(|_| false);
     }

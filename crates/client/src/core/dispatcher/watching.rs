@@ -136,6 +136,7 @@ impl Dispatcher {
         link: LinkId,
         response: Response,
     ) {
+        let stream = StreamId { link, request: response.id };
         match &response.body {
             // Another attempt has created the watch's stream first, or the watch was cancelled
             // meanwhile.
@@ -145,14 +146,14 @@ impl Dispatcher {
             // A node that has been removed may name a leader that joined after this client
             // connected.
             ResponseBody::Error(RequestError::NotLeader { term, leader })
-                if self.watches.has_stream(StreamId { link, request: response.id })
+                if self.watches.has_stream(stream)
                     && self.known.on_not_leader(index, *term, leader.clone()) =>
             {
                 self.on_new_leader();
             }
             _ => {}
         }
-        if self.watches.on_frame(StreamId { link, request: response.id }, response.body) {
+        if self.watches.on_frame(stream, response.body) {
             self.known.on_unresponsive(link, now);
         }
     }

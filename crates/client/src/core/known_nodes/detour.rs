@@ -53,7 +53,7 @@ impl KnownNodes {
     /// Returns an open connection on which a request reaches the leader, and the report that it
     /// must carry.
     pub(in crate::core) fn path_to_leader(&self) -> Option<(LinkId, Option<UnresponsiveLeader>)> {
-        let Some(id) = self.leader.filter(|_| self.detour.is_some()) else {
+        let (Some(id), Some(_)) = (self.leader, self.detour) else {
             return Some((self.leader_link()?, None));
         };
         let relays =

@@ -160,7 +160,9 @@ pub(super) struct KnownNodes {
 impl KnownNodes {
     pub(super) fn new(endpoints: &[String]) -> Self {
         let mut known = Self { next_link: 1, ..Self::default() };
-        endpoints.iter().for_each(|address| known.add(address, true));
+        for address in endpoints {
+            known.add(address, true);
+        }
         known
     }
 
@@ -216,11 +218,11 @@ impl KnownNodes {
     /// holds for the time of its last failed dial.
     pub(super) fn begin_round(&self, is_too_recent: impl Fn(Instant) -> bool) -> Round {
         let mut round = Round::new(self.failed_dials);
-        let failed = self
-            .nodes
-            .iter()
-            .filter(|node| node.failed_dial.is_some_and(|(_, at)| is_too_recent(at)));
-        failed.for_each(|node| round.on_tried(node));
+        for node in &self.nodes {
+            if node.failed_dial.is_some_and(|(_, at)| is_too_recent(at)) {
+                round.on_tried(node);
+            }
+        }
         round
     }
 
@@ -234,7 +236,8 @@ impl KnownNodes {
         if let Some((_, address)) = &cluster {
             self.add(address, true);
         }
-        (self.is_proxy, self.cluster) = (true, cluster);
+        self.is_proxy = true;
+        self.cluster = cluster;
     }
 
     pub(super) fn cluster(&self) -> Option<ClusterId> {
@@ -329,19 +332,7 @@ impl KnownNodes {
             }
             (Some(_), None) => return None,
             (None, None) if self.is_proxy => return None,
-            (None, Some(cluster)) => {
-                self.cluster = Some((cluster, address.clone()));
-                let is_alone =
-                    server_hello.members.iter().all(|member| member.id == server_hello.node);
-                let leads_alone = is_alone && server_hello.leader == Some(server_hello.node);
-                self.lone_leader = leads_alone.then_some((server_hello.node, server_hello.term));
-                let is_member = |node: &KnownNode| {
-                    server_hello.members.iter().any(|member| member.address == node.address)
-                };
-                self.nodes
-                    .iter_mut()
-                    .for_each(|node| node.needs_check = node.given && !is_member(node));
-            }
+            (None, Some(cluster)) => self.adopt_cluster(cluster, address.clone(), server_hello),
             (Some(_), Some(_)) | (None, None) => {}
         }
         self.displaced_since = None;
@@ -360,6 +351,20 @@ impl KnownNodes {
         self.on_heard(index);
         self.learn(&server_hello.members);
         Some(server_hello.leader.is_some_and(|leader| self.on_leader(server_hello.term, leader)))
+    }
+
+    /// Restricts the client to `cluster`, which the node at `address` was the first to name. Marks
+    /// the endpoints that its `hello` does not list, because they may be in another cluster.
+    fn adopt_cluster(&mut self, cluster: ClusterId, address: String, hello: &ServerHello) {
+        self.cluster = Some((cluster, address));
+        let is_alone = hello.members.iter().all(|member| member.id == hello.node);
+        if is_alone && hello.leader == Some(hello.node) {
+            self.lone_leader = Some((hello.node, hello.term));
+        }
+        for node in &mut self.nodes {
+            node.needs_check =
+                node.given && hello.members.iter().all(|member| member.address != node.address);
+        }
     }
 
     /// Returns whether `hello` names a different leader although the first node that responded
@@ -416,10 +421,8 @@ impl KnownNodes {
     /// round of every call.
     pub(super) fn on_lost(&mut self, index: usize, now: Instant, why: LastError) {
         let node = &mut self.nodes[index];
-        let was_dialled = matches!(
-            std::mem::replace(&mut node.link, LinkState::Down),
-            LinkState::Dialling { .. }
-        );
+        let was_dialled = node.link.dialling_since().is_some();
+        node.link = LinkState::Down;
         if was_dialled {
             self.failed_dials += 1;
             node.failed_dial = Some((self.failed_dials, now));
@@ -428,7 +431,8 @@ impl KnownNodes {
         if was_dialled || node.awaited > 0 || node.closing == Some(Closing::Broken) {
             node.demote(now, why);
         }
-        (node.awaited, node.closing) = (0, None);
+        node.awaited = 0;
+        node.closing = None;
         self.check_for_replacement(now);
     }
 
@@ -487,13 +491,17 @@ impl KnownNodes {
     }
 
     pub(super) fn is_dialling(&self) -> bool {
-        self.nodes.iter().any(|node| matches!(node.link, LinkState::Dialling { .. }))
+        self.dial_starts().next().is_some()
+    }
+
+    /// Returns the time at which each pending dial began.
+    fn dial_starts(&self) -> impl Iterator<Item = Instant> {
+        self.nodes.iter().filter_map(|node| node.link.dialling_since())
     }
 
     /// Returns the earliest time at which a pending dial times out.
     pub(super) fn next_dial_timeout(&self) -> Instant {
-        let oldest = self.nodes.iter().filter_map(|node| node.link.dialling_since()).min();
-        oldest.map_or(Instant::MAX, |since| since + DIAL_LIMIT)
+        self.dial_starts().min().map_or(Instant::MAX, |since| since + DIAL_LIMIT)
     }
 
     /// Returns the earliest time at which a pending dial reaches `DIAL_HEDGE_DELAY` or times out.
@@ -501,12 +509,7 @@ impl KnownNodes {
         let due = |since| {
             since + if now < since + DIAL_HEDGE_DELAY { DIAL_HEDGE_DELAY } else { DIAL_LIMIT }
         };
-        self.nodes
-            .iter()
-            .filter_map(|node| node.link.dialling_since())
-            .map(due)
-            .min()
-            .unwrap_or(Instant::MAX)
+        self.dial_starts().map(due).min().unwrap_or(Instant::MAX)
     }
 
     /// Returns the connection to the leader, if one is open.
@@ -564,13 +567,17 @@ impl KnownNodes {
         leader: Option<MemberAddress>,
     ) -> bool {
         if self.is_leader(from) {
-            (self.leader, self.detour) = (None, None);
+            self.leader = None;
+            self.detour = None;
         }
-        self.nodes[from].follows = leader.as_ref().map(|leader| leader.id);
-        let hidden = leader.as_ref().filter(|leader| self.nodes[from].has_address_of(leader));
-        self.nodes[from].hides = hidden.map(|leader| leader.id);
-        let from_id = self.nodes[from].id;
-        let Some(leader) = leader.filter(|leader| Some(leader.id) != from_id) else { return false };
+        let node = &mut self.nodes[from];
+        node.follows = leader.as_ref().map(|leader| leader.id);
+        node.hides = None;
+        let Some(leader) = leader.filter(|leader| Some(leader.id) != node.id) else { return false };
+        // A stale DNS name can make the leader's address lead to this node.
+        if node.address == leader.address {
+            node.hides = Some(leader.id);
+        }
         self.add_member(&leader);
         self.on_leader(term, leader.id)
     }
@@ -591,7 +598,10 @@ impl KnownNodes {
     /// Returns the error to report if connected nodes follow a leader that this client cannot
     /// reach.
     pub(super) fn unreachable_leader(&self) -> Option<Error> {
-        let leader = self.leader.filter(|_| self.leader_link().is_none())?;
+        if self.leader_link().is_some() {
+            return None;
+        }
+        let leader = self.leader?;
         let hides = |node: &&KnownNode| node.hides == Some(leader) && node.follows == Some(leader);
         if let Some(KnownNode { address, .. }) = self.nodes.iter().find(hides) {
             return Some(Error::LeaderUnreachable {
@@ -621,7 +631,9 @@ impl KnownNodes {
         }
         let was_seen_to_lead = self.term_is_least && self.leader == Some(leader);
         let is_news = term > self.leader_term && !was_seen_to_lead;
-        (self.leader, self.leader_term, self.term_is_least) = (Some(leader), term, false);
+        self.leader = Some(leader);
+        self.leader_term = term;
+        self.term_is_least = false;
         if is_news {
             self.detour = None;
             // Try the new leader first, even if it failed recently. The exception is a node that
@@ -651,7 +663,9 @@ impl KnownNodes {
             // client.
             self.leader_term = Term(self.leader_term.0.saturating_add(1));
         }
-        (self.leader, self.term_is_least, self.detour) = (Some(leader), true, None);
+        self.leader = Some(leader);
+        self.term_is_least = true;
+        self.detour = None;
         true
     }
 
@@ -663,11 +677,11 @@ impl KnownNodes {
     /// Returns the error to report when no node could be reached.
     pub(super) fn none_reachable(&self) -> Error {
         let unresponsive = LastError::from("no response");
-        let troubles = self
+        let errors = self
             .nodes
             .iter()
             .map(|node| (&node.address, node.last_error.as_ref().unwrap_or(&unresponsive)));
-        none_reachable(troubles)
+        none_reachable(errors)
     }
 
     /// Updates the known addresses from a node's member list. Drops addresses that are no longer
@@ -675,20 +689,25 @@ impl KnownNodes {
     /// empty address keeps its known addresses, because the reporting node may simply not know
     /// them.
     pub(super) fn learn(&mut self, members: &[MemberAddress]) {
-        members.iter().for_each(|member| self.add_member(member));
+        for member in members {
+            self.add_member(member);
+        }
         if !members.is_empty() {
-            let is_it = |member: &MemberAddress, node: &KnownNode| match member.address.is_empty() {
-                true => node.id == Some(member.id),
-                false => node.address == member.address,
+            let is_it = |member: &MemberAddress, node: &KnownNode| {
+                if member.address.is_empty() {
+                    node.id == Some(member.id)
+                } else {
+                    node.address == member.address
+                }
             };
             let is_listed = |node: &KnownNode| members.iter().any(|member| is_it(member, node));
             self.nodes.retain(|node| node.given || node.link != LinkState::Down || is_listed(node));
             // An endpoint that is connected but not listed is another name for a member.
             let is_member = |node: &KnownNode| is_listed(node) || node.is_up();
             let has_endpoint = self.nodes.iter().any(|node| node.given && is_member(node));
-            self.nodes
-                .iter_mut()
-                .for_each(|node| node.replaces_endpoints = self.is_proxy && !has_endpoint);
+            for node in &mut self.nodes {
+                node.replaces_endpoints = self.is_proxy && !has_endpoint;
+            }
         }
     }
 
@@ -741,18 +760,13 @@ impl KnownNode {
         self.link.dialling_since().filter(|since| *since + DIAL_HEDGE_DELAY <= now)
     }
 
-    /// Returns whether dialling `member`'s address reached this node instead of that member, which
-    /// a stale DNS name can cause.
-    fn has_address_of(&self, member: &MemberAddress) -> bool {
-        self.address == member.address && self.id != Some(member.id)
-    }
-
     pub(super) fn is_demoted(&self, now: Instant) -> bool {
         now < self.demoted_until
     }
 
     fn demote(&mut self, now: Instant, why: impl Into<LastError>) {
-        (self.demoted_until, self.recheck_at) = (now + DEMOTION, now + DEMOTION);
+        self.demoted_until = now + DEMOTION;
+        self.recheck_at = now + DEMOTION;
         self.last_error = Some(why.into());
     }
 

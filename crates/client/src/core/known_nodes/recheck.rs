@@ -14,7 +14,8 @@ use super::{DEMOTION, KnownNode, KnownNodes, Route};
 impl KnownNodes {
     /// Keeps reads away from node `index` until it has shown that it serves them.
     pub(in crate::core) fn avoid(&mut self, index: usize, now: Instant) {
-        (self.nodes[index].holds_reads, self.nodes[index].recheck_at) = (true, now + DEMOTION);
+        self.nodes[index].holds_reads = true;
+        self.nodes[index].recheck_at = now + DEMOTION;
     }
 
     /// Records that node `index` has served a linearizable read, or a request as the leader.

@@ -18,7 +18,10 @@ impl KnownNodes {
     /// [`REPLACEMENT_DELAY`], and a dial to every known address has failed after that. Time alone
     /// proves nothing, because an idle client may not have dialled the other members.
     pub(super) fn check_for_replacement(&mut self, now: Instant) {
-        let Some(error) = self.displacement().filter(|_| !self.is_proxy) else {
+        if self.is_proxy {
+            return;
+        }
+        let Some(error) = self.displacement() else {
             self.displaced_since = None;
             return;
         };

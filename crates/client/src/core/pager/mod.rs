@@ -189,7 +189,8 @@ impl Pager {
                 Rejection::Busy.error("the history was compacted while the result was being read")
             );
         }
-        (self.first, self.restarts) = (None, self.restarts + 1);
+        self.first = None;
+        self.restarts += 1;
         match &mut *self.state {
             State::Range(pager) => *pager = RangePager::new(pager.range().clone()),
             State::Read { pager, .. } => *pager = None,

@@ -106,10 +106,12 @@ impl RangePager {
         let mut page = Range { keys: keys.clone(), revision: *revision, ..self.range.clone() };
         if self.sorts_locally {
             page.keys_only &= page.sort != SortTarget::Value;
-            (page.sort, page.descending) = (SortTarget::Key, false);
+            page.sort = SortTarget::Key;
+            page.descending = false;
         }
         if self.filters_locally {
-            (page.create, page.modified) = Default::default();
+            page.create = RevisionBounds::default();
+            page.modified = RevisionBounds::default();
         }
         if self.sorts_locally || self.filters_locally {
             page.limit = 0;
@@ -142,7 +144,8 @@ impl RangePager {
         if part.revision == Revision(0) {
             part.revision = revision;
         }
-        if !std::mem::replace(&mut self.is_counted, true) {
+        if !self.is_counted {
+            self.is_counted = true;
             self.count = self.count.saturating_add(page.count);
         }
         if page.more {
@@ -160,7 +163,9 @@ impl RangePager {
             }
         }
         let ends_at_limit = page.more && page.pairs.len() as u64 == asked.limit;
-        page.pairs.into_iter().for_each(|pair| self.add(pair));
+        for pair in page.pairs {
+            self.add(pair);
+        }
         self.matched += u64::from(ends_at_limit);
         if !page.more || self.matched > self.limit() && !self.sorts_locally {
             self.parts.pop_front();
@@ -236,7 +241,9 @@ impl RangePager {
         });
         self.pairs.truncate(usize::try_from(self.limit()).unwrap_or(usize::MAX));
         if keys_only && self.is_done() {
-            self.pairs.iter_mut().for_each(|pair| pair.value = Bytes::new());
+            for pair in &mut self.pairs {
+                pair.value = Bytes::new();
+            }
         }
         self.bytes = self.pairs.iter().map(KeyValue::payload_bytes).sum();
     }

@@ -180,12 +180,14 @@ impl TxnPager {
             if *is_put {
                 parts.push(Part { keys: written.clone(), revision: self.after });
             }
-            match write.end().filter(|_| rest.end != RangeEnd::Single) {
-                Some(end) => rest.start = end,
-                None => return parts,
+            match write.end() {
+                Some(end) if rest.end != RangeEnd::Single => rest.start = end,
+                _ => return parts,
             }
         }
-        parts.extend((!rest.is_empty()).then_some(Part { keys: rest, revision: self.before }));
+        if !rest.is_empty() {
+            parts.push(Part { keys: rest, revision: self.before });
+        }
         parts
     }
 }

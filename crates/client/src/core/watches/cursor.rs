@@ -101,7 +101,10 @@ impl Cursor {
                 return Err(EventsError::OutOfOrder);
             }
             if self.buffered_bytes + bytes > MAX_BUFFERED_BYTES {
-                return Err(EventsError::TooLarge { revision, limit: MAX_BUFFERED_BYTES });
+                return Err(EventsError::TooLarge(format!(
+                    "the events of revision {revision} exceed the limit of {MAX_BUFFERED_BYTES} \
+                     bytes: watch fewer keys"
+                )));
             }
             self.buffered_bytes += bytes;
             self.credit = self.credit.saturating_sub_unsigned(bytes);
@@ -176,7 +179,8 @@ impl Cursor {
 /// Why a frame of events was not accepted.
 pub(super) enum EventsError {
     OutOfOrder,
-    TooLarge { revision: Revision, limit: u64 },
+    /// A revision does not fit in the buffer. The text is the message for the consumer.
+    TooLarge(String),
 }
 
 /// Moves the keys and values of `events` into one allocation of their size. As slices of the
@@ -214,7 +218,8 @@ mod tests {
         assert!(cursor.on_events(vec![event.clone()]).is_ok());
         assert!(matches!(
             cursor.on_events(vec![event]),
-            Err(EventsError::TooLarge { revision: Revision(2), limit: MAX_BUFFERED_BYTES })
+            Err(EventsError::TooLarge(message))
+                if message.contains("revision 2 exceed the limit of 1073741824 bytes")
         ));
         assert_eq!(cursor.buffered_bytes(), MAX_BUFFERED_BYTES);
     }

@@ -173,10 +173,11 @@ impl Watches {
 
     pub(super) fn status(&self, id: WatchId) -> WatchStatus {
         let watch = &self.all[&id];
-        let noticed = self.noticed(id).filter(|_| watch.cursor.peek().is_none());
+        let has_unread = watch.cursor.peek().is_some();
+        let noticed = if has_unread { None } else { self.noticed(id) };
         WatchStatus {
             revision: watch.cursor.taken_up_to().max(noticed),
-            unread_bytes: watch.cursor.peek().map_or(0, |_| watch.cursor.buffered_bytes()),
+            unread_bytes: if has_unread { watch.cursor.buffered_bytes() } else { 0 },
             has_credit: watch.cursor.has_credit(),
             is_created: watch.oldest.is_some(),
             oldest: watch.oldest.unwrap_or_default(),
@@ -306,7 +307,8 @@ impl Watches {
         let watch = self.get_mut(id);
         watch.cursor.on_created(revision);
         watch.oldest.get_or_insert(oldest);
-        (watch.source, watch.create_by) = (Source::Stream(stream), None);
+        watch.source = Source::Stream(stream);
+        watch.create_by = None;
         if watch.awaits_progress {
             self.request_progress(id);
         }
@@ -357,19 +359,20 @@ impl Watches {
         let Some(id) = self.owner_of(stream) else { return false };
         self.apply_notices(id);
         let failure = match body {
-            ResponseBody::Events { events, complete } => match self.get_mut(id).cursor.on_events(events) {
-                Ok(()) => {
-                    self.advance(id, complete);
-                    return false;
+            ResponseBody::Events { events, complete } => {
+                match self.get_mut(id).cursor.on_events(events) {
+                    Ok(()) => {
+                        self.advance(id, complete);
+                        return false;
+                    }
+                    Err(EventsError::TooLarge(message)) => Some(Rejection::TooLarge.error(message)),
+                    Err(EventsError::OutOfOrder) => None,
                 }
-                Err(EventsError::TooLarge { revision, limit }) => Some(Rejection::TooLarge.error(format!(
-                    "the events of revision {revision} exceed the limit of {limit} bytes: watch \
-                     fewer keys"
-                ))),
-                Err(EventsError::OutOfOrder) => None,
-            },
+            }
             // The call that resumes the watch logs in again, or fails.
-            ResponseBody::Error(RequestError::Store(StoreError::Auth(error))) if error.needs_login() => {
+            ResponseBody::Error(RequestError::Store(StoreError::Auth(error)))
+                if error.needs_login() =>
+            {
                 self.cancel_stream(id);
                 self.resume(id);
                 return false;
@@ -421,10 +424,11 @@ impl Watches {
         }
         let streams = self.link_of(id).and_then(|link| self.links.get_mut(&link));
         let partial = &mut streams.expect("every stream is listed under its link").partial;
-        match is_partial {
-            true => partial.insert(id),
-            false => partial.remove(&id),
-        };
+        if is_partial {
+            partial.insert(id);
+        } else {
+            partial.remove(&id);
+        }
     }
 
     fn grant(&mut self, id: WatchId) {

@@ -18,7 +18,7 @@ impl Script {
         script.respond(B, 10, ResponseBody::Value(None));
         script.done();
         // Spare connections would only clutter the actions.
-        script.dispatcher.next_spare.0 = Instant::ZERO + Duration::from_secs(3_600);
+        script.dispatcher.next_spare_at = Instant::ZERO + Duration::from_secs(3_600);
         script
     }
 

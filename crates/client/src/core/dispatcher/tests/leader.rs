@@ -322,7 +322,8 @@ fn leader_address_that_reached_a_follower_is_redialled() {
 fn leader_address_that_always_reaches_a_follower_is_reported() {
     let error = with_put_at_wrong_node().error_at_deadline();
     assert!(
-        matches!(&error, Error::LeaderUnreachable { cause, .. } if cause == "another node responds at that address"),
+        matches!(&error, Error::LeaderUnreachable { cause, .. }
+            if cause == "another node responds at that address"),
         "{error}"
     );
 }

@@ -119,9 +119,10 @@ fn unknown_outcome_is_never_acknowledged_and_disturbs_no_other_write() {
     let sent = script.batch().sent;
     script.advance(50);
     let batch = script.batch();
-    assert!(
-        matches!(Vec::from_iter(&batch.results)[..], [(call, Err(Error::Unknown { .. }))] if *call == hasty)
-    );
+    assert!(matches!(
+        Vec::from_iter(&batch.results)[..],
+        [(call, Err(Error::Unknown { .. }))] if *call == hasty
+    ));
     assert!(batch.closes.is_empty() && batch.sent.is_empty());
 
     script.respond_to(&sent[1], ResponseBody::Error(RequestError::Busy("full".into())));

@@ -7,7 +7,7 @@ use super::*;
 use crate::core::{ConnectFailure, Rejection};
 
 fn failure(address: &str, cause: &str) -> ConnectFailure {
-    ConnectFailure { address: address.into(), cause: cause.into() }
+    ConnectFailure { address: address.into(), cause: cause.into(), is_other_cluster: false }
 }
 
 #[test]
@@ -319,9 +319,10 @@ fn id_from_a_lagging_nodes_time_is_replaced_after_a_rejection() {
         script.cluster_time = reported;
         script.server_hello(B);
         assert!(script.pull().starts_with("put b seq 1"));
-        assert!(
-            matches!(script.identity(B).0, ClientId::Ephemeral { born, .. } if born == ClusterTime(reported))
-        );
+        assert!(matches!(
+            script.identity(B).0,
+            ClientId::Ephemeral { born, .. } if born == ClusterTime(reported)
+        ));
     }
 }
 
@@ -380,7 +381,10 @@ fn stale_read_from_a_wiped_node_fails_immediately() {
     script.cluster = None;
     script.server_hello(A);
     assert_eq!(script.pull(), "close a, failed");
-    assert!(matches!(script.error(), Error::Rejected { reason: Rejection::NoCluster, .. }));
+    assert!(matches!(
+        script.error(),
+        Error::Rejected { reason: Rejection::NoCluster, is_empty_node: true, .. }
+    ));
 }
 
 #[test]
