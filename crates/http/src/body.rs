@@ -37,10 +37,12 @@ impl Body {
         match (lengths.next(), encodings.next(), lengths.chain(encodings).next()) {
             (None, None, _) => Ok(Self::Complete),
             (Some(digits), None, None) => {
-                match digits.parse().ok().filter(|_| !digits.starts_with('+')) {
-                    Some(0) => Ok(Self::Complete),
-                    Some(length) => Ok(Self::Length(length)),
-                    None => Err(Response::line(400, "the Content-Length is not a number")),
+                // `parse` accepts a plus sign, but HTTP does not.
+                match digits.parse() {
+                    Ok(length) if !digits.starts_with('+') => {
+                        Ok(if length == 0 { Self::Complete } else { Self::Length(length) })
+                    }
+                    _ => Err(Response::line(400, "the Content-Length is not a number")),
                 }
             }
             (None, Some(name), None) if name.eq_ignore_ascii_case("chunked") => Ok(Self::ChunkSize),

@@ -39,18 +39,24 @@ impl Head {
     pub fn take(input: &mut BytesMut) -> Result<Option<Self>, Response> {
         let mut headers = [EMPTY_HEADER; MAX_HEADERS];
         let mut request = httparse::Request::new(&mut headers);
-        let (head, length) = match request.parse(&input[..input.len().min(MAX_HEAD_BYTES)]) {
-            Ok(Status::Complete(length)) => (Self::new(&request), length),
+        let head = match request.parse(&input[..input.len().min(MAX_HEAD_BYTES)]) {
+            Ok(Status::Complete(length)) => {
+                let head = Self::new(&request);
+                input.advance(length);
+                head
+            }
             Ok(Status::Partial) if input.len() < MAX_HEAD_BYTES => return Ok(None),
             Ok(Status::Partial) | Err(Error::TooManyHeaders) => {
                 let why = format!(
                     "the request head exceeds {MAX_HEAD_BYTES} bytes or {MAX_HEADERS} headers"
                 );
-                (Err(Response::line(431, &why)), 0)
+                Err(Response::line(431, &why))
             }
-            Err(error) => (Err(Response::line(400, &error.to_string())), 0),
+            Err(error) => Err(Response::line(400, &error.to_string())),
         };
-        input.advance(if head.is_ok() { length } else { input.len() });
+        if head.is_err() {
+            input.clear();
+        }
         head.map(Some)
     }
 

@@ -1,11 +1,15 @@
 //! HTTP/1.1 (RFC 9112) for the node's pages, the gateway, `kv_client view` and `kvstore probe`.
 //!
-//! This module only parses and encodes bytes. Its users own the connections, the timeouts and the
+//! This crate only parses and encodes bytes. Its users own the connections, the timeouts and the
 //! paths. A server handles each request in three steps:
 //!
 //! 1. [`Head::take`] removes the request line and the headers from the input.
 //! 2. [`Body::decode`] removes the body. The next request starts right after it.
 //! 3. The head's [`Responder`] writes a complete [`Response`], or a stream of parts.
+//!
+//! A client sends the request from [`get`], and reads the response with [`split_response`].
+//!
+//! This crate is not a stable API.
 
 // The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic
 // APIs.

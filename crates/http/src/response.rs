@@ -134,8 +134,11 @@ impl Responder {
         out: &mut Vec<u8>,
     ) {
         _ = write!(out, "HTTP/1.1 {status} {}\r\nContent-Type: {content_type}\r\n", reason(status));
-        for (name, value) in headers.iter().chain(self.closes.then_some(&("Connection", "close"))) {
+        for (name, value) in headers {
             _ = write!(out, "{name}: {value}\r\n");
+        }
+        if self.closes {
+            out.extend_from_slice(b"Connection: close\r\n");
         }
     }
 }

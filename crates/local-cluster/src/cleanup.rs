@@ -56,7 +56,8 @@ pub fn remove_after_demo(directory: &Path) -> Result<()> {
         name.starts_with(DIRECTORY_PREFIX),
         "{name} is not a demo directory, so it is not removed"
     );
-    io::copy(&mut io::stdin(), &mut io::sink())?; // returns when the demo closes its end of the stdin pipe
+    // This returns when the demo closes its end of the stdin pipe.
+    io::copy(&mut io::stdin(), &mut io::sink())?;
     // Retry the removal, because a node that has not been killed yet may still create a file.
     while fs::remove_dir_all(directory)
         .is_err_and(|error| error.kind() == ErrorKind::DirectoryNotEmpty)

@@ -2,6 +2,11 @@
 //! collects their logs.
 //!
 //! Used by `kvstore demo`, and by the tests and benchmarks that run real processes.
+//!
+//! [`Cluster`] starts and signals the nodes. [`proxy`] cuts one off from the others, [`cleanup`]
+//! removes them if their parent is killed, and [`stall_detector`] notices when the machine pauses.
+//!
+//! This crate is not a stable API.
 
 // Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has
 // exited.

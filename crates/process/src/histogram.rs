@@ -63,8 +63,7 @@ impl Histogram {
 
     /// Records `times` samples, each of duration `took`.
     pub fn record(&mut self, took: Duration, times: u64) {
-        let nanos =
-            took.as_secs().saturating_mul(1_000_000_000).saturating_add(took.subsec_nanos().into());
+        let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         let class = self.bounds.iter().take_while(|bound| nanos > **bound).count();
         self.counts[class] += times;
         self.nanos = self.nanos.saturating_add(nanos.saturating_mul(times));

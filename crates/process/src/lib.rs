@@ -1,9 +1,15 @@
-//! What a server process needs from its operating system, and reports to it: logging, metrics,
-//! memory and signals.
+//! The interface between a kvstore process and the system that runs it.
+//!
+//! - Logs: [`log_writer`] writes them without blocking. [`RateLimitedLog`] and [`slow_log`] limit
+//!   their volume.
+//! - Metrics: [`Exposition`] writes Prometheus's text format, and [`histogram`] records latencies.
+//! - Resources: [`resources`] measures their use and limits, and [`allocator`] returns free memory.
+//! - Start and exit: [`announce_ready`] notifies systemd, and [`pid_one`] handles signals.
+//! - Standard streams: [`stdin`], [`stdout`] and [`stderr`] also work with non-blocking pipes.
 //!
 //! This crate is not a stable API.
 
-// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic
+// The simulator runs the rate limits and the metrics, so clippy.toml disallows nondeterministic
 // APIs.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 // Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has

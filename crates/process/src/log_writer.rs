@@ -163,7 +163,11 @@ fn write_out(orders: &Receiver<Order>, mut outputs: Vec<Box<dyn Write + Send>>) 
     for order in orders {
         match order {
             // If an output is closed, there is nowhere to report the error.
-            Order::Line(line) => outputs.iter_mut().for_each(|output| _ = output.write_all(&line)),
+            Order::Line(line) => {
+                for output in &mut outputs {
+                    _ = output.write_all(&line);
+                }
+            }
             Order::Flush(done) => _ = done.try_send(()),
         }
     }

@@ -2,12 +2,15 @@
 //!
 //! Most measurements come from `/proc`, and are therefore missing on macOS.
 
+use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
+
+const STATUS_FILE: &str = "/proc/self/status";
 
 /// Returns the CPU time that this process has used.
 pub(super) fn processor_time() -> Duration {
@@ -27,33 +30,35 @@ pub fn anonymous_bytes() -> Option<u64> {
 }
 
 fn status_bytes(field: &str) -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let kib = status.lines().find_map(|line| line.strip_prefix(field)?.strip_suffix("kB"))?;
-    kib.trim().parse::<u64>().ok()?.checked_mul(1024)
+    read_field(STATUS_FILE, field)?.parse::<u64>().ok()?.checked_mul(1024)
+}
+
+/// Returns the first word after `field`, which must start a line of the file at `path`.
+fn read_field(path: &str, field: &str) -> Option<String> {
+    let text = fs::read_to_string(path).ok()?;
+    let rest = text.lines().find_map(|line| line.strip_prefix(field))?;
+    rest.split_whitespace().next().map(str::to_owned)
 }
 
 /// Returns how many bytes this process has read from files and pipes, and how many it has written.
 /// Both are 0 if `/proc` is not mounted.
 pub fn transferred_bytes() -> [u64; 2] {
-    let counts = std::fs::read_to_string("/proc/self/io").unwrap_or_default();
-    ["rchar: ", "wchar: "].map(|field| {
-        counts.lines().find_map(|line| line.strip_prefix(field)?.parse().ok()).unwrap_or(0)
-    })
+    let count = |field| read_field("/proc/self/io", field)?.parse().ok();
+    ["rchar:", "wchar:"].map(|field| count(field).unwrap_or(0))
 }
 
 /// Returns whether the kernel may give this process transparent huge pages.
 pub fn has_huge_pages() -> bool {
-    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+    let read = |path| fs::read_to_string(path).unwrap_or_default();
     let mode = read("/sys/kernel/mm/transparent_hugepage/enabled");
     (mode.contains("[always]") || mode.contains("[madvise]"))
-        && !read("/proc/self/status").contains("THP_enabled:\t0")
+        && !read(STATUS_FILE).contains("THP_enabled:\t0")
 }
 
 /// Returns whether this process ignores `signal`.
 pub fn ignores_signal(signal: i32) -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    let mask = read_field(STATUS_FILE, "SigIgn:");
+    let mask = mask.and_then(|mask| u64::from_str_radix(&mask, 16).ok());
     mask.map_or_else(|| shell_ignores_signal(signal), |mask| mask & (1 << (signal - 1)) != 0)
 }
 
@@ -72,8 +77,8 @@ pub(super) fn open_descriptors() -> Option<u64> {
     const DIRECTORY: &str = "/proc/self/fd";
     // Since Linux 6.2, the directory's size is that number. A listing takes time for each
     // descriptor, and opens one.
-    match std::fs::metadata(DIRECTORY).ok()?.len() {
-        0 => (std::fs::read_dir(DIRECTORY).ok()?.count() as u64).checked_sub(1),
+    match fs::metadata(DIRECTORY).ok()?.len() {
+        0 => (fs::read_dir(DIRECTORY).ok()?.count() as u64).checked_sub(1),
         count => Some(count),
     }
 }
@@ -87,7 +92,7 @@ pub(super) fn max_descriptors() -> Option<u64> {
 /// of a container or systemd unit if it is lower. Like `/proc`, the cgroup file system never waits
 /// for a disk.
 pub fn memory_limit_bytes() -> u64 {
-    let limit = cgroup_limit_bytes(|path| std::fs::read_to_string(path).ok());
+    let limit = cgroup_limit_bytes(|path| fs::read_to_string(path).ok());
     machine_bytes().min(limit.unwrap_or(u64::MAX))
 }
 
