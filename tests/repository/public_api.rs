@@ -93,7 +93,7 @@ fn violations(exports: &str, code: &str, protocol: &str) -> Vec<String> {
         }
         for member in members.iter().filter(|member| is_enum || member.head.starts_with("pub ")) {
             let is_fixed = is_enum
-                && member.head.ends_with('{')
+                && member.head.contains('{')
                 && !member.attributes.contains("non_exhaustive");
             if is_fixed && !is_protocol(name) {
                 found.push(format!("{name}::{} cannot grow", member.name()));
