@@ -33,7 +33,8 @@ impl PipeSocket {
     /// # Errors
     /// Fails if the process cannot open four more file descriptors.
     pub fn pair() -> io::Result<(Self, Self)> {
-        let ((to_first, first), (to_second, second)) = (pipe::new()?, pipe::new()?);
+        let (to_first, first) = pipe::new()?;
+        let (to_second, second) = pipe::new()?;
         #[cfg(target_os = "linux")]
         for pipe in [&first, &second] {
             // The system may limit the size. A smaller pipe is only slower.

@@ -26,10 +26,10 @@ pub fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
             found.push(address);
         }
     }
-    match found.is_empty() {
-        true => Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address")),
-        false => Ok(found),
+    if found.is_empty() {
+        return Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address"));
     }
+    Ok(found)
 }
 
 /// The addresses that a name resolved to, or an error message.

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
-use rustls::server::NoServerSessionStorage;
+use rustls::server::{Acceptor, NoServerSessionStorage};
 use rustls::{ClientConfig, ClientConnection, DistinguishedName, ServerConfig};
 use thiserror::Error;
 
@@ -16,7 +16,7 @@ use super::local::LocalCertificate;
 use super::reload::{self, Source};
 use super::trust::TrustedCas;
 use super::verifier::Verifier;
-use super::{NODE_PROTOCOL, Tls, host_of, provider, revoked, unix_now};
+use super::{HandshakeState, NODE_PROTOCOL, Tls, host_of, provider, revoked, unix_now};
 
 /// The paths of a credential's files, in the formats that etcd and OpenSSL use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -80,7 +80,8 @@ pub struct Credential(pub(super) Arc<Shared>);
 
 #[derive(Debug)]
 pub(super) struct Shared {
-    /// It is never locked while a file is read, so a slow disk cannot delay an event loop.
+    /// The contents in force. The lock is never held while a file is read, so a slow disk cannot
+    /// delay an event loop.
     pub(super) current: Mutex<Arc<Loaded>>,
     /// Why the files cannot be reloaded, or an empty string.
     pub(super) last_error: Mutex<String>,
@@ -237,7 +238,7 @@ impl Credential {
             config.alpn_protocols = vec![NODE_PROTOCOL.to_vec(), b"http/1.1".to_vec()];
         }
         let connection = ClientConnection::new(Arc::new(config), host).map_err(io::Error::other)?;
-        Ok(Tls::dialled(connection, self.clone(), loaded))
+        Ok(Tls::new(HandshakeState::open(connection.into()), Side::Client, self.clone(), loaded))
     }
 
     /// Starts TLS on an accepted connection. If there is a CA file, the client needs a certificate.
@@ -262,7 +263,8 @@ impl Credential {
             // `h2`.
             config.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
         }
-        Tls::accepted(config, self.clone(), loaded)
+        let state = HandshakeState::Greeting(Acceptor::default(), Arc::new(config));
+        Tls::new(state, Side::Server, self.clone(), loaded)
     }
 
     /// Returns what the credential is used for.
@@ -304,7 +306,7 @@ impl Credential {
 
     /// Returns whether a client's DER-encoded certificate is accepted at `now`, in seconds
     /// since 1970. For fuzzing.
-    #[cfg(feature = "test-util")]
+    #[cfg(any(test, feature = "test-util"))]
     pub fn accepts_client(&self, certificate: &[u8], now: i64) -> bool {
         self.loaded().verifier.verify(Side::Client, &certificate.into(), &[], None, now).is_ok()
     }

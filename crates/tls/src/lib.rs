@@ -36,7 +36,7 @@ use bytes::BytesMut;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::UnixTime;
 use rustls::server::{Accepted, AcceptedAlert, Acceptor, ServerConfig};
-use rustls::{AlertDescription, ClientConnection, Connection, InvalidMessage, IoState};
+use rustls::{AlertDescription, Connection, InvalidMessage, IoState};
 use thiserror::Error;
 
 pub use self::blocking::BlockingTls;
@@ -185,19 +185,6 @@ enum HandshakeState {
 }
 
 impl Tls {
-    fn dialled(connection: ClientConnection, credential: Credential, loaded: Arc<Loaded>) -> Self {
-        Self::new(HandshakeState::open(connection.into()), Side::Client, credential, loaded)
-    }
-
-    fn accepted(config: ServerConfig, credential: Credential, loaded: Arc<Loaded>) -> Self {
-        Self::new(
-            HandshakeState::Greeting(Acceptor::default(), Arc::new(config)),
-            Side::Server,
-            credential,
-            loaded,
-        )
-    }
-
     fn new(state: HandshakeState, side: Side, credential: Credential, loaded: Arc<Loaded>) -> Self {
         Self {
             state,
@@ -270,8 +257,10 @@ impl Tls {
                     let before = plain.len();
                     let is_handshaking = connection.is_handshaking();
                     let result = open(connection, self.records.next(&mut cipher), plain);
-                    let said = (!is_handshaking).then_some(plain.len() - before);
-                    match result.and_then(|state| self.records.on_opened(said).map(|()| state)) {
+                    let plain_bytes = (!is_handshaking).then_some(plain.len() - before);
+                    match result
+                        .and_then(|state| self.records.on_opened(plain_bytes).map(|()| state))
+                    {
                         Ok(state) => self.has_ended = state.peer_has_closed(),
                         Err(error) => {
                             let mut alert = Vec::new();

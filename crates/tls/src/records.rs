@@ -58,18 +58,22 @@ impl Records {
         HEADER_BYTES + usize::from(u16::from_be_bytes([high, low]))
     }
 
-    /// Updates the counters after the bytes last returned by `next` have been decrypted. `said` is
-    /// the number of plaintext bytes that they produced, or `None` during the handshake.
+    /// Updates the counters after the bytes last returned by `next` have been decrypted.
+    /// `plain_bytes` is the number of plaintext bytes that they produced, or `None` during the
+    /// handshake.
     ///
     /// # Errors
     /// Fails if the peer has sent too many records without plaintext.
-    pub(super) fn on_opened(&mut self, said: Option<usize>) -> Result<(), Error> {
-        match said.filter(|_| self.arrived == 0) {
-            Some(0) => {
+    pub(super) fn on_opened(&mut self, plain_bytes: Option<usize>) -> Result<(), Error> {
+        if self.arrived == 0
+            && let Some(plain_bytes) = plain_bytes
+        {
+            if plain_bytes == 0 {
                 self.work += EMPTY_RECORD_WORK;
                 self.empty_bytes += self.length().max(MIN_EMPTY_BYTES);
+            } else {
+                self.empty_bytes = self.empty_bytes.saturating_sub(plain_bytes);
             }
-            said => self.empty_bytes = self.empty_bytes.saturating_sub(said.unwrap_or(0)),
         }
         let is_too_much = self.empty_bytes > MAX_EMPTY_BYTES;
         if is_too_much { Err(PeerMisbehaved::TooManyKeyUpdateRequests.into()) } else { Ok(()) }

@@ -167,10 +167,11 @@ fn read_all(paths: &[PathBuf]) -> Contents {
 
 fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    match File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 {
-        ..=MAX_FILE_BYTES => Ok(bytes),
-        _ => Err(io::Error::other("the file is larger than 16 MiB: check the path")),
+    File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > MAX_FILE_BYTES {
+        return Err(io::Error::other("the file is larger than 16 MiB: check the path"));
     }
+    Ok(bytes)
 }
 
 fn explain(path: &Path, error: &io::Error) -> String {

@@ -206,7 +206,9 @@ impl TrustedCas {
             };
             Some(format!("{leaf} depends on {ca}, which {why}"))
         });
-        reasons.collect::<Option<Vec<_>>>().and_then(|mut reasons| reasons.pop()).unwrap_or_else(|| {
+        // If any CA of that name is usable, it did not sign this chain, so the signer is unknown.
+        let reasons: Option<Vec<_>> = reasons.collect();
+        reasons.unwrap_or_default().pop().unwrap_or_else(|| {
             let issuer = &shown.last().unwrap_or(leaf).issuer;
             format!(
                 "{leaf} was signed by an untrusted CA ({issuer:?}): check the CA file, and that \

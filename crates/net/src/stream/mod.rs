@@ -159,7 +159,9 @@ impl<S: SocketIo> Stream<S> {
     /// Returns the reason why the attempt failed.
     pub fn finish_connect(&mut self) -> io::Result<bool> {
         if !self.is_connected && self.socket.finish_connect()? {
-            (self.is_connected, self.readable, self.writable) = (true, true, true);
+            self.is_connected = true;
+            self.readable = true;
+            self.writable = true;
         }
         Ok(self.is_connected)
     }
@@ -305,7 +307,9 @@ impl<S: SocketIo> Stream<S> {
                 Ok(count) => {
                     leaving.advance(count);
                     taken += count as u64;
-                    self.written += if self.secured.is_none() { count as u64 } else { 0 };
+                    if self.secured.is_none() {
+                        self.written += count as u64;
+                    }
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => self.writable = false,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
@@ -337,7 +341,8 @@ impl<S: SocketIo> Stream<S> {
         self.write_closed = true;
         self.output = OutputBuffer::default();
         if let Some(secured) = &mut self.secured {
-            (secured.records, secured.sealed) = (OutputBuffer::default(), 0);
+            secured.records = OutputBuffer::default();
+            secured.sealed = 0;
         }
         Err(error)
     }

@@ -4,7 +4,7 @@ use rcgen::{
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
 use super::*;
 use crate::test_util::TestCa;
@@ -26,12 +26,13 @@ fn pair(client: &Credential, node: &Credential) -> [Tls; 2] {
 fn dial_with(config: ClientConfig) -> Tls {
     let connection = ClientConnection::new(Arc::new(config), HOST.try_into().unwrap()).unwrap();
     let credential = TestCa::new().client("unused");
-    Tls::dialled(connection, credential, Arc::default())
+    Tls::new(HandshakeState::open(connection.into()), Side::Client, credential, Arc::default())
 }
 
 /// Like [`dial_with`], for a server.
 fn accept_with(config: ServerConfig) -> Tls {
-    Tls::accepted(config, TestCa::new().client("unused"), Arc::default())
+    let state = HandshakeState::Greeting(Acceptor::default(), Arc::new(config));
+    Tls::new(state, Side::Server, TestCa::new().client("unused"), Arc::default())
 }
 
 /// Feeds `cipher` to `tls`, and responds immediately if those bytes complete a TLS `ClientHello`.
