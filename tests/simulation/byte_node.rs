@@ -176,6 +176,7 @@ impl ByteNode {
             self.note(left, &mut effects);
         }
         self.check_resource_limits();
+        self.node.bus().check_invariants();
         effects
     }
 

@@ -38,7 +38,6 @@ use kvstore_protocol::hello::{
 use rand::rngs::StdRng;
 
 use super::addresses::{LOOK_UP_PAUSE, ProbeResult};
-use super::bootstrap::PeerReport;
 use super::cluster_view::ClusterView;
 use super::dialler::{Dial, Dialler, MAX_PAUSE};
 use super::{Effect, PeerEntry};
@@ -67,11 +66,17 @@ pub(super) enum AlternateAddresses {
 ///
 /// An *entry* is one address, identified by its index in the book. Timers and connections store
 /// that index, so entries are reused but never removed.
+///
+/// Invariants:
+///
+/// * At most [`MAX_ENTRIES`] entries are not from `--peers`, however many hellos arrive.
+/// * No entry counts this node among the members that the log records at its address.
+/// * Once this node is a member, no entry has a bootstrap report.
 #[derive(Debug)]
 pub(super) struct AddressBook {
-    diallers: Vec<Dialler>,
+    pub(super) diallers: Vec<Dialler>,
     /// The heartbeat interval, which scales the pauses between dials.
-    heartbeat: Duration,
+    pub(super) heartbeat: Duration,
 }
 
 impl Index<usize> for AddressBook {
@@ -94,10 +99,6 @@ impl AddressBook {
         Self { diallers: listed.into_iter().map(Dialler::new).collect(), heartbeat }
     }
 
-    pub(super) fn heartbeat(&self) -> Duration {
-        self.heartbeat
-    }
-
     pub(super) fn entries(&self) -> Range<usize> {
         0..self.diallers.len()
     }
@@ -114,7 +115,7 @@ impl AddressBook {
 
     /// Returns whether `address` is in `--peers`.
     fn is_listed(&self, address: &str) -> bool {
-        self.iter().any(|dialler| dialler.is_listed() && dialler.address() == address)
+        self.iter().any(|dialler| dialler.is_listed && dialler.address() == address)
     }
 
     /// Returns the index of the entry for `address`, adding one if needed. A new entry is treated
@@ -176,10 +177,11 @@ impl AddressBook {
             self.diallers[unused] = dialler;
             return Some(unused);
         }
-        (may_grow && self.diallers.len() < MAX_ENTRIES).then(|| {
-            self.diallers.push(dialler);
-            self.diallers.len() - 1
-        })
+        if !may_grow || self.diallers.len() >= MAX_ENTRIES {
+            return None;
+        }
+        self.diallers.push(dialler);
+        Some(self.diallers.len() - 1)
     }
 }
 
@@ -187,7 +189,7 @@ impl AddressBook {
 impl AddressBook {
     /// Starts a name lookup for `entry`, if one is due.
     pub(super) fn look_up(&mut self, now: Instant, entry: usize, effects: &mut Vec<Effect>) {
-        if self[entry].begin_look_up(now) {
+        if self[entry].addresses.begin_look_up(now) {
             effects.push(Effect::LookUp(self[entry].address().to_owned()));
         }
     }
@@ -196,7 +198,7 @@ impl AddressBook {
     /// DNS lookup in parallel.
     pub(super) fn dial(&mut self, now: Instant, entry: usize, effects: &mut Vec<Effect>) {
         self.look_up(now, entry, effects);
-        let addresses = self[entry].addresses();
+        let addresses = &self[entry].addresses;
         if addresses.is_known() {
             effects.push(Effect::Dial(entry));
         } else if !addresses.is_looked_up() {
@@ -214,10 +216,12 @@ impl AddressBook {
         effects: &mut Vec<Effect>,
     ) {
         self.look_up(now, entry, effects);
-        effects.extend(self[entry].begin_dial_back(now, pause).map(|delay| match delay {
-            Duration::ZERO => Effect::DialBack(entry),
-            delay => Effect::DialBackAfter(entry, delay),
-        }));
+        let dialler = &mut self[entry];
+        match dialler.dial_back_queue.begin(now, pause, &dialler.addresses) {
+            Some(Duration::ZERO) => effects.push(Effect::DialBack(entry)),
+            Some(delay) => effects.push(Effect::DialBackAfter(entry, delay)),
+            None => {}
+        }
     }
 
     /// Returns the dial that opened `connection`, if this node opened it.
@@ -228,38 +232,22 @@ impl AddressBook {
     /// Forgets the dial that opened `connection`. If another node later asks whether this node made
     /// that dial, this node no longer confirms it.
     pub(super) fn end_dial(&mut self, connection: ConnectionId) {
-        self.diallers.iter_mut().for_each(|dialler| dialler.end_dial(connection));
-    }
-
-    /// Records that the outgoing connection with this dial number has arrived at this node's
-    /// listener, which means that this node has dialled itself.
-    pub(super) fn on_loopback(&mut self, number: DialNumber) {
-        self.diallers.iter_mut().for_each(|dialler| dialler.on_loopback(number));
-    }
-
-    /// Records the hello with which the node at `entry` responded to a dial.
-    pub(super) fn learn(&mut self, view: &ClusterView, entry: usize, hello: &PeerHello) {
-        self.note_link_entry(entry, hello.member());
-        self[entry].on_handshake(hello.member());
-        if !view.is_member() {
-            self[entry].set_report(hello);
+        for dialler in &mut self.diallers {
+            dialler.end_dial(connection);
         }
     }
 
     /// Updates what a node has reported about its bootstrap progress, using a newer hello from any
     /// connection. After a restart, the node may have reached fewer nodes than it reported before.
     pub(super) fn learn_again(&mut self, hello: &PeerHello) {
-        self.diallers.iter_mut().for_each(|dialler| dialler.update_report(hello));
+        for dialler in &mut self.diallers {
+            dialler.update_report(hello);
+        }
     }
 
     /// Returns the bootstrap reports received from the nodes that this node has dialled.
-    pub(super) fn reports(&self) -> impl Iterator<Item = &PeerReport> {
-        self.iter().filter_map(Dialler::report)
-    }
-
-    /// Discards the bootstrap state of every entry, now that this node has joined a cluster.
-    pub(super) fn on_joined(&mut self) {
-        self.diallers.iter_mut().for_each(Dialler::on_bootstrapped);
+    pub(super) fn reports(&self) -> impl Iterator<Item = &PeerHello> {
+        self.iter().filter_map(|dialler| dialler.report.as_ref())
     }
 
     /// Records that the link to `member` goes through `entry`. Marks the other entries at which the
@@ -268,7 +256,7 @@ impl AddressBook {
     pub(super) fn note_link_entry(&mut self, entry: usize, member: Member) {
         for (other, dialler) in self.diallers.iter_mut().enumerate() {
             if other != entry && dialler.node() == Some(member) {
-                dialler.on_linked_elsewhere();
+                dialler.is_linked_elsewhere = true;
             }
         }
     }
@@ -298,9 +286,10 @@ impl AddressBook {
                 // Advance the backoff even when dialling immediately, so that a link that is soon
                 // lost again is redialled only after a pause.
                 let pause = dialler.next_pause(self.heartbeat, random);
-                match is_wanted {
-                    true => self.dial(now, entry, effects),
-                    false => effects.push(Effect::DialAfter(entry, pause)),
+                if is_wanted {
+                    self.dial(now, entry, effects);
+                } else {
+                    effects.push(Effect::DialAfter(entry, pause));
                 }
             }
         }
@@ -329,34 +318,31 @@ impl AddressBook {
         view: &ClusterView,
         dial_back: &DialBack,
     ) -> Confirmation {
-        let is_listed = self.is_listed(&dial_back.advertise);
-        self.diallers.iter_mut().for_each(|dialler| dialler.note_misled_dial(dial_back, is_listed));
+        let DialBack { node, advertise, dials } = dial_back;
+        let is_listed = self.is_listed(advertise);
+        for dialler in &mut self.diallers {
+            dialler.note_misled_dial(dial_back, is_listed);
+        }
         let is_confirmed = |number: &DialNumber| {
-            let entry = self
-                .iter()
-                .position(|dialler| dialler.dial().is_some_and(|dial| dial.number == *number));
+            let mut made = self.iter().filter_map(|dialler| Some((dialler, dialler.dial()?)));
+            let Some((dialler, dial)) = made.find(|(_, dial)| dial.number == *number) else {
+                return false;
+            };
             // Confirm only a dial to an address where the asking node may be. Without TLS, a
             // process at a former member's address could otherwise relay this node's handshake, and
             // be accepted as this node.
-            let entry = entry.filter(|entry| {
-                let dialler = &self[*entry];
-                self.is_expected(view, *entry, dial_back.node)
-                    || dialler.address() == dial_back.advertise
-                    || dialler
-                        .dial()
-                        .is_some_and(|dial| dial_back.advertise.parse() == Ok(dial.address))
-                    || self.vacated(view, dial_back.node) != AlternateAddresses::No
-            });
-            entry.is_some_and(|entry| {
-                self.may_lead_to(view, entry, dial_back.node, &dial_back.advertise)
-            })
+            let may_be_there = is_expected(view, dialler, *node)
+                || dialler.address() == advertise
+                || advertise.parse() == Ok(dial.address)
+                || self.vacated(view, *node) != AlternateAddresses::No;
+            may_be_there && self.may_lead_to(view, dialler, *node, advertise)
         };
-        let identity = view.identity();
+        let identity = &view.identity;
         Confirmation {
             node: identity.node,
             incarnation: identity.incarnation,
             boot: identity.boot,
-            dials: dial_back.dials.iter().copied().filter(is_confirmed).collect(),
+            dials: dials.iter().copied().filter(is_confirmed).collect(),
         }
     }
 }
@@ -376,7 +362,7 @@ impl AddressBook {
     /// Returns where else node `id` may be, judging only by what was seen at its addresses in the
     /// log.
     pub(super) fn vacated(&self, view: &ClusterView, id: NodeId) -> AlternateAddresses {
-        let all = self.noted_for(id).map(|dialler| elsewhere_by(view, id, dialler.seen()));
+        let all = self.noted_for(id).map(|dialler| elsewhere_by(view, id, dialler.seen));
         all.min().unwrap_or(AlternateAddresses::Anywhere)
     }
 
@@ -394,7 +380,7 @@ impl AddressBook {
     /// introduce the current ones.
     pub(super) fn is_cut_off(&self, view: &ClusterView) -> bool {
         let voters =
-            view.membership().configurations.last().into_iter().flat_map(Configuration::voters);
+            view.membership.configurations.last().into_iter().flat_map(Configuration::voters);
         let others = voters.filter(|voter| *voter != view.local_member());
         let (there, gone): (Vec<_>, Vec<_>) = others.partition(|voter| {
             self.vacated(view, voter.id) == AlternateAddresses::No
@@ -411,11 +397,6 @@ impl AddressBook {
         self.noted_for(hello.node).any(|dialler| dialler.address() == hello.advertise)
     }
 
-    /// Returns whether node `id` is trusted at `entry` without any sign that it has moved.
-    fn is_expected(&self, view: &ClusterView, entry: usize, id: NodeId) -> bool {
-        !view.is_member() || self[entry].is_noted(id)
-    }
-
     /// Rejects a member that responded at `entry` if the log has a different address for it and the
     /// member may still be running there. The responder could be a clone of that member.
     pub(super) fn check_place(
@@ -428,7 +409,7 @@ impl AddressBook {
         let id = member.id;
         let may_have_moved =
             !self.has_stayed(hello) && self.elsewhere(view, member) != AlternateAddresses::No;
-        if self.is_expected(view, entry, id) || may_have_moved {
+        if is_expected(view, &self[entry], id) || may_have_moved {
             return Ok(());
         }
         self[entry].on_member_at_other_address(member);
@@ -461,7 +442,7 @@ impl AddressBook {
         })
     }
 
-    /// Returns whether a dial of `entry` may legitimately reach `node`, which advertises
+    /// Returns whether a dial of `dialler` may legitimately reach `node`, which advertises
     /// `advertise`.
     ///
     /// Once this node is in a cluster, a node's advertised address and its address in the log are
@@ -471,16 +452,14 @@ impl AddressBook {
     pub(super) fn may_lead_to(
         &self,
         view: &ClusterView,
-        entry: usize,
+        dialler: &Dialler,
         node: NodeId,
         advertise: &str,
     ) -> bool {
-        let dialler = &self[entry];
-        if view.has_joined() && (dialler.address() == advertise || self[entry].is_noted(node)) {
+        if view.has_joined() && (dialler.address() == advertise || dialler.is_noted(node)) {
             return true;
         }
-        let found =
-            dialler.found().filter(|found| view.is_member() && view.membership().has(*found));
+        let found = dialler.found().filter(|found| view.is_member() && view.membership.has(*found));
         let is_elsewhere = dialler.address() != advertise && self.is_listed(advertise);
         dialler.expected().or(found.map(|found| found.id)).is_none_or(|known| known == node)
             && !is_elsewhere
@@ -490,7 +469,7 @@ impl AddressBook {
     /// `member`.
     pub(super) fn is_missing_at(&self, address: &str, member: Member) -> bool {
         self.find(address).is_some_and(|entry| {
-            ![ProbeResult::Unknown, ProbeResult::Node(member)].contains(&self[entry].seen())
+            ![ProbeResult::Unknown, ProbeResult::Node(member)].contains(&self[entry].seen)
         })
     }
 
@@ -500,12 +479,17 @@ impl AddressBook {
     }
 }
 
+/// Returns whether node `id` is trusted at `dialler`'s address without any sign that it has moved.
+fn is_expected(view: &ClusterView, dialler: &Dialler, id: NodeId) -> bool {
+    !view.is_member() || dialler.is_noted(id)
+}
+
 /// Returns whether the sender's log lists it at its advertised address, and reaches beyond this
 /// node's latest configuration. A leader has then recorded that address later. A clone cannot
 /// record its own address unless it is the only voter.
 fn is_missed_move(view: &ClusterView, hello: &PeerHello) -> bool {
     !hello.has_moved
-        && hello.last_index > view.membership().configured_at()
+        && hello.last_index > view.membership.configured_at()
         && hello
             .committed_voters
             .as_ref()
@@ -517,12 +501,27 @@ fn is_missed_move(view: &ClusterView, hello: &PeerHello) -> bool {
 fn elsewhere_by(view: &ClusterView, id: NodeId, seen: ProbeResult) -> AlternateAddresses {
     match seen {
         ProbeResult::ConnectionRefused => AlternateAddresses::Anywhere,
-        ProbeResult::Node(other) if other.id != id || !view.membership().has(other) => {
+        ProbeResult::Node(other) if other.id != id || !view.membership.has(other) => {
             AlternateAddresses::Anywhere
         }
         ProbeResult::NoResponse if !view.has_leader => AlternateAddresses::Listed,
         ProbeResult::Unknown | ProbeResult::Node(_) | ProbeResult::NoResponse => {
             AlternateAddresses::No
+        }
+    }
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl AddressBook {
+    /// Asserts the invariants that are listed on the struct.
+    pub(super) fn check_invariants(&self, view: &ClusterView) {
+        let unlisted = self.iter().filter(|dialler| !dialler.is_listed).count();
+        assert!(unlisted <= MAX_ENTRIES, "the address book has {unlisted} unlisted entries");
+        for dialler in self.iter() {
+            let at = dialler.address();
+            assert!(!dialler.is_noted(view.local_id()), "this node looks for itself at {at}");
+            assert!(!view.is_member() || dialler.report.is_none(), "a member has a report of {at}");
+            dialler.addresses.check_invariants();
         }
     }
 }

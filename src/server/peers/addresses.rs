@@ -31,6 +31,8 @@ pub(super) enum ProbeResult {
 }
 
 /// The socket addresses that one address book entry resolves to.
+///
+/// Invariants: `known` has at most [`MAX_ADDRESSES`] addresses, and contains `answered`.
 #[derive(Debug)]
 pub(super) struct Addresses {
     /// The addresses in the resolver's order. A failed lookup never clears them.
@@ -84,10 +86,13 @@ impl Addresses {
 
     /// Marks a DNS lookup as started if one is due. Returns whether the caller must perform it.
     pub(super) fn begin_look_up(&mut self, now: Instant) -> bool {
-        let may_begin = |look_up: &&mut LookUp| !look_up.is_in_flight && look_up.not_before <= now;
-        let Some(look_up) = self.look_up.as_mut().filter(may_begin) else { return false };
-        *look_up =
-            LookUp { is_in_flight: true, not_before: now + LOOK_UP_PAUSE, began: now, ..*look_up };
+        let Some(look_up) = &mut self.look_up else { return false };
+        if look_up.is_in_flight || now < look_up.not_before {
+            return false;
+        }
+        look_up.is_in_flight = true;
+        look_up.not_before = now + LOOK_UP_PAUSE;
+        look_up.began = now;
         true
     }
 
@@ -134,6 +139,17 @@ impl Addresses {
         let preferred = [self.answered, self.rejected].into_iter().flatten();
         let preferred = preferred.filter(|address| self.known.contains(address));
         preferred.chain(self.known.iter().copied()).find(|address| !tried.contains(address))
+    }
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl Addresses {
+    /// Asserts the invariants that are listed on the struct.
+    pub(super) fn check_invariants(&self) {
+        assert!(self.known.len() <= MAX_ADDRESSES, "a name has too many addresses");
+        if let Some(answered) = &self.answered {
+            assert!(self.known.contains(answered), "the name no longer resolves to {answered}");
+        }
     }
 }
 

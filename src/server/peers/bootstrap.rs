@@ -17,72 +17,13 @@
 //! other node bootstraps either.
 
 use std::collections::BTreeSet;
+use std::iter;
 
 use kvstore_core::types::{ClusterId, NodeId, in_words};
-use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::entry::{Member, PublicKey};
+use kvstore_core::wire::entry::Member;
 use thiserror::Error;
 
-use super::dialler::DialError;
-
-/// The bootstrap state that a node in `--peers` reported when this node dialled it. The report is
-/// discarded when the connection to that node is lost.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct PeerReport {
-    /// The node that responded.
-    pub member: Member,
-    /// The `HOST:PORT` that the node advertises.
-    pub address: String,
-    /// The node's cluster, if it has one.
-    pub cluster: Option<ClusterId>,
-    /// The nodes that the reporting node has reached. It includes itself only once it agrees to a
-    /// bootstrap.
-    pub met: Vec<Member>,
-    /// The cluster versions that the node supports.
-    pub versions: VersionRange,
-    /// The key that the node has proven, if any.
-    pub key: Option<PublicKey>,
-}
-
-/// The local node, as input to the bootstrap decision.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct BootstrapNode<'a> {
-    /// This node's ID and incarnation.
-    pub member: Member,
-    /// The `HOST:PORT` that this node advertises.
-    pub address: &'a str,
-}
-
-/// One address in `--peers`, as input to the bootstrap decision.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct PeerListEntry<'a> {
-    /// The `HOST:PORT` as written in `--peers`.
-    pub address: &'a str,
-    /// The bootstrap state reported by the node at this address, or `None` while that node is not
-    /// connected.
-    pub report: Option<&'a PeerReport>,
-    /// Why connecting to this address failed, such as a rejection or a DNS error. `None` if no
-    /// specific cause is known.
-    pub last_error: Option<&'a DialError>,
-}
-
-impl PeerListEntry<'_> {
-    fn name(&self) -> String {
-        match self.last_error {
-            Some(DialError::NoAddress(error)) => format!("{} ({error})", self.address),
-            _ => self.address.to_owned(),
-        }
-    }
-}
-
-/// Whether this node bootstraps a cluster now.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Decision {
-    /// This node bootstraps a cluster with these members.
-    Bootstrap(Vec<Member>),
-    /// This node waits, for the given reason.
-    Wait(WaitReason),
-}
+use super::dialler::{DialError, Dialler};
 
 /// Why a node takes no part in a bootstrap, whatever its peers report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -111,7 +52,10 @@ pub enum Veto {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum WaitReason {
     /// These addresses in `--peers` have not responded yet.
-    #[error("no link yet to {at}; start the missing nodes, or correct the peer list", at = .0.join(", "))]
+    #[error(
+        "no link yet to {at}; start the missing nodes, or correct the peer list",
+        at = .0.join(", ")
+    )]
     Missing(Vec<String>),
     /// A node responded, but one side rejected the other. Holds the log line.
     #[error("{0}")]
@@ -163,152 +107,130 @@ fn list_nodes(ids: &[NodeId]) -> String {
     if names.is_empty() { "no nodes".to_owned() } else { names.join(", ") }
 }
 
-/// Decides whether this node bootstraps a cluster, given the state of each address in `--peers`.
-pub(super) fn decide(local: BootstrapNode<'_>, entries: &[PeerListEntry<'_>]) -> Decision {
-    let BootstrapNode { member, address } = local;
-    let contradiction = same_node(entries).or_else(|| same_id(member, address, entries));
-    if let Some(waiting) = contradiction.or_else(|| in_cluster(entries)) {
-        return Decision::Wait(waiting);
+/// Returns the members of the cluster that `local` bootstraps now, or the reason why it waits.
+/// `entries` are the addresses in `--peers`, except those that lead back to this node.
+pub(super) fn decide(
+    local: Member,
+    local_address: &str,
+    entries: &[&Dialler],
+) -> Result<BTreeSet<Member>, WaitReason> {
+    let mut reports = Vec::new();
+    let mut missing = Vec::new();
+    for entry in entries {
+        let address = entry.address();
+        match (&entry.report, &entry.last_error) {
+            (Some(report), _) => reports.push((report, address)),
+            (None, Some(DialError::NoAddress(error))) => {
+                missing.push(format!("{address} ({error})"))
+            }
+            (None, _) => missing.push(address.to_owned()),
+        }
     }
-    if let Some(waiting) = entries.iter().find_map(last_error) {
-        return Decision::Wait(waiting);
+    // A node that is listed twice is not simply counted once: if the duplicate is a typo, the
+    // cluster would start without the node that was meant.
+    let members = reports.iter().map(|(report, at)| (report.member(), *at));
+    if let Some((member, at)) = first_duplicate(members) {
+        return Err(WaitReason::SameNode(member.id, at));
     }
-    let missing = entries.iter().filter(|entry| entry.report.is_none());
-    let missing: Vec<String> = missing.map(|entry| entry.name()).collect();
+    let ids = reports.iter().map(|(report, at)| (report.node, *at));
+    if let Some((id, at)) = first_duplicate(iter::once((local.id, local_address)).chain(ids)) {
+        return Err(WaitReason::SameId(id, at));
+    }
+    for &(report, at) in &reports {
+        if let Some(cluster) = report.cluster {
+            return Err(WaitReason::InCluster(report.node, at.to_owned(), cluster));
+        }
+    }
+    if let Some(waiting) = entries.iter().copied().find_map(last_error) {
+        return Err(waiting);
+    }
     if !missing.is_empty() {
-        return Decision::Wait(WaitReason::Missing(missing));
+        return Err(WaitReason::Missing(missing));
     }
-    let met = met(member, entries);
-    if let Some(waiting) = other_set(&met, entries) {
-        return Decision::Wait(waiting);
+    let met = met(local, entries);
+    for (report, at) in reports {
+        let theirs: BTreeSet<Member> = report.met.iter().copied().collect();
+        if theirs != met {
+            let ids = theirs.iter().map(|member| member.id).collect();
+            return Err(WaitReason::OtherSet(report.node, at.to_owned(), ids));
+        }
     }
-    let bootstrapper = met.iter().map(|member| member.id).min().unwrap_or(member.id);
-    if bootstrapper == member.id {
-        Decision::Bootstrap(met.into_iter().collect())
-    } else {
-        Decision::Wait(WaitReason::Bootstrapper(bootstrapper))
-    }
+    let bootstrapper = met.iter().map(|member| member.id).min().unwrap_or(local.id);
+    if bootstrapper == local.id { Ok(met) } else { Err(WaitReason::Bootstrapper(bootstrapper)) }
 }
 
 /// Returns this node and every node that has responded to a dial.
-pub(super) fn met(local: Member, entries: &[PeerListEntry<'_>]) -> BTreeSet<Member> {
-    let reports = entries.iter().filter_map(|entry| entry.report);
-    reports.map(|report| report.member).chain([local]).collect()
+pub(super) fn met(local: Member, entries: &[&Dialler]) -> BTreeSet<Member> {
+    let reports = entries.iter().flat_map(|entry| &entry.report);
+    reports.map(|report| report.member()).chain([local]).collect()
 }
 
-fn last_error(entry: &PeerListEntry<'_>) -> Option<WaitReason> {
-    match entry.last_error? {
+fn last_error(entry: &Dialler) -> Option<WaitReason> {
+    match entry.last_error.as_ref()? {
         DialError::Rejected(line, _) => Some(WaitReason::Rejected(line.clone())),
         DialError::Twice(id, other) => {
-            Some(WaitReason::SameNode(*id, vec![entry.address.to_owned(), other.clone()]))
+            Some(WaitReason::SameNode(*id, vec![entry.address().to_owned(), other.clone()]))
         }
         DialError::Other(id) => Some(WaitReason::Rejected(format!(
             "node {id} responds at {}, but the peer list gives a different id for that address; \
              correct the id or the address",
-            entry.address
+            entry.address()
         ))),
         DialError::NoAddress(_) => None,
     }
 }
 
-/// Detects a node that is listed twice in `--peers`. The duplicate is not simply ignored: if it is
-/// a typo, the cluster would start without the node that was meant.
-fn same_node(entries: &[PeerListEntry<'_>]) -> Option<WaitReason> {
-    let member = |entry: &PeerListEntry<'_>| entry.report.map(|report| report.member);
-    entries.iter().filter_map(member).find_map(|one| {
-        let at = entries.iter().filter(|entry| member(entry) == Some(one));
-        let at: Vec<String> = at.map(|entry| entry.address.to_owned()).collect();
-        (at.len() > 1).then_some(WaitReason::SameNode(one.id, at))
-    })
-}
-
-fn same_id(
-    local: Member,
-    local_address: &str,
-    entries: &[PeerListEntry<'_>],
-) -> Option<WaitReason> {
-    let known = entries.iter().filter_map(|entry| Some((entry.report?.member.id, entry.address)));
-    let known: Vec<(NodeId, &str)> = [(local.id, local_address)].into_iter().chain(known).collect();
-    known.iter().find_map(|(id, _)| {
-        let at: Vec<String> = known
-            .iter()
-            .filter(|(other, _)| other == id)
-            .map(|(_, address)| (*address).to_owned())
-            .collect();
-        (at.len() > 1).then_some(WaitReason::SameId(*id, at))
-    })
-}
-
-fn in_cluster(entries: &[PeerListEntry<'_>]) -> Option<WaitReason> {
-    entries.iter().find_map(|entry| {
-        let report = entry.report?;
-        Some(WaitReason::InCluster(report.member.id, entry.address.to_owned(), report.cluster?))
-    })
-}
-
-fn other_set(met: &BTreeSet<Member>, entries: &[PeerListEntry<'_>]) -> Option<WaitReason> {
-    entries.iter().find_map(|entry| {
-        let report = entry.report?;
-        let theirs: BTreeSet<Member> = report.met.iter().copied().collect();
-        let ids = || theirs.iter().map(|member| member.id).collect();
-        (theirs != *met)
-            .then(|| WaitReason::OtherSet(report.member.id, entry.address.to_owned(), ids()))
+/// Returns the first value that was found at more than one address, and those addresses.
+fn first_duplicate<'a, T: PartialEq>(
+    found: impl Iterator<Item = (T, &'a str)> + Clone,
+) -> Option<(T, Vec<String>)> {
+    found.clone().find_map(|(value, _)| {
+        let same = found.clone().filter(|(other, _)| *other == value);
+        let addresses: Vec<String> = same.map(|(_, at)| at.to_owned()).collect();
+        (addresses.len() > 1).then_some((value, addresses))
     })
 }
 
 #[cfg(test)]
 mod tests {
     use kvstore_core::types::Incarnation;
+    use kvstore_protocol::hello::PeerHello;
 
     use super::*;
+    use crate::server::peers::PeerEntry;
+    use crate::server::peers::tests::{hello, member};
 
-    fn member(id: u64) -> Member {
-        Member { id: NodeId(id), incarnation: Incarnation(id * 100) }
+    fn peer_list() -> [Dialler; 2] {
+        ["b:2", "c:3"].map(|at| Dialler::new(PeerEntry { node: None, address: at.to_owned() }))
     }
 
-    fn report(id: u64, met: &[u64]) -> Option<PeerReport> {
+    fn report(id: u64, met: &[u64]) -> Option<PeerHello> {
         let met = met.iter().map(|id| member(*id)).collect();
-        Some(PeerReport {
-            member: member(id),
-            address: String::new(),
-            key: None,
-            cluster: None,
-            met,
-            versions: VersionRange::SUPPORTED,
-        })
+        Some(PeerHello { cluster: None, met, ..hello(id, 1) })
     }
 
     /// Returns the bootstrap decision of the given node, with one `--peers` address per report.
-    fn decision(local: u64, reports: &[Option<PeerReport>]) -> Decision {
-        let addresses = ["b:2", "c:3"];
-        let entries: Vec<PeerListEntry<'_>> = reports
-            .iter()
-            .zip(addresses)
-            .map(|(report, address)| PeerListEntry {
-                address,
-                report: report.as_ref(),
-                last_error: None,
-            })
-            .collect();
-        decide(BootstrapNode { member: member(local), address: "a:1" }, &entries)
+    fn decision(local: u64, reports: &[Option<PeerHello>]) -> Result<BTreeSet<Member>, WaitReason> {
+        let mut entries = peer_list();
+        for (entry, report) in entries.iter_mut().zip(reports) {
+            entry.report.clone_from(report);
+        }
+        decide(member(local), "a:1", &entries.each_ref()[..reports.len()])
     }
 
-    fn waiting(local: u64, reports: &[Option<PeerReport>]) -> WaitReason {
-        match decision(local, reports) {
-            Decision::Wait(waiting) => waiting,
-            found => panic!("{found:?}"),
-        }
+    fn waiting(local: u64, reports: &[Option<PeerHello>]) -> WaitReason {
+        decision(local, reports).unwrap_err()
     }
 
     #[test]
     fn node_without_peers_bootstraps_alone() {
-        assert_eq!(decision(1, &[]), Decision::Bootstrap(vec![member(1)]));
+        assert_eq!(decision(1, &[]), Ok([member(1)].into()));
     }
 
     #[test]
     fn lowest_id_bootstraps_when_all_reports_agree() {
         let all = [report(2, &[1, 2, 3]), report(3, &[3, 2, 1])];
-        assert_eq!(decision(1, &all), Decision::Bootstrap(vec![member(1), member(2), member(3)]));
+        assert_eq!(decision(1, &all), Ok([member(1), member(2), member(3)].into()));
     }
 
     #[test]
@@ -377,12 +299,11 @@ mod tests {
             DialError::Rejected("b:2 rejected this node: id 1 is taken".to_owned(), None);
         let no_address = DialError::NoAddress("Name or service not known".to_owned());
         let said = |errors: [Option<&DialError>; 2]| {
-            let entry = |(address, last_error)| PeerListEntry { address, report: None, last_error };
-            let entries = ["b:2", "c:3"].into_iter().zip(errors).map(entry).collect::<Vec<_>>();
-            match decide(BootstrapNode { member: member(1), address: "a:1" }, &entries) {
-                Decision::Wait(waiting) => waiting.to_string(),
-                found => panic!("{found:?}"),
+            let mut entries = peer_list();
+            for (entry, error) in entries.iter_mut().zip(errors) {
+                entry.last_error = error.cloned();
             }
+            decide(member(1), "a:1", &entries.each_ref()).unwrap_err().to_string()
         };
         assert_eq!(said([None, Some(&rejection)]), "b:2 rejected this node: id 1 is taken");
         let missing = "no link yet to b:2, c:3 (Name or service not known); start the missing \
@@ -392,10 +313,7 @@ mod tests {
 
     #[test]
     fn id_used_twice_is_named_with_both_addresses() {
-        let twin = report(2, &[]).map(|twin| PeerReport {
-            member: Member { incarnation: Incarnation(7), ..twin.member },
-            ..twin
-        });
+        let twin = report(2, &[]).map(|twin| PeerHello { incarnation: Incarnation(7), ..twin });
         let other = waiting(1, &[report(2, &[]), twin]);
         assert_eq!(other, WaitReason::SameId(NodeId(2), vec!["b:2".to_owned(), "c:3".to_owned()]));
         let local = waiting(1, &[report(1, &[]), None]);

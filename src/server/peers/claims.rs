@@ -94,7 +94,7 @@ impl Peers {
         asked: &[DialNumber],
     ) -> Vec<ConnectionId> {
         let is_noted = self.book[entry].is_noted(member.id);
-        let is_expected = is_noted || self.book[entry].is_listed();
+        let is_expected = is_noted || self.book[entry].is_listed;
         let is_decided = |Claim { hello, since }: &Claim| {
             hello.member() == member
                 && asked.contains(&hello.dial)
@@ -126,7 +126,7 @@ impl Peers {
             let is_allowed = match book.elsewhere(view, member) {
                 AlternateAddresses::No => false,
                 AlternateAddresses::Listed => {
-                    dialler.is_listed()
+                    dialler.is_listed
                         || self
                             .claimants()
                             .any(|hello| says_so(hello) && book.may_follow(view, hello))
@@ -174,13 +174,12 @@ impl Peers {
             others => format!(" or {others} more"),
         };
         let moved_to = &hello.advertise;
-        let noted = view.membership().record(id).map(|record| &record.address);
+        let noted = view.membership.record(id).map(|record| &record.address);
         let why = if noted.is_some_and(|noted| !noted.is_empty() && noted != moved_to) {
-            let hint = match view.has_leader {
-                true => format!("update its address to {moved_to} through another member"),
-                false => format!(
-                    "restart nodes {local} and {id} with the new addresses in their peer lists"
-                ),
+            let hint = if view.has_leader {
+                format!("update its address to {moved_to} through another member")
+            } else {
+                format!("restart nodes {local} and {id} with the new addresses in their peer lists")
             };
             format!(
                 "it advertises {moved_to}, but its recorded address {first} does not respond; if \

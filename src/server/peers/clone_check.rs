@@ -15,11 +15,12 @@ use super::dialler::Dialler;
 /// in `--peers` does not respond. A node with the same identity could be running there.
 const CLONE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether this node runs on a cloned data directory.
+/// The state of the check for whether this node runs on a clone of another node's data directory.
+/// The node must not become leader until that is ruled out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum CloneSuspicion {
+pub(super) enum CloneCheck {
     /// There is no sign that this node's data directory is a clone.
-    None,
+    Clear,
     /// This node's data directory may be a clone. The check continues until this deadline at the
     /// latest.
     Until(Instant),
@@ -27,24 +28,16 @@ enum CloneSuspicion {
     Confirmed,
 }
 
-/// Checks whether this node runs on a clone of another node's data directory. The node must not
-/// become leader until that is ruled out.
-#[derive(Debug)]
-pub(super) struct CloneCheck {
-    doubt: CloneSuspicion,
-}
-
 impl CloneCheck {
-    pub(super) fn new() -> Self {
-        Self { doubt: CloneSuspicion::None }
-    }
-
     /// Starts the clone check if this node is the only voter. If the node has moved, adds its
     /// previous address to `book`, so that the original is found if it is still running there.
     pub(super) fn start(&mut self, now: Instant, view: &ClusterView, book: &mut AddressBook) {
+        if !view.is_only_voter() {
+            return;
+        }
         let node = view.local_id();
         let advertise = view.local_address();
-        let Some(record) = view.membership().record(node).filter(|_| view.is_only_voter()) else {
+        let Some(record) = view.membership.record(node) else {
             return;
         };
         let address = &record.address;
@@ -55,36 +48,27 @@ impl CloneCheck {
             );
             book.find_or_list(address);
         }
-        self.doubt = CloneSuspicion::Until(now + CLONE_CHECK_TIMEOUT);
+        *self = Self::Until(now + CLONE_CHECK_TIMEOUT);
     }
 
     /// Returns whether this node may run on a cloned data directory. Stops the check once it has
     /// timed out, or every address in `--peers` has responded or refused the connection.
     pub(super) fn may_be_clone(&mut self, now: Instant, book: &AddressBook) -> bool {
         let is_open = |dialler: &Dialler| {
-            dialler.is_listed()
-                && matches!(dialler.seen(), ProbeResult::Unknown | ProbeResult::NoResponse)
+            dialler.is_listed
+                && matches!(dialler.seen, ProbeResult::Unknown | ProbeResult::NoResponse)
         };
-        if matches!(self.doubt, CloneSuspicion::Until(until) if until <= now || !book.iter().any(is_open))
+        if let Self::Until(until) = *self
+            && (until <= now || !book.iter().any(is_open))
         {
-            self.doubt = CloneSuspicion::None;
+            *self = Self::Clear;
         }
-        self.doubt != CloneSuspicion::None
+        *self != Self::Clear
     }
 
     /// Returns whether this node is still checking that its data directory is not a clone.
     pub(super) fn is_in_doubt(&self) -> bool {
-        matches!(self.doubt, CloneSuspicion::Until(_))
-    }
-
-    /// Returns whether a member has rejected this node because its data directory is an outdated
-    /// clone.
-    pub(super) fn is_confirmed(&self) -> bool {
-        self.doubt == CloneSuspicion::Confirmed
-    }
-
-    pub(super) fn confirm(&mut self) {
-        self.doubt = CloneSuspicion::Confirmed;
+        matches!(self, Self::Until(_))
     }
 
     /// Extends the clone check after an unverified node has rejected this node's data directory as
@@ -94,9 +78,9 @@ impl CloneCheck {
     /// their rejections. Instead of exiting, it delays its first election until
     /// [`CLONE_CHECK_TIMEOUT`] after the last one.
     pub(super) fn extend_doubt(&mut self, now: Instant, dialler: &mut Dialler) {
-        if self.is_in_doubt() && dialler.is_listed() {
-            dialler.replace_seen(ProbeResult::Unknown);
-            self.doubt = CloneSuspicion::Until(now + CLONE_CHECK_TIMEOUT);
+        if self.is_in_doubt() && dialler.is_listed {
+            dialler.seen = ProbeResult::Unknown;
+            *self = Self::Until(now + CLONE_CHECK_TIMEOUT);
         }
     }
 

@@ -34,10 +34,16 @@ pub struct LocalIdentity {
 
 /// This node's identity and what its replica knows about the cluster. Every decision on whether to
 /// trust another node is based on this view.
+///
+/// Invariants:
+///
+/// * While there is a leader, `introduced` and `self_introduced` are empty, so that only the
+///   membership decides which keys and addresses are trusted.
+/// * `self_introduced` has at most [`MAX_MEMBERS`] records.
 #[derive(Debug)]
 pub(super) struct ClusterView {
-    identity: LocalIdentity,
-    membership: MembershipView,
+    pub(super) identity: LocalIdentity,
+    pub(super) membership: MembershipView,
     /// Whether this node knows of a current leader.
     pub(super) has_leader: bool,
     /// The records from other members' configurations that this node relies on (see
@@ -66,10 +72,6 @@ impl ClusterView {
         }
     }
 
-    pub(super) fn identity(&self) -> &LocalIdentity {
-        &self.identity
-    }
-
     pub(super) fn local_id(&self) -> NodeId {
         self.identity.node
     }
@@ -81,10 +83,6 @@ impl ClusterView {
     /// Returns the `HOST:PORT` that this node advertises.
     pub(super) fn local_address(&self) -> &str {
         &self.identity.advertise
-    }
-
-    pub(super) fn membership(&self) -> &MembershipView {
-        &self.membership
     }
 
     /// Returns whether this node belongs to a cluster and has at least one log entry.
@@ -184,14 +182,6 @@ impl ClusterView {
         previous
     }
 
-    pub(super) fn set_last_index(&mut self, last_index: LogIndex) {
-        self.identity.last_index = last_index;
-    }
-
-    pub(super) fn set_committed(&mut self, committed: LogIndex) {
-        self.membership.committed = committed;
-    }
-
     pub(super) fn raise_high_water_mark(&mut self, member: Member, high_water_mark: HighWaterMark) {
         self.high_water_mark.entry(member).or_default().raise_to(high_water_mark);
     }
@@ -271,21 +261,20 @@ impl ClusterView {
     /// committed set of voters in its hello.
     pub(super) fn check_history(&self, hello: &PeerHello) -> Result<(), Reject> {
         let local = self.local_member();
-        let cluster = self.membership.join_record.map(|join_record| join_record.cluster);
-        let theirs = hello
-            .committed_voters
-            .as_ref()
-            .filter(|_| cluster.is_some() && hello.cluster == cluster);
-        let Some(theirs) = theirs.filter(|theirs| self.membership.contradicts(local, theirs))
+        let (Some(ours), Some(theirs)) = (self.membership.join_record, &hello.committed_voters)
         else {
             return Ok(());
         };
-        let advice = match self.membership.is_only_voter(local) {
-            true => format!(
+        if hello.cluster != Some(ours.cluster) || !self.membership.contradicts(local, theirs) {
+            return Ok(());
+        }
+        let advice = if self.is_only_voter() {
+            format!(
                 "If the directory of node {local} is an old copy, stop node {local} immediately, \
                  move the directory aside and replace the member"
-            ),
-            false => "Stop the node whose directory is an old copy".to_owned(),
+            )
+        } else {
+            "Stop the node whose directory is an old copy".to_owned()
         };
         let message = format!(
             "the logs of nodes {local} and {} have diverged: they have different voters at index \
@@ -297,19 +286,30 @@ impl ClusterView {
 
     /// Rejects a node that does not support this cluster's version.
     pub(super) fn check_cluster_version(&self, hello: &PeerHello) -> Result<(), Reject> {
-        // Check the cluster version of every configuration, committed or not. If neither node has a
-        // cluster, check the version at which they would bootstrap one.
-        let bootstrap = self.identity.versions.highest.min(hello.versions.highest);
-        let versions = self.membership.configurations.iter().map(|all| all.cluster_version);
-        let mut versions =
-            versions.chain((!self.is_member() && hello.cluster.is_none()).then_some(bootstrap));
-        versions.try_for_each(|cluster_version| hello.versions.check(cluster_version)).map_err(
-            |error| {
-                Reject::new(
-                    RejectReason::ClusterVersion,
-                    format!("node {} cannot take part: {error}", hello.node),
-                )
-            },
-        )
+        let check = |version| {
+            hello.versions.check(version).map_err(|error| {
+                let message = format!("node {} cannot take part: {error}", hello.node);
+                Reject::new(RejectReason::ClusterVersion, message)
+            })
+        };
+        // Check the cluster version of every configuration, committed or not.
+        for configuration in &self.membership.configurations {
+            check(configuration.cluster_version)?;
+        }
+        // If neither node has a cluster, check the version at which they would bootstrap one.
+        if !self.is_member() && hello.cluster.is_none() {
+            check(self.identity.versions.highest.min(hello.versions.highest))?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl ClusterView {
+    /// Asserts the invariants that are listed on the struct.
+    pub(super) fn check_invariants(&self) {
+        let has_introductions = !self.introduced.is_empty() || !self.self_introduced.is_empty();
+        assert!(!(self.has_leader && has_introductions), "introductions count despite a leader");
+        assert!(self.self_introduced.len() <= MAX_MEMBERS, "too many nodes introduced themselves");
     }
 }

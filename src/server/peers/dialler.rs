@@ -24,7 +24,6 @@ use rand::rngs::StdRng;
 
 use super::PeerEntry;
 use super::addresses::{Addresses, ProbeResult};
-use super::bootstrap::PeerReport;
 use super::dial_back::DialBackQueue;
 
 /// The timeout for a TCP connect. The operating system's default is minutes.
@@ -93,26 +92,26 @@ pub(super) struct Dialler {
     /// The entry's address, and the node that is expected there.
     entry: PeerEntry,
     /// Whether the address is in `--peers`.
-    is_listed: bool,
+    pub(super) is_listed: bool,
     /// The members that the log records at this address. There can be several while the address
     /// passes from one member to another.
     noted: Vec<NodeId>,
     /// The socket addresses that the entry resolves to.
-    addresses: Addresses,
+    pub(super) addresses: Addresses,
 
     /// The node that last responded at this address.
     node: Option<Member>,
     /// Whether the latest link to `node` went through another entry. If so, a refused connection
     /// here does not prove that `node` has exited.
-    is_linked_elsewhere: bool,
+    pub(super) is_linked_elsewhere: bool,
     /// The result of the latest dial or dial-back.
-    seen: ProbeResult,
-    /// The bootstrap state that the remote node reported. It is kept only while that node is
-    /// connected and this node has no cluster.
-    report: Option<PeerReport>,
+    pub(super) seen: ProbeResult,
+    /// The hello in which the remote node reported its bootstrap state, in response to a dial. It
+    /// is kept only while that node is connected and this node has no cluster.
+    pub(super) report: Option<PeerHello>,
     /// Why connecting to this address failed, such as a rejection or a DNS error. `None` if no
     /// specific cause is known.
-    last_error: Option<DialError>,
+    pub(super) last_error: Option<DialError>,
 
     state: DialState,
     /// The current outgoing connection to this address. It is kept after the handshake, for as long
@@ -190,10 +189,6 @@ impl Dialler {
         self.entry.node
     }
 
-    pub(super) fn is_listed(&self) -> bool {
-        self.is_listed
-    }
-
     pub(super) fn noted(&self) -> &[NodeId] {
         &self.noted
     }
@@ -230,28 +225,14 @@ impl Dialler {
         }
     }
 
-    pub(super) fn addresses(&self) -> &Addresses {
-        &self.addresses
-    }
-
-    /// Marks a DNS lookup of the entry's host name as started if one is due. Returns whether the
-    /// caller must perform it.
-    pub(super) fn begin_look_up(&mut self, now: Instant) -> bool {
-        self.addresses.begin_look_up(now)
-    }
-
     /// Stores the result of a DNS lookup. Returns whether it contains a new address, which is worth
     /// dialling.
     pub(super) fn on_looked_up(&mut self, found: Result<Vec<SocketAddr>, String>) -> bool {
-        let (found, error) = match found {
-            Ok(found) => (found, None),
-            Err(error) => (Vec::new(), Some(error)),
-        };
-        let has_new = self.addresses.on_looked_up(found);
+        let has_new = self.addresses.on_looked_up(found.clone().unwrap_or_default());
         if self.addresses.is_known() {
             self.last_error.take_if(|error| has_new || matches!(error, DialError::NoAddress(_)));
         } else {
-            self.last_error = error.map(DialError::NoAddress);
+            self.last_error = found.err().map(DialError::NoAddress);
         }
         if has_new && self.state == DialState::Local {
             self.state = DialState::Waiting;
@@ -269,16 +250,11 @@ impl Dialler {
     /// Returns the node that last responded at the socket address of the current dial. Returns
     /// `None` if the name now resolves to a different address.
     pub(super) fn found(&self) -> Option<Member> {
-        self.node.filter(|_| self.dial.map(|dial| dial.address) == self.addresses.answered())
-    }
-
-    pub(super) fn is_linked_elsewhere(&self) -> bool {
-        self.is_linked_elsewhere
-    }
-
-    /// Records that the link to this entry's node goes through another entry.
-    pub(super) fn on_linked_elsewhere(&mut self) {
-        self.is_linked_elsewhere = true;
+        if self.dial.map(|dial| dial.address) == self.addresses.answered() {
+            self.node
+        } else {
+            None
+        }
     }
 
     /// Records that a member responded at this address, although the log has another address for
@@ -310,34 +286,10 @@ impl Dialler {
         self.is_linked_elsewhere &= self.node != Some(node);
     }
 
-    pub(super) fn seen(&self) -> ProbeResult {
-        self.seen
-    }
-
-    /// Records the result of a dial or dial-back, and returns the previous one.
-    pub(super) fn replace_seen(&mut self, seen: ProbeResult) -> ProbeResult {
-        std::mem::replace(&mut self.seen, seen)
-    }
-
-    pub(super) fn report(&self) -> Option<&PeerReport> {
-        self.report.as_ref()
-    }
-
-    pub(super) fn set_report(&mut self, hello: &PeerHello) {
-        let PeerHello { cluster, met, advertise, versions, key, .. } = hello.clone();
-        self.report = Some(PeerReport {
-            member: hello.member(),
-            address: advertise,
-            cluster,
-            met,
-            versions,
-            key,
-        });
-    }
-
     /// Updates the stored bootstrap report from `hello`, if both come from the same node.
     pub(super) fn update_report(&mut self, hello: &PeerHello) {
-        if let Some(report) = self.report.as_mut().filter(|report| report.member == hello.member())
+        if let Some(report) = &mut self.report
+            && report.member() == hello.member()
         {
             report.cluster = hello.cluster;
             report.met.clone_from(&hello.met);
@@ -358,10 +310,6 @@ impl Dialler {
     /// connected since.
     pub(super) fn is_rejected(&self) -> bool {
         matches!(self.last_error, Some(DialError::Rejected(..))) && self.state != DialState::Resting
-    }
-
-    pub(super) fn last_error(&self) -> Option<&DialError> {
-        self.last_error.as_ref()
     }
 
     /// Stores `line` as the reason why the current dial was rejected. A known ID mismatch in
@@ -432,7 +380,9 @@ impl Dialler {
     /// Records that this node has dialled itself, if `number` is the number of this entry's current
     /// dial.
     pub(super) fn on_loopback(&mut self, number: DialNumber) {
-        if let Some(dial) = self.dial.as_mut().filter(|dial| dial.number == number) {
+        if let Some(dial) = &mut self.dial
+            && dial.number == number
+        {
             dial.leads_here = true;
         }
     }
@@ -563,36 +513,9 @@ impl Dialler {
     }
 }
 
-// Dial-backs. They share the entry's socket addresses with its dials.
-impl Dialler {
-    /// Requests a dial-back to this entry, and returns the delay before it may start. See
-    /// [`DialBackQueue::begin`].
-    pub(super) fn begin_dial_back(&mut self, now: Instant, pause: Duration) -> Option<Duration> {
-        self.dial_back_queue.begin(now, pause, &self.addresses)
-    }
-
-    /// Picks the socket address for the next dial-back. See [`DialBackQueue::next_address`].
-    pub(super) fn next_dial_back_address(&mut self) -> SocketAddr {
-        self.dial_back_queue.next_address(&self.addresses)
-    }
-
-    /// Returns whether `member` is the invited node that is expected at this address. See
-    /// [`DialBackQueue::take_invited`].
-    pub(super) fn take_invited(&mut self, member: Member) -> bool {
-        self.dial_back_queue.take_invited(member, &self.addresses)
-    }
-
-    /// Finishes the current dial-back, and returns how it failed if no address responded. See
-    /// [`DialBackQueue::on_ended`].
-    pub(super) fn on_dial_back_ended(&mut self, is_refused: bool) -> Option<ProbeResult> {
-        self.dial_back_queue.on_ended(is_refused, &self.addresses)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use kvstore_core::types::Incarnation;
-    use kvstore_core::wire::cluster_version::VersionRange;
     use rand::SeedableRng;
 
     use super::*;
@@ -738,17 +661,7 @@ mod tests {
     #[test]
     fn report_is_cleared_on_link_loss_and_rejection_on_the_next_failure() {
         let (mut dialler, mut jitter) = linked();
-        let member = MEMBER;
-        let met = vec![member];
-        let versions = VersionRange::SUPPORTED;
-        dialler.report = Some(PeerReport {
-            member,
-            address: String::new(),
-            cluster: None,
-            met,
-            versions,
-            key: None,
-        });
+        dialler.report = Some(crate::server::peers::tests::hello(2, 1));
         dialler.on_link_lost(true);
         assert!(dialler.report.is_none(), "the report is discarded with the link");
         dialler.on_dial(DIAL);

@@ -29,8 +29,8 @@ impl Peers {
     pub fn on_dial_timer(&mut self, now: Instant, entry: usize) {
         let dialler = &self.book[entry];
         let linked = dialler.node().is_some_and(|node| self.links.is_linked(node));
-        let met = self.is_member() || dialler.report().is_some();
-        if linked && met && !(dialler.is_linked_elsewhere() && self.has_unlinked_member_at(entry)) {
+        let met = self.is_member() || dialler.report.is_some();
+        if linked && met && !(dialler.is_linked_elsewhere && self.has_unlinked_member_at(entry)) {
             self.book[entry].rest();
         } else if !self.is_worth_a_dial(entry) {
             self.effects.push(Effect::DialAfter(entry, IDLE_PAUSE));
@@ -56,8 +56,8 @@ impl Peers {
             }
             let has_new = dialler.on_looked_up(found.clone());
             let is_waiting = dialler.is_waiting();
-            let is_known = dialler.addresses().is_known();
-            if !is_known && !dialler.addresses().is_looked_up() {
+            let is_known = dialler.addresses.is_known();
+            if !is_known && !dialler.addresses.is_looked_up() {
                 // The name does not resolve, so stop looking for an invited node there. If that
                 // node is still running, its next hello restarts the search.
                 dialler.dial_back_queue.invited = None;
@@ -70,8 +70,18 @@ impl Peers {
         }
     }
 
+    /// Returns whether `entry` has a socket address. It may have none despite an [`Effect::Dial`],
+    /// if it was reused for a host name while that effect was queued. The result of the name's
+    /// lookup then starts the dial.
+    pub fn can_dial(&self, entry: usize) -> bool {
+        self.book[entry].addresses.is_known()
+    }
+
     /// Records that a dial of `entry` starts on `connection`. Returns the socket address to connect
     /// to.
+    ///
+    /// # Panics
+    /// Panics unless [`Self::can_dial`] is true of `entry`.
     pub fn on_dial(&mut self, entry: usize, connection: ConnectionId) -> SocketAddr {
         let number = DialNumber(self.random.random_range(1..=u64::MAX));
         let address = self.book[entry].next_address();
@@ -110,7 +120,7 @@ impl Peers {
         // A refused connection proves that a node has exited only if that node was seen at this
         // exact socket address.
         if failure == DialFailure::ConnectionRefused
-            && !dialler.is_linked_elsewhere()
+            && !dialler.is_linked_elsewhere
             && let Some(node) = dialler.found()
         {
             self.links.on_connection_refused(node, &mut self.effects);
@@ -146,9 +156,9 @@ impl Peers {
                 && self.book.elsewhere(&self.view, member) > AlternateAddresses::No
         };
         let needs_list = self.clone_check.is_in_doubt()
-            || self.view.membership().members().any(is_sought)
+            || self.view.membership.members().any(is_sought)
             || self.book.is_cut_off(&self.view);
-        !self.is_member() || dialler.has_logged_member() || dialler.is_listed() && needs_list
+        !self.is_member() || dialler.has_logged_member() || dialler.is_listed && needs_list
     }
 
     /// Returns whether the log records a member at `entry`'s address that is not connected to this
@@ -163,7 +173,8 @@ impl Peers {
     /// Results from before the bootstrap are ignored. A node that had simply not started yet must
     /// not count as having moved, or a clone of it would be trusted later.
     pub(super) fn on_seen(&mut self, now: Instant, entry: usize, seen: ProbeResult) {
-        if self.is_member() && self.book[entry].replace_seen(seen) != seen {
+        if self.is_member() && self.book[entry].seen != seen {
+            self.book[entry].seen = seen;
             for id in self.book[entry].noted().to_vec() {
                 self.look_elsewhere(now, id);
             }
@@ -199,7 +210,7 @@ impl Peers {
     /// addresses of its host name.
     pub(super) fn request_dial_back(&mut self, now: Instant, entry: usize) {
         let dialler = &self.book[entry];
-        let membership = self.view.membership();
+        let membership = &self.view.membership;
         let is_invited =
             dialler.dial_back_queue.invited.is_some_and(|member| membership.awaits(member));
         let pause = if is_invited || self.claimed_at(entry).next().is_some() {
@@ -231,7 +242,7 @@ impl Peers {
     /// address.
     pub(super) fn check_new_addresses(&mut self, now: Instant) {
         let moved: Vec<PeerHello> =
-            self.links.with_new_address(self.view.membership()).cloned().collect();
+            self.links.with_new_address(&self.view.membership).cloned().collect();
         for hello in moved {
             if let Some(entry) = self.book.entry_of_claimed(&hello) {
                 self.request_dial_back(now, entry);
@@ -248,14 +259,14 @@ impl Peers {
         let may_come = self.is_member()
             && hello.cluster.is_none()
             && self.view.check_cluster_version(hello).is_ok();
-        if !may_come || !self.view.membership().awaits(member) {
+        if !may_come || !self.view.membership.awaits(member) {
             return;
         }
-        let entry =
-            match self.view.membership().record(member.id).and_then(MemberRecord::invited_at) {
-                Some(address) => self.book.find(address),
-                None => self.book.entry_of_claimed(hello),
-            };
+        let entry = match self.view.membership.record(member.id).and_then(MemberRecord::invited_at)
+        {
+            Some(address) => self.book.find(address),
+            None => self.book.entry_of_claimed(hello),
+        };
         if let Some(entry) = entry {
             self.book[entry].dial_back_queue.invited = Some(member);
             self.request_dial_back(now, entry);
@@ -277,7 +288,8 @@ impl Peers {
     /// # Panics
     /// Panics if the entry has no known address.
     pub fn on_dial_back_started(&mut self, entry: usize) -> SocketAddr {
-        self.book[entry].next_dial_back_address()
+        let dialler = &mut self.book[entry];
+        dialler.dial_back_queue.next_address(&dialler.addresses)
     }
 
     /// Builds the dial-back request for `entry` once its connection is established.
@@ -304,32 +316,27 @@ impl Peers {
         let tried = dial_back_queue.last_tried();
         let Some(asked) = dial_back_queue.on_response(member) else { return };
         if let Some(invited) = &mut dial_back_queue.invited
-            && self
-                .view
-                .membership()
-                .record(invited.id)
-                .and_then(MemberRecord::invited_at)
-                .is_some()
+            && self.view.membership.record(invited.id).and_then(MemberRecord::invited_at).is_some()
         {
             // The address decides which directory joins. Otherwise forged hellos could keep the
             // invited node out.
             invited.incarnation = member.incarnation;
         }
         self.on_seen(now, entry, ProbeResult::Node(member));
-        self.links.on_found_at(
-            self.book[entry].address(),
-            member,
-            response.boot,
-            &mut self.effects,
-        );
-        if self.book[entry].take_invited(member) && self.view.membership().awaits(member) {
+        let dialler = &mut self.book[entry];
+        self.links.on_found_at(dialler.address(), member, response.boot, &mut self.effects);
+        if dialler.dial_back_queue.take_invited(member, &dialler.addresses)
+            && self.view.membership.awaits(member)
+        {
             self.effects.push(Effect::JoinRequest(JoinRequest {
                 member,
                 address: self.address(entry).to_owned(),
             }));
         }
         let decided = self.claims_decided_by(entry, member, &asked);
-        if let Some(address) = tried.filter(|_| !decided.is_empty()) {
+        if let Some(address) = tried
+            && !decided.is_empty()
+        {
             self.book.note_link_entry(entry, member);
             let mut hellos = decided.iter().map(|connection| &self.claims[connection].hello);
             let is_new =
@@ -353,8 +360,10 @@ impl Peers {
         let hello =
             self.claims.remove(&connection).expect("the connection is awaiting verification").hello;
         let has_restarted = hello.boot < response.boot;
-        let is_duplicate =
-            self.links.hello_of(hello.member()).is_some_and(|link| link.boot == hello.boot);
+        let is_duplicate = self
+            .links
+            .link_with_hello(hello.member())
+            .is_some_and(|(_, link)| link.boot == hello.boot);
         if hello.boot == response.boot && response.dials.contains(&hello.dial) {
             self.on_confirmed(now, entry, connection, hello);
         } else if has_restarted || is_duplicate {
@@ -370,7 +379,8 @@ impl Peers {
     /// Handles the end of a dial-back to `entry`, with or without a response. `is_refused` is
     /// whether the connection was refused.
     pub fn on_dial_back_ended(&mut self, now: Instant, entry: usize, is_refused: bool) {
-        if let Some(seen) = self.book[entry].on_dial_back_ended(is_refused) {
+        let dialler = &mut self.book[entry];
+        if let Some(seen) = dialler.dial_back_queue.on_ended(is_refused, &dialler.addresses) {
             self.on_seen(now, entry, seen);
         }
         self.request_dial_back(now, entry);

@@ -11,8 +11,9 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::address_book::AddressBook;
-use super::bootstrap::{self, BootstrapNode, Decision, Veto, WaitReason};
+use super::bootstrap::{self, Veto, WaitReason};
 use super::cluster_view::ClusterView;
+use super::dialler::Dialler;
 
 /// How long a new node waits before it may bootstrap, as a multiple of the longest redial pause.
 ///
@@ -69,11 +70,12 @@ impl Discovery {
         view: &ClusterView,
         hello: &PeerHello,
     ) -> bool {
+        let Some(cluster) = hello.cluster else { return false };
         // Ignore a sender with no durable log entry. It may still lose its cluster in a crash, and
         // the nodes must then be able to bootstrap again.
-        let Some(cluster) = hello.cluster.filter(|_| hello.last_index > LogIndex::ZERO) else {
+        if hello.last_index == LogIndex::ZERO {
             return false;
-        };
+        }
         let is_new = !view.is_member() && matches!(self.veto, None | Some(Veto::Delay(_)));
         if is_new {
             self.veto = Some(Veto::Dialled(hello.node, cluster));
@@ -118,7 +120,7 @@ impl Discovery {
         if view.is_member() || self.has_bootstrapped {
             return None;
         }
-        let Decision::Bootstrap(members) = self.decision(view, book) else { return None };
+        let members = self.decision(view, book).ok()?;
         self.has_bootstrapped = true;
         let cluster = self.cluster.unwrap_or_else(|| ClusterId(random.random()));
         let version = common_cluster_version(view, book);
@@ -140,45 +142,37 @@ impl Discovery {
         if view.has_joined() {
             return Some(WaitReason::Joined);
         }
-        match self.decision(view, book) {
-            Decision::Wait(waiting) => Some(waiting),
-            Decision::Bootstrap(_) => None,
-        }
+        self.decision(view, book).err()
     }
 
-    fn decision(&self, view: &ClusterView, book: &AddressBook) -> Decision {
-        let local = BootstrapNode { member: view.local_member(), address: view.local_address() };
-        match (bootstrap::decide(local, &entries(book)), self.veto) {
+    /// Returns the members of the cluster that this node bootstraps now, or why it waits.
+    fn decision(
+        &self,
+        view: &ClusterView,
+        book: &AddressBook,
+    ) -> Result<BTreeSet<Member>, WaitReason> {
+        let decision = bootstrap::decide(view.local_member(), view.local_address(), &entries(book));
+        match (decision, self.veto) {
             // A host name in `--peers` may point to this node by mistake, perhaps temporarily, and
             // that must not start a single-node cluster. With more nodes, their differing reports
             // reveal the mistake.
-            (Decision::Bootstrap(members), _)
-                if members.len() == 1 && !aliases(view, book).is_empty() =>
-            {
-                Decision::Wait(WaitReason::Alone(aliases(view, book)))
+            (Ok(members), _) if members.len() == 1 && !aliases(view, book).is_empty() => {
+                Err(WaitReason::Alone(aliases(view, book)))
             }
             // While a `Veto` forbids the bootstrap, report it in place of the wait reasons
             // `Bootstrapper` and `OtherSet`. Keep any other wait reason, because it shows the
             // operator what to fix.
-            (
-                Decision::Bootstrap(_)
-                | Decision::Wait(WaitReason::Bootstrapper(_) | WaitReason::OtherSet(..)),
-                Some(veto),
-            ) => Decision::Wait(WaitReason::Veto(veto)),
+            (Ok(_) | Err(WaitReason::Bootstrapper(_) | WaitReason::OtherSet(..)), Some(veto)) => {
+                Err(WaitReason::Veto(veto))
+            }
             (decision, _) => decision,
         }
     }
 }
 
-fn entries(book: &AddressBook) -> Vec<bootstrap::PeerListEntry<'_>> {
-    let others = book.iter().filter(|dialler| dialler.is_listed() && !dialler.is_local());
-    others
-        .map(|dialler| bootstrap::PeerListEntry {
-            address: dialler.address(),
-            report: dialler.report(),
-            last_error: dialler.last_error(),
-        })
-        .collect()
+/// Returns the entries of `--peers` that do not lead back to this node.
+fn entries(book: &AddressBook) -> Vec<&Dialler> {
+    book.iter().filter(|dialler| dialler.is_listed && !dialler.is_local()).collect()
 }
 
 /// Returns the addresses that lead back to this node but differ from its advertised address.
@@ -192,7 +186,7 @@ fn aliases(view: &ClusterView, book: &AddressBook) -> Vec<String> {
 fn common_cluster_version(view: &ClusterView, book: &AddressBook) -> u32 {
     book.reports()
         .map(|report| report.versions.highest)
-        .fold(view.identity().versions.highest, u32::min)
+        .fold(view.identity.versions.highest, u32::min)
 }
 
 /// Returns the record of `member` in the first configuration. `member` is this node or one that it
@@ -203,9 +197,9 @@ fn first_record(
     member: Member,
     cluster_version: u32,
 ) -> MemberRecord {
-    let (address, key) = match book.reports().find(|report| report.member == member) {
-        Some(report) => (report.address.clone(), report.key),
-        None => (view.local_address().to_owned(), Some(view.identity().key.public())),
+    let (address, key) = match book.reports().find(|report| report.member() == member) {
+        Some(report) => (report.advertise.clone(), report.key),
+        None => (view.local_address().to_owned(), Some(view.identity.key.public())),
     };
     MemberRecord {
         directory: Some(member.incarnation),

@@ -10,6 +10,7 @@ use kvstore_net::ConnectionId;
 use kvstore_protocol::hello::{DialNumber, PeerHello, Reject, RejectReason};
 
 use super::addresses::ProbeResult;
+use super::clone_check::CloneCheck;
 use super::dialler::min_pause;
 use super::dialling::LOCAL_NAME_LOOKUP_PERIOD;
 use super::link_table::EstablishedConnection;
@@ -60,7 +61,11 @@ impl Peers {
         self.exit_if_proven_stale(entry, &hello);
         self.may_link(Some(entry), &hello)?;
         self.book.check_place(&self.view, entry, &hello)?;
-        self.book.learn(&self.view, entry, &hello);
+        self.book.note_link_entry(entry, hello.member());
+        self.book[entry].on_handshake(hello.member());
+        if !self.is_member() {
+            self.book[entry].report = Some(hello.clone());
+        }
         let dial = self.book[entry].dial();
         if dial.is_some_and(|dial| dial.is_outdated) {
             self.effects.push(Effect::Hello(connection));
@@ -70,7 +75,7 @@ impl Peers {
         self.accept(
             now,
             connection,
-            EstablishedConnection::new(hello, Some(entry), is_address_verified, now),
+            EstablishedConnection::new(hello, true, is_address_verified, now),
         );
         Ok(())
     }
@@ -86,7 +91,7 @@ impl Peers {
         // If no known member is left to introduce a newer one, its hello is the only way to learn
         // its address. The same holds if the member that vouches for it lags too.
         let is_vouched_for =
-            !self.view.has_leader && self.view.membership().vouched.contains(&hello.member());
+            !self.view.has_leader && self.view.membership.vouched.contains(&hello.member());
         if self.is_member()
             && (is_vouched_for || self.book.is_cut_off(&self.view))
             && link_rules::belongs(&self.view, &self.book, &hello).is_ok()
@@ -123,7 +128,7 @@ impl Peers {
         self.accept(
             now,
             connection,
-            EstablishedConnection::new(hello, None, is_address_verified, now),
+            EstablishedConnection::new(hello, false, is_address_verified, now),
         );
         // Only nodes that this node has dialled count towards a bootstrap, so dial now instead of
         // waiting for the timer.
@@ -145,7 +150,8 @@ impl Peers {
         connection: ConnectionId,
         hello: &PeerHello,
     ) -> Result<(), Reject> {
-        self.links.update_hello(connection, hello)?.belongs(&self.view, &self.book)?;
+        self.links.update_hello(connection, hello)?;
+        link_rules::belongs(&self.view, &self.book, hello)?;
         self.book.learn_again(hello);
         self.send_join_accepts();
         self.bootstrap_if_ready();
@@ -169,7 +175,9 @@ impl Peers {
             // Respond, so that the dialling end learns that it has reached itself. Then close the
             // connection, because the sender could also be an attacker that replays this node's
             // hello endlessly.
-            self.book.on_loopback(hello.dial);
+            for dialler in &mut self.book.diallers {
+                dialler.on_loopback(hello.dial);
+            }
             self.effects.extend([Effect::Hello(connection), Effect::Close(connection)]);
             return Ok(());
         };
@@ -185,12 +193,13 @@ impl Peers {
         // A stale DNS record can lead to this node if it has taken over another node's IP address.
         // That node may have data, so a bootstrap must still wait for it.
         link_rules::check_listed_id(&self.view, &self.book[entry], self.view.local_id())?;
-        self.effects
-            .extend(self.clone_check.twin_error(&self.view, &self.book[entry]).map(Effect::Exit));
+        if let Some(error) = self.clone_check.twin_error(&self.view, &self.book[entry]) {
+            self.effects.push(Effect::Exit(error));
+        }
         self.book.end_dial(connection);
         self.book[entry].on_reached_self();
         self.on_seen(now, entry, ProbeResult::Node(self.view.local_member()));
-        if self.book[entry].addresses().is_name() {
+        if self.book[entry].addresses.is_name() {
             self.effects.push(Effect::DialAfter(entry, LOCAL_NAME_LOOKUP_PERIOD));
         }
         self.effects.push(Effect::Close(connection));
@@ -211,7 +220,7 @@ impl Peers {
         let node = handshaken.member();
         self.links.insert(connection, handshaken);
         self.choose_link(node);
-        self.introduce([node]);
+        self.introduce(node);
         self.report_keys();
         self.check_new_addresses(now);
         self.send_join_accepts();
@@ -277,11 +286,13 @@ impl Peers {
         if rejections::is_about_stale_directory(rejection) {
             if is_verified {
                 self.on_rejected_as_stale(rejection.line());
-            } else if let Some(entry) = entry.filter(|_| sender.is_some()) {
+            } else if let Some(entry) = entry
+                && sender.is_some()
+            {
                 self.clone_check.extend_doubt(now, &mut self.book[entry]);
             }
         }
-        rejections::removal(&self.view, rejection).filter(|_| is_verified)
+        if is_verified { rejections::removal(&self.view, rejection) } else { None }
     }
 
     /// Makes this node exit if `hello` proves that the local data directory is outdated. The proof
@@ -302,11 +313,11 @@ impl Peers {
     /// majority with nodes that are unaware of the problem, such as other clones. A sole voter
     /// could lead alone, so it exits.
     pub(super) fn on_rejected_as_stale(&mut self, line: String) {
-        self.clone_check.confirm();
+        self.clone_check = CloneCheck::Confirmed;
         if self.view.is_only_voter() {
             self.effects.push(Effect::Exit(line));
         }
-        for (node, connection) in self.links.links().collect::<Vec<_>>() {
+        for (node, connection) in self.links.by_member().clone() {
             self.drop_link(connection, node, link_rules::rejection_as_stale(&self.view));
         }
     }

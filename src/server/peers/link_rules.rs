@@ -7,6 +7,7 @@ use kvstore_protocol::hello::{PeerHello, Reject, RejectReason};
 
 use super::Peers;
 use super::address_book::AddressBook;
+use super::clone_check::CloneCheck;
 use super::cluster_view::ClusterView;
 use super::dialler::Dialler;
 use super::membership::MembershipView;
@@ -23,7 +24,7 @@ impl Peers {
             );
             return Err(Reject::new(RejectReason::DuplicateId, message));
         }
-        if clone_check.is_confirmed() {
+        if *clone_check == CloneCheck::Confirmed {
             return Err(rejection_as_stale(view));
         }
         belongs(view, book, hello)?;
@@ -58,18 +59,23 @@ pub(super) fn may_stay(
     let member = hello.member();
     let is_trusted = if previous.join_record.is_none() {
         // Without a log, this node has accepted any process that it found at a listed address.
-        view.membership().current_record(member).is_some()
+        view.membership.current_record(member).is_some()
     } else if previous.has(member) {
-        view.membership().has(member)
+        view.membership.has(member)
     } else {
         view.knows(member) || !lacks_secret(view, hello)
     };
     if is_trusted { Ok(()) } else { Err(not_known_yet(member)) }
 }
 
-/// A log without a secret has no keys either, so it demands no endorsement.
+/// Returns whether the sender of `hello` has failed to show that it knows the cluster's secret. A
+/// node shows that with the endorsement of its key (see `proof.rs`).
+///
+/// The secret is recorded together with the members' first keys. If the local log ends before that
+/// entry, this node cannot verify any endorsement. The result is then `false`, and the sender is
+/// identified by its address alone, like every other member in such a log.
 fn lacks_secret(view: &ClusterView, hello: &PeerHello) -> bool {
-    view.membership().secret().is_some() && !hello.is_endorsed
+    view.membership.secret().is_some() && !hello.is_endorsed
 }
 
 /// Checks that the sender of `hello` may belong to this node's cluster, if there is one, supports
@@ -94,7 +100,7 @@ fn is_member_of_cluster(
     book: &AddressBook,
     hello: &PeerHello,
 ) -> Result<(), Reject> {
-    let Some(join_record) = view.membership().join_record else { return Ok(()) };
+    let Some(join_record) = view.membership.join_record else { return Ok(()) };
     let cluster = join_record.cluster;
     let member = hello.member();
     if let Some(theirs) = hello.cluster.filter(|theirs| *theirs != cluster) {
@@ -110,25 +116,25 @@ fn is_member_of_cluster(
     view.check_history(hello)?;
     match hello.cluster {
         // A node with an empty log is accepted only once its membership is committed.
-        None if view.membership().has_permanently(member) => Ok(()),
-        Some(_) if view.membership().has(member) => Ok(()),
+        None if view.membership.has_permanently(member) => Ok(()),
+        Some(_) if view.membership.has(member) => Ok(()),
         // The remote node claims to have joined, but the local log has no such entry. This node is
         // the only voter, so it must have stored every join. The local data directory therefore
         // appears to be outdated. Reject the node but keep running, because the hello could be
         // forged.
-        Some(_) if hello.joined > view.membership().since && is_sure_only_voter(view) => {
+        Some(_) if hello.joined > view.membership.since && is_sure_only_voter(view) => {
             Err(rejection_of_forgotten(view, member))
         }
         // The remote node joined after the local commit index, so the local log cannot confirm its
         // membership. This node may still need it to catch up, so `may_link` decides.
-        Some(_) if hello.joined > view.membership().committed => Ok(()),
+        Some(_) if hello.joined > view.membership.committed => Ok(()),
         Some(_) => Err(removal_of(view, member)),
         None => Err(rejection_of_newcomer(view, book, member, &hello.advertise)),
     }
 }
 
 fn is_sure_only_voter(view: &ClusterView) -> bool {
-    view.membership().configurations.len() == 1 && view.is_only_voter()
+    view.membership.configurations.len() == 1 && view.is_only_voter()
 }
 
 /// Checks that `--peers` does not give another ID for the address at which node `id` has responded.
@@ -160,21 +166,21 @@ fn check_dialled(
 ) -> Result<(), Reject> {
     check_listed_id(view, &book[entry], member.id)?;
     let address = book[entry].address();
-    let reports = book.iter().enumerate().filter(|(index, _)| *index != entry);
-    let twin = reports.filter_map(|(_, dialler)| Some((dialler, dialler.report()?))).find(
-        |(_, report)| {
-            report.member.id == member.id && report.member.incarnation != member.incarnation
-        },
-    );
-    if let Some((twin, _)) = twin {
-        let message = format!(
-            "id {} is used at {address} and at {}; give each node a different id",
-            member.id,
-            twin.address()
-        );
-        return Err(Reject::new(RejectReason::DuplicateId, message));
+    for (other, twin) in book.iter().enumerate() {
+        if other != entry
+            && let Some(report) = &twin.report
+            && report.node == member.id
+            && report.incarnation != member.incarnation
+        {
+            let message = format!(
+                "id {} is used at {address} and at {}; give each node a different id",
+                member.id,
+                twin.address()
+            );
+            return Err(Reject::new(RejectReason::DuplicateId, message));
+        }
     }
-    if !book.may_lead_to(view, entry, member.id, advertise) {
+    if !book.may_lead_to(view, &book[entry], member.id, advertise) {
         let id = member.id;
         let local = view.local_id();
         let message = match book[entry].found().filter(|found| found.id != id) {
@@ -205,7 +211,7 @@ fn rejection_of_forgotten(view: &ClusterView, member: Member) -> Reject {
 /// Returns the rejection for a node that names this cluster but is in none of the local
 /// configurations.
 fn removal_of(view: &ClusterView, member: Member) -> Reject {
-    let index = view.membership().removal_index(member);
+    let index = view.membership.removal_index(member);
     let local = view.local_id();
     let message = match index {
         LogIndex::ZERO => format!(
@@ -226,9 +232,9 @@ fn rejection_of_newcomer(
     advertise: &str,
 ) -> Reject {
     let id = member.id;
-    let record = view.membership().record(id);
+    let record = view.membership.record(id);
     let address = record.and_then(MemberRecord::invited_at).unwrap_or(advertise);
-    if view.membership().awaits(member) && book.is_missing_at(address, member) {
+    if view.membership.awaits(member) && book.is_missing_at(address, member) {
         let message = format!(
             "node {id} is invited, but node {} cannot reach it at {address}; make it listen there, \
              or give it an address that all members can reach",
@@ -238,7 +244,7 @@ fn rejection_of_newcomer(
         // invited node started.
         return Reject::new(RejectReason::Early, message);
     }
-    if view.membership().awaits(member) || view.membership().has(member) {
+    if view.membership.awaits(member) || view.membership.has(member) {
         let message = format!("node {id} will join as soon as a majority of the members agrees");
         return Reject::new(RejectReason::Early, message);
     }
@@ -256,7 +262,7 @@ fn rejection_of_newcomer(
     };
     // Include the index of any removal, because the node may have been accepted and then removed
     // before it received its first log entry.
-    Reject::of_removal(view.membership().removal_index(member), message)
+    Reject::of_removal(view.membership.removal_index(member), message)
 }
 
 /// Returns the rejection that this node sends to all others once it knows that its data directory

@@ -24,8 +24,8 @@ const CROSSED_DIAL_WINDOW: Duration = Duration::from_secs(3);
 #[derive(Clone, Debug)]
 pub(super) struct EstablishedConnection {
     pub(super) hello: PeerHello,
-    /// The address book entry that this node dialled, or `None` for an incoming connection.
-    entry: Option<usize>,
+    /// Whether this node dialled the connection.
+    is_outgoing: bool,
     /// Whether the node has responded at the address that it advertises.
     is_address_verified: bool,
     since: Instant,
@@ -38,31 +38,33 @@ pub(super) struct EstablishedConnection {
 impl EstablishedConnection {
     pub(super) fn new(
         hello: PeerHello,
-        entry: Option<usize>,
+        is_outgoing: bool,
         is_address_verified: bool,
         since: Instant,
     ) -> Self {
-        Self { hello, entry, is_address_verified, since, is_notified: false, introduction: None }
+        Self {
+            hello,
+            is_outgoing,
+            is_address_verified,
+            since,
+            is_notified: false,
+            introduction: None,
+        }
     }
 
     pub(super) fn member(&self) -> Member {
         self.hello.member()
     }
-
-    /// Checks that the node at the other end belongs to this node's cluster.
-    pub(super) fn belongs(&self, view: &ClusterView, book: &AddressBook) -> Result<(), Reject> {
-        link_rules::belongs(view, book, &self.hello)
-    }
 }
 
 /// The connections that have completed their handshake, and which of them is the link to each
-/// member.
+/// member. This node has dialled each of them, or has confirmed it by a dial-back.
 ///
 /// Invariants:
 ///
-/// * Every connection in `links` is also in `handshaken`, and leads to a trusted node.
-/// * A node has at most one link, and a linked node has no other connection in `handshaken`.
-/// * Every connection in `handshaken` was dialled by this node or confirmed by a dial-back.
+/// * A member's link is in `handshaken`, and its latest hello names that member. A connection is
+///   therefore the link of at most one member.
+/// * No member in `suspects` has a link, so a refused dial never reports a linked member as dead.
 #[derive(Debug, Default)]
 pub(super) struct LinkTable {
     handshaken: BTreeMap<ConnectionId, EstablishedConnection>,
@@ -93,8 +95,13 @@ impl LinkTable {
         self.handshaken.values().filter_map(|handshaken| handshaken.introduction.as_ref())
     }
 
-    pub(super) fn links(&self) -> impl Iterator<Item = (Member, ConnectionId)> {
-        self.links.iter().map(|(node, connection)| (*node, *connection))
+    /// Returns the connections that are links, in the order of their members.
+    pub(super) fn links(&self) -> impl Iterator<Item = &EstablishedConnection> {
+        self.links.values().map(|link| &self.handshaken[link])
+    }
+
+    pub(super) fn by_member(&self) -> &BTreeMap<Member, ConnectionId> {
+        &self.links
     }
 
     pub(super) fn link(&self, node: Member) -> Option<ConnectionId> {
@@ -110,9 +117,9 @@ impl LinkTable {
         ids.iter().any(|id| self.links.keys().all(|member| member.id != *id))
     }
 
-    /// Returns the latest hello on the link to `node`.
-    pub(super) fn hello_of(&self, node: Member) -> Option<&PeerHello> {
-        self.link(node).map(|link| &self.handshaken[&link].hello)
+    /// Returns the link to `node`, and the latest hello on it.
+    pub(super) fn link_with_hello(&self, node: Member) -> Option<(ConnectionId, &PeerHello)> {
+        self.link(node).map(|link| (link, &self.handshaken[&link].hello))
     }
 
     /// Returns the member at the remote end of `connection`, or `None` if the connection is not a
@@ -128,8 +135,8 @@ impl LinkTable {
         &self,
         membership: &MembershipView,
     ) -> impl Iterator<Item = &PeerHello> {
-        let links = self.links.values().map(|link| &self.handshaken[link]);
-        let unchecked = links.filter(|link| !link.is_address_verified).map(|link| &link.hello);
+        let unchecked =
+            self.links().filter(|link| !link.is_address_verified).map(|link| &link.hello);
         unchecked.filter(|hello| {
             membership.record(hello.node).is_some_and(|record| record.address != hello.advertise)
         })
@@ -148,9 +155,9 @@ impl LinkTable {
             return Ok(());
         }
         let PeerHello { node, advertise, .. } = hello;
-        let links = self.links.values().map(|link| &self.handshaken[link]);
-        let found =
-            links.filter(|link| link.is_address_verified && link.hello.advertise == *advertise);
+        let found = self
+            .links()
+            .filter(|link| link.is_address_verified && link.hello.advertise == *advertise);
         let local = (view.local_address() == advertise).then_some(view.local_id());
         let mut there = found.map(|link| link.hello.node).chain(local);
         let Some(other) = there.find(|other| other != node) else { return Ok(()) };
@@ -164,13 +171,15 @@ impl LinkTable {
 
 // Changes to connections and links.
 impl LinkTable {
-    /// Adds a connection. Call [`Self::choose_link`] next, to restore the invariants.
+    /// Adds a connection. It carries no messages until [`Self::choose_link`] has chosen it.
     pub(super) fn insert(&mut self, connection: ConnectionId, handshaken: EstablishedConnection) {
         self.handshaken.insert(connection, handshaken);
     }
 
     pub(super) fn set_introduction(&mut self, link: ConnectionId, configuration: Configuration) {
-        self.handshaken.entry(link).and_modify(|link| link.introduction = Some(configuration));
+        if let Some(link) = self.handshaken.get_mut(&link) {
+            link.introduction = Some(configuration);
+        }
     }
 
     /// Replaces the hello of a connection that is in the table. Fails if the new hello names
@@ -179,7 +188,7 @@ impl LinkTable {
         &mut self,
         connection: ConnectionId,
         hello: &PeerHello,
-    ) -> Result<&EstablishedConnection, Reject> {
+    ) -> Result<(), Reject> {
         let handshaken = self
             .handshaken
             .get_mut(&connection)
@@ -194,7 +203,7 @@ impl LinkTable {
         // A new hello means that the node's state has changed, so it may now accept a configuration
         // that it ignored before.
         handshaken.is_notified = false;
-        Ok(handshaken)
+        Ok(())
     }
 
     /// Makes the preferred trusted connection to `node` its link, and closes the other trusted
@@ -206,11 +215,12 @@ impl LinkTable {
         book: &mut AddressBook,
         effects: &mut Vec<Effect>,
     ) {
-        let is_candidate = |other: &EstablishedConnection| {
-            other.member() == node && self.is_trusted(view, book, other)
-        };
-        let all: Vec<ConnectionId> =
-            self.connections().filter(|id| is_candidate(&self.handshaken[id])).collect();
+        let mut all = Vec::new();
+        for (id, other) in &self.handshaken {
+            if other.member() == node && self.is_trusted(view, book, other) {
+                all.push(*id);
+            }
+        }
         let Some(best) = all.iter().copied().reduce(|old, new| self.preferred(view, old, new))
         else {
             return;
@@ -219,9 +229,10 @@ impl LinkTable {
         // The advertised address counts as verified if any connection from the same run of the
         // remote process verified it, even one that is about to be closed as a duplicate.
         let boot = self.handshaken[&best].hello.boot;
-        let is_found =
-            |other: &EstablishedConnection| other.hello.boot == boot && other.is_address_verified;
-        let is_found = all.iter().any(|connection| is_found(&self.handshaken[connection]));
+        let is_found = all.iter().any(|id| {
+            let other = &self.handshaken[id];
+            other.hello.boot == boot && other.is_address_verified
+        });
         let link = self.handshaken.get_mut(&best).expect("the chosen connection is in the table");
         let is_news = std::mem::replace(&mut link.is_address_verified, is_found) != is_found;
         if previous != Some(best) || is_news {
@@ -245,13 +256,13 @@ impl LinkTable {
         handshaken: &EstablishedConnection,
     ) -> bool {
         if view.is_member() {
-            return handshaken.belongs(view, book).is_ok();
+            return link_rules::belongs(view, book, &handshaken.hello).is_ok();
         }
         let member = handshaken.member();
         // A node stays trusted while it has a link, so that after the node restarts, its new
         // connection can replace the stale link.
-        book.reports().any(|report| report.member == member)
-            || view.membership().has(member)
+        book.reports().any(|report| report.member() == member)
+            || view.membership.has(member)
             || self.is_linked(member)
     }
 
@@ -260,9 +271,8 @@ impl LinkTable {
     fn preferred(&self, view: &ClusterView, old: ConnectionId, new: ConnectionId) -> ConnectionId {
         let a = &self.handshaken[&old];
         let b = &self.handshaken[&new];
-        let by_lower = |link: &EstablishedConnection| {
-            link.entry.is_some() == (view.local_id() < link.hello.node)
-        };
+        let by_lower =
+            |link: &EstablishedConnection| link.is_outgoing == (view.local_id() < link.hello.node);
         let keep_old = match a.hello.boot.cmp(&b.hello.boot) {
             Ordering::Greater => true,
             Ordering::Less => false,
@@ -385,10 +395,22 @@ impl LinkTable {
     /// Makes the next [`Self::send_join_accepts`] resend the configuration to each node whose hello
     /// matches `filter`.
     pub(super) fn resend_configuration(&mut self, filter: impl Fn(&PeerHello) -> bool) {
-        for handshaken in
-            self.handshaken.values_mut().filter(|handshaken| filter(&handshaken.hello))
-        {
-            handshaken.is_notified = false;
+        for handshaken in self.handshaken.values_mut() {
+            if filter(&handshaken.hello) {
+                handshaken.is_notified = false;
+            }
+        }
+    }
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl LinkTable {
+    /// Asserts the invariants that are listed on the struct.
+    pub(super) fn check_invariants(&self) {
+        for (member, link) in &self.links {
+            let remote = self.get(*link).map(EstablishedConnection::member);
+            assert_eq!(remote, Some(*member), "a link must lead to its member");
+            assert!(!self.suspects.contains_key(member), "node {member} is linked, but suspected");
         }
     }
 }

@@ -100,11 +100,10 @@ impl Links {
 
     /// Describes what this node is waiting for before it can join or bootstrap a cluster.
     pub(crate) fn waiting_for(&self) -> String {
-        let waiting = self.peers.waiting();
-        waiting.map_or_else(
-            || "the cluster is being bootstrapped".to_owned(),
-            |waiting| waiting.to_string(),
-        )
+        match self.peers.waiting() {
+            Some(reason) => reason.to_string(),
+            None => "the cluster is being bootstrapped".to_owned(),
+        }
     }
 
     /// Runs the effects that [`Peers`] has queued, which may queue more. Returns whether there were
@@ -145,7 +144,9 @@ impl Links {
                 connections.schedule(connections.now() + pause, ConnectionTimer::DialBack(entry));
             }
             Effect::Accept(id) => become_peer(connections, id),
-            Effect::Close(id) => drop(connections.dismiss(id)),
+            Effect::Close(id) => {
+                connections.dismiss(id);
+            }
             Effect::Reject(id, reject) => {
                 let rejection = self.peers.with_sender(id, reject);
                 self.end(connections, id, rejection.into());
@@ -184,6 +185,9 @@ impl Links {
     }
 
     fn dial<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize) {
+        if !self.peers.can_dial(entry) {
+            return;
+        }
         self.cancel_redial(connections, entry);
         let id = connections.next_id();
         let address = self.peers.on_dial(entry, id);
@@ -280,9 +284,10 @@ impl Links {
                 "cannot resolve {address}: {error}; retrying (if this persists, check the host \
                  name and DNS)"
             );
-            match self.peers.is_address_of_cluster(address) {
-                true => connections.warn(line),
-                false => connections.warn_of_unauthenticated(line),
+            if self.peers.is_address_of_cluster(address) {
+                connections.warn(line);
+            } else {
+                connections.warn_of_unauthenticated(line);
             }
         }
         self.peers.on_looked_up(now, address, found);
@@ -363,7 +368,7 @@ impl Links {
                 let nonce = self.peers.random.random();
                 let binding = connections.tls(id).and_then(Tls::channel_binding);
                 let local = self.peers.hello(id).process();
-                let key = &self.peers.view.identity().key;
+                let key = &self.peers.view.identity.key;
                 let endorsement = self.peers.view.endorsement();
                 let challenge =
                     Proof { endorsement, ..key.challenge(&hello, local, nonce, binding) };
@@ -383,7 +388,7 @@ impl Links {
         payload: Bytes,
     ) -> Result<(), Reject> {
         let proof = decode_all("proof", payload, Proof::decode)?;
-        let key = &self.peers.view.identity().key;
+        let key = &self.peers.view.identity.key;
         let binding = connections.tls(id).and_then(Tls::channel_binding);
         let state = connections.get_mut(id).and_then(|connection| connection.key_exchange.take());
         match state.map(|state| *state) {
@@ -423,7 +428,7 @@ impl Links {
             hello.is_endorsed = self
                 .peers
                 .view
-                .membership()
+                .membership
                 .secret()
                 .is_some_and(|secret| is_endorsed(proof, secret));
         }

@@ -128,6 +128,19 @@ pub enum Effect {
 /// Each field is a component. A component's methods receive the components declared above it as
 /// arguments. `Peers` routes each event to the components in the right order: events from the
 /// replica in this file, and connection events in `handshake.rs` and `dialling.rs`.
+///
+/// # Invariants
+///
+/// These hold after every turn, whatever other nodes send, provided that the caller closes each
+/// connection whose hello was rejected. The components list further invariants. The simulator and
+/// the tests check them all; the programs do not.
+///
+/// * Once this node is a member, no verified connection names another cluster, and each has proven
+///   the key that the latest configuration records for its node, if there is one.
+/// * No claim or verified connection has this node's ID.
+/// * A claim is not a verified connection, and so cannot be a link.
+/// * Each claim has a dial number that no other claim has, so a confirmed dial verifies only one
+///   connection.
 #[derive(Debug)]
 pub struct Peers {
     /// This node's identity and the membership in its log.
@@ -164,7 +177,7 @@ impl Peers {
         Self {
             view: ClusterView::new(identity, membership, high_water_mark),
             book: AddressBook::new(entries, heartbeat),
-            clone_check: CloneCheck::new(),
+            clone_check: CloneCheck::Clear,
             discovery: Discovery::new(),
             links: LinkTable::default(),
             claims: BTreeMap::new(),
@@ -178,7 +191,9 @@ impl Peers {
     /// data directory was not cloned from a running node.
     pub fn start(&mut self, now: Instant) {
         self.clone_check.start(now, &self.view, &mut self.book);
-        self.book.entries().for_each(|entry| self.book.dial(now, entry, &mut self.effects));
+        for entry in self.book.entries() {
+            self.book.dial(now, entry, &mut self.effects);
+        }
         // This also dials the members whose addresses are not in `--peers`.
         self.place_members(now);
         self.report_keys();
@@ -195,7 +210,7 @@ impl Peers {
 impl Peers {
     /// Returns the heartbeat interval, which scales the pauses between dials.
     pub fn heartbeat(&self) -> Duration {
-        self.book.heartbeat()
+        self.book.heartbeat
     }
 
     /// Returns whether this node belongs to a cluster and has at least one log entry.
@@ -222,7 +237,7 @@ impl Peers {
     /// Returns whether `connection` is the link to a member of the latest configuration.
     pub fn is_link_to_current_member(&self, connection: ConnectionId) -> bool {
         self.node_behind(connection)
-            .is_some_and(|member| self.view.membership().current_record(member).is_some())
+            .is_some_and(|member| self.view.membership.current_record(member).is_some())
     }
 
     /// Returns the verified connections to other nodes, including those that are not links yet.
@@ -285,25 +300,33 @@ impl Peers {
             // The configuration sent to this joining node may list nodes that are already connected
             // but were not trusted until now.
             let nodes: BTreeSet<Member> = self.links.hellos().map(PeerHello::member).collect();
-            nodes.into_iter().for_each(|node| self.choose_link(node));
+            for node in nodes {
+                self.choose_link(node);
+            }
             return;
         }
         // The log had no member at these addresses before, so their next dial may be a long time
         // away. Dial them now.
-        expected.into_iter().for_each(|entry| self.on_dial_timer(now, entry));
+        for entry in expected {
+            self.on_dial_timer(now, entry);
+        }
         let has_joined = previous.join_record.is_none();
         if has_joined {
-            self.book.on_joined();
+            for dialler in &mut self.book.diallers {
+                dialler.on_bootstrapped();
+            }
         }
         self.recheck_connections(&previous);
         if has_joined {
             self.send_hellos();
         }
-        if previous.since != self.view.membership().since {
+        if previous.since != self.view.membership.since {
             self.links.resend_configuration(|_| true);
         }
-        if previous.configurations.last() != self.view.membership().configurations.last() {
-            self.introduce(Vec::from_iter(self.links.links().map(|(node, _)| node)));
+        if previous.configurations.last() != self.view.membership.configurations.last() {
+            for node in self.links.by_member().clone().into_keys() {
+                self.introduce(node);
+            }
         }
         self.check_new_addresses(now);
         self.send_join_accepts();
@@ -312,12 +335,12 @@ impl Peers {
 
     /// Sets the index of the last log entry on disk, which this node reports in its hello.
     pub fn set_last_index(&mut self, last_index: LogIndex) {
-        self.view.set_last_index(last_index);
+        self.view.identity.last_index = last_index;
     }
 
     /// Sets the highest log index that this node knows to be committed.
     pub fn set_committed(&mut self, committed: LogIndex) {
-        self.view.set_committed(committed);
+        self.view.membership.committed = committed;
     }
 
     /// Sets whether this node knows of a leader. After losing the leader, searches for unresponsive
@@ -329,9 +352,11 @@ impl Peers {
         self.place_introduced(now);
         if !has_leader {
             let unresponsive =
-                self.book.iter().filter(|dialler| dialler.seen() == ProbeResult::NoResponse);
+                self.book.iter().filter(|dialler| dialler.seen == ProbeResult::NoResponse);
             let ids: Vec<NodeId> = unresponsive.flat_map(Dialler::noted).copied().collect();
-            ids.into_iter().for_each(|id| self.look_elsewhere(now, id));
+            for id in ids {
+                self.look_elsewhere(now, id);
+            }
         }
     }
 
@@ -340,7 +365,7 @@ impl Peers {
     /// rolled back.
     pub fn on_high_water_mark(&mut self, node: Member, high_water_mark: HighWaterMark) {
         self.view.raise_high_water_mark(node, high_water_mark);
-        if let Some((connection, hello)) = self.links.link(node).zip(self.links.hello_of(node))
+        if let Some((connection, hello)) = self.links.link_with_hello(node)
             && let Err(rejection) = self.view.check_no_rollback(hello)
         {
             self.drop_link(connection, node, rejection);
@@ -354,7 +379,9 @@ impl Peers {
         let expected = self.book.place_members(now, &self.view, &mut self.effects);
         // An incoming connection may have arrived before its node's address was known, and can be
         // verified now.
-        self.book.entries().for_each(|entry| self.request_dial_back(now, entry));
+        for entry in self.book.entries() {
+            self.request_dial_back(now, entry);
+        }
         expected
     }
 
@@ -394,20 +421,18 @@ impl Peers {
         }
     }
 
-    /// Sends the latest configuration to `nodes`, which may need members that their logs lack. A
+    /// Sends the latest configuration to `node`, which may need members that its log lacks. A
     /// `JoinAccept` is not enough: after a restart, this node does not know what is committed until
-    /// an election, which may need their votes.
-    fn introduce(&mut self, nodes: impl IntoIterator<Item = Member>) {
-        let membership = self.view.membership();
+    /// an election, which may need the vote of `node`.
+    fn introduce(&mut self, node: Member) {
+        let membership = &self.view.membership;
         // Entry 1 is the same in every log of a cluster.
-        let has_changed = membership.configured_at() > LogIndex(1);
-        let Some(latest) = membership.configurations.last().filter(|_| has_changed) else { return };
-        for node in nodes {
-            if let Some((link, hello)) = self.links.link(node).zip(self.links.hello_of(node))
-                && hello.versions.highest >= MEMBER_KEYS
-            {
-                self.effects.push(Effect::Introduce(link, latest.clone()));
-            }
+        if membership.configured_at() > LogIndex(1)
+            && let Some(latest) = membership.configurations.last()
+            && let Some((link, hello)) = self.links.link_with_hello(node)
+            && hello.versions.highest >= MEMBER_KEYS
+        {
+            self.effects.push(Effect::Introduce(link, latest.clone()));
         }
     }
 
@@ -415,13 +440,10 @@ impl Peers {
     /// that a leader can record them. A linked member without a recorded key was verified by its
     /// address.
     fn report_keys(&mut self) {
-        let linked = self
-            .links
-            .links()
-            .filter_map(|(node, _)| Some((node, self.links.hello_of(node)?.key?)));
+        let linked = self.links.links().filter_map(|link| Some((link.member(), link.hello.key?)));
         let mut keys: Vec<_> =
-            linked.chain([(self.view.local_member(), self.view.identity().key.public())]).collect();
-        keys.retain(|(member, key)| self.view.membership().lacks_key(*member, *key));
+            linked.chain([(self.view.local_member(), self.view.identity.key.public())]).collect();
+        keys.retain(|(member, key)| self.view.membership.lacks_key(*member, *key));
         if keys != self.unrecorded_keys {
             self.unrecorded_keys.clone_from(&keys);
             self.effects.push(Effect::UnrecordedKeys(keys, ClusterSecret(self.random.random())));
@@ -472,7 +494,7 @@ impl Peers {
     }
 
     fn send_join_accepts(&mut self) {
-        self.links.send_join_accepts(self.view.membership(), &mut self.effects);
+        self.links.send_join_accepts(&self.view.membership, &mut self.effects);
     }
 
     /// Sends a new hello on every verified connection if the set of nodes that this node has
@@ -490,6 +512,33 @@ impl Peers {
     fn bootstrap_if_ready(&mut self) {
         let configuration = self.discovery.try_bootstrap(&self.view, &self.book, &mut self.random);
         self.effects.extend(configuration.map(Effect::Bootstrap));
+    }
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl Peers {
+    /// Asserts the invariants that are listed on the struct.
+    pub(super) fn check_invariants(&self) {
+        self.view.check_invariants();
+        self.book.check_invariants(&self.view);
+        self.links.check_invariants();
+        if let Some(ours) = self.view.membership.join_record {
+            for hello in self.links.hellos() {
+                let node = hello.member();
+                let is_foreign = hello.cluster.is_some_and(|cluster| cluster != ours.cluster);
+                assert!(!is_foreign, "node {node} is verified, but is in another cluster");
+                let key = self.view.membership.current_record(node).and_then(|record| record.key);
+                assert!(key.is_none() || hello.key == key, "node {node} has not proven its key");
+            }
+        }
+        for hello in self.links.hellos().chain(self.claimants()) {
+            assert_ne!(hello.node, self.view.local_id(), "a peer has this node's id");
+        }
+        let mut dials = BTreeSet::from([DialNumber::NONE.0]);
+        for (connection, Claim { hello, .. }) in &self.claims {
+            assert!(!self.is_handshaken(*connection), "a claim counts as verified");
+            assert!(dials.insert(hello.dial.0), "a claim's dial number is missing or reused");
+        }
     }
 }
 

@@ -31,14 +31,14 @@ pub(super) fn is_about_stale_directory(rejection: &Reject) -> bool {
 /// Returns the hello attached to `rejection`, if it names this node's cluster. The caller must
 /// still verify the sender.
 pub(super) fn sender<'a>(view: &ClusterView, rejection: &'a Reject) -> Option<&'a PeerHello> {
-    let cluster = view.membership().configurations.last()?.cluster;
+    let cluster = view.membership.configurations.last()?.cluster;
     rejection.sender.as_deref().filter(|sender| sender.cluster == Some(cluster))
 }
 
 /// Returns whether `sender` is another current member with its key, the log records it at
 /// `address`, and its data directory was not rolled back.
 pub(super) fn is_current_member_at(view: &ClusterView, address: &str, sender: &PeerHello) -> bool {
-    let record = view.membership().current_record(sender.member());
+    let record = view.membership.current_record(sender.member());
     sender.node != view.local_id()
         && record.is_some_and(|record| record.addresses().any(|at| at == address))
         && view.check_key(sender).is_ok()
@@ -49,7 +49,7 @@ pub(super) fn is_current_member_at(view: &ClusterView, address: &str, sender: &P
 /// reports no removal, or if the local committed log contradicts it, because that log is more
 /// reliable than any member's report.
 pub(super) fn removal(view: &ClusterView, rejection: &Reject) -> Option<LogIndex> {
-    let membership = view.membership();
+    let membership = &view.membership;
     let is_contradicted =
         |index| index <= membership.committed && membership.has_permanently(view.local_member());
     rejection.removed.filter(|index| !is_contradicted(*index))

@@ -9,12 +9,21 @@ use super::dialler::DialFailure;
 use super::*;
 
 mod bootstrap;
+mod invariants;
 mod invited;
 mod keys;
 mod trust;
 mod verification;
 
 const HEARTBEAT: Duration = Duration::from_millis(30);
+
+impl Peers {
+    /// Checks the invariants, and takes the effects of the events since the last call.
+    fn end_turn(&mut self) -> Vec<Effect> {
+        self.check_invariants();
+        self.take_effects()
+    }
+}
 
 fn at(millis: u64) -> Instant {
     Instant::from_millis(millis)
@@ -87,7 +96,7 @@ fn peers(local: u64, others: &[u64], configuration: Option<Configuration>) -> Pe
 fn peers_at(local: u64, others: Vec<String>, configuration: Option<Configuration>) -> Peers {
     let mut peers = just_started(local, others, configuration);
     pass_bootstrap_delay(&mut peers);
-    peers.take_effects();
+    peers.end_turn();
     peers
 }
 
@@ -113,7 +122,7 @@ fn just_started(local: u64, others: Vec<String>, configuration: Option<Configura
     for entry in 0..count {
         peers.on_dial(entry, connection(1000 + entry as u32));
     }
-    peers.take_effects();
+    peers.end_turn();
     peers
 }
 
@@ -224,13 +233,13 @@ fn duplicate_links_keep_the_one_dialled_by_the_lower_id_in_either_order() {
                 }
             }
             assert_eq!(peers.link(member(other)), Some(connection(lower)), "{local} {lower_first}");
-            let effects = peers.take_effects();
+            let effects = peers.end_turn();
             assert!(effects.contains(&Effect::Close(connection(higher))));
             assert!(
                 !effects.iter().any(|effect| matches!(effect, Effect::Down(_) | Effect::Dead(_)))
             );
             peers.on_closed(at(1), connection(higher));
-            assert_eq!(peers.take_effects(), [], "closing a duplicate is not a lost link");
+            assert_eq!(peers.end_turn(), [], "closing a duplicate is not a lost link");
         }
     }
 }
@@ -249,7 +258,7 @@ fn old_link_is_replaced_by_a_new_dial_from_the_same_boot() {
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     connect_and_confirm(&mut peers, at(3_001), 2, hello(2, 1)).unwrap();
     assert_eq!(peers.link(member(2)), Some(connection(2)));
-    let effects = peers.take_effects();
+    let effects = peers.end_turn();
     assert!(effects.contains(&Effect::Close(connection(1))));
     assert!(!effects.contains(&Effect::Dead(member(2))));
 }
@@ -283,7 +292,7 @@ fn joining_node_links_to_members_that_are_already_connected() {
 fn link_from_a_later_boot_wins_and_proves_the_previous_boot_dead() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
-    peers.take_effects();
+    peers.end_turn();
     connect_and_confirm(&mut peers, at(5), 2, hello(2, 2)).unwrap();
     let expected = [
         Effect::Accept(connection(2)),
@@ -293,7 +302,7 @@ fn link_from_a_later_boot_wins_and_proves_the_previous_boot_dead() {
         up(2, 2),
         Effect::Close(connection(1)),
     ];
-    assert_eq!(peers.take_effects(), expected);
+    assert_eq!(peers.end_turn(), expected);
 }
 
 #[test]
@@ -356,16 +365,15 @@ fn node_missing_entries_of_an_earlier_boot_is_rejected_at_any_boot_number() {
 fn link_is_dropped_when_a_new_high_water_mark_proves_a_rollback() {
     let mut peers = bootstrapped(1);
     connect_and_confirm(&mut peers, at(0), 1, comes_with(6, 50)).unwrap();
-    peers.take_effects();
+    peers.end_turn();
     peers.on_high_water_mark(member(2), high_water_mark(5, 0, 50));
     peers.on_high_water_mark(member(2), high_water_mark(6, 0, 70));
-    assert_eq!(peers.take_effects(), [], "boot 6 began where boot 5 ended");
+    assert_eq!(peers.end_turn(), [], "boot 6 began where boot 5 ended");
     peers.on_high_water_mark(member(2), high_water_mark(5, 0, 51));
-    let effects = peers.take_effects();
+    let effects = peers.end_turn();
     assert_eq!(effects[0], Effect::Down(member(2)));
-    assert!(
-        matches!(&effects[1], Effect::Reject(_, rejection) if rejection.reason == RejectReason::StaleDirectory)
-    );
+    assert!(matches!(&effects[1], Effect::Reject(_, rejection)
+            if rejection.reason == RejectReason::StaleDirectory));
     assert_eq!(peers.link(member(2)), None);
 }
 
@@ -420,9 +428,9 @@ fn dropped_member_is_redialled_when_the_configuration_lists_it_again() {
     peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1)).unwrap();
     peers.set_membership(at(1), membership_of(&cluster_of(&[1, 3])));
     peers.on_closed(at(2), connection(1000));
-    peers.take_effects();
+    peers.end_turn();
     peers.set_membership(at(3), membership_of(&cluster_of(&[1, 2, 3])));
-    assert!(peers.take_effects().contains(&Effect::Dial(0)));
+    assert!(peers.end_turn().contains(&Effect::Dial(0)));
 }
 
 #[test]
@@ -446,9 +454,9 @@ fn lost_link_is_redialled_immediately_regardless_of_which_side_dialled() {
             None => connect_and_confirm(&mut peers, at(0), 2, hello(2, 1)).unwrap(),
         }
         let link = peers.link(member(2)).unwrap();
-        peers.take_effects();
+        peers.end_turn();
         peers.on_closed(at(100), link);
-        assert_eq!(peers.take_effects(), [Effect::Down(member(2)), Effect::Dial(0)]);
+        assert_eq!(peers.end_turn(), [Effect::Down(member(2)), Effect::Dial(0)]);
     }
 }
 
@@ -458,9 +466,9 @@ fn short_lived_link_lost_twice_is_redialled_after_a_pause() {
     let mut lose = |number, millis| {
         peers.on_dial(0, connection(number));
         peers.on_hello(at(millis), connection(number), Some(0), hello(2, 1)).unwrap();
-        peers.take_effects();
+        peers.end_turn();
         peers.on_closed(at(millis + 5), connection(number));
-        peers.take_effects().pop()
+        peers.end_turn().pop()
     };
     assert_eq!(lose(1, 0), Some(Effect::Dial(0)), "the first loss is redialled immediately");
     assert!(matches!(lose(2, 6), Some(Effect::DialAfter(0, _))));
@@ -471,11 +479,11 @@ fn refused_redial_reports_the_peer_dead_once() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     peers.on_closed(at(100), connection(1));
-    peers.take_effects();
+    peers.end_turn();
     for expected in [true, false] {
         peers.on_dial(0, connection(1000));
         peers.on_dial_failed(at(100), 0, connection(1000), DialFailure::ConnectionRefused);
-        assert_eq!(peers.take_effects().contains(&Effect::Dead(member(2))), expected);
+        assert_eq!(peers.end_turn().contains(&Effect::Dead(member(2))), expected);
     }
 }
 
@@ -484,11 +492,11 @@ fn redial_that_is_closed_early_or_times_out_proves_nothing() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     peers.on_closed(at(100), connection(1));
-    peers.take_effects();
+    peers.end_turn();
     for failure in [DialFailure::ClosedEarly, DialFailure::Other] {
         peers.on_dial(0, connection(1000));
         peers.on_dial_failed(at(100), 0, connection(1000), failure);
-        let effects = peers.take_effects();
+        let effects = peers.end_turn();
         assert!(matches!(effects[..], [Effect::DialAfter(0, _)]), "{effects:?}");
     }
 }
@@ -501,11 +509,11 @@ fn failure_of_a_superseded_dial_is_ignored() {
     peers.on_dial(0, connection(1000));
     connect_and_confirm(&mut peers, at(101), 2, hello(2, 1)).unwrap();
     peers.on_closed(at(200), connection(2));
-    assert!(peers.take_effects().contains(&Effect::Dial(0)), "the link was lost again");
+    assert!(peers.end_turn().contains(&Effect::Dial(0)), "the link was lost again");
     peers.on_dial(0, connection(1001));
     peers.on_dial_failed(at(201), 0, connection(1000), DialFailure::ConnectionRefused);
     assert_eq!(
-        peers.take_effects(),
+        peers.end_turn(),
         [],
         "an older dial does not prove that the last linked process is dead"
     );
@@ -513,7 +521,7 @@ fn failure_of_a_superseded_dial_is_ignored() {
     assert_ne!(number, DialNumber::NONE);
     assert_eq!(peers.confirmation(&dial_back_of(2, "10.0.0.2:9", &[number])).dials, [number]);
     peers.on_dial_failed(at(202), 0, connection(1001), DialFailure::ConnectionRefused);
-    assert!(peers.take_effects().contains(&Effect::Dead(member(2))));
+    assert!(peers.end_turn().contains(&Effect::Dead(member(2))));
 }
 
 #[test]
@@ -522,11 +530,11 @@ fn redial_that_reaches_the_same_boot_clears_the_suspicion() {
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     peers.on_closed(at(100), connection(1));
     peers.on_dial(0, connection(1000));
-    peers.take_effects();
+    peers.end_turn();
     peers.on_hello(at(101), connection(2), Some(0), hello(2, 1)).unwrap();
-    assert_eq!(peers.take_effects(), [up(2, 1)]);
+    assert_eq!(peers.end_turn(), [up(2, 1)]);
     peers.on_dial_failed(at(102), 0, connection(1000), DialFailure::ConnectionRefused);
-    assert!(!peers.take_effects().contains(&Effect::Dead(member(2))));
+    assert!(!peers.end_turn().contains(&Effect::Dead(member(2))));
 }
 
 #[test]
@@ -534,7 +542,7 @@ fn redial_that_reaches_a_later_boot_reports_the_peer_dead() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     peers.on_closed(at(100), connection(1));
-    peers.take_effects();
+    peers.end_turn();
     connect_and_confirm(&mut peers, at(101), 2, hello(2, 2)).unwrap();
     let expected = [
         Effect::Accept(connection(2)),
@@ -542,7 +550,7 @@ fn redial_that_reaches_a_later_boot_reports_the_peer_dead() {
         Effect::Dead(member(2)),
         up(2, 2),
     ];
-    assert_eq!(peers.take_effects(), expected);
+    assert_eq!(peers.end_turn(), expected);
 }
 
 #[test]
@@ -553,9 +561,9 @@ fn entry_is_not_dialled_while_its_node_is_linked() {
     peers.on_dial(0, connection(1000));
     peers.on_dial_failed(at(100), 0, connection(1000), DialFailure::Other);
     connect_and_confirm(&mut peers, at(101), 2, hello(2, 1)).unwrap();
-    peers.take_effects();
+    peers.end_turn();
     peers.on_dial_timer(at(101), 0);
-    assert_eq!(peers.take_effects(), []);
+    assert_eq!(peers.end_turn(), []);
 }
 
 #[test]
@@ -563,14 +571,14 @@ fn lowest_id_bootstraps_once_all_nodes_report_the_same_set() {
     let mut peers = peers(1, &[2, 3], None);
     peers.on_hello(at(0), connection(1), Some(0), hello_before_bootstrap(2, &[2])).unwrap();
     peers.on_hello(at(0), connection(2), Some(1), hello_before_bootstrap(3, &[1, 2, 3])).unwrap();
-    let effects = peers.take_effects();
+    let effects = peers.end_turn();
     assert!(
         effects.contains(&Effect::Hello(connection(1))),
         "the new set of nodes met is announced: {effects:?}"
     );
     assert!(!effects.iter().any(|effect| matches!(effect, Effect::Bootstrap(_))));
     peers.on_hello(at(1), connection(1), None, hello_before_bootstrap(2, &[1, 2, 3])).unwrap();
-    let effects = peers.take_effects();
+    let effects = peers.end_turn();
     let [Effect::Bootstrap(configuration)] = &effects[..] else { panic!("{effects:?}") };
     assert!(configuration.members().eq([1, 2, 3].map(member)));
     assert!(
@@ -581,17 +589,14 @@ fn lowest_id_bootstraps_once_all_nodes_report_the_same_set() {
     );
 
     peers.set_membership(at(1), membership_of(configuration));
-    let reported = peers
-        .take_effects()
-        .into_iter()
-        .filter(|e| matches!(e, Effect::SendJoinAccept(..)))
-        .count();
+    let reported =
+        peers.end_turn().into_iter().filter(|e| matches!(e, Effect::SendJoinAccept(..))).count();
     assert_eq!(reported, 2);
     assert!(peers.has_unnotified_member());
     // A node that sends a new hello may have ignored the configuration earlier, so it is sent
     // again.
     peers.on_hello(at(2), connection(1), None, hello_before_bootstrap(2, &[1, 2, 3])).unwrap();
-    let reported = peers.take_effects();
+    let reported = peers.end_turn();
     assert!(
         matches!(&reported[..], [Effect::SendJoinAccept(to, _)] if *to == connection(1)),
         "{reported:?}"
@@ -621,19 +626,19 @@ fn bootstrap_uses_the_report_from_a_restarted_nodes_latest_boot() {
     peers.on_hello(at(2), connection(3), Some(1), hello_before_bootstrap(3, &[1, 2, 3])).unwrap();
     let bootstraps = |effect: &Effect| matches!(effect, Effect::Bootstrap(_));
     assert!(
-        !peers.take_effects().iter().any(bootstraps),
+        !peers.end_turn().iter().any(bootstraps),
         "node 2 has not met all nodes since its restart"
     );
     let met_all = PeerHello { boot: BootNumber(2), ..hello_before_bootstrap(2, &[1, 2, 3]) };
     peers.on_hello(at(3), connection(2), None, met_all).unwrap();
-    assert!(peers.take_effects().iter().any(bootstraps));
+    assert!(peers.end_turn().iter().any(bootstraps));
 }
 
 #[test]
 fn incoming_connection_before_bootstrap_is_linked_only_after_an_outgoing_dial() {
     let mut peers = peers(2, &[1], None);
     connect_and_confirm(&mut peers, at(0), 1, hello_before_bootstrap(1, &[1])).unwrap();
-    assert_eq!(peers.take_effects(), [Effect::Accept(connection(1)), Effect::Hello(connection(1))]);
+    assert_eq!(peers.end_turn(), [Effect::Accept(connection(1)), Effect::Hello(connection(1))]);
     assert_eq!(peers.link(member(1)), None);
     peers.on_hello(at(0), connection(2), Some(0), hello_before_bootstrap(1, &[1])).unwrap();
     assert_eq!(
@@ -649,7 +654,7 @@ fn node_missing_from_the_bootstrap_configuration_is_rejected() {
     peers.on_hello(at(0), connection(1), Some(0), hello_before_bootstrap(2, &[1, 2])).unwrap();
     peers.on_hello(at(0), connection(2), Some(1), hello_before_bootstrap(5, &[1, 5])).unwrap();
     peers.set_membership(at(1), membership_of(&cluster_of(&[1, 2])));
-    let effects = peers.take_effects();
+    let effects = peers.end_turn();
     let rejected = |e: &Effect| matches!(e, Effect::Reject(id, _) if *id == connection(2));
     assert!(effects.iter().any(rejected));
     assert_eq!(peers.link(member(2)), Some(connection(1)));
@@ -670,12 +675,12 @@ fn entry_that_leads_to_this_node_itself_is_not_waited_for() {
     let local = PeerHello { cluster: None, ..hello(1, 1) };
     peers.on_hello(at(0), connection(2), None, local.clone()).unwrap();
     let answered_once = [Effect::Hello(connection(2)), Effect::Close(connection(2))];
-    assert_eq!(peers.take_effects(), answered_once);
+    assert_eq!(peers.end_turn(), answered_once);
     peers.on_hello(at(0), connection(1), Some(0), local).unwrap();
-    let effects = peers.take_effects();
+    let effects = peers.end_turn();
     assert!(matches!(effects[..], [Effect::Close(_), Effect::Bootstrap(_)]), "{effects:?}");
     peers.on_dial_failed(at(1), 0, connection(1000), DialFailure::ClosedEarly);
-    assert_eq!(peers.take_effects(), [], "the entry is not dialled again");
+    assert_eq!(peers.end_turn(), [], "the entry is not dialled again");
 }
 
 #[test]
@@ -683,11 +688,11 @@ fn echo_service_in_peers_is_rejected_and_prevents_bootstrap() {
     let mut peers = peers(1, &[1], None);
     peers.start(at(0));
     peers.on_dial(0, connection(1));
-    peers.take_effects();
+    peers.end_turn();
     let echo = peers.hello(connection(1));
     let result = peers.on_hello(at(0), connection(1), Some(0), echo);
     assert_eq!(reason(result), RejectReason::Contradiction);
-    assert_eq!(peers.take_effects(), []);
+    assert_eq!(peers.end_turn(), []);
     assert!(matches!(peers.waiting(), Some(WaitReason::Missing(_))));
 }
 
@@ -723,9 +728,9 @@ fn node_cannot_change_its_boot_number_on_an_open_link() {
 fn dial_that_spans_the_bootstrap_sends_a_second_hello() {
     let mut peers = peers(2, &[1, 3], None);
     peers.set_membership(at(1), membership_of(&cluster_of(&[1, 2, 3])));
-    peers.take_effects();
+    peers.end_turn();
     peers.on_hello(at(1), connection(1000), Some(0), hello(1, 1)).unwrap();
-    let effects = peers.take_effects();
+    let effects = peers.end_turn();
     assert!(
         effects.contains(&Effect::Hello(connection(1000))),
         "the first hello named no cluster, so a second is sent: {effects:?}"
@@ -734,7 +739,7 @@ fn dial_that_spans_the_bootstrap_sends_a_second_hello() {
     // A dial that starts after the bootstrap names the cluster in its first hello.
     peers.on_dial(1, connection(1002));
     peers.on_hello(at(2), connection(1002), Some(1), hello(3, 1)).unwrap();
-    assert!(!peers.take_effects().contains(&Effect::Hello(connection(1002))));
+    assert!(!peers.end_turn().contains(&Effect::Hello(connection(1002))));
 }
 
 /// Returns a rejection that reports a removal at index 7.

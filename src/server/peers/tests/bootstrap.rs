@@ -4,7 +4,7 @@ use super::*;
 use crate::server::peers::bootstrap::Veto;
 
 fn bootstraps(peers: &mut Peers) -> bool {
-    peers.take_effects().iter().any(|effect| matches!(effect, Effect::Bootstrap(_)))
+    peers.end_turn().iter().any(|effect| matches!(effect, Effect::Bootstrap(_)))
 }
 
 /// Delivers `hello` on an incoming connection. The node does not know the sender's address, so it
@@ -17,7 +17,7 @@ fn dial_with(peers: &mut Peers, hello: PeerHello) {
 fn second_of_two() -> Peers {
     let mut peers = just_started(2, vec!["10.0.0.1:9".to_owned()], None);
     peers.on_hello(at(0), connection(1000), Some(0), hello_before_bootstrap(1, &[1, 2])).unwrap();
-    peers.take_effects();
+    peers.end_turn();
     peers
 }
 
@@ -41,11 +41,7 @@ fn node_that_a_cluster_has_dialled_never_bootstraps() {
     let mut peers = just_started(1, Vec::new(), None);
     dial_with(&mut peers, hello(7, 1));
     pass_bootstrap_delay(&mut peers);
-    assert_eq!(
-        peers.take_effects(),
-        [],
-        "an unverified dial must not store anything or stop the node"
-    );
+    assert_eq!(peers.end_turn(), [], "an unverified dial must not store anything or stop the node");
     assert_eq!(peers.waiting(), Some(WaitReason::Veto(Veto::Dialled(NodeId(7), ClusterId(9)))));
 }
 
@@ -67,10 +63,10 @@ fn node_agrees_to_a_bootstrap_after_its_delay_and_withdraws_when_a_cluster_dials
     assert!(!agrees_to_bootstrap(&peers));
     pass_bootstrap_delay(&mut peers);
     assert!(agrees_to_bootstrap(&peers));
-    assert_eq!(peers.take_effects(), [Effect::Hello(connection(1000))]);
+    assert_eq!(peers.end_turn(), [Effect::Hello(connection(1000))]);
     dial_with(&mut peers, hello(7, 1));
     assert!(!agrees_to_bootstrap(&peers));
-    assert_eq!(peers.take_effects(), [Effect::Hello(connection(1000))]);
+    assert_eq!(peers.end_turn(), [Effect::Hello(connection(1000))]);
 }
 
 #[test]
@@ -87,7 +83,7 @@ fn node_with_join_neither_bootstraps_nor_agrees_to_a_bootstrap() {
 fn node_bootstraps_once_and_records_the_advertised_addresses() {
     let mut peers = peers_at(1, vec!["192.0.2.2:9".to_owned()], None);
     peers.on_hello(at(0), connection(1000), Some(0), hello_before_bootstrap(2, &[1, 2])).unwrap();
-    let configuration = peers.take_effects().into_iter().find_map(|effect| match effect {
+    let configuration = peers.end_turn().into_iter().find_map(|effect| match effect {
         Effect::Bootstrap(configuration) => Some(configuration),
         _ => None,
     });

@@ -25,7 +25,7 @@ fn say_hello(peers: &mut Peers, now: Instant, advertise: &str) -> String {
 /// Completes the pending dial-back with a response from `node`, or with a refused connection if
 /// `node` is `None`.
 fn respond(peers: &mut Peers, now: Instant, node: Option<u64>) {
-    assert!(peers.take_effects().contains(&Effect::DialBack(CLAIMED)));
+    assert!(peers.end_turn().contains(&Effect::DialBack(CLAIMED)));
     peers.on_dial_back_started(CLAIMED);
     if let Some(node) = node {
         peers.dial_back(CLAIMED);
@@ -44,10 +44,10 @@ fn join_request_is_passed_on_only_after_the_node_responds_at_its_address() {
     say_hello(&mut peers, at(0), "10.0.0.2:9");
     assert_eq!(peers.effects, [Effect::DialBack(CLAIMED)]);
     respond(&mut peers, at(1), None);
-    assert_eq!(peers.take_effects(), []);
+    assert_eq!(peers.end_turn(), []);
     assert!(say_hello(&mut peers, at(100), "10.0.0.2:9").contains("cannot reach it at 10.0.0.2:9"));
     respond(&mut peers, at(101), Some(2));
-    assert_eq!(peers.take_effects(), [join_request("10.0.0.2:9")]);
+    assert_eq!(peers.end_turn(), [join_request("10.0.0.2:9")]);
 }
 
 #[test]
@@ -61,14 +61,14 @@ fn invited_node_is_found_at_the_second_address_of_its_name() {
     );
     respond(&mut peers, at(100), Some(7));
     respond(&mut peers, at(101), Some(2));
-    assert_eq!(peers.take_effects(), [join_request("db2:9")]);
+    assert_eq!(peers.end_turn(), [join_request("db2:9")]);
 }
 
 #[test]
 fn unresolvable_name_of_an_invited_node_is_not_looked_up_forever() {
     let mut peers = inviting();
     say_hello(&mut peers, at(0), "nowhere:9");
-    assert_eq!(peers.take_effects(), [Effect::LookUp("nowhere:9".to_owned())]);
+    assert_eq!(peers.end_turn(), [Effect::LookUp("nowhere:9".to_owned())]);
     peers.on_looked_up(at(1), "nowhere:9", &Err("no such name".to_owned()));
-    assert_eq!(peers.take_effects(), []);
+    assert_eq!(peers.end_turn(), []);
 }

@@ -55,7 +55,7 @@ fn newer_member(id: u64) -> PeerHello {
 }
 
 fn reported_keys(peers: &mut Peers) -> Option<Vec<(Member, PublicKey)>> {
-    peers.take_effects().into_iter().rev().find_map(|effect| match effect {
+    peers.end_turn().into_iter().rev().find_map(|effect| match effect {
         Effect::UnrecordedKeys(keys, _) => Some(keys),
         _ => None,
     })
@@ -179,14 +179,11 @@ fn invitation_goes_to_the_node_at_its_address_despite_a_forged_hello() {
             RejectReason::Early
         );
     }
-    assert_eq!(peers.take_effects(), [Effect::DialBack(2)]);
+    assert_eq!(peers.end_turn(), [Effect::DialBack(2)]);
     peers.on_dial_back_started(2);
     peers.dial_back(2);
     peers.on_confirmation(at(1), 2, &confirmation(4, 1, &[]));
-    assert_eq!(
-        peers.take_effects(),
-        [Effect::JoinRequest(JoinRequest { member: member(4), address })]
-    );
+    assert_eq!(peers.end_turn(), [Effect::JoinRequest(JoinRequest { member: member(4), address })]);
 }
 
 #[test]
@@ -265,7 +262,7 @@ fn replacement_of_a_member_with_metadata_is_sought_only_at_its_address() {
         ..hello_before_bootstrap(2, &[])
     };
     peers.on_hello(at(0), connection(1), None, dialling(1, stranger)).unwrap_err();
-    assert_eq!(peers.take_effects(), [Effect::DialBack(0)]);
+    assert_eq!(peers.end_turn(), [Effect::DialBack(0)]);
     assert_eq!(peers.book.find(ATTACKER), None);
 }
 
@@ -281,7 +278,7 @@ fn introduced_address_is_trusted_while_the_member_is_vouched_for_and_there_is_no
         assert_eq!(peers.is_address_of_cluster("10.0.0.9:9"), !has_leader);
     }
     let entry = peers.book.find("10.0.0.9:9").unwrap();
-    assert!(peers.take_effects().contains(&Effect::Dial(entry)));
+    assert!(peers.end_turn().contains(&Effect::Dial(entry)));
     assert!(!links_at(
         &mut peers,
         entry,
@@ -335,7 +332,7 @@ fn impostor_that_a_new_node_has_dialled_loses_its_link_before_it_is_sent_the_sec
     assert!(links_at(&mut peers, 0, hello(1, 1)));
     peers.set_membership(at(2), at_index_7(vec![cluster_of(&[1, 2, 3, 4])]));
     assert_eq!(peers.link(member(9)), None);
-    for effect in peers.take_effects() {
+    for effect in peers.end_turn() {
         if let Effect::SendJoinAccept(link, _) | Effect::Introduce(link, _) = effect {
             assert_eq!(Some(link), peers.link(member(1)));
         }
@@ -369,7 +366,7 @@ fn process_without_the_key_cannot_pose_as_the_node_that_has_dialled_it() {
         let result =
             peers.on_hello(at(1), connection(1000), Some(0), PeerHello { key, ..hello(1, 1) });
         assert_eq!(reason(result), RejectReason::NotConfirmed);
-        assert_eq!(peers.take_effects(), []);
+        assert_eq!(peers.end_turn(), []);
     }
 }
 
@@ -380,4 +377,20 @@ fn newer_member_may_introduce_itself_if_a_member_that_lags_too_vouches_for_it() 
     assert!(peers.on_hello(at(1), connection(1), None, dialling(1, newer_member(9))).is_err());
     vouch_for(&mut peers, 9);
     assert_eq!(peers.on_hello(at(2), connection(2), None, dialling(2, newer_member(9))), Ok(()));
+}
+
+#[test]
+fn entry_that_is_reused_for_a_name_before_its_dial_starts_is_dialled_after_the_lookup() {
+    let mut peers = bootstrapped(1);
+    peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1)).unwrap();
+    vouch_for(&mut peers, 9);
+    // Both introductions arrive in one read, so no effect runs between them.
+    for address in ["10.0.0.9:9", "nine:9"] {
+        let latest = changed(|records| records.push(voter(9, address)));
+        peers.on_introduction(at(1), connection(1000), latest);
+    }
+    let entry = peers.book.find("nine:9").unwrap();
+    assert!(peers.end_turn().contains(&Effect::Dial(entry)) && !peers.can_dial(entry));
+    peers.on_looked_up(at(2), "nine:9", &Ok(vec!["10.0.9.9:9".parse().unwrap()]));
+    assert!(peers.end_turn().contains(&Effect::Dial(entry)) && peers.can_dial(entry));
 }

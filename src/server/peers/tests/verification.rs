@@ -10,18 +10,14 @@ use crate::server::peers::address_book::AlternateAddresses;
 fn unverified_claim_does_not_affect_the_existing_link() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
-    peers.take_effects();
+    peers.end_turn();
     peers.on_hello(at(5), connection(2), None, dialling(2, hello(2, 9))).unwrap();
-    assert_eq!(
-        peers.take_effects(),
-        [Effect::DialBack(0)],
-        "only node 2's address is dialled back"
-    );
+    assert_eq!(peers.end_turn(), [Effect::DialBack(0)], "only node 2's address is dialled back");
     assert!(peers.is_claim(connection(2)) && !peers.is_handshaken(connection(2)));
     assert_eq!(peers.node_behind(connection(2)), None);
     assert_eq!(peers.link(member(2)), Some(connection(1)));
     peers.on_closed(at(6), connection(2));
-    assert_eq!(peers.take_effects(), [], "closing a claim has no effects");
+    assert_eq!(peers.end_turn(), [], "closing a claim has no effects");
 }
 
 #[test]
@@ -30,9 +26,9 @@ fn forged_boot_number_is_rejected_and_the_real_node_links_afterwards() {
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     peers.on_hello(at(5), connection(2), None, dialling(2, hello(2, 9))).unwrap();
     peers.dial_back(0);
-    peers.take_effects();
+    peers.end_turn();
     peers.on_confirmation(at(6), 0, &confirmation(2, 1, &[]));
-    let effects = peers.take_effects();
+    let effects = peers.end_turn();
     let [Effect::Reject(id, rejection)] = &effects[..] else { panic!("{effects:?}") };
     assert_eq!(*id, connection(2));
     for word in [
@@ -47,7 +43,7 @@ fn forged_boot_number_is_rejected_and_the_real_node_links_afterwards() {
     peers.on_closed(at(100), connection(1));
     connect_and_confirm(&mut peers, at(101), 3, hello(2, 1)).unwrap();
     assert_eq!(peers.link(member(2)), Some(connection(3)));
-    assert!(!peers.take_effects().contains(&Effect::Dead(member(2))));
+    assert!(!peers.end_turn().contains(&Effect::Dead(member(2))));
 }
 
 #[test]
@@ -56,12 +52,11 @@ fn claim_is_checked_again_when_it_is_confirmed() {
     peers.on_hello(at(0), connection(1), None, dialling(1, comes_with(1, 5))).unwrap();
     peers.dial_back(0);
     peers.on_high_water_mark(member(2), high_water_mark(1, 9, 9));
-    peers.take_effects();
+    peers.end_turn();
     peers.on_confirmation(at(1), 0, &confirmation(2, 1, &[1]));
-    let effects = peers.take_effects();
-    assert!(
-        matches!(&effects[..], [.., Effect::Reject(_, rejection)] if rejection.reason == RejectReason::StaleDirectory)
-    );
+    let effects = peers.end_turn();
+    assert!(matches!(&effects[..], [.., Effect::Reject(_, rejection)]
+            if rejection.reason == RejectReason::StaleDirectory));
     assert_eq!(peers.link(member(2)), None);
 }
 
@@ -72,7 +67,7 @@ fn dial_closed_as_a_duplicate_is_no_longer_confirmed() {
     peers.on_hello(at(0), connection(1000), Some(0), hello(1, 1)).unwrap();
     connect_and_confirm(&mut peers, at(1), 1, hello(1, 1)).unwrap();
     assert!(
-        peers.take_effects().contains(&Effect::Close(connection(1000))),
+        peers.end_turn().contains(&Effect::Close(connection(1000))),
         "the connection dialled by the higher ID is closed"
     );
     assert_eq!(peers.confirmation(&dial_back_of(1, "10.0.0.1:9", &[number])).dials, []);
@@ -84,9 +79,9 @@ fn replayed_hello_is_not_confirmed_by_the_real_node() {
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     peers.on_hello(at(9_000), connection(2), None, dialling(2, hello(2, 1))).unwrap();
     peers.dial_back(0);
-    peers.take_effects();
+    peers.end_turn();
     peers.on_confirmation(at(9_001), 0, &confirmation(2, 1, &[77]));
-    assert_eq!(peers.take_effects(), [Effect::Close(connection(2))]);
+    assert_eq!(peers.end_turn(), [Effect::Close(connection(2))]);
     assert_eq!(peers.link(member(2)), Some(connection(1)));
 }
 
@@ -95,9 +90,9 @@ fn claim_from_a_previous_boot_is_closed_without_an_error() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), None, dialling(1, hello(2, 1))).unwrap();
     peers.dial_back(0);
-    peers.take_effects();
+    peers.end_turn();
     peers.on_confirmation(at(1), 0, &confirmation(2, 2, &[]));
-    assert_eq!(peers.take_effects(), [Effect::Close(connection(1))]);
+    assert_eq!(peers.end_turn(), [Effect::Close(connection(1))]);
     assert_eq!(peers.link(member(2)), None);
 }
 
@@ -137,7 +132,7 @@ fn confirmation_for_another_node_boot_or_dial_does_not_link() {
 fn flood_of_claims_causes_three_dial_backs_per_heartbeat() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
-    peers.take_effects();
+    peers.end_turn();
     let mut dial_backs = 0;
     let mut number = 2;
     for millis in 0..1000 {
@@ -148,7 +143,7 @@ fn flood_of_claims_causes_three_dial_backs_per_heartbeat() {
             number += 1;
         }
         peers.on_dial_back_timer(at(millis), 0);
-        for effect in peers.take_effects() {
+        for effect in peers.end_turn() {
             if effect == Effect::DialBack(0) {
                 dial_backs += 1;
                 assert!(peers.dial_back(0).dials.len() <= 256);
@@ -266,7 +261,7 @@ fn moved(id: u64, number: u32) -> PeerHello {
 }
 
 fn asked(peers: &mut Peers) -> Vec<String> {
-    let effects = peers.take_effects();
+    let effects = peers.end_turn();
     let entries = effects.into_iter().filter_map(|effect| match effect {
         Effect::DialBack(entry) | Effect::DialBackAfter(entry, _) => Some(entry),
         _ => None,
@@ -289,7 +284,7 @@ fn new_address_is_dialled_back_only_after_the_old_one_refuses_connections() {
     peers.on_confirmation(at(2), there, &confirmation(2, 1, &[1]));
     assert_eq!(peers.link(member(2)), Some(connection(1)));
     let up = Effect::Up(member(2), BootNumber(1), "10.0.9.2:9".to_owned(), VersionRange::SUPPORTED);
-    assert!(peers.take_effects().contains(&up));
+    assert!(peers.end_turn().contains(&up));
 }
 
 #[test]
@@ -350,7 +345,7 @@ fn unknown_node_is_rejected_until_a_member_introduces_it_and_vouches_for_it() {
         reason(peers.on_hello(at(0), connection(1), None, outsider.clone())),
         RejectReason::Early
     );
-    assert_eq!(peers.take_effects(), []);
+    assert_eq!(peers.end_turn(), []);
     peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1)).unwrap();
     peers.on_introduction(at(0), connection(1000), cluster_of(&[1, 2, 3, 9]));
     assert_eq!(
@@ -362,7 +357,7 @@ fn unknown_node_is_rejected_until_a_member_introduces_it_and_vouches_for_it() {
         at(1),
         MembershipView { vouched, ..membership_of(&cluster_of(&[1, 2, 3])) },
     );
-    peers.take_effects();
+    peers.end_turn();
     peers
         .on_hello(at(2), connection(2), None, PeerHello { dial: DialNumber(2), ..outsider })
         .unwrap();
@@ -374,12 +369,12 @@ fn incoming_connection_before_bootstrap_triggers_an_immediate_dial() {
     let mut peers = peers(2, &[3], None);
     peers.on_dial_failed(at(0), 0, connection(1000), DialFailure::ConnectionRefused);
     assert!(
-        matches!(peers.take_effects()[..], [Effect::DialAfter(0, _)]),
+        matches!(peers.end_turn()[..], [Effect::DialAfter(0, _)]),
         "a refused dial is retried after a pause"
     );
     connect_and_confirm(&mut peers, at(1), 3, hello_before_bootstrap(3, &[])).unwrap();
     assert!(
-        peers.take_effects().contains(&Effect::Dial(0)),
+        peers.end_turn().contains(&Effect::Dial(0)),
         "the node is dialled immediately, because only outgoing dials count for a bootstrap"
     );
 }
@@ -392,9 +387,9 @@ fn clone_running_beside_its_original_is_reported_as_a_clone() {
     let clone = PeerHello { advertise: "10.0.0.9:9".to_owned(), ..hello(2, 1) };
     peers.on_hello(at(200), connection(2), None, dialling(2, clone)).unwrap();
     peers.dial_back(0);
-    peers.take_effects();
+    peers.end_turn();
     peers.on_confirmation(at(201), 0, &confirmation(2, 1, &[]));
-    let effects = peers.take_effects();
+    let effects = peers.end_turn();
     let [Effect::Reject(_, rejection)] = &effects[..] else { panic!("{effects:?}") };
     let expected = "node 2 is already running at 10.0.0.2:9 with the same data directory, so the \
          process at 10.0.0.9:9 is a clone";
@@ -424,7 +419,7 @@ fn dial_results_from_before_bootstrap_do_not_let_a_clone_in() {
 
 /// Returns the member address that each pending link-up effect reports to the replica.
 fn found_at(peers: &mut Peers) -> Vec<String> {
-    let effects = peers.take_effects().into_iter();
+    let effects = peers.end_turn().into_iter();
     let found = effects.filter_map(|effect| match effect {
         Effect::Up(_, _, address, _) => Some(address),
         _ => None,
@@ -440,7 +435,7 @@ fn with_node_2_elsewhere(listed: &str, leads_to: &str) -> (Peers, usize) {
     let entry = peers.book.find_or_list(listed);
     peers.on_looked_up(at(0), listed, &Ok(vec![leads_to.parse().unwrap()]));
     peers.on_dial(entry, connection(7));
-    peers.take_effects();
+    peers.end_turn();
     (peers, entry)
 }
 
@@ -494,8 +489,7 @@ fn new_node_advertising_another_nodes_address_is_rejected_with_a_hint() {
 }
 
 #[test]
-fn member_follows_a_move_from_a_silent_address_only_if_a_newer_log_records_it_and_there_is_no_leader()
- {
+fn move_from_a_silent_address_is_followed_only_if_a_newer_log_has_it_and_there_is_no_leader() {
     let voters = |ids: &[u64]| {
         Some(VotersAt { index: LogIndex(5), voters: ids.iter().map(|id| member(*id)).collect() })
     };
@@ -537,7 +531,7 @@ fn member_follows_a_move_from_a_silent_address_only_if_a_newer_log_records_it_an
 #[test]
 fn member_receives_each_configuration_once_however_long_its_log_is() {
     let reported = |peers: &mut Peers| {
-        let effects = peers.take_effects().into_iter();
+        let effects = peers.end_turn().into_iter();
         effects.filter(|effect| matches!(effect, Effect::SendJoinAccept(..))).count()
     };
     // Entries 5 and later may come from a deposed leader.
@@ -619,12 +613,9 @@ fn vouching_does_not_cover_a_node_that_has_moved() {
     let clone = PeerHello { joined: LogIndex(50), has_moved: true, ..moved(9, 1) };
     assert_eq!(reason(peers.on_hello(at(1), connection(1), None, clone)), RejectReason::Early);
     assert!(!peers.hello(connection(2)).has_moved);
-    let identity = LocalIdentity {
-        advertise: "10.0.9.1:9".to_owned(),
-        key: key_of(1),
-        ..*peers.view.identity()
-    };
-    peers.view = ClusterView::new(identity, peers.view.membership().clone(), &[]);
+    let identity =
+        LocalIdentity { advertise: "10.0.9.1:9".to_owned(), key: key_of(1), ..peers.view.identity };
+    peers.view = ClusterView::new(identity, peers.view.membership.clone(), &[]);
     assert!(peers.hello(connection(2)).has_moved);
 }
 
@@ -661,17 +652,17 @@ fn late_dial_back_response_does_not_count_as_no_response() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), None, moved(2, 1)).unwrap();
     respond_at(&mut peers, at(100), "10.0.0.2:9", Some(confirmation(7, 1, &[])));
-    assert_eq!(peers.book[0].seen(), ProbeResult::Node(member(7)));
+    assert_eq!(peers.book[0].seen, ProbeResult::Node(member(7)));
 }
 
 #[test]
 fn listed_address_is_redialled_with_a_pause_after_a_rejection() {
     let mut peers = bootstrapped_behind_proxies(1);
     peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1)).unwrap_err();
-    peers.take_effects();
+    peers.end_turn();
     peers.on_dial_failed(at(0), 0, connection(1000), DialFailure::Rejected);
     assert!(
-        matches!(peers.take_effects()[..], [Effect::DialAfter(0, pause)] if pause > Duration::ZERO)
+        matches!(peers.end_turn()[..], [Effect::DialAfter(0, pause)] if pause > Duration::ZERO)
     );
 }
 
@@ -680,7 +671,7 @@ fn node_rejected_as_stale_drops_its_links_and_accepts_no_more() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1)).unwrap();
     peers.on_rejected_as_stale("node 3 says so".to_owned());
-    assert!(peers.take_effects().contains(&Effect::Down(member(2))));
+    assert!(peers.end_turn().contains(&Effect::Down(member(2))));
     assert!(connect_and_confirm(&mut peers, at(9_000), 1, hello(2, 1)).is_err());
     assert!(peers.on_hello(at(9_000), connection(1001), Some(1), hello(3, 1)).is_err());
     assert_eq!(peers.connections().count(), 0);

@@ -171,6 +171,7 @@ pub fn handshake(data: &[u8]) {
         }
         bus.fire_timers(now);
         bus.reap();
+        bus.check_invariants();
         while let Some(inbound) = bus.next_inbound() {
             heard.judge(inbound, is_bootstrapped);
         }
