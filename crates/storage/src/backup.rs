@@ -82,10 +82,10 @@ impl<D: Disk> BackupWriter<D> {
     pub fn check_name(disk: &mut D, name: &str, replace: bool) -> Result<(), BackupError> {
         let names =
             disk.list().map_err(|cause| failed(disk, "list the directory of", name, cause))?;
-        match !replace && names.iter().any(|other| other == name) {
-            true => Err(BackupError::Exists { path: disk.path_of(name) }),
-            false => Ok(()),
+        if !replace && names.iter().any(|other| other == name) {
+            return Err(BackupError::Exists { path: disk.path_of(name) });
         }
+        Ok(())
     }
 
     /// Starts a backup, and removes temporary files that interrupted backups left behind. If

@@ -43,7 +43,8 @@ impl<F> Draft<F> {
             self.source.is_none() && self.name.is_none(),
             "the draft must have written its earlier bytes and must not be complete"
         );
-        (self.source, self.name) = (Some(source), name);
+        self.source = Some(source);
+        self.name = name;
     }
 
     /// Returns whether queued bytes remain to be written.
@@ -110,7 +111,9 @@ impl<F> Draft<F> {
             none => none.insert(Arc::new(wal::create(disk, UNFINISHED_SNAPSHOT)?)),
         };
         let upto = self.written_bytes + options.part_bytes();
-        while let Some(source) = self.source.as_mut().filter(|_| self.written_bytes < upto) {
+        while self.written_bytes < upto
+            && let Some(source) = &mut self.source
+        {
             match source.next() {
                 Some(bytes) => {
                     let offset =
@@ -131,7 +134,10 @@ impl<F> Draft<F> {
         disk: &mut impl Disk<File = F>,
         options: StorageOptions,
     ) -> Result<(), WriteError> {
-        let name = self.name.as_deref().filter(|_| self.is_named()).unwrap_or(UNFINISHED_SNAPSHOT);
+        let name = match &self.name {
+            Some(name) if self.is_named() => name,
+            _ => UNFINISHED_SNAPSHOT,
+        };
         let Some(file) = &self.file else { return Ok(()) };
         wal::remove(disk, name)?;
         free(disk, options, file)

@@ -68,7 +68,9 @@ impl EntryIndex {
             return;
         }
         let follows = std::mem::replace(&mut self.next, indexes.end) == indexes.start;
-        if let Some(span) = self.spans.back_mut().filter(|span| follows && span.salt == salt)
+        if follows
+            && let Some(span) = self.spans.back_mut()
+            && span.salt == salt
             && (bytes.end - span.bytes.start) as u64 <= segment.size_bytes / 16
         {
             span.bytes.end = bytes.end;
@@ -103,17 +105,19 @@ impl EntryRead {
     /// Returns a request for the entries from `from` on, up to about `max_bytes`. It is empty if
     /// the log lacks `from`.
     fn new(EntryIndex { spans, next }: &EntryIndex, from: LogIndex, max_bytes: u64) -> Self {
-        let first = spans.partition_point(|span| span.first <= from).checked_sub(1);
-        let Some(first) = first.filter(|_| from < *next) else { return Self(Vec::new()) };
-        let is_wanted =
-            |at: &usize| spans[*at].bytes_before - spans[first].bytes_before < max_bytes;
-        let parts = (first..spans.len()).take_while(is_wanted).map(|at| {
-            (
-                spans[at].clone(),
-                from.max(spans[at].first)..spans.get(at + 1).map_or(*next, |span| span.first),
-            )
-        });
-        Self(parts.collect())
+        let mut parts = Vec::new();
+        if from < *next
+            && let Some(first) = spans.partition_point(|span| span.first <= from).checked_sub(1)
+        {
+            for (at, span) in spans.iter().enumerate().skip(first) {
+                if span.bytes_before - spans[first].bytes_before >= max_bytes {
+                    break;
+                }
+                let end = spans.get(at + 1).map_or(*next, |span| span.first);
+                parts.push((span.clone(), from.max(span.first)..end));
+            }
+        }
+        Self(parts)
     }
 
     /// Reads the entries lazily, one span at a time.
@@ -220,7 +224,7 @@ impl<D: Disk> Storage<D> {
         if span.salt.segment < self.wal.oldest_segment() {
             return Ok(None);
         }
-        self.write(|_, _| entries).map(|entries| Some(StorageEvent::EntriesRead(entries)))
+        Ok(Some(StorageEvent::EntriesRead(self.write(|_, _| entries)?)))
     }
 
     /// Returns an index after which the log's entries take up at most `max_bytes` on disk. It is

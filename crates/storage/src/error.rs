@@ -29,7 +29,10 @@ pub struct WriteError {
 #[derive(Debug, Error)]
 pub enum OpenError {
     /// Another process has locked the directory.
-    #[error("{path} is in use by {}: stop that process first, or give this node a different --data-dir", process(*.pid))]
+    #[error(
+        "{path} is in use by {}: stop that process first, or give this node a different --data-dir",
+        process(*.pid)
+    )]
     Locked {
         /// The path of the locked directory.
         path: String,
@@ -162,13 +165,11 @@ pub(super) fn io_error_hint(cause: &io::Error) -> Option<&'static str> {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Some("free some space"),
         ErrorKind::ReadOnlyFilesystem => Some("mount it for writing"),
         ErrorKind::FileTooLarge => Some("raise the limit on the size of files with `ulimit -f`"),
-        _ if is_out_of_descriptors(cause) => Some("raise the limit on open files with `ulimit -n`"),
+        _ if matches!(Errno::from_io_error(cause), Some(Errno::MFILE | Errno::NFILE)) => {
+            Some("raise the limit on open files with `ulimit -n`")
+        }
         _ => None,
     }
-}
-
-fn is_out_of_descriptors(cause: &io::Error) -> bool {
-    matches!(Errno::from_io_error(cause), Some(Errno::MFILE | Errno::NFILE))
 }
 
 fn process(pid: Option<u32>) -> String {

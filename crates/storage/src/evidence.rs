@@ -37,13 +37,18 @@ pub(super) fn replace_copies(disk: &mut impl Disk, options: StorageOptions) {
 }
 
 fn remove_copies(disk: &mut impl Disk) -> io::Result<()> {
-    disk.list()?.iter().filter(|name| name.ends_with(SUFFIX)).try_for_each(|name| disk.remove(name))
+    for name in disk.list()? {
+        if name.ends_with(SUFFIX) {
+            disk.remove(&name)?;
+        }
+    }
+    Ok(())
 }
 
 fn copy_files(disk: &mut impl Disk, options: StorageOptions) -> io::Result<u64> {
     let mut names = disk.list()?;
     names.retain(|name| is_snapshot_name(name) || wal::segment_number(name).is_some());
-    let sizes = names.iter().map(|name| disk.open(name).and_then(|file| disk.size(&file)));
+    let sizes = names.iter().map(|name| disk::file_bytes(disk, name));
     let sizes: Vec<u64> = sizes.collect::<io::Result<_>>()?;
     let total_bytes = sizes.iter().sum();
     if disk.free_space().is_ok_and(|free| free / FREE_SPACE_DIVISOR < total_bytes) {

@@ -4,11 +4,10 @@
 //! [`inspect`] gets its verdict by running the read-only part of recovery. It also parses each file
 //! separately, with the same parsers, so that the report covers the files after a damaged one.
 
-use bytes::Bytes;
 use kvstore_core::types::{ClusterId, Incarnation, LogIndex, NodeId, Term};
 use kvstore_core::wire::entry::SnapshotId;
 
-use super::disk::Disk;
+use super::disk::{self, Disk};
 use super::key::KEY;
 use super::recovery::{self, Segment, Survey};
 use super::segment::{RecordKind, torn_tail};
@@ -114,9 +113,8 @@ pub fn inspect(disk: &mut impl Disk) -> Inspection {
     let snapshot = survey.as_ref().and_then(Survey::snapshot_id);
     let files = files(disk, options, snapshot, verdict.is_ok());
     let recovered = survey.map(|mut survey| {
-        let snapshot = survey.snapshot.take();
         let entries = survey.take_entries();
-        recovered(&survey.summary.state, snapshot, entries)
+        recovered(&survey.summary.state, survey.snapshot, entries)
     });
     Inspection { segments, files, recovered, snapshot, verdict }
 }
@@ -136,8 +134,7 @@ pub fn has_joined(disk: &mut impl Disk) -> bool {
 fn last_options(disk: &mut impl Disk) -> StorageOptions {
     let mut names = disk.list().unwrap_or_default();
     names.retain(|name| name == SPARE || is_recycled_name(name));
-    let sizes =
-        names.iter().filter_map(|name| disk.open(name).and_then(|file| disk.size(&file)).ok());
+    let sizes = names.iter().filter_map(|name| disk::file_bytes(disk, name).ok());
     StorageOptions {
         segment_bytes: sizes.max().unwrap_or(MAX_SEGMENT_BYTES),
         ..StorageOptions::default()
@@ -154,23 +151,20 @@ fn begin_start<D: Disk>(
     recovery::survey(disk, None, options.versions, usize::MAX, None, survey)?;
     let snapshot = survey.as_ref().and_then(Survey::snapshot_id);
     recovery::sort_files(disk, options, snapshot)?;
-    let torn = survey.as_ref().and_then(|survey| {
-        let Segment { name, header, bytes, scan, .. } = &survey.last;
-        let torn = torn_tail(bytes, header, scan)?;
-        let offset = torn.start as u64;
-        let bytes = torn.len() as u64;
-        Some(TornTail { path: disk.path_of(name), offset, bytes })
-    });
-    Ok(torn)
+    let Some(survey) = survey else { return Ok(None) };
+    let Segment { name, header, bytes, scan, .. } = &survey.last;
+    Ok(torn_tail(bytes, header, scan).map(|torn| TornTail {
+        path: disk.path_of(name),
+        offset: torn.start as u64,
+        bytes: torn.len() as u64,
+    }))
 }
 
 fn report<F>(segment: &Segment<F>) -> SegmentReport {
-    let Segment { name, header, bytes, scan, .. } = segment;
+    let Segment { name, header, scan, .. } = segment;
     let batches = scan.records.iter().filter(|record| record.header.kind == RecordKind::Batch);
     // Skip batches that cannot be decoded. `Inspection::verdict` reports the decoding error.
-    let batches = batches.filter_map(|record| {
-        StoredBatch::decode(Bytes::copy_from_slice(&bytes[record.payload.clone()])).ok()
-    });
+    let batches = batches.filter_map(|record| StoredBatch::decode(segment.payload(record)).ok());
     let mut indexes = None;
     let mut terms = None;
     for entry in batches.flat_map(|batch| batch.entries) {
@@ -209,7 +203,7 @@ fn files(
     names.retain(|name| wal::segment_number(name).is_none());
     names.sort_unstable();
     let report = |name: String| {
-        let size_bytes = disk.open(&name).and_then(|file| disk.size(&file)).ok();
+        let size_bytes = disk::file_bytes(disk, &name).ok();
         let is_useless = useless.contains(&name);
         let used_as = match name.as_str() {
             // A node that fails to start removes nothing, so even an obsolete file would stay.

@@ -323,10 +323,12 @@ impl<D: Disk> Storage<D> {
         let (replaced, unfinished): (Vec<_>, Vec<_>) =
             useless.into_iter().partition(|name| is_snapshot_name(name));
         recovery::remove(&mut disk, &unfinished)?;
-        let found = survey.as_mut().map(|survey| (survey.snapshot.take(), survey.take_entries()));
-        let (snapshot, entries) = found.unwrap_or_default();
-        let index =
-            survey.as_mut().map(|survey| std::mem::take(&mut survey.index)).unwrap_or_default();
+        let (snapshot, entries, index) = match &mut survey {
+            Some(survey) => {
+                (survey.snapshot.take(), survey.take_entries(), std::mem::take(&mut survey.index))
+            }
+            None => Default::default(),
+        };
         let (wal, summary) = match survey {
             Some(survey) => recovery::resume(&mut disk, options, survey, spares, incarnation.0)?,
             None => {
@@ -409,7 +411,9 @@ impl<D: Disk> Storage<D> {
 
     /// Carries out a log write on this thread.
     fn write_log(&mut self, write: LogWrite<D::File>) -> Result<(), WriteError> {
-        self.write(|wal, disk| write.run(disk, wal.options())).map(|file| self.on_logged(file))
+        let file = self.write(|wal, disk| write.run(disk, wal.options()))?;
+        self.on_logged(file);
+        Ok(())
     }
 
     /// Starts a log write as a job, which a healthy disk completes before this call returns.
@@ -538,8 +542,9 @@ impl<D: Disk> Storage<D> {
     /// Starts a disk job, unless an earlier write has failed.
     fn begin(&mut self, work: JobWork<D::File>) {
         if self.failed.is_none() {
-            self.segment_jobs +=
-                usize::from(matches!(work, JobWork::MakeSpare { .. } | JobWork::Clear(_)));
+            if matches!(work, JobWork::MakeSpare { .. } | JobWork::Clear(_)) {
+                self.segment_jobs += 1;
+            }
             let job = Job { options: self.wal.options(), work };
             self.done.extend(self.disk.begin(job));
         }
@@ -550,10 +555,12 @@ impl<D: Disk> Storage<D> {
         self.wal.options().segment_bytes
     }
 
+    /// Returns the error of an earlier write, if one has failed.
     fn usable(&self) -> Result<(), WriteError> {
         self.failed.clone().map_or(Ok(()), Err)
     }
 
+    /// Runs `act` unless an earlier write has failed. If `act` fails, so do all later writes.
     fn write<T>(
         &mut self,
         act: impl FnOnce(&mut Wal<D::File>, &mut D) -> Result<T, WriteError>,

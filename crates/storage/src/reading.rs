@@ -119,16 +119,16 @@ impl<D: Disk> Storage<D> {
         if bytes == 0 {
             return Ok(Some(Bytes::new()));
         }
-        let awaited = snapshot.awaited.take().filter(|(awaited, _)| *awaited == offset);
-        let bytes = match awaited.map(|(_, coming)| (coming.try_recv(), coming)) {
-            Some((Ok(bytes), _)) => bytes,
-            Some((Err(TryRecvError::Empty), coming)) => {
-                snapshot.awaited = Some((offset, coming));
-                return Ok(None);
-            }
+        let received = match &snapshot.awaited {
+            Some((awaited, coming)) if *awaited == offset => coming.try_recv(),
+            _ => Err(TryRecvError::Disconnected),
+        };
+        let bytes = match received {
+            Ok(bytes) => bytes,
+            Err(TryRecvError::Empty) => return Ok(None),
             // No read is in flight for this offset: either this is the first request, or the
             // previous one was not started because the read queue was full.
-            None | Some((Err(TryRecvError::Disconnected), _)) => {
+            Err(TryRecvError::Disconnected) => {
                 let (to, coming) = mpsc::channel();
                 let file = Arc::clone(&snapshot.file);
                 let index = snapshot.id.index;
@@ -140,6 +140,7 @@ impl<D: Disk> Storage<D> {
                 return Ok(None);
             }
         };
+        snapshot.awaited = None;
         let checked = snapshot.check(offset, &bytes);
         self.write(|_, disk| {
             checked.map_err(|damage| {

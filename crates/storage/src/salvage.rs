@@ -191,8 +191,11 @@ impl ReadableLog {
             if record.header.link.number.checked_sub(1) != Some(self.last_record) {
                 // If the gap comes before this segment's first record, report the damage at the end
                 // of the previous segment, where the missing records were.
-                let earlier = self.end.take().filter(|_| record.offset == PAGE_BYTES);
-                self.changes.push((Change::Unknown, earlier.unwrap_or_else(|| at(end))));
+                let damage = match self.end.take() {
+                    Some(earlier) if record.offset == PAGE_BYTES => earlier,
+                    _ => at(end),
+                };
+                self.changes.push((Change::Unknown, damage));
             }
             let change = match &record.payload {
                 Some(payload) => self
@@ -204,7 +207,9 @@ impl ReadableLog {
                 // skipped.
                 None => (record.header.kind == RecordKind::Batch).then_some(Change::Unknown),
             };
-            self.changes.extend(change.map(|change| (change, at(record.offset))));
+            if let Some(change) = change {
+                self.changes.push((change, at(record.offset)));
+            }
             self.last_record = record.header.link.number;
             self.next_salt = Some(Salt { previous: record.header.checksum, ..salt });
             end = record.end;

@@ -242,7 +242,10 @@ impl<D: Disk> Storage<D> {
     /// Starts a job for the next part of the snapshot, unless one is running or there is nothing to
     /// write.
     fn continue_writing(&mut self) {
-        let Some(writing) = self.writing.as_mut().filter(|_| !self.is_disk_writing) else { return };
+        if self.is_disk_writing {
+            return;
+        }
+        let Some(writing) = &mut self.writing else { return };
         let Some(draft) = writing.take_draft() else { return };
         let expected_bytes = writing.expected_bytes;
         let needed_bytes = self.reserve_bytes(expected_bytes, 1);

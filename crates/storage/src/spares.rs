@@ -8,10 +8,9 @@ use super::{Disk, StorageOptions, WriteError};
 
 /// The file name of a blank spare: a zero-filled file that will become a log segment.
 pub(super) const SPARE: &str = "spare.wal";
-/// The temporary name of a spare (preallocated) segment file while it is being filled with zeroes.
+/// The temporary name of a spare while it is being filled with zeroes.
 pub(super) const UNFINISHED_SPARE: &str = "spare.tmp";
-/// The maximum number of spare (preallocated) segment files. Beyond it, old segments are removed
-/// instead of kept for reuse.
+/// The maximum number of spares. Beyond it, old segments are removed instead of kept for reuse.
 const MAX_SPARES: usize = 4;
 /// The default number of bytes written between syncs while a segment file is preallocated. It is
 /// small because log syncs on the same disk may have to wait for such a sync: with 1 MiB, one put
@@ -39,7 +38,7 @@ pub(super) fn is_recycled_name(name: &str) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct Spares {
     ready: Vec<String>,
-    /// The number of spare (preallocated) segment files that disk jobs are still preparing.
+    /// The number of spares that disk jobs are still preparing.
     coming: usize,
     /// How many times [`PART_BYTES`] is doubled to get the bytes written between syncs. It
     /// increases when a preallocated file is not ready in time, so that the next one needs fewer
@@ -48,19 +47,17 @@ pub(super) struct Spares {
 }
 
 impl Spares {
-    /// Returns the number of spare (preallocated) segment files, including those still being
-    /// prepared.
+    /// Returns the number of spares, including those still being prepared.
     pub(super) fn len(&self) -> usize {
         self.ready.len() + self.coming
     }
 
-    /// Returns whether another spare (preallocated) segment file may be kept without exceeding
-    /// `MAX_SPARES`.
+    /// Returns whether another spare may be kept without exceeding `MAX_SPARES`.
     pub(super) fn is_below_limit(&self) -> bool {
         self.len() < MAX_SPARES
     }
 
-    /// Records that a background job will prepare one more spare (preallocated) segment file.
+    /// Records that a background job will prepare one more spare.
     pub(super) fn expect_one(&mut self) {
         self.coming += 1;
     }
@@ -77,7 +74,7 @@ impl Spares {
         self.ready.extend(made);
     }
 
-    /// Adds an existing file to the spare (preallocated) segment files that are ready for use.
+    /// Adds an existing file to the spares that are ready for use.
     pub(super) fn add(&mut self, name: String) {
         self.ready.push(name);
     }
@@ -91,14 +88,13 @@ impl Spares {
             if is_late { MAX_HURRY.min(self.hurry + 2) } else { self.hurry.saturating_sub(1) };
     }
 
-    /// Removes and returns the name of a spare (preallocated) segment file that is ready, if there
-    /// is one.
+    /// Removes and returns the name of a spare that is ready, if there is one.
     pub(super) fn take(&mut self) -> Option<String> {
         self.ready.pop()
     }
 
-    /// Removes and returns the names of all ready spare (preallocated) files except one, which is
-    /// kept for the next segment.
+    /// Removes and returns the names of all ready spares except one, which is kept for the next
+    /// segment.
     pub(super) fn take_surplus(&mut self) -> Vec<String> {
         self.ready.split_off(self.ready.len().min(1))
     }

@@ -23,8 +23,8 @@ use kvstore_core::wire::Writer;
 use super::disk::{self, Disk};
 use super::error::io_error_hint;
 use super::segment::{
-    PAGE_BYTES, RecordKind, RecordLink, SegmentHeader, header_checksum, page_ceil, page_floor,
-    put_record, record_bytes,
+    PAGE_BYTES, RecordKind, RecordLink, Salt, SegmentHeader, header_checksum, page_ceil,
+    page_floor, put_record, record_bytes,
 };
 use super::spares::{SPARE, Spares, recycled_name};
 use super::state::LogSummary;
@@ -58,6 +58,22 @@ pub(super) struct RecordChain {
     pub(super) checksum: u32,
     /// The number of the last record.
     pub(super) last: u64,
+}
+
+impl RecordChain {
+    /// Encodes the next record into `out`, and makes it the end of the chain.
+    fn append(
+        &mut self,
+        out: &mut Writer,
+        place: (Salt, usize),
+        synced_upto: u64,
+        kind: RecordKind,
+        payload: &[u8],
+    ) {
+        self.last += 1;
+        let link = RecordLink { previous: self.checksum, number: self.last, synced_upto };
+        self.checksum = put_record(out, place, link, kind, payload);
+    }
 }
 
 /// The segment that records are appended to.
@@ -319,7 +335,8 @@ impl<F> Wal<F> {
         disk: &mut impl Disk<File = F>,
         write: LogWrite<F>,
     ) -> Result<(), WriteError> {
-        write.run(disk, self.options).map(|file| self.on_written(file))
+        self.on_written(write.run(disk, self.options)?);
+        Ok(())
     }
 
     /// Returns whether a [`LogWrite`] is in flight.
@@ -353,17 +370,11 @@ impl<F> Wal<F> {
             return self.roll(summary, (kind, payload));
         }
         let place = (self.active.header.salt(), self.active.offset);
-        let link = RecordLink {
-            previous: self.chain.checksum,
-            number: self.chain.last + 1,
-            synced_upto: self.synced,
-        };
-        let checksum = put_record(&mut out, place, link, kind, payload);
+        self.chain.append(&mut out, place, self.synced, kind, payload);
         let bytes = padded_to_page(out);
 
         self.active.offset = end;
         self.active.tail = Tail::of(&bytes[..end - start]);
-        self.chain = RecordChain { checksum, last: link.number };
         self.marked = self.synced;
         self.write_active(start, bytes)
     }
@@ -398,6 +409,7 @@ impl<F> Wal<F> {
         Some((offset, padded_to_page(out)))
     }
 
+    /// Returns the write that starts the next segment with `record`.
     fn roll(&mut self, summary: &LogSummary, record: (RecordKind, &[u8])) -> LogWrite<F> {
         let segment = self.active.header.segment + 1;
         let opening =
@@ -406,10 +418,12 @@ impl<F> Wal<F> {
         self.spare_wanted_from = 0;
         let (active, chain, write) = opening.begin(&mut self.spares, summary, Some(record));
         if self.options.sync {
-            (self.synced, self.marked) = (chain.last, chain.last);
+            self.synced = chain.last;
+            self.marked = chain.last;
         }
         self.held.push_back(active.header.clone());
-        (self.active, self.chain) = (active, chain);
+        self.active = active;
+        self.chain = chain;
         write
     }
 
@@ -453,21 +467,8 @@ impl Opening {
             None => needed_bytes.max(segment_bytes.min(SMALL_BYTES)),
         };
 
-        let header = self.header(summary, size_bytes, records.len() as u64);
-        let (mut bytes, chain) = self.encode(&header, &records);
-        if spare.is_none() {
-            bytes.resize(size_bytes as usize, 0);
-        }
-        let target = spare.map_or(Target::New, Target::Spare);
-        let name = segment_name(self.segment);
-        let tail = Tail::of(&bytes[..end]);
-        let write = LogWrite { target, name: name.clone(), offset: 0, bytes, marker: None };
-        (Active { file: None, name, header, offset: end, tail }, chain, write)
-    }
-
-    fn header(&self, summary: &LogSummary, size_bytes: u64, records: u64) -> SegmentHeader {
-        let last = self.chain.last + records;
-        SegmentHeader {
+        let last = self.chain.last + records.len() as u64;
+        let header = SegmentHeader {
             segment: self.segment,
             size_bytes,
             node: summary.state.node,
@@ -477,7 +478,16 @@ impl Opening {
             synced_upto: if self.options.sync { last } else { self.synced },
             previous: self.chain.checksum,
             cluster: summary.state.join_record.map(|join_record| join_record.cluster),
+        };
+        let (mut bytes, chain) = self.encode(&header, &records);
+        if spare.is_none() {
+            bytes.resize(size_bytes as usize, 0);
         }
+        let target = spare.map_or(Target::New, Target::Spare);
+        let name = segment_name(self.segment);
+        let tail = Tail::of(&bytes[..end]);
+        let write = LogWrite { target, name: name.clone(), offset: 0, bytes, marker: None };
+        (Active { file: None, name, header, offset: end, tail }, chain, write)
     }
 
     fn encode(
@@ -491,15 +501,7 @@ impl Opening {
         out.put(&page);
         for (kind, payload) in records {
             let place = (header.salt(), out.len());
-            let link = RecordLink {
-                previous: chain.checksum,
-                number: chain.last + 1,
-                synced_upto: self.synced,
-            };
-            chain = RecordChain {
-                checksum: put_record(&mut out, place, link, *kind, payload),
-                last: link.number,
-            };
+            chain.append(&mut out, place, self.synced, *kind, payload);
         }
         (padded_to_page(out), chain)
     }

@@ -111,6 +111,12 @@ pub trait Disk: Sized {
     }
 }
 
+/// Returns the size of the file `name`, in bytes.
+pub(super) fn file_bytes(disk: &mut impl Disk, name: &str) -> io::Result<u64> {
+    let file = disk.open(name)?;
+    disk.size(&file)
+}
+
 /// Reads `length` bytes at `offset`. Fails with `UnexpectedEof` if the file is too short.
 pub(super) fn read_exact<D: Disk>(
     disk: &mut D,
@@ -195,8 +201,8 @@ impl FileDisk {
             path: self.path.clone(),
             directory: Arc::clone(&self.directory),
             lock: self.lock.clone(),
-            is_read_only: self.is_read_only,
             workers: None,
+            ..*self
         }
     }
 
@@ -358,9 +364,10 @@ fn directory_error(path: &Path, cause: &io::Error) -> OpenError {
 /// exists and access was denied, and the directory otherwise.
 fn lock_error(path: &Path, cause: io::Error) -> OpenError {
     let lock = path.join(LOCK);
-    match lock.exists() && cause.kind() == ErrorKind::PermissionDenied {
-        true => OpenError::Read { path: lock.display().to_string(), cause },
-        false => directory_error(path, &cause),
+    if lock.exists() && cause.kind() == ErrorKind::PermissionDenied {
+        OpenError::Read { path: lock.display().to_string(), cause }
+    } else {
+        directory_error(path, &cause)
     }
 }
 
@@ -490,7 +497,7 @@ impl Disk for FileDisk {
     fn free_space(&mut self) -> io::Result<u64> {
         let file_system = rustix::fs::fstatvfs(&self.directory)?;
         if file_system.f_blocks == 0 {
-            // the file system reports no size, as in-memory ones may
+            // The file system reports no size, which is common for those in memory.
             return Err(ErrorKind::Unsupported.into());
         }
         Ok(file_system.f_bavail.saturating_mul(file_system.f_frsize))

@@ -1,7 +1,7 @@
 //! Checks the types of a node's data files and restricts their permissions.
 
 use std::ffi::OsStr;
-use std::fs::Permissions;
+use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
@@ -15,13 +15,13 @@ use crate::{OpenError, is_node_file_name};
 /// forever, and a directory would cause a failure much later, in the middle of a write.
 pub(super) fn check_files(path: &Path) -> Result<(), OpenError> {
     let rejected = |cause: io::Error| directory_error(path, &cause);
-    for entry in std::fs::read_dir(path).map_err(rejected)? {
+    for entry in fs::read_dir(path).map_err(rejected)? {
         let entry = entry.map_err(rejected)?;
         let is_ours = is_node_file(&entry.file_name());
         let Some(kind) = entry.file_type().ok().filter(|kind| is_ours && !kind.is_file()) else {
             continue;
         };
-        let found = match std::fs::metadata(entry.path()) {
+        let found = match fs::metadata(entry.path()) {
             Ok(file) if file.is_file() => continue, // a symbolic link to a regular file
             Ok(directory) if directory.is_dir() => "a directory",
             Err(cause) if kind.is_symlink() && cause.kind() == io::ErrorKind::NotFound => {
@@ -38,14 +38,17 @@ pub(super) fn check_files(path: &Path) -> Result<(), OpenError> {
 /// builds relied on the umask. Does the same for the directory unless it contains unrelated files,
 /// as `/tmp` does. Errors are ignored, because some file systems have no permissions.
 pub(super) fn make_private(path: &Path) {
-    let files = std::fs::read_dir(path).into_iter().flatten().flatten();
+    let files = fs::read_dir(path).into_iter().flatten().flatten();
     let (node_files, others): (Vec<_>, Vec<_>) =
         files.partition(|file| is_node_file(&file.file_name()));
-    let node_files = node_files.iter().map(std::fs::DirEntry::path);
-    for path in node_files.chain(others.is_empty().then(|| path.to_owned())) {
-        let Ok(found) = std::fs::metadata(&path) else { continue };
+    let mut paths: Vec<_> = node_files.iter().map(fs::DirEntry::path).collect();
+    if others.is_empty() {
+        paths.push(path.to_owned());
+    }
+    for path in paths {
+        let Ok(found) = fs::metadata(&path) else { continue };
         if found.uid() == geteuid().as_raw() && found.mode() & 0o077 != 0 {
-            _ = std::fs::set_permissions(&path, Permissions::from_mode(found.mode() & 0o700));
+            _ = fs::set_permissions(&path, Permissions::from_mode(found.mode() & 0o700));
         }
     }
 }

@@ -11,7 +11,7 @@ use kvstore_protocol::client::Command;
 /// [`crate::Recovered::entries`] never omits.
 ///
 /// Invariants: `older` precedes `recent`, which is contiguous and uses `recent_bytes` of memory.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct ReplayedEntries {
     older: Vec<Entry>,
     recent: VecDeque<Entry>,
@@ -21,13 +21,15 @@ pub(super) struct ReplayedEntries {
 
 impl ReplayedEntries {
     pub(super) fn new(max_bytes: usize) -> Self {
-        Self { older: Vec::new(), recent: VecDeque::new(), recent_bytes: 0, max_bytes }
+        Self { max_bytes, ..Self::default() }
     }
 
     /// Appends an entry, which replaces the log from its index on.
     pub(super) fn push(&mut self, entry: Entry) {
         self.truncate_from(entry.index);
-        while let Some(oldest) = self.recent.pop_front_if(|_| self.recent_bytes > self.max_bytes) {
+        while self.recent_bytes > self.max_bytes
+            && let Some(oldest) = self.recent.pop_front()
+        {
             self.recent_bytes -= oldest.memory_bytes();
             if !self.may_omit(&oldest) {
                 // Copy the entry, which would otherwise keep its whole record in memory.

@@ -32,7 +32,8 @@ use super::draft::UNFINISHED_SNAPSHOT;
 use super::entry_index::{EntryIndex, indexes_of};
 use super::restore::UNFINISHED_RESTORE;
 use super::segment::{
-    HeaderError, PAGE_BYTES, RecordKind, Scan, SegmentHeader, page_floor, record_bytes, scan,
+    HeaderError, PAGE_BYTES, Record, RecordKind, Scan, SegmentHeader, page_floor, record_bytes,
+    scan,
 };
 use super::snapshot_file::{SnapshotCheck, SnapshotFileError, is_snapshot_name, snapshot_name};
 use super::spares::{SPARE, Spares, UNFINISHED_SPARE, is_recycled_name};
@@ -75,6 +76,13 @@ pub(super) struct Segment<F> {
     pub(super) scan: Scan,
 }
 
+impl<F> Segment<F> {
+    /// Returns a copy of the payload of one of this segment's records.
+    pub(super) fn payload(&self, record: &Record) -> Bytes {
+        Bytes::copy_from_slice(&self.bytes[record.payload.clone()])
+    }
+}
+
 /// The files other than segments, divided into those to keep and those to remove.
 pub(super) struct ClassifiedFiles {
     /// The spare (preallocated) segment files to keep. All have the configured segment size.
@@ -113,7 +121,10 @@ pub(super) fn sort_files(
 
 /// Removes the named files, ignoring any that do not exist.
 pub(super) fn remove(disk: &mut impl Disk, names: &[String]) -> Result<(), WriteError> {
-    names.iter().try_for_each(|name| wal::remove(disk, name))
+    for name in names {
+        wal::remove(disk, name)?;
+    }
+    Ok(())
 }
 
 /// Returns the numbers of all segment files in ascending order.
@@ -252,6 +263,7 @@ pub(super) fn read_segment<D: Disk>(
     Ok(Segment { name, file, header, bytes, scan })
 }
 
+/// Starts a survey at the oldest segment, whose records the caller must replay next.
 fn begin<D: Disk>(
     disk: &D,
     segment: Segment<D::File>,
@@ -280,8 +292,7 @@ fn oldest_state<D: Disk>(disk: &D, segment: &Segment<D::File>) -> Result<LogSumm
     let first =
         segment.scan.records.first().filter(|record| record.header.kind == RecordKind::State);
     let Some(record) = first else { return Err(stateless(disk, &segment.name)) };
-    let payload = Bytes::copy_from_slice(&segment.bytes[record.payload.clone()]);
-    let state = DurableState::decode(payload).map_err(|cause| {
+    let state = DurableState::decode(segment.payload(record)).map_err(|cause| {
         OpenError::not_understood(disk.path_of(&segment.name), record.offset as u64, cause)
     })?;
     if state.node != segment.header.node || state.incarnation != segment.header.incarnation {
@@ -295,6 +306,7 @@ fn stateless(disk: &impl Disk, name: &str) -> OpenError {
     damaged(disk, name, PAGE_BYTES, "the state record at the start of the segment is missing")
 }
 
+/// Checks that `next` continues the last segment of `survey`, and replays its records.
 fn follow<D: Disk>(
     disk: &D,
     survey: &mut Survey<D::File>,
@@ -339,7 +351,7 @@ impl<F> Survey<F> {
             return Err(stateless(disk, &self.last.name));
         }
         for record in &records {
-            let payload = Bytes::copy_from_slice(&self.last.bytes[record.payload.clone()]);
+            let payload = self.last.payload(record);
             let contradiction = match record.header.kind {
                 RecordKind::State => self.replay_state(payload),
                 RecordKind::Batch => self.replay_batch(record.offset, payload),
@@ -456,10 +468,10 @@ impl<F> Survey<F> {
             self.snapshot.as_ref().map(|known| known.snapshot.configuration.cluster_version);
         let mut after_snapshot =
             self.entries.iter().rev().take_while(|entry| entry.index > self.base);
-        let cluster_version = after_snapshot.find_map(of_entry).or(of_snapshot);
-        let checked =
-            cluster_version.map_or(Ok(()), |cluster_version| versions.check(cluster_version));
-        checked.map_err(|cause| OpenError::ClusterVersion {
+        let Some(version) = after_snapshot.find_map(of_entry).or(of_snapshot) else {
+            return Ok(());
+        };
+        versions.check(version).map_err(|cause| OpenError::ClusterVersion {
             path: disk.path_of(&self.last.name),
             cause,
         })
@@ -469,10 +481,10 @@ impl<F> Survey<F> {
 /// Returns an error if the directory contains `restore.part`, the file that marks an unfinished
 /// restore.
 pub(super) fn check_restored(disk: &mut impl Disk) -> Result<(), OpenError> {
-    match list(disk)?.iter().any(|name| name == UNFINISHED_RESTORE) {
-        true => Err(OpenError::UnfinishedRestore { path: disk.path_of("") }),
-        false => Ok(()),
+    if list(disk)?.iter().any(|name| name == UNFINISHED_RESTORE) {
+        return Err(OpenError::UnfinishedRestore { path: disk.path_of("") });
     }
+    Ok(())
 }
 
 /// Reads the snapshot `id` and checks that the file matches that id.

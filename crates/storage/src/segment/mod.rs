@@ -111,7 +111,8 @@ pub(super) enum HeaderError {
 
 layout! {
     struct SegmentHeader {
-        segment, size_bytes, node, incarnation, first_index, first_record, synced_upto, previous, cluster
+        segment, size_bytes, node, incarnation, first_index, first_record, synced_upto, previous,
+        cluster
     }
 }
 
@@ -135,8 +136,10 @@ pub(super) fn read_header<T: Field>(
     version: u32,
     page: &[u8],
 ) -> Result<T, HeaderError> {
-    let is_intact = |page: &[u8]| header_checksum(page) == crc32c::crc32c(&page[..CHECKSUM_AT]);
-    if page.len() != PAGE_BYTES || page[..8] != magic || !is_intact(page) {
+    if page.len() != PAGE_BYTES
+        || page[..8] != magic
+        || header_checksum(page) != crc32c::crc32c(&page[..CHECKSUM_AT])
+    {
         return Err(HeaderError::Damaged);
     }
     let found = LittleEndian::read_u32(&page[8..]);
@@ -288,8 +291,8 @@ fn leading_header(bytes: &[u8], offset: usize, salt: Salt) -> Option<RecordHeade
     let header = bytes.get(..RECORD_HEADER_BYTES)?;
     let kind = RecordKind::from_byte(header[32])?;
     let checksum = LittleEndian::read_u32(header);
-    let is_one = header[33..] == [0; 7] && salt.checksum(offset, header) == checksum;
-    is_one.then(|| RecordHeader {
+    let is_valid = header[33..] == [0; 7] && salt.checksum(offset, header) == checksum;
+    is_valid.then(|| RecordHeader {
         checksum,
         link: RecordLink {
             previous: LittleEndian::read_u32(&header[4..]),

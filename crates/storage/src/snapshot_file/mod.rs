@@ -78,26 +78,19 @@ pub fn encode<S: Iterator<Item = Bytes>>(
     let Snapshot { index, term, timestamp, .. } = *snapshot;
     let page = header_page(MAGIC, VERSION, &Header { index, term, timestamp });
     let mut checksum = header_checksum(&page);
+    // An empty chunk marks the end of the file, so no other chunk may be empty.
     let state = state.filter(|slice| !slice.is_empty());
-    // An empty chunk marks the end of the file.
     let payloads = iter::once(to_bytes(&snapshot.configuration)).chain(state).chain([Bytes::new()]);
     let chunks = payloads.map(move |payload| {
         let mut out = Writer::with_capacity(CHUNK_HEADER_BYTES + payload.len());
-        checksum = put_chunk(&mut out, checksum, &payload);
+        let bytes = u32::try_from(payload.len()).expect("chunks are far below 4 GiB");
+        checksum = chunk_checksum(checksum, bytes, &payload);
+        out.u32(bytes);
+        out.u32(checksum);
+        out.put(&payload);
         out.into_bytes()
     });
     iter::once(page).chain(chunks)
-}
-
-/// Appends a chunk that follows the checksum `previous`, and returns the new checksum. An empty
-/// `payload` marks the end of the file.
-fn put_chunk(out: &mut Writer, previous: u32, payload: &[u8]) -> u32 {
-    let bytes = u32::try_from(payload.len()).expect("chunks are far below 4 GiB");
-    let checksum = chunk_checksum(previous, bytes, payload);
-    out.u32(bytes);
-    out.u32(checksum);
-    out.put(payload);
-    checksum
 }
 
 fn chunk_checksum(previous: u32, bytes: u32, payload: &[u8]) -> u32 {
@@ -165,7 +158,7 @@ impl SnapshotCheck {
     }
 
     /// Returns the number of bytes fed to the parser so far.
-    pub fn fed_bytes(&self) -> u64 {
+    pub(super) fn fed_bytes(&self) -> u64 {
         self.offset + self.partial.len() as u64
     }
 
@@ -178,8 +171,11 @@ impl SnapshotCheck {
         if self.header.is_none() && !resembles_snapshot(&self.partial) {
             return Err(SnapshotFileError::NotASnapshot);
         }
-        let Some(snapshot) = self.snapshot.filter(|_| self.is_ended) else {
-            return Err(SnapshotFileError::Damaged { offset, what: "the file ends too early" });
+        let snapshot = match self.snapshot {
+            Some(snapshot) if self.is_ended => snapshot,
+            _ => {
+                return Err(SnapshotFileError::Damaged { offset, what: "the file ends too early" });
+            }
         };
         let Snapshot { index, term, .. } = snapshot;
         let found = SnapshotId { index, term, bytes: offset, checksum: self.checksum };

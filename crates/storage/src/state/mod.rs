@@ -15,7 +15,8 @@ use super::Batch;
 /// All durable state except the log entries.
 ///
 /// ```text
-/// node u64 | incarnation u64 | boot u64 | hard state | list of (node u64, incarnation u64, high-water mark)
+/// node u64 | incarnation u64 | boot u64 | hard state
+///   | list of (node u64, incarnation u64, high-water mark)
 ///   | last index u64 | last term u64 | optional snapshot id | optional join record
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -63,12 +64,15 @@ impl DurableState {
     }
 }
 
-layout! { struct DurableState { node, incarnation, boot, hard_state, peers, last, snapshot, join_record } }
+layout! {
+    struct DurableState { node, incarnation, boot, hard_state, peers, last, snapshot, join_record }
+}
 
 /// The decoded payload of a batch record.
 ///
 /// ```text
-/// optional hard state | optional join record | list of (node u64, incarnation u64, high-water mark)
+/// optional hard state | optional join record
+///   | list of (node u64, incarnation u64, high-water mark)
 ///   | list of entries, each a byte string
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
