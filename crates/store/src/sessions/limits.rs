@@ -1,7 +1,7 @@
 //! Limits on the number, size and lifetime of sessions.
 
 use kvstore_core::time::Duration;
-use kvstore_core::types::{ClientId, ClusterTime};
+use kvstore_core::types::ClusterTime;
 use kvstore_protocol::client::{SESSION_GRACE, SESSION_LIFETIME, SESSION_WINDOW};
 
 /// A smaller quota on stored data leaves sessions as much memory as this one, in bytes.
@@ -86,13 +86,5 @@ impl SessionLimits {
     pub(super) fn counted_from(&self, alive: ClusterTime) -> ClusterTime {
         let step_ms = u64::try_from(self.lifetime.as_millis() / 1000).unwrap_or(u64::MAX).max(1);
         ClusterTime(alive.0.checked_next_multiple_of(step_ms).unwrap_or(u64::MAX))
-    }
-
-    /// Returns the quota for this client's kind of session.
-    pub(super) fn quota(&self, client: &ClientId) -> &Quota {
-        match client {
-            ClientId::Ephemeral { .. } => &self.ephemeral,
-            ClientId::Named(_) => &self.named,
-        }
     }
 }

@@ -1,9 +1,27 @@
-//! The session table: opening sessions, enforcing their limits, and expiring them.
+//! Sessions, which ensure that a retried write is applied only once.
 //!
-//! A client retries a write with the same client id and sequence number, and its session ensures
-//! that the write is applied only once (Raft paper section 8, thesis 6.3). Sessions are replicated
-//! state, so limits and lifetimes depend only on log entries and their timestamps, never on a
-//! node's clock or options.
+//! # Why a retried put is applied once
+//!
+//! A client that gets no response cannot know whether its put was committed, so it sends the put
+//! again. Raft does not look inside commands, and may commit both attempts:
+//!
+//! ```text
+//! entry 7   client A, sequence 1   put x = 1   applied, but the response is lost
+//! entry 8   client B, sequence 1   put x = 2   applied
+//! entry 9   client A, sequence 1   put x = 1   a retry, which must not undo entry 8
+//! ```
+//!
+//! Three rules make entry 9 harmless (Raft paper section 8, thesis 6.3):
+//!
+//! 1. Every attempt of a write has the same client id and sequence number.
+//! 2. Before the state machine changes a key, it calls [`Sessions::record`]. For entry 7, that
+//!    stores the result in A's [session](SessionState) under number 1. For entry 9, it finds that
+//!    result. The client receives it, and no key changes.
+//! 3. Sessions are replicated state, like the keys. Every node builds them from the same log and
+//!    saves them in its snapshots, so a new leader or a restarted node also recognizes the retry.
+//!
+//! Memory is limited, so results and sessions are eventually discarded. A retry that arrives after
+//! that is rejected, because it might be a duplicate. The table shows each case:
 //!
 //! ```text
 //! session             sequence number                   response
@@ -19,23 +37,20 @@
 //!   far-future id     any                               SessionExpired
 //! ```
 //!
-//! **An ephemeral id opens at most one session.** Let `G` be the
-//! [grace period](SessionLimits::grace) and `born` the id's creation time. Only an entry with a
-//! timestamp `t <= born + G` can open a session. A session is removed only at `t > alive + G`,
-//! where `alive` is the later of `born` and the last write. A closed id is forgotten only at
-//! `t > born + G`. Timestamps never decrease, so once an id is forgotten it is too old to open a
-//! session, and a delayed retry is rejected.
+//! # When a session ends
 //!
-//! **A session lives for one lifetime after its last write, unless it is evicted.** When a quota is
-//! reached, closed ids are evicted first and then the sessions that have been idle longest, but
-//! nothing within its grace period. So new clients are accepted as long as the quota can hold one
-//! grace period's worth of them.
+//! A session is *named* if the user chose its id. Otherwise it is *ephemeral*, and its id consists
+//! of a random number and a creation time, `born`. All nodes must end a session at the same entry,
+//! so they measure time by the timestamps in the log, and never by their clocks.
 //!
-//! **No identity can fill a table.** A session is charged to the sender of its last write, which is
-//! limited to its [allowance](Account::allowance). An id with a creation time in the future
-//! ("postdated") cannot be evicted one grace period after its write, so an identity's postdated ids
-//! may use only half of each limit. The other half frees up within the grace period, even if all
-//! clients share one identity.
+//! **An ephemeral id opens at most one session.** Otherwise a late retry would look like the first
+//! write of a new client. An id can open a session only until the end of the
+//! [grace period](SessionLimits::grace) after `born`. Until that period is over, its session is
+//! neither evicted nor expired, and if the client closes the session, the id is remembered as
+//! closed. Timestamps never decrease, so a forgotten id is too old to open a session.
+//!
+//! **An ephemeral session expires** one [lifetime](SessionLimits::lifetime) after its last write.
+//! If the table is full, an idle session can be [evicted](capacity) earlier.
 //!
 //! **An old id can be proven unused.** If it is newer than every forgotten id, it never had a
 //! session, so none of its writes was or will be applied. `SessionExpired` reports this, and the
@@ -44,6 +59,7 @@
 //! **Named sessions never expire.** A write under a closed name opens a new session, so a name must
 //! be closed only when none of its writes is still in flight.
 
+mod capacity;
 pub(super) mod closed_ids;
 mod ledger;
 mod limits;
@@ -53,6 +69,7 @@ mod session;
 use std::iter::Chain;
 use std::sync::Arc;
 
+use capacity::Headroom;
 use closed_ids::{ClosedId, ClosedIds, EphemeralId};
 use kvstore_core::time::Duration;
 use kvstore_core::types::account::Account;
@@ -72,11 +89,6 @@ use super::store::{Keyed, Leaves, Tree};
 /// [`SessionLimits`], this value must be the same on all nodes.
 pub(super) const MAX_EXPIRED_PER_ENTRY: usize = 1000;
 
-/// The maximum number of idle sessions that one write evicts, which keeps each turn of the event
-/// loop short. It is enough for any write: the largest result needs the space of only 17 minimal
-/// results.
-const MAX_ENDED_PER_WRITE: usize = 32;
-
 /// An id counts as postdated (created in the future) only if its creation time is more than
 /// `grace / CLOCK_SLACK_DIVISOR` (1 s) after the write's timestamp. The slack allows for a client
 /// clock that runs slightly ahead of the leader's.
@@ -86,57 +98,33 @@ const CLOCK_SLACK_DIVISOR: u32 = 30;
 #[derive(Clone, Copy)]
 struct PendingWrite<'a> {
     write: &'a Write,
+    /// The result that the write has if it is new.
+    receipt: &'a Receipt,
     timestamp: ClusterTime,
     holder: Holder,
     /// The limits under the current quota on stored data.
-    limits: &'a SessionLimits,
+    limits: SessionLimits,
     /// The resources that the writer's account used before any session was evicted for this write.
     held_before: Holding,
 }
 
-/// How many sessions or result bytes a write may still use, and which limit determines that amount.
-#[derive(Clone, Copy)]
-struct Headroom {
-    amount: u64,
-    limited_by: LimitedBy,
-}
-
-#[derive(Clone, Copy)]
-enum LimitedBy {
-    Quota,
-    Allowance,
-    PostdatedIds,
-}
-
-impl SessionLimits {
-    /// Returns the limit on a resource for this client's kind of sessions.
-    fn limit(&self, client: &ClientId, resource: Resource) -> u64 {
-        match resource {
-            Resource::Sessions => self.quota(client).sessions as u64,
-            Resource::KeptBytes => self.quota(client).kept_bytes,
-        }
-    }
-
+impl PendingWrite<'_> {
     /// Discards the results that the write acknowledges, checks whether the write is a duplicate,
     /// and stores `receipt` as its result if it is new. The session's results may grow by at most
     /// `headroom` bytes.
-    fn check_and_record(
-        &self,
-        session: &mut SessionState,
-        &PendingWrite { write, timestamp, holder, .. }: &PendingWrite<'_>,
-        receipt: &Receipt,
-        headroom: Headroom,
-    ) -> SessionCheck {
+    fn check_and_record(&self, session: &mut SessionState, headroom: Headroom) -> SessionCheck {
+        let Self { write, receipt, timestamp, holder, limits, .. } = *self;
         let kept = session.kept_bytes();
         session.acknowledge(write.acknowledged);
+        // The new result may also use the space of the results that this write discards.
         let available =
-            headroom.amount + kept - session.kept_bytes() + session.freed_by_next(self.window);
-        match session.known(write) {
+            headroom.amount + kept - session.kept_bytes() + session.freed_by_next(limits.window);
+        match session.status_of(write) {
             WriteStatus::New if kept_bytes(&receipt.summary) > available => {
-                self.busy(&write.client, Resource::KeptBytes, headroom.limited_by)
+                self.busy(Resource::KeptBytes, headroom.limited_by)
             }
             WriteStatus::New => {
-                session.record(write, receipt.clone(), timestamp, self.window);
+                session.record(write, receipt.clone(), timestamp, limits.window);
                 session.holder = holder;
                 SessionCheck::New
             }
@@ -144,37 +132,6 @@ impl SessionLimits {
             WriteStatus::Reused => SessionCheck::Rejected(RequestError::SequenceReused),
             WriteStatus::Forgotten => SessionCheck::Rejected(RequestError::OutcomeForgotten),
         }
-    }
-
-    /// Returns a `Busy` rejection that names the exhausted limit and says what to do.
-    fn busy(&self, client: &ClientId, resource: Resource, limited_by: LimitedBy) -> SessionCheck {
-        let limit = self.limit(client, resource);
-        let unit =
-            if resource == Resource::Sessions { "sessions" } else { "bytes for recorded results" };
-        let cause = match limited_by {
-            LimitedBy::Quota => format!("all {limit} {unit} are in use"),
-            LimitedBy::Allowance => {
-                format!("this identity has used its share of the {limit} {unit}")
-            }
-            LimitedBy::PostdatedIds => {
-                return SessionCheck::Rejected(RequestError::Busy(format!(
-                    "client ids with a creation time in the future use half of the {limit} {unit}: \
-                     reconnect, and create a new id from the leader's cluster time"
-                )));
-            }
-        };
-        SessionCheck::Rejected(RequestError::Busy(match client {
-            ClientId::Ephemeral { .. } => {
-                let seconds = self.grace.as_secs();
-                format!(
-                    "{cause}; a session can be evicted {seconds} s after its last write, so try \
-                     again later"
-                )
-            }
-            ClientId::Named(_) => {
-                format!("{cause} (named sessions); close some sessions")
-            }
-        }))
     }
 }
 
@@ -243,12 +200,10 @@ impl Sessions {
             limits.window > 0 && limits.grace <= limits.lifetime,
             "the window must be at least 1, and the grace period must not exceed the lifetime"
         );
-        let ephemeral = Table::default();
-        let named = Table::default();
         Self {
             limits,
-            ephemeral,
-            named,
+            ephemeral: Table::default(),
+            named: Table::default(),
             deadlines: Tree::default(),
             ended: ClosedIds::new(forgotten),
         }
@@ -267,46 +222,50 @@ impl Sessions {
         timestamp: ClusterTime,
         quota_bytes: u64,
     ) -> SessionCheck {
-        let limits = &match write.operation.has(Effect::OnlyRemoves) {
-            true => self.limits.with_reserve_within(quota_bytes),
-            false => self.limits.within(quota_bytes),
+        let limits = if write.operation.has(Effect::OnlyRemoves) {
+            self.limits.with_reserve_within(quota_bytes)
+        } else {
+            self.limits.within(quota_bytes)
         };
         let is_postdated = EphemeralId::of(&write.client).is_some_and(|id| {
             id.born > timestamp && id.born.since(timestamp) > limits.grace / CLOCK_SLACK_DIVISOR
         });
         let held_before = self.table(&write.client).ledger.holding(account);
-        let claim = PendingWrite {
+        let pending = PendingWrite {
             write,
+            receipt,
             timestamp,
             holder: Holder { account, is_postdated },
             limits,
             held_before,
         };
-        let headroom = self.evict_for(&claim, Resource::KeptBytes, kept_bytes(&receipt.summary));
-        let judged = self.table_mut(&write.client).change(&write.client, |session| {
+        let headroom = self.evict_for(&pending, Resource::KeptBytes, kept_bytes(&receipt.summary));
+        let checked = self.table_mut(&write.client).change(&write.client, |session| {
             let before = session.alive();
-            (limits.check_and_record(session, &claim, receipt, headroom), before, session.alive())
+            let check = pending.check_and_record(session, headroom);
+            (check, before, session.alive())
         });
-        let Some((check, before, after)) = judged else {
-            return self.record_first(&claim, receipt);
+        let Some((check, before, after)) = checked else {
+            // The client has no session.
+            return self.record_first(&pending);
         };
         self.move_deadline(&write.client, before, after);
         check
     }
 
     /// Opens a session for a client's first write, and records that write's result.
-    fn record_first(&mut self, claim: &PendingWrite<'_>, receipt: &Receipt) -> SessionCheck {
-        let PendingWrite { write, timestamp, holder, limits, .. } = *claim;
+    fn record_first(&mut self, pending: &PendingWrite<'_>) -> SessionCheck {
+        let PendingWrite { write, timestamp, holder, .. } = *pending;
         if let Some(error) = self.rejection_to_open(&write.client, timestamp) {
             return SessionCheck::Rejected(error);
         }
-        let slots = self.evict_for(claim, Resource::Sessions, 1);
+        let slots = self.evict_for(pending, Resource::Sessions, 1);
         if slots.amount == 0 {
-            return limits.busy(&write.client, Resource::Sessions, slots.limited_by);
+            return pending.busy(Resource::Sessions, slots.limited_by);
         }
         let mut session = SessionState::open(holder, write, timestamp);
-        let headroom = self.headroom(claim, Resource::KeptBytes);
-        let check = limits.check_and_record(&mut session, claim, receipt, headroom);
+        let headroom = self.headroom(pending, Resource::KeptBytes);
+        let check = pending.check_and_record(&mut session, headroom);
         if matches!(check, SessionCheck::New) {
             self.open(session);
         }
@@ -331,80 +290,13 @@ impl Sessions {
             .then_some(RequestError::SessionExpired { cluster_time: timestamp, unused })
     }
 
-    /// Returns how many more sessions or result bytes this write may use without evicting anything.
-    fn headroom(&self, claim: &PendingWrite<'_>, resource: Resource) -> Headroom {
-        let (client, Holder { account, is_postdated }) = (&claim.write.client, claim.holder);
-        let table = self.table(client);
-        let limit = claim.limits.limit(client, resource);
-        let free = limit.saturating_sub(match (resource, client) {
-            (Resource::KeptBytes, _) => table.totals.kept_bytes,
-            (Resource::Sessions, ClientId::Named(_)) => table.sessions.len() as u64,
-            (Resource::Sessions, ClientId::Ephemeral { .. }) => {
-                (table.sessions.len() + self.ended.len()) as u64
-            }
-        });
-        let holding = table.ledger.holding(account);
-        let at = resource as usize;
-        // An identity may always reuse the capacity that this write just freed by evicting that
-        // identity's sessions. Otherwise, as other identities fill the table and its share shrinks,
-        // it could not even replace its idle sessions.
-        let evicted = claim.held_before.all[at] - holding.all[at];
-        let allowance = account.allowance(holding.all[at], free).max(evicted);
-        let postdated = limit.div_ceil(2).saturating_sub(holding.postdated[at]);
-        if is_postdated && postdated < allowance {
-            Headroom { amount: postdated, limited_by: LimitedBy::PostdatedIds }
-        } else if allowance < free {
-            Headroom { amount: allowance, limited_by: LimitedBy::Allowance }
-        } else {
-            Headroom { amount: free, limited_by: LimitedBy::Quota }
-        }
-    }
-
-    /// Evicts sessions that have been idle for longer than the grace period, until `needed` units
-    /// of `resource` are available to the write. Returns the available amount, which may still be
-    /// less than `needed`.
-    fn evict_for(&mut self, claim: &PendingWrite<'_>, resource: Resource, needed: u64) -> Headroom {
-        let mut headroom = self.headroom(claim, resource);
-        for _ in 0..MAX_ENDED_PER_WRITE {
-            if headroom.amount >= needed || !self.evict_one(claim, resource) {
-                break;
-            }
-            headroom = self.headroom(claim, resource);
-        }
-        headroom
-    }
-
-    /// Frees some of `resource` by forgetting the id of a closed session if that helps, or else by
-    /// evicting an idle session. Returns whether anything was freed.
-    fn evict_one(
-        &mut self,
-        &PendingWrite { write, timestamp, .. }: &PendingWrite<'_>,
-        resource: Resource,
-    ) -> bool {
-        if matches!(write.client, ClientId::Named(_)) {
-            return false;
-        }
-        let closed = self.ended.oldest().filter(|id| timestamp.since(id.born) > self.limits.grace);
-        if let Some(id) = closed
-            && resource == Resource::Sessions
-        {
-            self.forget(id);
-            return true;
-        }
-        // Evict the session that has been idle longest, except the writer's and those within the
-        // grace period.
-        let idlest = self.deadlines.iter().find(|deadline| deadline.client != write.client);
-        let idlest = idlest.filter(|deadline| timestamp.since(deadline.alive) > self.limits.grace);
-        let Some(deadline) = idlest.cloned() else { return false };
-        self.end(&deadline);
-        true
-    }
-
     /// Removes an ephemeral session and forgets its id.
     fn end(&mut self, deadline: &Deadline) {
         self.deadlines.remove(deadline);
         self.ephemeral.remove(&deadline.client).expect("every deadline belongs to a session");
-        EphemeralId::of(&deadline.client).into_iter().for_each(|id| self.forget(id));
+        if let Some(id) = EphemeralId::of(&deadline.client) {
+            self.forget(id);
+        }
     }
 
     /// Forgets an id whose session has ended.
@@ -436,7 +328,7 @@ impl Sessions {
 
     /// Returns the result of `write`, if it was applied and the result is still kept.
     pub(super) fn recorded(&self, write: &Write) -> Option<&Receipt> {
-        match self.table(&write.client).sessions.get(&write.client)?.known(write) {
+        match self.table(&write.client).sessions.get(&write.client)?.status_of(write) {
             WriteStatus::Recorded(receipt) => Some(receipt),
             _ => None,
         }

@@ -1,4 +1,18 @@
 //! One client's session: which of its writes were applied, and their results.
+//!
+//! A client can have several writes in flight, and they can reach the log in any order. Remembering
+//! only the highest sequence number is therefore not enough. A session keeps one record for each
+//! applied write, from a number called the *floor* upwards:
+//!
+//! ```text
+//! sequence number    1    2    |  3         4      5         6
+//! status             Forgotten |  Recorded  New    Recorded  New
+//!                              floor = 3
+//! ```
+//!
+//! [`SessionState::status_of`] looks a write up, and only a `New` write is applied. Each write also
+//! says which responses its client has received, so that the session can discard their records.
+//! Discarding a record always raises the floor above it, so an applied write never looks new again.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -57,6 +71,7 @@ pub(crate) struct SessionState {
     client: ClientId,
     /// The client identity whose share of the quota this session uses.
     pub(super) holder: Holder,
+    /// The lowest sequence number for which the session knows whether it was applied.
     floor: Sequence,
     last_sequence: Sequence,
     last_revision: Revision,
@@ -97,34 +112,6 @@ impl SessionState {
         &self.client
     }
 
-    /// Appends the session to `out` in the snapshot format.
-    pub(crate) fn encode(&self, out: &mut Writer) {
-        put(&self.client, out);
-        put(&self.holder, out);
-        put(&self.floor, out);
-        put(&self.last_sequence, out);
-        put(&self.last_revision, out);
-        put(&self.last_timestamp, out);
-        out.list(self.records.iter(), |out, record| put(record, out));
-    }
-
-    /// Decodes a session from a snapshot. The invariants are not checked, because the caller
-    /// verifies the digest of the whole state.
-    pub(crate) fn decode(bytes: &mut Reader) -> Result<Self, DecodeError> {
-        let mut session = Self {
-            client: take(bytes, "client id")?,
-            holder: take(bytes, "holder")?,
-            floor: take(bytes, "floor")?,
-            last_sequence: take(bytes, "sequence")?,
-            last_revision: take(bytes, "revision")?,
-            last_timestamp: take(bytes, "timestamp")?,
-            records: bytes.list(|bytes| take(bytes, "record"))?.into(),
-            records_totals: Totals::default(),
-        };
-        session.records.iter().for_each(|record| session.records_totals.add(record.totals()));
-        Ok(session)
-    }
-
     /// Returns the time from which the session's lifetime is counted: its last write, or its id's
     /// creation time if that is later.
     pub(crate) fn alive(&self) -> ClusterTime {
@@ -136,16 +123,16 @@ impl SessionState {
 
     /// Looks up `write` by sequence number, and compares operation hashes to distinguish a retry
     /// from a reused number.
-    pub(crate) fn known(&self, write: &Write) -> WriteStatus<'_> {
+    pub(crate) fn status_of(&self, write: &Write) -> WriteStatus<'_> {
         if write.sequence < self.floor {
             return WriteStatus::Forgotten;
         }
-        match self.position(write.sequence).map(|at| &self.records[at]) {
-            Err(_) => WriteStatus::New,
-            Ok(record) if record.fingerprint == fingerprint(&write.operation) => {
-                WriteStatus::Recorded(&record.receipt)
-            }
-            Ok(_) => WriteStatus::Reused,
+        let Ok(at) = self.position(write.sequence) else { return WriteStatus::New };
+        let record = &self.records[at];
+        if record.fingerprint == fingerprint(&write.operation) {
+            WriteStatus::Recorded(&record.receipt)
+        } else {
+            WriteStatus::Reused
         }
     }
 
@@ -200,8 +187,10 @@ impl SessionState {
     /// Returns the bytes that recording one more result would free. A session that already has
     /// `window` results discards its lowest one; otherwise nothing is freed.
     pub(crate) fn freed_by_next(&self, window: usize) -> u64 {
-        let lowest = self.records.front().filter(|_| self.records.len() == window);
-        lowest.map_or(0, |record| kept_bytes(&record.receipt.summary))
+        match self.records.front() {
+            Some(lowest) if self.records.len() == window => kept_bytes(&lowest.receipt.summary),
+            _ => 0,
+        }
     }
 
     /// Returns the session's entry for `session list`, or `None` if the session is ephemeral.
@@ -213,6 +202,36 @@ impl SessionState {
             kept_results: u32::try_from(self.records.len()).expect("the window fits in a u32"),
             last_write: self.last_revision,
         })
+    }
+
+    /// Appends the session to `out` in the snapshot format.
+    pub(crate) fn encode(&self, out: &mut Writer) {
+        put(&self.client, out);
+        put(&self.holder, out);
+        put(&self.floor, out);
+        put(&self.last_sequence, out);
+        put(&self.last_revision, out);
+        put(&self.last_timestamp, out);
+        out.list(self.records.iter(), |out, record| put(record, out));
+    }
+
+    /// Decodes a session from a snapshot. The invariants are not checked, because the caller
+    /// verifies the digest of the whole state.
+    pub(crate) fn decode(bytes: &mut Reader) -> Result<Self, DecodeError> {
+        let mut session = Self {
+            client: take(bytes, "client id")?,
+            holder: take(bytes, "holder")?,
+            floor: take(bytes, "floor")?,
+            last_sequence: take(bytes, "sequence")?,
+            last_revision: take(bytes, "revision")?,
+            last_timestamp: take(bytes, "timestamp")?,
+            records: bytes.list(|bytes| take(bytes, "record"))?.into(),
+            records_totals: Totals::default(),
+        };
+        for record in &session.records {
+            session.records_totals.add(record.totals());
+        }
+        Ok(session)
     }
 
     /// Returns this session's result bytes and hash, which the session table sums over all
@@ -243,10 +262,12 @@ impl SessionState {
             .finish()
     }
 
+    /// Returns the position of the record for `sequence`, or as `Err` where it would be inserted.
     fn position(&self, sequence: Sequence) -> Result<usize, usize> {
         self.records.binary_search_by_key(&sequence, |record| record.sequence)
     }
 
+    /// Discards the record with the lowest sequence number, and raises the floor above it.
     fn forget_lowest(&mut self) {
         if let Some(record) = self.records.pop_front() {
             self.records_totals.subtract(record.totals());
