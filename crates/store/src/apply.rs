@@ -15,7 +15,6 @@ use kvstore_protocol::client::{Command, Operation, Outcome, RequestError, StoreE
 use super::keyspace::Budget;
 use super::lease::Payer;
 use super::sessions::{Receipt, SessionCheck, Summary};
-use super::store::Pair;
 use super::txn::{self, Plan, Step};
 use super::{Applied, StateMachine, check_write};
 
@@ -96,22 +95,23 @@ impl StateMachine {
                 )
             }
             Command::Users(command) => self.apply_user_command(index, timestamp, command),
-            Command::ExpireSessions => self.execute(index, timestamp, Plan::default(), |state| {
-                Arc::make_mut(&mut state.users.tokens).expire(timestamp);
-                let count = state.sessions.expire(timestamp);
-                state.other_work_bytes += count as u64 * SESSION_WORK_BYTES;
-                Ok(Report::Known(Applied::Expired { count }))
-            }),
-            Command::RenewLeases(ids) => self.execute(index, timestamp, Plan::default(), |state| {
-                state.other_work_bytes += ids.len() as u64 * LEASE_WORK_BYTES;
-                let ttls_ms = ids.iter().map(|id| state.leases.renew(*id, timestamp)).collect();
-                Ok(Report::Known(Applied::Renewed { ttls_ms }))
-            }),
+            Command::ExpireSessions => {
+                self.advance(index, timestamp);
+                Arc::make_mut(&mut self.users.tokens).expire(timestamp);
+                let count = self.sessions.expire(timestamp);
+                self.other_work_bytes += count as u64 * SESSION_WORK_BYTES;
+                self.finish(Report::Known(Applied::Expired { count }))
+            }
+            Command::RenewLeases(ids) => {
+                self.advance(index, timestamp);
+                self.other_work_bytes += ids.len() as u64 * LEASE_WORK_BYTES;
+                let ttls_ms = ids.iter().map(|id| self.leases.renew(*id, timestamp)).collect();
+                self.finish(Report::Known(Applied::Renewed { ttls_ms }))
+            }
             Command::SetStorageLimits(limits) => {
-                self.execute(index, timestamp, Plan::default(), |state| {
-                    state.storage_limits = limits;
-                    Ok(Report::Known(Applied::LimitsSet))
-                })
+                self.advance(index, timestamp);
+                self.storage_limits = limits;
+                self.finish(Report::Known(Applied::LimitsSet))
             }
             Command::ExpireLeases => self.expire_lease(index, timestamp, timestamp),
             Command::ExpireLeasesBefore(time) => {
@@ -147,7 +147,8 @@ impl StateMachine {
         timestamp: ClusterTime,
         cutoff: ClusterTime,
     ) -> Applied {
-        let expired = self.leases.expired(cutoff).next().filter(|_| !self.has_unfinished_move());
+        let expired =
+            if self.has_unfinished_move() { None } else { self.leases.expired(cutoff).next() };
         let plan = expired.map(|id| Plan::end_lease(&self.leases, id)).unwrap_or_default();
         self.execute(index, timestamp, plan, |_| Ok(Report::Known(Applied::LeaseExpired(expired))))
     }
@@ -207,7 +208,7 @@ impl StateMachine {
             return Err(RequestError::Store(error));
         }
         self.perform_steps(&plan, &mut 0, u64::MAX);
-        self.keyspace.commit();
+        self.keyspace.history.commit();
         Ok(())
     }
 
@@ -242,6 +243,7 @@ impl StateMachine {
     /// Returns whether an entry is in progress. Until it is complete, the keys must not be read and
     /// the state must not be saved. The index, the revision, the digest and the history's changes
     /// are those from before the entry.
+    #[inline]
     pub fn is_busy(&self) -> bool {
         self.unfinished.is_some()
     }
@@ -278,6 +280,8 @@ impl StateMachine {
         self.keyspace.store.reallocate_leaf(first)
     }
 
+    /// Plans a client's write, and performs the plan only if the client's session finds that the
+    /// write is new. A retry gets the result that the session recorded for the first attempt.
     fn apply_write(
         &mut self,
         index: LogIndex,
@@ -399,6 +403,7 @@ impl StateMachine {
         begin: impl FnOnce(&mut Self) -> Result<Report, Applied>,
     ) -> Applied {
         self.other_work_bytes += plan.budget.work_bytes();
+        // A large plan may be interrupted, and the state must then still report its old digest.
         let digest = (!plan.is_small()).then(|| self.digest());
         self.advance(index, timestamp);
         let report = match begin(self) {
@@ -406,8 +411,9 @@ impl StateMachine {
             Err(applied) => return applied,
         };
         let mut done = 0;
-        let work_bytes = digest.map_or(u64::MAX, |_| MAX_IMMEDIATE_WORK_BYTES);
-        if let (false, Some(digest)) = (self.perform_steps(&plan, &mut done, work_bytes), digest) {
+        let work_bytes = if digest.is_some() { MAX_IMMEDIATE_WORK_BYTES } else { u64::MAX };
+        let is_complete = self.perform_steps(&plan, &mut done, work_bytes);
+        if !is_complete && let Some(digest) = digest {
             self.unfinished = Some(Box::new(Unfinished { plan, done, report, digest }));
             return Applied::InProgress;
         }
@@ -419,7 +425,9 @@ impl StateMachine {
     fn perform_steps(&mut self, plan: &Plan, done: &mut usize, work_bytes: u64) -> bool {
         let end = self.work_bytes().saturating_add(work_bytes);
         while let Some(step) = plan.steps.get(*done) {
-            *done += usize::from(self.perform(step));
+            if self.perform(step) {
+                *done += 1;
+            }
             if self.work_bytes() >= end {
                 break;
             }
@@ -432,16 +440,15 @@ impl StateMachine {
     fn perform(&mut self, step: &Step) -> bool {
         match step {
             Step::Put { key, value, lease } => self.put_key(key, value, *lease),
-            Step::Delete(key) => return self.delete_some(key, 1, |_| true),
+            Step::Delete(key) => return self.delete_some(key, 1, None),
             Step::DeleteAll(span) => {
                 let store = &self.keyspace.store;
                 let first = store.within(span).next().expect("the span has a key").key.to_vec();
-                return self.delete_some(&first, store.count(span), |_| true);
+                return self.delete_some(&first, store.count(span), None);
             }
             &Step::DeleteLeased(id) => {
                 let first = self.leases.keys(id).next().expect("the lease has a key").clone();
-                return self
-                    .delete_some(&first, self.leases.key_count(id), |pair| pair.lease == id);
+                return self.delete_some(&first, self.leases.key_count(id), Some(id));
             }
             Step::GrantLease { id, ttl_ms, payer } => {
                 self.leases.grant(*id, *ttl_ms, *payer, self.cluster_time)
@@ -468,17 +475,17 @@ impl StateMachine {
         }
     }
 
-    /// Deletes some of the `count` keys from `first` onwards that pass `filter`. Returns whether it
-    /// has deleted them all.
+    /// Deletes some of the `count` keys from `first` onwards. If `lease` is given, only its keys
+    /// count. Returns whether it has deleted them all.
     pub(super) fn delete_some(
         &mut self,
         first: &[u8],
         mut count: usize,
-        filter: impl Fn(&Pair<'_>) -> bool,
+        lease: Option<LeaseId>,
     ) -> bool {
         // Consecutive keys of one lease are detached together, which is several times as fast.
         let mut runs = Vec::<(LeaseId, Vec<u8>, usize)>::new();
-        self.keyspace.delete_some(self.cluster_time, first, count, filter, |pair| {
+        self.keyspace.delete_some(self.cluster_time, first, count, lease, |pair| {
             count -= 1;
             match runs.last_mut() {
                 _ if pair.lease == LeaseId::NONE => {}
@@ -486,22 +493,21 @@ impl StateMachine {
                 _ => runs.push((pair.lease, pair.key.to_vec(), 1)),
             }
         });
-        runs.into_iter()
-            .for_each(|(lease, first, length)| self.leases.detach(lease, &first, length));
+        for (lease, first, length) in runs {
+            self.leases.detach(lease, &first, length);
+        }
         count == 0
     }
 
     /// Completes the entry's revision and returns its result.
     fn finish(&mut self, report: Report) -> Applied {
-        self.keyspace.commit();
+        self.keyspace.history.commit();
         let applied = match report {
             Report::Known(applied) => applied,
             Report::Written(operation, receipt, budget) => {
                 let applied = self.written(&operation, receipt, false, budget);
-                if let (
-                    Operation::Txn(txn),
-                    Applied::Written { outcome: Outcome::Outline(outline), .. },
-                ) = (&operation, &applied)
+                if let Operation::Txn(txn) = &operation
+                    && let Applied::Written { outcome: Outcome::Outline(outline), .. } = &applied
                 {
                     let before = Revision(self.revision().0 - u64::from(outline.changed_key()));
                     self.revision_of_results = Some(txn::oldest_read(txn, before));
@@ -518,6 +524,7 @@ impl StateMachine {
         applied
     }
 
+    /// Builds the result of a write from its receipt. `cached` is set for a retry.
     fn written(
         &mut self,
         operation: &Operation,

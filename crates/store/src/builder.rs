@@ -68,7 +68,8 @@ impl StateBuilder {
     /// Fails if the pair is too large, is out of order, has impossible metadata or has an unknown
     /// lease.
     pub fn add_pair(&mut self, pair: &KeyValue) -> Result<(), BuildError> {
-        let KeyValue { ref key, ref value, create_revision, mod_revision, version, lease } = *pair;
+        let pair = Pair::of(pair);
+        let Pair { key, value, create_revision, mod_revision, version, lease, .. } = pair;
         if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
             return Err(BuildError::KeySize(key.len()));
         }
@@ -83,7 +84,7 @@ impl StateBuilder {
         if lease != LeaseId::NONE && !self.0.leases.contains(lease) {
             return Err(BuildError::LeaseNotFound(lease));
         }
-        if !self.0.keyspace.store.push(Pair::of(pair)) {
+        if !self.0.keyspace.store.push(pair) {
             return Err(BuildError::Contradiction("the keys are not in ascending order"));
         }
         self.0.leases.attach(lease, key);

@@ -116,12 +116,12 @@ fn check_keys(keys: &KeyRange) -> Result<(), RequestError> {
 }
 
 fn check_size(what: &str, bytes: usize, limit: usize) -> Result<(), RequestError> {
-    match bytes > limit {
-        true => Err(RequestError::TooLarge(format!(
+    if bytes > limit {
+        return Err(RequestError::TooLarge(format!(
             "the {what} has {bytes} bytes, but the limit is {limit}"
-        ))),
-        false => Ok(()),
+        )));
     }
+    Ok(())
 }
 
 /// The keys that some operations may put or delete, whichever branches they take.
@@ -133,12 +133,16 @@ struct Writes<'a> {
 
 impl<'a> Writes<'a> {
     fn of_txn(txn: &'a Txn) -> Result<Self, RequestError> {
-        txn.compares.iter().try_for_each(|compare| check_keys(&compare.keys))?;
+        for compare in &txn.compares {
+            check_keys(&compare.keys)?;
+        }
         // Only one branch runs, so the two may write the same keys.
         let (mut writes, otherwise) =
             Self::of_branch(&txn.then)?.larger_first(Self::of_branch(&txn.otherwise)?);
         writes.puts.extend(otherwise.puts);
-        otherwise.deletes.into_spans().for_each(|span| writes.deletes.insert(span, drop));
+        for span in otherwise.deletes.into_spans() {
+            writes.deletes.insert(span, drop);
+        }
         Ok(writes)
     }
 
@@ -186,7 +190,9 @@ impl<'a> Writes<'a> {
             return Err(RequestError::Store(StoreError::DuplicateKey));
         }
         self.puts.extend(puts);
-        deletes.into_iter().for_each(|span| self.deletes.insert(span, drop));
+        for span in deletes {
+            self.deletes.insert(span, drop);
+        }
         Ok(())
     }
 }

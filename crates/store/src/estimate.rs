@@ -16,10 +16,10 @@ use kvstore_protocol::client::{
     SortTarget, Txn, Write,
 };
 
-use super::StateMachine;
 use super::keyspace::{CHUNK_WORK_BYTES, EXAMINED_KEY_BYTES, MAX_EXAMINED, SKIPPED_VALUE_BYTES};
-use super::store::{PAIR_WORK_BYTES, Pair};
+use super::store::{PAIR_WORK_BYTES, Pair, Store};
 use super::txn::fixed_work_bytes;
+use super::{History, StateMachine};
 
 /// One estimate reads the sizes of at most this many pairs. Beyond that, it takes samples.
 const MAX_MEASURED_PAIRS: usize = 512;
@@ -28,6 +28,9 @@ const MAX_MEASURED_PAIRS: usize = 512;
 const SAMPLED_PAIRS: usize = 8;
 /// Sorting makes examining a pair about this many times as expensive.
 const SORT_FACTOR: u64 = 4;
+
+/// Consecutive pairs of the store. A pair's rank is the number of pairs before it.
+type Ranks = std::ops::Range<usize>;
 
 impl StateMachine {
     /// Estimates the work of applying `operation` after earlier entries have created up to
@@ -82,7 +85,8 @@ impl StateMachine {
 
 /// The estimate for one request, while it is being added up.
 struct Estimate<'a> {
-    state: &'a StateMachine,
+    store: &'a Store,
+    history: &'a History,
     /// The revision that ranges without a revision read, where 0 means the current one.
     revision: Revision,
     /// The number of keys that any range may gain before the request runs.
@@ -103,7 +107,8 @@ struct Estimate<'a> {
 impl<'a> Estimate<'a> {
     fn new(state: &'a StateMachine) -> Self {
         Self {
-            state,
+            store: &state.keyspace.store,
+            history: state.changes(),
             revision: Revision(0),
             new_keys: 0,
             measurable: MAX_MEASURED_PAIRS,
@@ -118,7 +123,7 @@ impl<'a> Estimate<'a> {
     fn of_txn(mut self, txn: &Txn) -> u64 {
         self.add_txn(txn);
         // Deletes may overlap, but each key is deleted once.
-        let deletes = self.deletes.min(self.state.key_count() as u64);
+        let deletes = self.deletes.min(self.store.len() as u64);
         self.examined_bytes += self.ranges * (self.puts + deletes) * EXAMINED_KEY_BYTES;
         fixed_work_bytes(txn)
             + deletes * PAIR_WORK_BYTES
@@ -145,12 +150,11 @@ impl<'a> Estimate<'a> {
     }
 
     fn add_txn(&mut self, txn: &Txn) {
-        let store = &self.state.keyspace.store;
         for compare in txn.compares.iter().filter(|compare| compare.keys.end != RangeEnd::Single) {
             let compared =
                 if let CompareTarget::Value(value) = &compare.target { value.len() } else { 0 };
             self.examined_bytes += self
-                .examine(store.ranks(&compare.keys), compared.max(SKIPPED_VALUE_BYTES))
+                .examine(self.store.ranks(&compare.keys), compared.max(SKIPPED_VALUE_BYTES))
                 + self.new_keys * EXAMINED_KEY_BYTES;
         }
         for op in txn.ops() {
@@ -163,11 +167,11 @@ impl<'a> Estimate<'a> {
                     self.puts += 1;
                     if put.value.is_none() {
                         self.rewritten_bytes +=
-                            store.pair(&put.key).map_or(0, |pair| pair.len() as u64);
+                            self.store.pair(&put.key).map_or(0, |pair| pair.data_bytes() as u64);
                     }
                 }
                 Op::Delete(delete) if delete.keys.end == RangeEnd::Single => self.deletes += 1,
-                Op::Delete(delete) => self.deletes += store.ranks(&delete.keys).len() as u64,
+                Op::Delete(delete) => self.deletes += self.store.ranks(&delete.keys).len() as u64,
                 Op::Txn(nested) => self.add_txn(nested),
             }
         }
@@ -181,24 +185,19 @@ impl<'a> Estimate<'a> {
         let reads_values = copies_values || range.sort == SortTarget::Value;
         let value_bytes = if reads_values { MAX_VALUE_BYTES } else { SKIPPED_VALUE_BYTES };
         self.examined_bytes += if range.keys.end == RangeEnd::Single {
-            self.state
-                .keyspace
-                .store
-                .pair(&range.keys.start)
-                .map_or(0, |pair| bytes_read(pair, value_bytes))
+            self.store.pair(&range.keys.start).map_or(0, |pair| bytes_read(pair, value_bytes))
         } else {
             let ranks = self.ranks_read_by(range);
             let limit = usize::try_from(range.limit).unwrap_or(usize::MAX);
             // Only the pairs within the limit are copied. Which ones they are is unknown, so the
             // first stand for them.
-            let (value_bytes, copied) = match copies_values
+            let copies_only_some = copies_values
                 && range.sort != SortTarget::Value
-                && (1..ranks.len()).contains(&limit)
-            {
-                true => {
-                    (SKIPPED_VALUE_BYTES, self.sample(first(ranks.clone(), limit), MAX_VALUE_BYTES))
-                }
-                false => (value_bytes, 0),
+                && (1..ranks.len()).contains(&limit);
+            let (value_bytes, copied) = if copies_only_some {
+                (SKIPPED_VALUE_BYTES, self.sample(first(ranks.clone(), limit), MAX_VALUE_BYTES))
+            } else {
+                (value_bytes, 0)
             };
             let factor = if range.sort == SortTarget::Key { 1 } else { SORT_FACTOR };
             self.examine(ranks, value_bytes) * factor + copied + self.new_keys * EXAMINED_KEY_BYTES
@@ -208,27 +207,22 @@ impl<'a> Estimate<'a> {
     /// Adds the work of undoing the changes since the revision that `range` reads.
     fn add_undo(&mut self, range: &Range) {
         let revision = if range.revision == Revision(0) { self.revision } else { range.revision };
-        let history = self.state.changes();
-        if revision != Revision(0) && revision < history.newest() {
-            self.examined_bytes += history.chunks_after(revision) as u64 * CHUNK_WORK_BYTES;
+        if revision != Revision(0) && revision < self.history.newest() {
+            self.examined_bytes += self.history.chunks_after(revision) as u64 * CHUNK_WORK_BYTES;
             // The range may have had any number of keys then, which the store does not show.
             if range.keys.end != RangeEnd::Single && !range.count_only {
                 let most = if is_in_store_order(range) { MAX_SCAN_BYTES as u64 } else { u64::MAX };
-                self.examined_bytes += history.bytes_from(revision.next()).min(most);
+                self.examined_bytes += self.history.bytes_from(revision.next()).min(most);
             }
         }
     }
 
     /// Returns the ranks of the stored pairs that `range` examines.
-    fn ranks_read_by(&self, range: &Range) -> std::ops::Range<usize> {
-        let ranks = self.state.keyspace.store.ranks(&range.keys);
+    fn ranks_read_by(&self, range: &Range) -> Ranks {
+        let ranks = self.store.ranks(&range.keys);
         match usize::try_from(range.limit) {
             Ok(limit) if (1..ranks.len()).contains(&limit) && is_in_store_order(range) => {
-                if range.descending {
-                    ranks.end - limit..ranks.end
-                } else {
-                    ranks.start..ranks.start + limit
-                }
+                if range.descending { ranks.end - limit..ranks.end } else { first(ranks, limit) }
             }
             _ => ranks,
         }
@@ -236,16 +230,11 @@ impl<'a> Estimate<'a> {
 
     /// Returns the work of examining the pairs with these ranks, and up to `value_bytes` of each
     /// value.
-    fn examine(&mut self, ranks: std::ops::Range<usize>, value_bytes: usize) -> u64 {
+    fn examine(&mut self, ranks: Ranks, value_bytes: usize) -> u64 {
         let count = ranks.len();
         let bytes = if count <= self.measurable {
             self.measurable -= count;
-            self.state
-                .keyspace
-                .store
-                .ascending(ranks)
-                .map(|pair| bytes_read(pair, value_bytes))
-                .sum()
+            self.store.ascending(ranks).map(|pair| bytes_read(pair, value_bytes)).sum()
         } else {
             self.sample(ranks, value_bytes)
         };
@@ -254,19 +243,18 @@ impl<'a> Estimate<'a> {
 
     /// Returns about how many bytes the pairs with these ranks have, counting up to `value_bytes`
     /// of each value.
-    fn sample(&self, ranks: std::ops::Range<usize>, value_bytes: usize) -> u64 {
-        let store = &self.state.keyspace.store;
+    fn sample(&self, ranks: Ranks, value_bytes: usize) -> u64 {
         let count = ranks.len();
         let samples = ranks
             .step_by(count.div_ceil(SAMPLED_PAIRS).max(1))
-            .flat_map(|rank| store.ascending(rank..rank + 1));
+            .filter_map(|rank| self.store.nth(rank));
         let largest = samples.map(|pair| bytes_read(pair, value_bytes)).max().unwrap_or(0);
-        store.bytes().min(count as u64 * largest)
+        self.store.bytes().min(count as u64 * largest)
     }
 }
 
 /// Returns the first `count` of `ranks`, or all of them if there are fewer.
-fn first(ranks: std::ops::Range<usize>, count: usize) -> std::ops::Range<usize> {
+fn first(ranks: Ranks, count: usize) -> Ranks {
     ranks.start..ranks.start + ranks.len().min(count)
 }
 

@@ -17,7 +17,7 @@ use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, LogIndex};
 use kvstore_core::wire::layout::layout;
 use kvstore_protocol::client::quota::attachment_bytes;
-use kvstore_protocol::client::{DEFAULT_MAX_LEASES, ResourceUsage, StoreError};
+use kvstore_protocol::client::{DEFAULT_MAX_LEASES, KeyRange, RangeEnd, ResourceUsage, StoreError};
 
 use super::store::{Hash64, Keyed, Leaves, Tree};
 
@@ -165,15 +165,15 @@ impl Leases {
     ///
     /// The search skips all keys under a matching prefix in one step, so its cost depends on the
     /// number of prefixes and not on the number of keys.
-    pub fn has_keys_only_within(&self, id: LeaseId, prefixes: &[Bytes]) -> bool {
+    fn has_keys_only_within(&self, id: LeaseId, prefixes: &[Bytes]) -> bool {
         let mut start = Bytes::new();
         while let Some(key) = self.keys_from(id, start).next() {
             let Some(prefix) = prefixes.iter().find(|prefix| key.starts_with(prefix)) else {
                 return false;
             };
             // If the prefix has only 0xFF bytes, all later keys start with it too.
-            let Some(last) = prefix.iter().rposition(|byte| *byte < u8::MAX) else { return true };
-            start = [&prefix[..last], &[prefix[last] + 1]].concat().into();
+            let RangeEnd::Before(end) = KeyRange::prefix(prefix.clone()).end else { return true };
+            start = end;
         }
         true
     }
@@ -392,7 +392,7 @@ impl LeaseRecord {
             client.0,
             connection.0,
         ];
-        fields.into_iter().fold(Hash64::new(LEASE_DOMAIN), Hash64::number).finish()
+        Hash64::new(LEASE_DOMAIN).numbers(&fields).finish()
     }
 }
 
@@ -499,7 +499,8 @@ mod tests {
             let mut leases = Leases::default();
             keys.iter().for_each(|(id, key)| leases.attach(LeaseId(*id), key));
             let mut attached = keys.iter().filter(|(id, _)| *id == 2);
-            let expected = attached.all(|(_, key)| prefixes.iter().any(|prefix| key.starts_with(prefix)));
+            let expected =
+                attached.all(|(_, key)| prefixes.iter().any(|prefix| key.starts_with(prefix)));
             prop_assert_eq!(leases.has_keys_only_within(LeaseId(2), &prefixes), expected);
         }
     }

@@ -136,14 +136,19 @@ impl StateMachine {
         let mut following = self.following.take().unwrap_or_else(|| {
             // The store is empty, but may have a history, which would contradict the copied pairs.
             self.discard_data(self.revision());
-            let addresses = Vec::new();
-            let stage = FollowStage::Copying;
-            let reported_at = self.cluster_time;
-            Box::new(Following { source: 0, addresses, owner, stage, lag: 0, reported_at })
+            Box::new(Following {
+                source: 0,
+                addresses: Vec::new(),
+                owner,
+                stage: FollowStage::Copying,
+                lag: 0,
+                reported_at: self.cluster_time,
+            })
         });
         match step {
             FollowStep::Claim { source, addresses, .. } => {
-                (following.source, following.owner) = (*source, owner);
+                following.source = *source;
+                following.owner = owner;
                 following.addresses.clone_from(addresses);
                 // A new owner may send a revision in other parts.
                 self.staged = Store::default();
@@ -175,7 +180,9 @@ impl StateMachine {
                 }
             }
             FollowStep::SetLeases(leases) => {
-                leases.iter().for_each(|(id, ttl_ms)| self.set_lease(*id, *ttl_ms));
+                for &(id, ttl_ms) in leases {
+                    self.set_lease(id, ttl_ms);
+                }
             }
             FollowStep::Enter(stage) => {
                 following.stage = *stage;
@@ -214,9 +221,8 @@ impl StateMachine {
                 // memory.
                 if change.version > 0 {
                     self.staged.set(Pair::of(change), |_, _| ());
-                } else if [&self.keyspace.store, &self.staged]
-                    .iter()
-                    .any(|store| store.pair(&change.key).is_some())
+                } else if self.keyspace.store.pair(&change.key).is_some()
+                    || self.staged.pair(&change.key).is_some()
                 {
                     self.staged.set(Pair { key: &change.key, ..Pair::default() }, |_, _| ());
                 }
@@ -230,7 +236,9 @@ impl StateMachine {
     /// Applies the staged changes in key order, and completes their revision.
     fn apply_staged(&mut self) {
         let staged = std::mem::take(&mut self.staged);
-        (0..).map_while(|rank| staged.nth(rank)).for_each(|change| self.apply_change(change));
+        for change in staged.starting_at(b"") {
+            self.apply_change(change);
+        }
         // A source's revision can have changes that cancel each other.
         self.keyspace.history.commit_even_if_empty();
     }
@@ -243,7 +251,7 @@ impl StateMachine {
                 self.attach_followed(change.lease, change.key);
             }
         } else if self.keyspace.store.pair(change.key).is_some() {
-            self.delete_some(change.key, 1, |_| true);
+            self.delete_some(change.key, 1, None);
         }
     }
 
@@ -266,7 +274,8 @@ impl StateMachine {
     /// Turns a following store into an ordinary one that has never followed, for a restore.
     pub(super) fn abandon_source(&mut self) {
         if self.has_unfinished_move() {
-            (self.following, self.staged) = (None, Store::default());
+            self.following = None;
+            self.staged = Store::default();
             self.renew_all_leases();
         }
     }

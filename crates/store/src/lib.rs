@@ -64,8 +64,7 @@ use std::fmt;
 use apply::Unfinished;
 pub use builder::{BuildError, StateBuilder};
 use bytes::Bytes;
-pub use check::check_not_empty;
-pub use check::{check_txn, check_write, check_write_size};
+pub use check::{check_not_empty, check_txn, check_write, check_write_size};
 pub use etcd_snapshot::{
     ETCD_MAGIC_END, EtcdSnapshot, EtcdSnapshotError, EtcdSnapshotWriter, is_etcd_snapshot,
 };
@@ -81,12 +80,11 @@ pub use lease::{LeaseRecord, Leases};
 pub use sessions::{Quota, SessionLimits};
 use sessions::{Sessions, Summary};
 pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
-pub use store::{End, Span};
+pub use store::{End, Pair, Span};
 use store::{Hash64, Store};
 use txn::Plan;
 pub use txn::oldest_read;
-pub use users::MAX_TOKENS;
-pub use users::Users;
+pub use users::{MAX_TOKENS, Permissions, Users};
 
 /// The seed for the digest of the whole state. Each kind of hashed object has a different seed
 /// (domain).
@@ -219,38 +217,33 @@ impl StateMachine {
     /// Returns the whole state, and leaves an empty one with the same cluster, index, revision,
     /// time, quota, users and following state.
     pub fn take_data(&mut self, limits: SessionLimits) -> Self {
-        let Self { cluster, cluster_time, storage_limits, .. } = *self;
-        let index = self.index();
-        let following = self.following.clone();
-        let users = self.users.clone();
-        let mut keyspace = Keyspace::default();
-        keyspace.restart_history(self.revision());
-        std::mem::replace(
-            self,
-            Self {
-                cluster,
-                index,
-                cluster_time,
-                storage_limits,
-                following,
-                keyspace,
-                users,
-                ..Self::new(limits)
-            },
-        )
+        let mut empty = Self {
+            cluster: self.cluster,
+            index: self.index(),
+            cluster_time: self.cluster_time,
+            storage_limits: self.storage_limits,
+            following: self.following.clone(),
+            users: self.users.clone(),
+            ..Self::new(limits)
+        };
+        empty.keyspace.restart_history(self.revision());
+        std::mem::replace(self, empty)
     }
 
     /// Returns the index of the last applied log entry.
+    #[inline]
     pub fn index(&self) -> LogIndex {
         LogIndex(self.index.0 - u64::from(self.is_busy()))
     }
 
     /// Returns the store's revision. It starts at 1, and each entry that changes a key adds one.
+    #[inline]
     pub fn revision(&self) -> Revision {
         self.keyspace.revision()
     }
 
     /// Returns the timestamp of the last applied log entry.
+    #[inline]
     pub fn cluster_time(&self) -> ClusterTime {
         self.cluster_time
     }
@@ -352,6 +345,7 @@ impl StateMachine {
     }
 
     /// Returns the recent changes to the keys.
+    #[inline]
     pub fn changes(&self) -> &History {
         &self.keyspace.history
     }
@@ -420,8 +414,12 @@ impl StateMachine {
     /// `None` proves nothing: the write may be new, in flight, or one that its session will reject.
     /// Only [`StateMachine::apply`] can decide.
     pub fn recorded(&self, write: &Write, work_bytes: &mut u64) -> Option<Recorded> {
-        // The session already has the receipt of an entry in progress.
-        let receipt = self.sessions.recorded(write).filter(|_| !self.is_busy())?.clone();
+        // The session already has the receipt of an entry in progress, but the keys cannot be read
+        // until that entry is complete.
+        if self.is_busy() {
+            return None;
+        }
+        let receipt = self.sessions.recorded(write)?.clone();
         let revision = receipt.revision;
         if let Operation::Txn(txn) = &write.operation {
             *work_bytes += txn::fixed_work_bytes(txn);
@@ -444,11 +442,9 @@ impl StateMachine {
 
     /// Returns the current usage of the limits on sessions and leases, for `status`.
     pub fn resources(&self) -> Vec<ResourceUsage> {
-        self.sessions
-            .resources(self.quota_bytes())
-            .into_iter()
-            .chain([self.leases.resource()])
-            .collect()
+        let mut resources = self.sessions.resources(self.quota_bytes());
+        resources.push(self.leases.resource());
+        resources
     }
 
     /// Returns a hash of all pairs as they were at `revision`, where 0 means now. Adds the work to

@@ -4,22 +4,27 @@
 //! ```text
 //! snapshot:  item | item | ... | end
 //! item:      length of type and content u32 | type u8 | content
-//!   type 1   header   format version u32 | index u64 | cluster time u64 | forgotten u64 | revision u64
-//!                     | compacted revision u64 | first watchable revision u64 | history size limit u64
-//!                     | history age limit u64 | lease limit u64 | cluster id u128
+//!   type 1   header   format version u32 | index u64 | cluster time u64 | forgotten u64
+//!                     | revision u64 | compacted revision u64 | first watchable revision u64
+//!                     | history size limit u64 | history age limit u64 | lease limit u64
+//!                     | cluster id u128
 //!   type 2   pair     stored pair
 //!   type 3   session  client id | holder | floor u64 | last sequence u64 | last revision u64
 //!                     | last timestamp u64 | list of (sequence u64, fingerprint u64, receipt)
 //!   type 4   end      pairs u64 | sessions u64 (including closed ids) | digest u64
 //!   type 5   closed   born u64 | nonce u64 | holder        (the id of a closed ephemeral session)
-//!   type 6   change   length of the previous pair u32 | previous stored pair, if any | new stored pair, if any
-//!   type 7   lease    id i64 | TTL u64 (ms) | deadline u64 | account u64 | client u64 | connection u64
+//!   type 6   change   length of the previous pair u32 | previous stored pair, if any
+//!                     | new stored pair, if any
+//!   type 7   lease    id i64 | TTL u64 (ms) | deadline u64 | account u64 | client u64
+//!                     | connection u64
 //!   type 8   limits   quota u64 | limit that disks and memory put on the history u64
 //!   type 9   revision revision u64 | timestamp u64          (of the changes that follow)
-//!   type 10  source   the following state, as in a status (absent if the store has never followed another)
+//!   type 10  source   the following state, as in a status
+//!                     (absent if the store has never followed another)
 //!   type 11  staged   pair (of the source's next revision)
 //!   type 12  users    is enabled u8 | revision u64 | list of (name, optional hash, list of roles)
-//!                     | list of (name, list of grants)      (absent if the store has never had users)
+//!                     | list of (name, list of grants)
+//!                     (absent if the store has never had users)
 //!   type 13  token    id u128 | user | deadline u64
 //! stored pair: is the value omitted u8 | pair (see `store/pair.rs`)
 //! holder:    account u64 | postdated u8
@@ -204,7 +209,7 @@ impl SnapshotWriter {
         if self.rest.len() < slice_bytes {
             self.pending.put(&std::mem::take(&mut self.rest));
             while self.pending.len() < slice_bytes && !self.is_ended {
-                self.encode_leaf();
+                self.encode_next_items();
             }
             self.rest = std::mem::take(&mut self.pending).into_bytes();
         }
@@ -244,11 +249,13 @@ impl SnapshotWriter {
         self.changes = None;
     }
 
-    fn encode_leaf(&mut self) {
+    /// Encodes a few items of the first group that is not completely written yet.
+    fn encode_next_items(&mut self) {
         if self.changes.is_some() {
-            return self.encode_changes();
-        }
-        if let Some((leaf, mut at)) = self.leaf.take().or_else(|| Some((self.pairs.next()?, 0))) {
+            self.encode_changes();
+        } else if let Some((leaf, mut at)) =
+            self.leaf.take().or_else(|| Some((self.pairs.next()?, 0)))
+        {
             let end = self.pending.len() + BATCH_BYTES;
             while at < leaf.len() && self.pending.len() < end {
                 self.unwritten -= put_item(&mut self.pending, PAIR, |out| {
@@ -258,51 +265,39 @@ impl SnapshotWriter {
                 self.written.pairs += 1;
             }
             self.leaf = (at < leaf.len()).then_some((leaf, at));
-            return;
-        }
-        if let Some(pair) = self.staged.nth(self.staged_written) {
+        } else if let Some(pair) = self.staged.nth(self.staged_written) {
             self.staged_written += 1;
             put_item(&mut self.pending, STAGED, |out| pair.encode(|part| out.put(part)));
             self.unwritten -= pair.recomputed_hash();
-            return;
-        }
-        if let Some(table) = self.users.take() {
+        } else if let Some(table) = self.users.take() {
             let encoded = to_bytes(&table.content);
             put_item(&mut self.pending, USERS, |out| out.put(&encoded));
             self.unwritten -= Table::hash(&encoded);
-            return;
-        }
-        if let Some(token) = self.next_token.and_then(|id| self.tokens.first_from(id)) {
+        } else if let Some(token) = self.next_token.and_then(|id| self.tokens.first_from(id)) {
             self.next_token = token.id.checked_add(1);
             put_item(&mut self.pending, TOKEN, |out| put(token, out));
             self.unwritten -= token.hash();
-            return;
-        }
-        if let Some(leaf) = self.leases.next() {
+        } else if let Some(leaf) = self.leases.next() {
             for lease in leaf.iter() {
                 put_item(&mut self.pending, LEASE, |out| put(lease, out));
                 self.unwritten -= lease.hash();
             }
-            return;
-        }
-        if let Some(leaf) = self.sessions.next() {
+        } else if let Some(leaf) = self.sessions.next() {
             for session in leaf.iter() {
                 put_item(&mut self.pending, SESSION, |out| session.encode(out));
                 self.unwritten -= session.recomputed_hash();
                 self.written.sessions += 1;
             }
-            return;
-        }
-        if let Some(leaf) = self.closed_ids.next() {
+        } else if let Some(leaf) = self.closed_ids.next() {
             for id in leaf.iter() {
                 put_item(&mut self.pending, CLOSED, |out| put(id, out));
                 self.unwritten -= id.hash();
                 self.written.sessions += 1;
             }
-            return;
+        } else {
+            put_item(&mut self.pending, END, |out| put(&self.written, out));
+            self.is_ended = true;
         }
-        put_item(&mut self.pending, END, |out| put(&self.written, out));
-        self.is_ended = true;
     }
 }
 
@@ -436,9 +431,7 @@ impl SnapshotReader {
     /// # Errors
     /// If the end item is missing or is followed by more bytes.
     pub fn finish(self) -> Result<StateMachine, SnapshotError> {
-        if !self.is_ended || !self.partial.is_empty() {
-            return Err(SnapshotError::Contradiction("it is truncated or has trailing bytes"));
-        }
+        require(self.is_ended && self.partial.is_empty(), "it is truncated or has trailing bytes")?;
         Ok(self.state)
     }
 
@@ -449,11 +442,7 @@ impl SnapshotReader {
     /// If [`Self::finish`] fails, or the state is at another index.
     pub fn finish_at(self, index: LogIndex) -> Result<StateMachine, SnapshotError> {
         let state = self.finish()?;
-        if state.index() != index {
-            return Err(SnapshotError::Contradiction(
-                "its index differs from the one in the header",
-            ));
-        }
+        require(state.index() == index, "its index differs from the one in the header")?;
         Ok(state)
     }
 
@@ -463,48 +452,33 @@ impl SnapshotReader {
         match kind {
             HEADER => self.take_header(item)?,
             SESSION => {
-                if !self.state.sessions.restore(SessionState::decode(item)?) {
-                    return Err(SnapshotError::Contradiction("it contains a duplicate session"));
-                }
+                require(
+                    self.state.sessions.restore(SessionState::decode(item)?),
+                    "it contains a duplicate session",
+                )?;
             }
             CLOSED => {
-                if !self.state.sessions.add_closed(take(item, "id")?) {
-                    return Err(SnapshotError::Contradiction(
-                        "it contains a duplicate closed session",
-                    ));
-                }
+                require(
+                    self.state.sessions.add_closed(take(item, "id")?),
+                    "it contains a duplicate closed session",
+                )?;
             }
             LEASE => {
-                if !self.state.leases.insert(take(item, "lease")?) {
-                    return Err(SnapshotError::Contradiction(
-                        "it contains an invalid or duplicate lease id",
-                    ));
-                }
+                require(
+                    self.state.leases.insert(take(item, "lease")?),
+                    "it contains an invalid or duplicate lease id",
+                )?;
             }
             USERS => self.state.users.table = Arc::new(Table::new(take(item, "users")?)),
             TOKEN => Arc::make_mut(&mut self.state.users.tokens).insert(take(item, "token")?),
             LIMITS => self.state.storage_limits = take(item, "limits")?,
             SOURCE => self.state.following = Some(take(item, "following state")?),
-            REVISION => {
-                let revision = Revision(item.u64()?);
-                let timestamp = ClusterTime(item.u64()?);
-                let history = self.state.changes();
-                let is_later =
-                    |((last, count), time)| count > 0 && last < revision && time <= timestamp;
-                if !(history.watchable()..=history.newest()).contains(&revision)
-                    || !self.next_change.is_none_or(is_later)
-                {
-                    return Err(SnapshotError::Contradiction(
-                        "a revision in its history is out of order",
-                    ));
-                }
-                self.first_change = self.first_change.min(revision);
-                self.next_change = Some(((revision, 0), timestamp));
-            }
+            REVISION => self.begin_revision(Revision(item.u64()?), ClusterTime(item.u64()?))?,
             END => {
-                if SnapshotTrailer::of(&self.state) != take(item, "end")? {
-                    return Err(SnapshotError::Contradiction("its digest does not match"));
-                }
+                require(
+                    SnapshotTrailer::of(&self.state) == take(item, "end")?,
+                    "its digest does not match",
+                )?;
                 self.is_ended = true;
             }
             tag => return Err(DecodeError::UnknownTag { what: "item", tag }.into()),
@@ -512,20 +486,38 @@ impl SnapshotReader {
         Ok(item.clone().finish()?)
     }
 
+    /// Starts the revision to which the next changes belong.
+    fn begin_revision(
+        &mut self,
+        revision: Revision,
+        timestamp: ClusterTime,
+    ) -> Result<(), SnapshotError> {
+        let history = self.state.changes();
+        let is_later = self
+            .next_change
+            .is_none_or(|((last, count), time)| count > 0 && last < revision && time <= timestamp);
+        require(
+            is_later && (history.watchable()..=history.newest()).contains(&revision),
+            "a revision in its history is out of order",
+        )?;
+        self.first_change = self.first_change.min(revision);
+        self.next_change = Some(((revision, 0), timestamp));
+        Ok(())
+    }
+
+    /// Checks that the header is the first item and occurs once, and that no item follows the end.
     fn check_place(&self, kind: u8) -> Result<(), SnapshotError> {
-        match self.is_ended || self.is_begun == (kind == HEADER) {
-            true => Err(SnapshotError::Contradiction("its items are out of order")),
-            false => Ok(()),
-        }
+        require(!self.is_ended && self.is_begun != (kind == HEADER), "its items are out of order")
     }
 
     fn take_pair(&mut self, pair: &[u8]) -> Result<(), SnapshotError> {
         self.check_place(PAIR)?;
         let (pair, shared) = take_pair(pair, self.first_change, self.state.changes())
             .ok_or(DecodeError::Invalid("key-value pair"))?;
-        if !self.state.keyspace.store.push(pair.with_shared(shared.as_ref())) {
-            return Err(SnapshotError::Contradiction("its keys are not in ascending order"));
-        }
+        require(
+            self.state.keyspace.store.push(pair.with_shared(shared.as_ref())),
+            "its keys are not in ascending order",
+        )?;
         self.state.leases.attach(pair.lease, pair.key);
         Ok(())
     }
@@ -533,10 +525,10 @@ impl SnapshotReader {
     fn take_staged(&mut self, pair: &[u8]) -> Result<(), SnapshotError> {
         self.check_place(STAGED)?;
         let pair = Pair::decode(pair).ok_or(DecodeError::Invalid("staged pair"))?;
-        match self.state.has_unfinished_move() && self.state.staged.push(pair) {
-            true => Ok(()),
-            false => Err(SnapshotError::Contradiction("a staged pair is out of order")),
-        }
+        require(
+            self.state.has_unfinished_move() && self.state.staged.push(pair),
+            "a staged pair is out of order",
+        )
     }
 
     fn take_change<'a>(&mut self, change: &'a [u8]) -> Result<(), SnapshotError> {
@@ -578,14 +570,12 @@ impl SnapshotReader {
         let [revision, compacted, watchable] =
             [item.u64()?, item.u64()?, item.u64()?].map(Revision);
         let oldest = compacted.max(Revision::FIRST);
-        if revision < oldest
-            || revision.0 > i64::MAX.cast_unsigned()
-            || !(oldest..=oldest.next()).contains(&watchable)
-        {
-            return Err(SnapshotError::Contradiction(
-                "its revision and the start of its history do not agree",
-            ));
-        }
+        require(
+            oldest <= revision
+                && revision.0 <= i64::MAX.cast_unsigned()
+                && (oldest..=oldest.next()).contains(&watchable),
+            "its revision and the start of its history do not agree",
+        )?;
         let limits = HistoryLimits { max_bytes: item.u64()?, max_age_ms: item.u64()? };
         self.state.keyspace.history = History::new(compacted, watchable, revision, limits);
         self.first_change = revision.next();
@@ -594,6 +584,11 @@ impl SnapshotReader {
         self.is_begun = true;
         Ok(())
     }
+}
+
+/// Fails with `contradiction` unless `condition` holds.
+fn require(condition: bool, contradiction: &'static str) -> Result<(), SnapshotError> {
+    if condition { Ok(()) } else { Err(SnapshotError::Contradiction(contradiction)) }
 }
 
 /// Splits the first length-prefixed snapshot item off `bytes`. Returns `None` if the item is

@@ -10,7 +10,7 @@
 //! | `lease` | the id, big-endian | a [`LeaseRecord`] |
 //! | `auth`, `authUsers`, `authRoles` | a name | see [`users`] |
 //! | `meta` | `finishedCompactRev`, `scheduledCompactRev` | a revision key |
-//! | `meta` | `kvstoreCluster`, which etcd ignores | the id of the cluster that wrote the file, big-endian |
+//! | `meta` | `kvstoreCluster`, which etcd ignores | the writing cluster's id, big-endian |
 //!
 //! The `key` bucket is etcd's history. It has every change since the last compaction, and the
 //! latest put of each key before that.

@@ -99,11 +99,23 @@ pub struct EtcdSnapshot {
     /// The digest of all pairs after each recent change. It is equal on all healthy members of one
     /// etcd cluster.
     pub key_digests: BTreeMap<Revision, u64>,
-    /// What the operator should know before using `state`, as one or two sentences each.
-    pub warnings: Vec<String>,
+    /// What the operator should know about the data in `state`, as one or two sentences each.
+    pub data_warnings: Vec<String>,
 }
 
 impl EtcdSnapshot {
+    /// Returns all warnings for the operator: about a missing checksum, and about the data.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.data_warnings.clone();
+        if !self.has_checksum {
+            let warning = "the file has no checksum, so a damaged key or value would go unnoticed. \
+                           If it is the member/snap/db of an etcd that was not stopped cleanly, it \
+                           can lack the latest writes";
+            warnings.insert(0, warning.to_owned());
+        }
+        warnings
+    }
+
     /// Reads and verifies `file`, which need not be trustworthy.
     ///
     /// # Errors
@@ -122,14 +134,7 @@ impl EtcdSnapshot {
         let mut database = BoltReader::open(file)?;
         let mut warnings = Vec::new();
         let has_checksum = verify_checksum(&mut database, file_bytes)?;
-        if !has_checksum {
-            warnings.push(
-                "the file has no checksum, so a damaged key or value would go unnoticed. If it is \
-                 the member/snap/db of an etcd that was not stopped cleanly, it can lack the \
-                 latest writes"
-                    .to_owned(),
-            );
-        }
+
         let [keys, leases, meta, members, alarms, user_buckets @ ..] = database.buckets([
             KEY_BUCKET,
             LEASE_BUCKET,
@@ -183,7 +188,7 @@ impl EtcdSnapshot {
             is_index_exact,
             member_ids,
             key_digests: index.digests,
-            warnings,
+            data_warnings: warnings,
         })
     }
 }

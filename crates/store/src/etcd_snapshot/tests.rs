@@ -108,7 +108,7 @@ fn written_state_is_read_back_at_the_next_revision() {
     for keys in [0, 1, 2, 102, 103, 300] {
         let read = read(&write(state(keys))).unwrap();
         assert_eq!(
-            (read.state.digest(), read.warnings),
+            (read.state.digest(), read.warnings()),
             (state_at(REVISION.next(), keys).digest(), Vec::new())
         );
     }
@@ -159,7 +159,7 @@ fn truncated_snapshot_is_rejected_but_a_database_without_a_checksum_is_read() {
     for unused_pages in [0, 5] {
         let read = read(&[&file[..end], &vec![0; unused_pages * PAGE]].concat()).unwrap();
         assert_eq!(read.state.digest(), state_at(REVISION.next(), 3).digest());
-        assert!(read.warnings[0].contains("no checksum"), "{:?}", read.warnings);
+        assert!(read.warnings()[0].contains("no checksum"), "{:?}", read.warnings());
     }
     for offset in [0, 3 * PAGE + 500, end - 1, end + 31] {
         assert_rejected(&patched(&file, offset, &[!file[offset]]), "checksum does not match");
@@ -216,7 +216,7 @@ fn missing_leases_and_extreme_ttls_do_not_prevent_a_restore() {
     let leases: Vec<i64> =
         read.state.keyspace.store.starting_at(b"").map(|pair| pair.lease.0).collect();
     assert_eq!(leases, [0, 0, 1]);
-    assert!(read.warnings[1].ends_with("(count: 2, first: \"a\")"), "{:?}", read.warnings);
+    assert!(read.warnings()[1].ends_with("(count: 2, first: \"a\")"), "{:?}", read.warnings());
 }
 
 #[test]
@@ -225,7 +225,7 @@ fn lease_limit_leaves_space_for_as_many_leases_again() {
     let leases = (1..=count.cast_signed()).map(|id| lease(id, 60)).collect();
     let read = read(&database(Vec::new(), leases, Vec::new())).unwrap();
     assert_eq!(read.state.leases.limit, 2 * count);
-    assert!(read.warnings[1].contains("the lease limit is 262146"), "{:?}", read.warnings);
+    assert!(read.warnings()[1].contains("the lease limit is 262146"), "{:?}", read.warnings());
 }
 
 #[test]

@@ -76,6 +76,7 @@ pub struct Change<'a> {
 
 impl<'a> Change<'a> {
     /// Returns the revision that the change belongs to.
+    #[inline]
     pub fn revision(&self) -> Revision {
         self.mark.revision
     }
@@ -95,7 +96,7 @@ impl<'a> Change<'a> {
                 Pair { key: self.key(), mod_revision: self.revision(), ..Pair::default() },
             ),
         };
-        let previous = self.previous().filter(|_| with_previous).map(Pair::to_key_value);
+        let previous = if with_previous { self.previous().map(Pair::to_key_value) } else { None };
         Event { kind, pair: pair.to_key_value(), previous }
     }
 
@@ -138,7 +139,9 @@ impl Chunk {
         self.pairs.shrink();
         shrink(&mut self.changes);
         shrink(&mut self.marks);
-        self.by_key.iter_mut().for_each(shrink);
+        for index in &mut self.by_key {
+            shrink(index);
+        }
     }
 
     /// Appends a change, which must have at least one pair. `before` are the sums of all earlier
@@ -158,7 +161,9 @@ impl Chunk {
             _ => Kind::Update,
         };
         let at = u16::try_from(self.pairs.len()).expect("a chunk has at most two pairs per change");
-        previous.into_iter().chain(new).for_each(|pair| self.pairs.push(pair));
+        for pair in previous.into_iter().chain(new) {
+            self.pairs.push(pair);
+        }
         self.changes.push((at, kind));
 
         let is_earlier = |other: &u16| self.pairs.key((*other).into()) <= self.pairs.key(at.into());
@@ -209,7 +214,9 @@ impl<'a> Tail<'a> {
         let Chunk { pairs, changes, marks, .. } = self.chunk;
         let mut mark = self.mark;
         (self.change..changes.len()).map(move |change| {
-            mark += usize::from(marks.get(mark + 1).is_some_and(|next| next.change == change));
+            if marks.get(mark + 1).is_some_and(|next| next.change == change) {
+                mark += 1;
+            }
             let (at, kind) = changes[change];
             Change { mark: &marks[mark], pairs, at: at.into(), kind }
         })
@@ -252,10 +259,12 @@ impl<'a> Tail<'a> {
         let mut rest = self.search(kind, keys);
         let of_next_key = std::iter::from_fn(move || {
             let next = key(if descending { rest.last()? } else { rest.first()? });
-            match descending {
-                true => rest.split_off(rest.partition_point(|at| key(at) < next)..),
-                false if rest.get(1).is_none_or(|at| key(at) != next) => rest.split_off(..1),
-                false => rest.split_off(..rest.partition_point(|at| key(at) == next)),
+            if descending {
+                rest.split_off(rest.partition_point(|at| key(at) < next)..)
+            } else if rest.get(1).is_none_or(|at| key(at) != next) {
+                rest.split_off(..1)
+            } else {
+                rest.split_off(..rest.partition_point(|at| key(at) == next))
             }
         });
         of_next_key.filter_map(move |changes| {

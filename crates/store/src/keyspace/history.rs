@@ -28,7 +28,8 @@ const SLACK_DIVISOR: u64 = 64;
 /// As in etcd, a watch can start at the compacted revision, unless its changes exceed this size.
 /// Otherwise deleting everything and then compacting would free no memory.
 const MAX_COMPACTED_REVISION_BYTES: u64 = 8 << 20;
-/// The same for the newest revision of a history that exceeds its size limit.
+/// If the newest revision alone exceeds the size limit of the history, a watch can still start at
+/// it, unless its changes also exceed this size.
 const MAX_NEWEST_REVISION_BYTES: u64 = 2 << 20;
 /// What a revision counts as stored besides its pairs: the size of a [`Mark`].
 const MARK_BYTES: u64 = 40;
@@ -51,7 +52,8 @@ pub struct History {
     newest: Revision,
     /// The number of changes recorded so far for the revision after `newest`.
     open: u32,
-    /// A change takes effect in [`History::trim`].
+    /// How large and how old the history may become. Lowering a limit drops nothing by itself:
+    /// [`History::trim`] enforces the limits at the end of the log entry.
     pub(crate) limits: HistoryLimits,
     /// The sums over all changes ever appended.
     appended: Sums,
@@ -119,11 +121,13 @@ impl History {
 
     /// Returns the oldest revision at which a new watch can start. It is [`History::oldest`], or
     /// the next revision if the changes of that one were large.
+    #[inline]
     pub fn watchable(&self) -> Revision {
         self.start.watchable
     }
 
     /// Returns the store's revision.
+    #[inline]
     pub fn newest(&self) -> Revision {
         self.newest
     }
@@ -225,7 +229,7 @@ impl History {
         let HistoryLimits { max_bytes, max_age_ms } = self.limits;
         let numbers =
             [compacted.0, watchable.0, self.newest.0, max_bytes, max_age_ms, self.sum_of_hashes()];
-        numbers.into_iter().fold(Hash64::new(HISTORY_DOMAIN), Hash64::number).finish()
+        Hash64::new(HISTORY_DOMAIN).numbers(&numbers).finish()
     }
 
     /// Returns the wrapping sum of the hashes of the changes that are not compacted.
@@ -241,7 +245,7 @@ impl History {
     ) -> u64 {
         let [previous, new] = pairs.map(Option::unwrap_or_default);
         let numbers = [revision.0, u64::from(nth), timestamp.0, previous, new];
-        numbers.into_iter().fold(Hash64::new(CHANGE_DOMAIN), Hash64::number).finish()
+        Hash64::new(CHANGE_DOMAIN).numbers(&numbers).finish()
     }
 
     /// Returns the revision to which the history would be compacted if its limits were half as
@@ -287,9 +291,10 @@ impl History {
         }
         while low < high {
             let middle = low.midpoint(high);
-            match test(Revision(middle)) {
-                true => high = middle,
-                false => low = middle + 1,
+            if test(Revision(middle)) {
+                high = middle;
+            } else {
+                low = middle + 1;
             }
         }
         Revision(low)
@@ -305,13 +310,16 @@ impl History {
     }
 
     /// Completes the next revision, if it has any changes.
-    pub(super) fn commit(&mut self) {
-        self.newest.0 += u64::from(std::mem::take(&mut self.open) > 0);
+    pub(crate) fn commit(&mut self) {
+        if self.open > 0 {
+            self.commit_even_if_empty();
+        }
     }
 
     /// Completes the next revision.
     pub(crate) fn commit_even_if_empty(&mut self) {
-        (self.newest, self.open) = (self.newest.next(), 0);
+        self.newest = self.newest.next();
+        self.open = 0;
     }
 
     /// Appends the change at `position` with its previous and its new pair. Positions must be
@@ -322,10 +330,13 @@ impl History {
         timestamp: ClusterTime,
         pairs: [Option<Hashed<'_>>; 2],
     ) {
-        let ((revision, nth), before) = (position, self.appended);
+        let (revision, nth) = position;
+        let before = self.appended;
         let [previous, new] = pairs.map(|pair| pair.map(|hashed| hashed.pair));
         if self.chunks.back().is_none_or(|last| last.is_full(position, before)) {
-            self.chunks.back_mut().map(Arc::make_mut).map(Chunk::seal);
+            if let Some(full) = self.chunks.back_mut() {
+                Arc::make_mut(full).seal();
+            }
             self.chunks.push_back(Arc::new(Chunk::new(position)));
         }
         let chunk = Arc::make_mut(self.chunks.back_mut().expect("a chunk was just added"));
@@ -359,17 +370,12 @@ impl History {
             }
         }
         if self.bytes() > max_bytes {
-            match self.oldest_within(max_bytes - max_bytes / SLACK_DIVISOR) {
-                first if first > self.newest => {
-                    self.compact_keeping(self.newest, MAX_NEWEST_REVISION_BYTES)
-                }
-                first => {
-                    self.start = Start {
-                        compacted: first,
-                        watchable: first,
-                        dropped: self.sums_before(first),
-                    }
-                }
+            let first = self.oldest_within(max_bytes - max_bytes / SLACK_DIVISOR);
+            if first > self.newest {
+                self.compact_keeping(self.newest, MAX_NEWEST_REVISION_BYTES);
+            } else {
+                self.start =
+                    Start { compacted: first, watchable: first, dropped: self.sums_before(first) };
             }
         }
     }
@@ -384,9 +390,10 @@ impl History {
         let watchable = revision.max(self.watchable());
         let before = self.sums_before(watchable);
         let after = self.sums_before(revision.next());
-        self.start = match after.bytes - before.bytes > max_revision_bytes {
-            true => Start { compacted: revision, watchable: revision.next(), dropped: after },
-            false => Start { compacted: revision, watchable, dropped: before },
+        self.start = if after.bytes - before.bytes > max_revision_bytes {
+            Start { compacted: revision, watchable: revision.next(), dropped: after }
+        } else {
+            Start { compacted: revision, watchable, dropped: before }
         };
     }
 

@@ -19,7 +19,7 @@ use super::store::{Pair, Store};
 
 /// The keys and their history. A clone shares their memory, and does not see later changes.
 ///
-/// Puts and deletions belong to the next revision until [`Keyspace::commit`] completes it. The
+/// Puts and deletions belong to the next revision until [`History::commit`] completes it. The
 /// keyspace must not be read in between.
 #[derive(Clone)]
 pub(super) struct Keyspace {
@@ -43,6 +43,7 @@ impl Default for Keyspace {
 
 impl Keyspace {
     /// Returns the last complete revision.
+    #[inline]
     pub(super) fn revision(&self) -> Revision {
         self.history.newest()
     }
@@ -70,25 +71,20 @@ impl Keyspace {
         })
     }
 
-    /// Deletes up to `most` keys that pass `filter`, and calls `observe` with each. It starts at
-    /// the key `first`, and stops after at most a few hundred.
+    /// Deletes up to `most` keys, and calls `observe` with each. It starts at the key `first`, and
+    /// stops after at most a few hundred. If `lease` is given, it deletes only keys of that lease.
     pub(super) fn delete_some(
         &mut self,
         timestamp: ClusterTime,
         first: &[u8],
         most: usize,
-        filter: impl Fn(&Pair<'_>) -> bool,
+        lease: Option<LeaseId>,
         mut observe: impl FnMut(Pair<'_>),
     ) {
-        self.store.delete_in_leaf(first, most, filter, |previous| {
+        self.store.delete_in_leaf(first, most, lease, |previous| {
             self.history.record(timestamp, [Some(previous), None]);
             observe(previous.pair);
         });
-    }
-
-    /// Raises the revision by one if any key was changed since the last call.
-    pub(super) fn commit(&mut self) {
-        self.history.commit();
     }
 
     /// Returns the keys as they were at `revision`, where 0 means now.

@@ -238,7 +238,8 @@ impl<'a> View<'a> {
             remaining -= 1;
             budget.examine_stored(pair, 0)?;
             if page.offer(pair, budget)? {
-                (count, bytes) = (count + 1, bytes + page.trimmed(pair).len());
+                count += 1;
+                bytes += page.trimmed(pair).data_bytes();
                 let is_too_large = count * ITEM_BYTES + bytes > budget.max_result_bytes();
                 if page.range.sort == SortTarget::Key
                     && (is_too_large || page.is_exceeded_by(count, bytes))
@@ -273,7 +274,9 @@ fn merge<'a>(
     std::iter::from_fn(move || {
         let (_, at) = heap.pop()?;
         let pair = sources[at].next();
-        heap.extend(sources[at].peek().map(|next| (priority(next), at)));
+        if let Some(next) = sources[at].peek() {
+            heap.push((priority(next), at));
+        }
         pair
     })
 }
@@ -331,7 +334,7 @@ impl<'a, 'r> Page<'a, 'r> {
     /// this comes first and assumes the worst case: pairs that differ only in their last byte.
     fn count_ordering(&self, passes: u32, budget: &mut Budget) -> Result<(), StoreError> {
         let compared = |pair: &Pair<'_>| {
-            if self.range.sort == SortTarget::Value { pair.len() } else { pair.key.len() }
+            if self.range.sort == SortTarget::Value { pair.data_bytes() } else { pair.key.len() }
         };
         let bytes: usize = self.candidates.iter().map(|pair| ORDERING_BYTES + compared(pair)).sum();
         budget.examine(bytes.saturating_mul(passes as usize))
@@ -353,14 +356,13 @@ impl<'a, 'r> Page<'a, 'r> {
         }
         let mut pairs = Vec::new();
         let mut bytes = 0;
-        let mut result_bytes = ITEM_BYTES;
         for pair in self.candidates.iter().map(|pair| self.trimmed(*pair)) {
-            bytes += pair.len();
+            bytes += pair.data_bytes();
             if self.is_exceeded_by(pairs.len() + 1, bytes) {
                 return Ok(RangeResult { pairs, more: true, count });
             }
-            result_bytes += ITEM_BYTES + pair.key.len() + pair.value.len();
-            if result_bytes > budget.max_result_bytes() {
+            // The result itself counts as an item, as do this pair and the earlier ones.
+            if (pairs.len() + 2) * ITEM_BYTES + bytes > budget.max_result_bytes() {
                 return Err(StoreError::ResultTooLarge);
             }
             pairs.push(pair.to_key_value());

@@ -34,6 +34,12 @@ impl Hash64 {
         Self(product ^ (product >> 32))
     }
 
+    /// Hashes each of `words` in order, without their count.
+    #[must_use]
+    pub(crate) fn numbers(self, words: &[u64]) -> Self {
+        words.iter().copied().fold(self, Self::number)
+    }
+
     /// Hashes the length of `bytes`, and then their contents as little-endian 64-bit words.
     #[must_use]
     pub(crate) fn bytes(self, bytes: &[u8]) -> Self {

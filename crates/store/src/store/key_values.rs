@@ -94,8 +94,8 @@ impl KeyValues {
         most: usize,
         mut take: impl FnMut(Pair<'_>) -> bool,
     ) {
-        // Each shared value is a cache miss. In this loop the misses overlap, which the atomic
-        // counts below prevent.
+        // Reading a shared value is a cache miss, so load them all first. The CPU overlaps the
+        // misses of this loop. It cannot do so below, where atomic reference counts change.
         std::hint::black_box(
             self.shared[from..].iter().take(most).flatten().map(SharedValue::hash).max(),
         );
@@ -128,7 +128,9 @@ impl KeyValues {
     /// Moves the pairs and their values to new allocations.
     pub(crate) fn reallocate(&mut self) {
         self.shrink();
-        self.shared.iter_mut().flatten().for_each(SharedValue::reallocate);
+        for value in self.shared.iter_mut().flatten() {
+            value.reallocate();
+        }
     }
 
     fn shrink_if_wasteful(&mut self) {
@@ -214,7 +216,9 @@ impl Leaf for KeyValues {
         let bytes = self.bytes.split_off(start);
         let ends = self.ends.split_off(at);
         let mut right = Self { bytes, ends, shared: self.shared.split_off(at) };
-        right.ends.iter_mut().for_each(|end| *end -= to_end(start));
+        for end in &mut right.ends {
+            *end -= to_end(start);
+        }
         self.shrink();
         Some(right)
     }

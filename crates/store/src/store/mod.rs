@@ -12,7 +12,8 @@ pub(super) use digest::Hash64;
 pub(super) use key_values::{KeyValues, shrink};
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::{KeyRange, RangeEnd};
-pub(super) use pair::{Hashed, Pair, SharedValue, put_varint, take_varint};
+pub use pair::Pair;
+pub(super) use pair::{Hashed, SharedValue, put_varint, take_varint};
 pub(crate) use span::Spans;
 pub use span::{End, Span};
 pub(super) use tree::{Keyed, Leaf, Leaves, SharedLeaf, Tree};
@@ -46,16 +47,16 @@ struct Sums {
 impl Sums {
     fn add(&mut self, Hashed { pair, hash }: Hashed<'_>) {
         self.digest = self.digest.wrapping_add(hash);
-        self.bytes += pair.len() as u64;
+        self.bytes += pair.data_bytes() as u64;
         self.stored_bytes += pair.stored_bytes();
-        self.work_bytes += PAIR_WORK_BYTES + pair.len() as u64;
+        self.work_bytes += PAIR_WORK_BYTES + pair.data_bytes() as u64;
     }
 
     fn subtract(&mut self, Hashed { pair, hash }: Hashed<'_>) {
         self.digest = self.digest.wrapping_sub(hash);
-        self.bytes -= pair.len() as u64;
+        self.bytes -= pair.data_bytes() as u64;
         self.stored_bytes -= pair.stored_bytes();
-        self.work_bytes += PAIR_WORK_BYTES + pair.unshared_part().len() as u64;
+        self.work_bytes += PAIR_WORK_BYTES + pair.unshared_part().data_bytes() as u64;
     }
 }
 
@@ -146,7 +147,9 @@ impl Store {
             let (create_revision, version) = origin(previous.map(|previous| previous.pair));
             let new = Pair { shared: shared.as_ref(), create_revision, version, ..pair }.hashed();
             self.sums.add(new);
-            previous.into_iter().for_each(|previous| self.sums.subtract(previous));
+            if let Some(previous) = previous {
+                self.sums.subtract(previous);
+            }
             let result = observe(previous, new);
             match at {
                 Ok(at) => pairs.replace(at, new.pair),
@@ -171,19 +174,24 @@ impl Store {
         })
     }
 
-    /// Removes up to `most` pairs that pass `filter`, and calls `observe` with each. It starts at
-    /// the key `first` and stops at the end of that key's leaf.
+    /// Removes up to `most` pairs, and calls `observe` with each. It starts at the key `first` and
+    /// stops at the end of that key's leaf. If `lease` is given, it removes only that lease's keys.
     pub(super) fn delete_in_leaf(
         &mut self,
         first: &[u8],
         most: usize,
-        filter: impl Fn(&Pair<'_>) -> bool,
+        lease: Option<LeaseId>,
         mut observe: impl FnMut(Hashed<'_>),
     ) {
         self.pairs.change(first, |pairs, at| {
             pairs.remove_if(at.expect("a plan deletes only existing keys"), most, |pair| {
-                let deleted = filter(&pair).then(|| pair.hashed());
-                deleted.inspect(|deleted| self.sums.subtract(*deleted)).map(&mut observe).is_some()
+                if lease.is_some_and(|lease| lease != pair.lease) {
+                    return false;
+                }
+                let deleted = pair.hashed();
+                self.sums.subtract(deleted);
+                observe(deleted);
+                true
             });
         });
     }
@@ -288,7 +296,7 @@ mod tests {
     fn delete(store: &mut Store, key: &[u8]) -> bool {
         let exists = store.pair(key).is_some();
         if exists {
-            store.delete_in_leaf(key, 1, |_| true, |_| ());
+            store.delete_in_leaf(key, 1, None, |_| ());
         }
         exists
     }
@@ -335,7 +343,10 @@ mod tests {
                     }
                     None => prop_assert_eq!(delete(&mut store, &key), model.remove(&key).is_some()),
                 }
-                prop_assert_eq!(store.pair(&key).map(|pair| pair.value.to_vec()), model.get(&key).cloned());
+                prop_assert_eq!(
+                    store.pair(&key).map(|pair| pair.value.to_vec()),
+                    model.get(&key).cloned()
+                );
             }
             store.pairs.clone().into_leaves().for_each(|leaf| leaf.check());
             prop_assert_eq!(store.len(), model.len());
@@ -347,15 +358,26 @@ mod tests {
 
         #[test]
         fn range_in_either_direction_equals_the_model(
-            model in prop::collection::btree_map(key(), value(), 0..200), start in key(), end in key()
+            model in prop::collection::btree_map(key(), value(), 0..200),
+            start in key(),
+            end in key()
         ) {
             let mut store = Store::default();
             model.iter().for_each(|(key, value)| put(&mut store, key, value));
-            let expected: Vec<&[u8]> = model.keys().filter(|key| (&start..&end).contains(key)).map(|key| &key[..]).collect();
-            let ranks = store.ranks(&KeyRange { start: start.into(), end: RangeEnd::Before(end.into()) });
+            let expected: Vec<&[u8]> = model
+                .keys()
+                .filter(|key| (&start..&end).contains(key))
+                .map(|key| &key[..])
+                .collect();
+            let ranks =
+                store.ranks(&KeyRange { start: start.into(), end: RangeEnd::Before(end.into()) });
             prop_assert_eq!(ranks.len(), expected.len());
-            prop_assert!(store.ascending(ranks.clone()).map(|pair| pair.key).eq(expected.iter().copied()));
-            prop_assert!(store.descending(ranks).map(|pair| pair.key).eq(expected.iter().rev().copied()));
+            prop_assert!(
+                store.ascending(ranks.clone()).map(|pair| pair.key).eq(expected.iter().copied())
+            );
+            prop_assert!(
+                store.descending(ranks).map(|pair| pair.key).eq(expected.iter().rev().copied())
+            );
         }
     }
 

@@ -1,7 +1,8 @@
 //! A key with its value and metadata, and its encoding in tree leaves, the history and snapshots.
 //!
 //! ```text
-//! pair:  key length u16 | key | mod revision | mod revision - create revision | version | lease | value
+//! pair:  key length u16 | key | mod revision | mod revision - create revision | version
+//!        | lease | value
 //! ```
 //!
 //! The four numbers are variable-length integers. Together they usually take 6 to 12 bytes instead
@@ -120,7 +121,8 @@ impl<'a> Pair<'a> {
     }
 
     /// Returns the combined size of the key and value, in bytes.
-    pub fn len(&self) -> usize {
+    #[inline]
+    pub fn data_bytes(&self) -> usize {
         self.key.len() + self.value.len()
     }
 
@@ -132,7 +134,7 @@ impl<'a> Pair<'a> {
 
     /// Returns the size of the pair's encoding, in bytes.
     pub(crate) fn encoded_len(&self) -> usize {
-        2 + self.len() + self.numbers().into_iter().map(varint_len).sum::<usize>()
+        2 + self.data_bytes() + self.numbers().into_iter().map(varint_len).sum::<usize>()
     }
 
     /// Passes the pair's encoding to `write`, in several parts.
@@ -141,7 +143,9 @@ impl<'a> Pair<'a> {
     /// If the key is longer than 65,535 bytes.
     pub(crate) fn encode(&self, mut write: impl FnMut(&[u8])) {
         let mut numbers = SmallVec::<[u8; 64]>::new();
-        self.numbers().into_iter().for_each(|number| put_varint(number, |byte| numbers.push(byte)));
+        for number in self.numbers() {
+            put_varint(number, |byte| numbers.push(byte));
+        }
         write(&u16::try_from(self.key.len()).expect("keys are at most 4 KiB long").to_le_bytes());
         write(self.key);
         write(&numbers);
@@ -155,7 +159,7 @@ impl<'a> Pair<'a> {
 
     /// Computes the pair's hash.
     pub(crate) fn hashed(self) -> Hashed<'a> {
-        let hash = self.numbers().into_iter().fold(Hash64::new(PAIR_DOMAIN), Hash64::number);
+        let hash = Hash64::new(PAIR_DOMAIN).numbers(&self.numbers());
         let value = self.shared.map_or_else(|| hash_of(self.value), SharedValue::hash);
         Hashed { pair: self, hash: hash.bytes(self.key).number(value).finish() }
     }

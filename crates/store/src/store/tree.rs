@@ -447,8 +447,13 @@ impl<'a, L: Leaf> Iterator for Iter<'a, L> {
             }
             match self.above.last_mut()?.next().map(|child| &**child) {
                 Some(TreeNode::Branch(branch)) => self.above.push(branch.children.iter()),
-                Some(TreeNode::Leaf(leaf)) => (self.leaf, self.at) = (leaf, 0),
-                None => drop(self.above.pop()),
+                Some(TreeNode::Leaf(leaf)) => {
+                    self.leaf = leaf;
+                    self.at = 0;
+                }
+                None => {
+                    self.above.pop();
+                }
             }
         }
     }
@@ -651,7 +656,10 @@ mod tests {
         }
 
         #[test]
-        fn range_from_any_bound_equals_the_model(keys in prop::collection::btree_set(0..2000_u16, 0..600), from in 0..2000_u16) {
+        fn range_from_any_bound_equals_the_model(
+            keys in prop::collection::btree_set(0..2000_u16, 0..600),
+            from in 0..2000_u16
+        ) {
             let mut tree = Pairs::default();
             for key in &keys {
                 tree.insert((*key, 0));
@@ -662,7 +670,10 @@ mod tests {
             }
             prop_assert_eq!(tree.get(&from).is_some(), keys.contains(&from));
             prop_assert_eq!(tree.rank(&from), keys.range(..from).count());
-            prop_assert_eq!(tree.nth(tree.rank(&from)).map(|(items, at)| &items[at].0), keys.range(from..).next());
+            prop_assert_eq!(
+                tree.nth(tree.rank(&from)).map(|(items, at)| &items[at].0),
+                keys.range(from..).next()
+            );
         }
     }
 

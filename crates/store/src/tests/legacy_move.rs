@@ -453,8 +453,10 @@ fn action() -> impl Strategy<Value = Action> {
         1 => key().prop_map(|key| delete(key, 0)),
     ];
     prop_oneof![
-        8 => (vec(change, 1..5), any::<bool>()).prop_map(|(pairs, is_partial)| Action::Apply { pairs, is_partial }),
-        2 => (select(&LEASES), select(&[0, 1_000])).prop_map(|(id, ttl_ms)| Action::SetLease { id, ttl_ms }),
+        8 => (vec(change, 1..5), any::<bool>())
+            .prop_map(|(pairs, is_partial)| Action::Apply { pairs, is_partial }),
+        2 => (select(&LEASES), select(&[0, 1_000]))
+            .prop_map(|(id, ttl_ms)| Action::SetLease { id, ttl_ms }),
         1 => Just(Action::Claim),
         1 => Just(Action::CopyAgain),
     ]
@@ -462,7 +464,9 @@ fn action() -> impl Strategy<Value = Action> {
 
 proptest! {
     #[test]
-    fn each_lease_has_exactly_the_keys_that_name_it_after_every_step(actions in vec(action(), 1..30)) {
+    fn each_lease_has_exactly_the_keys_that_name_it_after_every_step(
+        actions in vec(action(), 1..30)
+    ) {
         let mut driver = Driver::in_stage(Following);
         for action in actions {
             for step in action.steps(&driver) {
@@ -470,7 +474,9 @@ proptest! {
                 let pairs = driver.pairs_at(0);
                 let leases = driver.state.leases();
                 for id in LEASES {
-                    let keys = Vec::from_iter(pairs.iter().filter(|pair| pair.lease == id).map(|pair| &pair.key));
+                    let keys = Vec::from_iter(
+                        pairs.iter().filter(|pair| pair.lease == id).map(|pair| &pair.key),
+                    );
                     prop_assert!(keys.is_empty() || leases.contains(id), "lease {} is missing", id);
                     prop_assert_eq!(Vec::from_iter(leases.keys(id)), keys, "lease {}", id);
                 }

@@ -533,7 +533,9 @@ fn dated(steps: Vec<(u64, Command)>) -> Vec<(u64, Command)> {
 
 proptest! {
     #[test]
-    fn write_of_any_history_is_applied_at_most_once(steps in prop::collection::vec(step(), 0..200)) {
+    fn write_of_any_history_is_applied_at_most_once(
+        steps in prop::collection::vec(step(), 0..200)
+    ) {
         let mut applier = Applier::new();
         let mut first_responses = BTreeMap::new();
         let mut wrote = BTreeSet::new();
@@ -541,29 +543,47 @@ proptest! {
         for (now_ms, command) in dated(steps) {
             let before = applier.machine.clone();
             let applied = applier.at(now_ms).apply(command.clone());
-            let data_changed = applier.machine.keyspace.store.digest() != before.keyspace.store.digest();
+            let data_changed =
+                applier.machine.keyspace.store.digest() != before.keyspace.store.digest();
             match (command.as_write(), applied) {
                 (Some(write), Applied::Written { revision, outcome, cached }) => {
                     let response = (write.operation.clone(), revision, outcome);
                     let key = (write.client.clone(), write.sequence);
                     prop_assert_eq!(cached, before.recorded(write, &mut 0).is_some());
                     let changed_key = !cached && write.operation.changed_key(&response.2);
-                    prop_assert_eq!(applier.machine.revision().0, before.revision().0 + u64::from(changed_key));
-                    prop_assert!(!unused.contains(&write.client), "applied a write whose id was reported as unused");
+                    prop_assert_eq!(
+                        applier.machine.revision().0,
+                        before.revision().0 + u64::from(changed_key)
+                    );
+                    prop_assert!(
+                        !unused.contains(&write.client),
+                        "applied a write whose id was reported as unused"
+                    );
                     wrote.insert(write.client.clone());
                     if cached {
                         prop_assert_eq!(first_responses.get(&key), Some(&response));
                         prop_assert!(!data_changed);
                     } else {
-                        prop_assert!(first_responses.insert(key, response).is_none(), "applied twice");
-                        if let Operation::CloseSession { client: closed @ ClientId::Named(_) } = &write.operation {
+                        prop_assert!(
+                            first_responses.insert(key, response).is_none(),
+                            "applied twice"
+                        );
+                        if let Operation::CloseSession { client: closed @ ClientId::Named(_) } =
+                            &write.operation
+                        {
                             // Closing a named session is the only way to reuse a sequence number.
                             first_responses.retain(|(client, _), _| client != closed);
                         }
                     }
                 }
-                (Some(write), Applied::Rejected(RequestError::SessionExpired { unused: true, .. })) => {
-                    prop_assert!(!wrote.contains(&write.client), "an id that has written was reported as unused");
+                (
+                    Some(write),
+                    Applied::Rejected(RequestError::SessionExpired { unused: true, .. }),
+                ) => {
+                    prop_assert!(
+                        !wrote.contains(&write.client),
+                        "an id that has written was reported as unused"
+                    );
                     unused.insert(write.client.clone());
                     prop_assert!(!data_changed);
                 }
@@ -573,7 +593,9 @@ proptest! {
     }
 
     #[test]
-    fn replay_of_any_history_gives_the_same_digest_at_every_entry(steps in prop::collection::vec(step(), 0..100)) {
+    fn replay_of_any_history_gives_the_same_digest_at_every_entry(
+        steps in prop::collection::vec(step(), 0..100)
+    ) {
         let steps = dated(steps);
         let mut original = Applier::new();
         let mut digests = Vec::new();

@@ -340,12 +340,18 @@ fn txn(depth: u32) -> BoxedStrategy<Txn> {
         relation,
         target,
     });
-    let lease = prop_oneof![14 => Just(Some(LeaseId::NONE)), 2 => Just(None), 6 => lease_id().prop_map(Some)];
+    let lease = prop_oneof![
+        14 => Just(Some(LeaseId::NONE)),
+        2 => Just(None),
+        6 => lease_id().prop_map(Some),
+    ];
     let put = (key(), prop::option::weighted(0.9, value()), lease, any::<bool>());
     let mut op = prop_oneof![
         3 => range().prop_map(Op::Range),
-        3 => put.prop_map(|(key, value, lease, previous)| Op::Put(Put { key, value, lease, previous })),
-        1 => (keys(), any::<bool>()).prop_map(|(keys, previous)| Op::Delete(DeleteRange { keys, previous })),
+        3 => put
+            .prop_map(|(key, value, lease, previous)| Op::Put(Put { key, value, lease, previous })),
+        1 => (keys(), any::<bool>())
+            .prop_map(|(keys, previous)| Op::Delete(DeleteRange { keys, previous })),
     ]
     .boxed();
     if depth > 0 {
@@ -368,12 +374,15 @@ enum Action {
 fn action() -> impl Strategy<Value = Action> {
     let max_bytes = select(&[0, 500, 50_000, u64::MAX, u64::MAX][..]);
     prop_oneof![
-        30 => (key(), value()).prop_map(|(key, value)| Action::Write(Operation::Put { key, value })),
+        30 => (key(), value())
+            .prop_map(|(key, value)| Action::Write(Operation::Put { key, value })),
         5 => key().prop_map(|key| Action::Write(Operation::Delete { key })),
         40 => txn(2).prop_map(|txn| Action::Write(Operation::Txn(txn))),
         3 => age().prop_map(|revision| Action::Write(Operation::Compact { revision })),
-        1 => (0..40_u64).prop_map(|max_age_ms| Action::Write(Operation::SetHistoryAge { max_age_ms })),
-        2 => max_bytes.prop_map(|max_bytes| Action::Write(Operation::SetHistoryLimit { max_bytes })),
+        1 => (0..40_u64)
+            .prop_map(|max_age_ms| Action::Write(Operation::SetHistoryAge { max_age_ms })),
+        2 => max_bytes
+            .prop_map(|max_bytes| Action::Write(Operation::SetHistoryLimit { max_bytes })),
         12 => lease_id().prop_map(|id| Action::Write(Operation::grant_lease(id, 500))),
         4 => lease_id().prop_map(|id| Action::Write(Operation::RevokeLease { id })),
         30 => range().prop_map(Action::Range),
@@ -512,7 +521,8 @@ proptest! {
     #[test]
     fn state_machine_matches_the_model(actions in prop::collection::vec(action(), 0..150)) {
         let (pairs, leases, events) = Default::default();
-        let model = Model { pairs, leases, events, revision: Revision::FIRST, compacted: Revision(0) };
+        let model =
+            Model { pairs, leases, events, revision: Revision::FIRST, compacted: Revision(0) };
         let mut comparison = Comparison { driver: Driver::new(), model, responses: Vec::new() };
         actions.into_iter().for_each(|action| comparison.act(action));
         comparison.act(Action::Range(Range::new(KeyRange::prefix(""))));

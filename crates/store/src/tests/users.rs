@@ -283,7 +283,11 @@ const BOUNDS: [&[u8]; 6] = [b"\0", b"a", b"a\0", b"ab", b"b", b"\xff"];
 
 fn key_range() -> impl Strategy<Value = KeyRange> {
     let bound = || proptest::sample::select(&BOUNDS[..]).prop_map(Bytes::from_static);
-    let end = prop_oneof![2 => Just(RangeEnd::Single), 1 => Just(RangeEnd::Unbounded), 5 => bound().prop_map(RangeEnd::Before)];
+    let end = prop_oneof![
+        2 => Just(RangeEnd::Single),
+        1 => Just(RangeEnd::Unbounded),
+        5 => bound().prop_map(RangeEnd::Before),
+    ];
     (bound(), end).prop_map(|(start, end)| KeyRange { start, end })
 }
 
@@ -298,7 +302,9 @@ proptest! {
         driver.change(grant_role("bob", "other")).unwrap();
         let mut model: Vec<(usize, KeyRange, Access)> = Vec::new();
         for (role, keys, access) in grants.into_iter().filter(|(_, keys, _)| !keys.is_empty()) {
-            driver.change(grant(["bob", "other"][role], keys.clone(), Access::ALL[access])).unwrap();
+            driver
+                .change(grant(["bob", "other"][role], keys.clone(), Access::ALL[access]))
+                .unwrap();
             model.retain(|old| (old.0, &old.1) != (role, &keys));
             model.push((role, keys, Access::ALL[access]));
         }
@@ -307,12 +313,23 @@ proptest! {
         let all_keys = BOUNDS.map(|bound| [bound.to_vec(), [bound, b"\0"].concat()]).concat();
         for keys in ranges {
             let read = Op::Range(Range::new(keys.clone()));
-            for (op, needed) in [(read, Access::Read), (DeleteRange::new(keys.clone()).into(), Access::Write)] {
-                let usable = model.iter().filter(|(.., access)| [needed, Access::ReadWrite].contains(access));
-                let mut touched = all_keys.iter().filter(|key| keys.contains(key) || **key == keys.start);
-                let expected = touched.all(|key| usable.clone().any(|(_, granted, _)| granted.contains(key)));
+            for (op, needed) in
+                [(read, Access::Read), (DeleteRange::new(keys.clone()).into(), Access::Write)]
+            {
+                let usable = model
+                    .iter()
+                    .filter(|(.., access)| [needed, Access::ReadWrite].contains(access));
+                let mut touched =
+                    all_keys.iter().filter(|key| keys.contains(key) || **key == keys.start);
+                let expected =
+                    touched.all(|key| usable.clone().any(|(_, granted, _)| granted.contains(key)));
                 let body = request(Operation::Txn(Txn::default().then(op)));
-                prop_assert_eq!(driver.state.authorize(&user("bob"), &body).is_ok(), expected, "{:?}", body);
+                prop_assert_eq!(
+                    driver.state.authorize(&user("bob"), &body).is_ok(),
+                    expected,
+                    "{:?}",
+                    body
+                );
             }
         }
     }

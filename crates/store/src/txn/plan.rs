@@ -120,11 +120,12 @@ impl Plan {
     /// Plans the end of a lease that is revoked or has expired, which deletes its keys in key
     /// order.
     pub(crate) fn end_lease(leases: &Leases, id: LeaseId) -> Self {
-        let delete = leases.keys(id).next().map(|_| Step::DeleteLeased(id));
-        Self {
-            steps: delete.into_iter().chain([Step::RemoveLease(id)]).collect(),
-            budget: Budget::default(),
+        let mut plan = Self::default();
+        if leases.keys(id).next().is_some() {
+            plan.steps.push(Step::DeleteLeased(id));
         }
+        plan.steps.push(Step::RemoveLease(id));
+        plan
     }
 
     /// Plans a compaction, which fails if `revision` is in the future, or not after an earlier

@@ -99,8 +99,10 @@ struct Replay<'a> {
 impl<'a> Replay<'a> {
     /// Adds the pairs to `outline`, which must be that of `txn`.
     fn txn(&mut self, txn: &Txn, outline: &mut TxnResult) -> Result<(), Unavailable> {
-        let mut results = txn.branch(outline.succeeded).iter().zip(&mut outline.results);
-        results.try_for_each(|(op, result)| self.op(op, result))
+        for (op, result) in txn.branch(outline.succeeded).iter().zip(&mut outline.results) {
+            self.op(op, result)?;
+        }
+        Ok(())
     }
 
     fn op(&mut self, op: &Op, result: &mut OpResult) -> Result<(), Unavailable> {

@@ -19,6 +19,7 @@ use kvstore_protocol::client::users::{
     AuthError, Author, ROOT, Secret, UserCommand, UserQuery, UserReport,
 };
 
+pub use self::permissions::Permissions;
 pub(super) use self::table::{Content, Role, Table, User};
 pub use self::tokens::MAX_TOKENS;
 pub(super) use self::tokens::{Token, Tokens};
@@ -36,6 +37,7 @@ pub struct Users {
 
 impl Users {
     /// Returns whether requests need a user.
+    #[inline]
     pub fn is_enabled(&self) -> bool {
         self.table.content.is_enabled
     }
@@ -55,7 +57,9 @@ impl Users {
     /// revision.
     pub fn permissions_digest(&self) -> u64 {
         let mut content = Content { revision: 1, ..self.table.content.clone() };
-        content.users.values_mut().for_each(|user| user.hash = None);
+        for user in content.users.values_mut() {
+            user.hash = None;
+        }
         Table::new(content).digest
     }
 

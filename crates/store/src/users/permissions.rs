@@ -139,6 +139,7 @@ impl StateMachine {
 }
 
 impl Permissions<'_> {
+    /// Returns whether the user may read every possible key in `keys`.
     pub fn may_read(&self, keys: &KeyRange) -> bool {
         self.readable.covers(keys)
     }

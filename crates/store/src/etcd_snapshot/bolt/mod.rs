@@ -1,10 +1,13 @@
 //! The file format of bbolt, etcd's embedded database: named *buckets*, each of which is a B+ tree.
 //!
 //! ```text
-//! page:            id u64 | kind u16 | element count u16 | further pages that it occupies u32 | content
-//! meta content:    magic u32 | version u32 | page size u32 | flags u32 | root bucket | free list page u64
-//!                  | page count u64 | transaction u64 | FNV-1a of these fields u64
-//! leaf element:    flags u32 | offset of the key from this element u32 | key length u32 | value length u32
+//! page:            id u64 | kind u16 | element count u16 | further pages that it occupies u32
+//!                  | content
+//! meta content:    magic u32 | version u32 | page size u32 | flags u32 | root bucket
+//!                  | free list page u64 | page count u64 | transaction u64
+//!                  | FNV-1a of these fields u64
+//! leaf element:    flags u32 | offset of the key from this element u32 | key length u32
+//!                  | value length u32
 //! branch element:  offset of the key from this element u32 | key length u32 | child page u64
 //! bucket:          root page u64 | sequence u64 | a leaf page, if the root page is 0
 //! ```

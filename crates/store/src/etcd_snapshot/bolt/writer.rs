@@ -118,7 +118,8 @@ impl BoltWriter {
             let entry_bytes = ELEMENT_BYTES + key.len() + value.len();
             if at > start && bytes + entry_bytes > PAGE_BYTES {
                 self.add_page(Content::Leaf(position, start..at), bytes);
-                (start, bytes) = (at, PAGE_HEADER_BYTES);
+                start = at;
+                bytes = PAGE_HEADER_BYTES;
             }
             bytes += entry_bytes;
         }
