@@ -18,7 +18,7 @@ enumeration! {
 
 messages! {
     /// Exchanges a password for a token.
-    pub struct AuthenticateRequest {
+    pub struct AuthenticateRequest: Deserialize {
         /// The user's name.
         #[prost(string, tag = 1)]
         pub name: String,
@@ -38,13 +38,13 @@ messages! {
     }
 
     /// Turns authentication on.
-    pub struct AuthEnableRequest {}
+    pub struct AuthEnableRequest: Deserialize {}
 
     /// Turns authentication off.
-    pub struct AuthDisableRequest {}
+    pub struct AuthDisableRequest: Deserialize {}
 
     /// Asks whether authentication is on.
-    pub struct AuthStatusRequest {}
+    pub struct AuthStatusRequest: Deserialize {}
 
     /// Says whether authentication is on.
     pub struct AuthStatusResponse {
@@ -61,7 +61,7 @@ messages! {
     }
 
     /// Adds a user.
-    pub struct AuthUserAddRequest {
+    pub struct AuthUserAddRequest: Deserialize {
         /// The user's name.
         #[prost(string, tag = 1)]
         pub name: String,
@@ -78,7 +78,7 @@ messages! {
     }
 
     /// The settings of a new user.
-    pub struct UserAddOptions {
+    pub struct UserAddOptions: Deserialize {
         /// Whether the user can never have a password, and so needs a certificate.
         #[prost(bool, tag = 1)]
         #[serde(alias = "noPassword")]
@@ -86,14 +86,14 @@ messages! {
     }
 
     /// Requests a user's roles.
-    pub struct AuthUserGetRequest {
+    pub struct AuthUserGetRequest: Deserialize {
         /// The user's name.
         #[prost(string, tag = 1)]
         pub name: String,
     }
 
     /// Requests the names of the users.
-    pub struct AuthUserListRequest {}
+    pub struct AuthUserListRequest: Deserialize {}
 
     /// All users.
     pub struct AuthUserListResponse {
@@ -106,14 +106,14 @@ messages! {
     }
 
     /// Deletes a user.
-    pub struct AuthUserDeleteRequest {
+    pub struct AuthUserDeleteRequest: Deserialize {
         /// The user's name.
         #[prost(string, tag = 1)]
         pub name: String,
     }
 
     /// Sets a user's password.
-    pub struct AuthUserChangePasswordRequest {
+    pub struct AuthUserChangePasswordRequest: Deserialize {
         /// The user's name.
         #[prost(string, tag = 1)]
         pub name: String,
@@ -127,7 +127,7 @@ messages! {
     }
 
     /// Gives a role to a user.
-    pub struct AuthUserGrantRoleRequest {
+    pub struct AuthUserGrantRoleRequest: Deserialize {
         /// The user's name.
         #[prost(string, tag = 1)]
         pub user: String,
@@ -137,7 +137,7 @@ messages! {
     }
 
     /// Takes a role from a user.
-    pub struct AuthUserRevokeRoleRequest {
+    pub struct AuthUserRevokeRoleRequest: Deserialize {
         /// The user's name.
         #[prost(string, tag = 1)]
         pub name: String,
@@ -147,14 +147,14 @@ messages! {
     }
 
     /// Adds a role.
-    pub struct AuthRoleAddRequest {
+    pub struct AuthRoleAddRequest: Deserialize {
         /// The role's name.
         #[prost(string, tag = 1)]
         pub name: String,
     }
 
     /// Requests a role's grants.
-    pub struct AuthRoleGetRequest {
+    pub struct AuthRoleGetRequest: Deserialize {
         /// The role's name.
         #[prost(string, tag = 1)]
         pub role: String,
@@ -171,7 +171,7 @@ messages! {
     }
 
     /// Requests the names of the roles.
-    pub struct AuthRoleListRequest {}
+    pub struct AuthRoleListRequest: Deserialize {}
 
     /// All roles, or those of one user.
     pub struct AuthRoleListResponse {
@@ -184,14 +184,14 @@ messages! {
     }
 
     /// Deletes a role.
-    pub struct AuthRoleDeleteRequest {
+    pub struct AuthRoleDeleteRequest: Deserialize {
         /// The role's name.
         #[prost(string, tag = 1)]
         pub role: String,
     }
 
     /// Adds a grant to a role.
-    pub struct AuthRoleGrantPermissionRequest {
+    pub struct AuthRoleGrantPermissionRequest: Deserialize {
         /// The role's name.
         #[prost(string, tag = 1)]
         pub name: String,
@@ -201,7 +201,7 @@ messages! {
     }
 
     /// Removes a role's grant for exactly this range.
-    pub struct AuthRoleRevokePermissionRequest {
+    pub struct AuthRoleRevokePermissionRequest: Deserialize {
         /// The role's name.
         #[prost(string, tag = 1)]
         pub role: String,
@@ -215,7 +215,7 @@ messages! {
     }
 
     /// A grant.
-    pub struct Permission {
+    pub struct Permission: Deserialize {
         /// A [`PermissionType`].
         #[prost(int32, tag = 1)]
         #[serde(rename = "permType")]

@@ -54,7 +54,7 @@ messages! {
     }
 
     /// Requests the members.
-    pub struct MemberListRequest {
+    pub struct MemberListRequest: Deserialize {
         /// Whether the list must be current.
         #[prost(bool, tag = 1)]
         pub linearizable: bool,
@@ -71,7 +71,7 @@ messages! {
     }
 
     /// Adds a member, which is started afterwards.
-    pub struct MemberAddRequest {
+    pub struct MemberAddRequest: Deserialize {
         /// The URLs at which the other members will reach it.
         #[prost(string, repeated, tag = 1)]
         #[serde(rename = "peerURLs")]
@@ -96,7 +96,7 @@ messages! {
     }
 
     /// Gives a learner a vote.
-    pub struct MemberPromoteRequest {
+    pub struct MemberPromoteRequest: Deserialize {
         /// The id of the member.
         #[prost(uint64, tag = 1)]
         #[serde(rename = "ID")]
@@ -104,7 +104,7 @@ messages! {
     }
 
     /// Replaces a member's peer URLs.
-    pub struct MemberUpdateRequest {
+    pub struct MemberUpdateRequest: Deserialize {
         /// The id of the member.
         #[prost(uint64, tag = 1)]
         #[serde(rename = "ID")]
@@ -116,7 +116,7 @@ messages! {
     }
 
     /// Removes a member.
-    pub struct MemberRemoveRequest {
+    pub struct MemberRemoveRequest: Deserialize {
         /// The id of the member.
         #[prost(uint64, tag = 1)]
         #[serde(rename = "ID")]
@@ -124,7 +124,7 @@ messages! {
     }
 
     /// Requests the status of the endpoint.
-    pub struct StatusRequest {}
+    pub struct StatusRequest: Deserialize {}
 
     /// The status of an endpoint.
     pub struct StatusResponse {
@@ -171,7 +171,7 @@ messages! {
     }
 
     /// Lists or changes the alarms.
-    pub struct AlarmRequest {
+    pub struct AlarmRequest: Deserialize {
         /// An [`AlarmAction`].
         #[prost(int32, tag = 1)]
         pub action: i32 as "json::Names::<AlarmAction>",
@@ -206,10 +206,10 @@ messages! {
     }
 
     /// Requests a hash of a member's current data.
-    pub struct HashRequest {}
+    pub struct HashRequest: Deserialize {}
 
     /// Requests a hash of a member's pairs at one revision.
-    pub struct HashKvRequest {
+    pub struct HashKvRequest: Deserialize {
         /// The revision, or 0 for the current one.
         #[prost(int64, tag = 1)]
         pub revision: i64,
@@ -242,7 +242,7 @@ messages! {
     }
 
     /// Transfers leadership.
-    pub struct MoveLeaderRequest {
+    pub struct MoveLeaderRequest: Deserialize {
         /// The id of the new leader.
         #[prost(uint64, tag = 1)]
         #[serde(rename = "targetID")]
@@ -255,7 +255,7 @@ messages! {
     pub struct EmptyResponse {}
 
     /// Requests a snapshot of all keys and leases.
-    pub struct SnapshotRequest {}
+    pub struct SnapshotRequest: Deserialize {}
 
     /// The next part of a snapshot.
     pub struct SnapshotResponse {
@@ -269,5 +269,5 @@ messages! {
     }
 
     /// Requests that free space be returned to the file system.
-    pub struct DefragmentRequest {}
+    pub struct DefragmentRequest: Deserialize {}
 }

@@ -4,7 +4,7 @@ use super::json;
 
 messages! {
     /// Asks for the current health of a service.
-    pub struct HealthCheckRequest {
+    pub struct HealthCheckRequest: Deserialize {
         /// The name of the service. The gateway knows only the empty name, which means the whole
         /// server.
         #[prost(string, tag = 1)]
@@ -12,7 +12,7 @@ messages! {
     }
 
     /// Asks for the health of a service, and for each change of it.
-    pub struct HealthWatchRequest {
+    pub struct HealthWatchRequest: Deserialize {
         /// The name of the service, as in [`HealthCheckRequest`].
         #[prost(string, tag = 1)]
         pub service: String,

@@ -15,13 +15,18 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Declares messages, with the derives and attributes that they all share. A field's type selects
 /// its JSON form, unless the field names one after `as`.
+///
+/// Only a message that is marked `: Deserialize` can be read from JSON. The gateway never reads a
+/// response, and that derive is the largest one to compile.
 macro_rules! messages {
-    ($($(#[$meta:meta])* pub struct $name:ident { $($fields:tt)* })*) => {
-        $(messages!(@fields [$(#[$meta])*] $name [] $($fields)*);)*
+    ($($(#[$meta:meta])* pub struct $name:ident $(: $derive:ident)? { $($fields:tt)* })*) => {
+        $(messages!(@fields [$(#[$meta])* $(#[derive(serde::$derive)])?] $name [] $($fields)*);)*
     };
     (@fields [$($meta:tt)*] $name:ident [$($done:tt)*]) => {
         $($meta)*
-        #[derive(Clone, PartialEq, Eq, prost::Message, serde::Serialize, serde::Deserialize)]
+        #[derive(Clone, Debug, PartialEq, prost::Message, serde::Serialize)]
+        // prost's `Debug` declares a wrapper type for each field, which is slow to compile.
+        #[prost(skip_debug)]
         #[serde(default)]
         pub struct $name { $($done)* }
 
@@ -37,8 +42,11 @@ macro_rules! messages {
             pub $field: $type,
         ] $($rest)*);
     };
-    (@fields $meta:tt $name:ident $done:tt $(#[$($attribute:tt)*])* pub $field:ident: $type:ty, $($rest:tt)*) => {
-        messages!(@fields $meta $name $done $(#[$($attribute)*])* pub $field: $type as "json", $($rest)*);
+    (@fields $meta:tt $name:ident $done:tt
+        $(#[$($attribute:tt)*])* pub $field:ident: $type:ty, $($rest:tt)*
+    ) => {
+        messages!(@fields $meta $name $done
+            $(#[$($attribute)*])* pub $field: $type as "json", $($rest)*);
     };
 }
 
@@ -68,48 +76,56 @@ pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-pub(super) fn serialize<T: Field, S: Serializer>(
+pub(super) fn serialize<T: WriteField, S: Serializer>(
     value: &T,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     value.write(serializer)
 }
 
-pub(super) fn deserialize<'de, T: Field + Default, D: Deserializer<'de>>(
+pub(super) fn deserialize<'de, T: ReadField + Default, D: Deserializer<'de>>(
     input: D,
 ) -> Result<T, D::Error> {
     Ok(Option::<Owned<T>>::deserialize(input)?.map(|field| field.0).unwrap_or_default())
 }
 
-/// The type of a field, or of an element of a repeated field.
-pub(super) trait Field: Sized {
+/// The type of a field, or of an element of a repeated field, that can be written as JSON.
+pub(super) trait WriteField {
     fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error>;
+}
+
+/// The type of a field, or of an element of a repeated field, that can be read from JSON.
+pub(super) trait ReadField: Sized {
     fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error>;
 }
 
 /// A type whose ordinary serde form is also its form in etcd's JSON.
-pub(super) trait Plain: Serialize + DeserializeOwned {}
+pub(super) trait Plain: Serialize {}
 
 impl Plain for bool {}
 impl Plain for u32 {}
 impl Plain for String {}
 impl<T: Plain> Plain for Box<T> {}
 
-impl<T: Plain> Field for T {
+impl<T: Plain> WriteField for T {
     fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.serialize(serializer)
     }
+}
 
+impl<T: Plain + DeserializeOwned> ReadField for T {
     fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         T::deserialize(input)
     }
 }
 
-impl Field for i64 {
+impl WriteField for i64 {
     fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
     }
+}
 
+impl ReadField for i64 {
     fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         input.deserialize_any(Scalar {
             expected: "a 64-bit integer",
@@ -118,11 +134,13 @@ impl Field for i64 {
     }
 }
 
-impl Field for u64 {
+impl WriteField for u64 {
     fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
     }
+}
 
+impl ReadField for u64 {
     fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         input.deserialize_any(Scalar {
             expected: "an unsigned 64-bit integer",
@@ -131,11 +149,13 @@ impl Field for u64 {
     }
 }
 
-impl Field for Bytes {
+impl WriteField for Bytes {
     fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&STANDARD.encode(self))
     }
+}
 
+impl ReadField for Bytes {
     fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         let parse = |text: &str| {
             let text = text.trim_end_matches('=');
@@ -149,21 +169,25 @@ impl Field for Bytes {
     }
 }
 
-impl<T: Field> Field for Option<T> {
+impl<T: WriteField> WriteField for Option<T> {
     fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.as_ref().map(Borrowed).serialize(serializer)
     }
+}
 
+impl<T: ReadField> ReadField for Option<T> {
     fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         T::read(input).map(Some)
     }
 }
 
-impl<T: Field> Field for Vec<T> {
+impl<T: WriteField> WriteField for Vec<T> {
     fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.iter().map(Borrowed))
     }
+}
 
+impl<T: ReadField> ReadField for Vec<T> {
     fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         Ok(Vec::<Owned<T>>::deserialize(input)?.into_iter().map(|element| element.0).collect())
     }
@@ -171,7 +195,7 @@ impl<T: Field> Field for Vec<T> {
 
 struct Borrowed<'a, T>(&'a T);
 
-impl<T: Field> Serialize for Borrowed<'_, T> {
+impl<T: WriteField> Serialize for Borrowed<'_, T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.0.write(serializer)
     }
@@ -179,7 +203,7 @@ impl<T: Field> Serialize for Borrowed<'_, T> {
 
 struct Owned<T>(T);
 
-impl<'de, T: Field> Deserialize<'de> for Owned<T> {
+impl<'de, T: ReadField> Deserialize<'de> for Owned<T> {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         T::read(input).map(Self)
     }
@@ -221,14 +245,16 @@ pub(super) trait Enumeration {
 /// The number of a value of `E`, which JSON shows by name if it has one.
 struct Named<E>(i32, PhantomData<E>);
 
-impl<E: Enumeration> Field for Named<E> {
+impl<E: Enumeration> WriteField for Named<E> {
     fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match E::NAMES.iter().find(|(number, _)| *number == self.0) {
             Some((_, name)) => serializer.serialize_str(name),
             None => serializer.serialize_i32(self.0),
         }
     }
+}
 
+impl<E: Enumeration> ReadField for Named<E> {
     fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         let parse = |text: &str| {
             let known = E::NAMES.iter().find(|(_, name)| *name == text).map(|(number, _)| *number);

@@ -104,7 +104,7 @@ messages! {
     }
 
     /// Reads the keys in a range.
-    pub struct RangeRequest {
+    pub struct RangeRequest: Deserialize {
         /// The first key of the range.
         #[prost(bytes = "bytes", tag = 1)]
         pub key: Bytes,
@@ -172,7 +172,7 @@ messages! {
     }
 
     /// Sets a key.
-    pub struct PutRequest {
+    pub struct PutRequest: Deserialize {
         /// The key.
         #[prost(bytes = "bytes", tag = 1)]
         pub key: Bytes,
@@ -207,7 +207,7 @@ messages! {
     }
 
     /// Deletes the keys in a range.
-    pub struct DeleteRangeRequest {
+    pub struct DeleteRangeRequest: Deserialize {
         /// The first key of the range.
         #[prost(bytes = "bytes", tag = 1)]
         pub key: Bytes,
@@ -235,7 +235,7 @@ messages! {
     }
 
     /// One operation of a transaction. One field is set.
-    pub struct RequestOp {
+    pub struct RequestOp: Deserialize {
         /// A read.
         #[prost(message, optional, boxed, tag = 1)]
         #[serde(alias = "requestRange")]
@@ -271,7 +271,7 @@ messages! {
     }
 
     /// A condition on every key in a range. `target` selects which of the operands is used.
-    pub struct Compare {
+    pub struct Compare: Deserialize {
         /// A [`CompareResult`].
         #[prost(int32, tag = 1)]
         pub result: i32 as "json::Names::<CompareResult>",
@@ -305,7 +305,7 @@ messages! {
     }
 
     /// Runs one of two lists of operations atomically.
-    pub struct TxnRequest {
+    pub struct TxnRequest: Deserialize {
         /// The conditions.
         #[prost(message, repeated, tag = 1)]
         pub compare: Vec<Compare>,
@@ -331,7 +331,7 @@ messages! {
     }
 
     /// Drops old history.
-    pub struct CompactionRequest {
+    pub struct CompactionRequest: Deserialize {
         /// The oldest revision to keep.
         #[prost(int64, tag = 1)]
         pub revision: i64,
@@ -362,7 +362,7 @@ impl RangeRequest {
 
 /// Reads the keys in a range as several responses. etcd uses the same message as for `Range`, but
 /// here a request's type determines its method.
-#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct RangeStreamRequest(pub RangeRequest);
 
 impl prost::Message for RangeStreamRequest {

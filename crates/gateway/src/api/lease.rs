@@ -6,7 +6,7 @@ use super::{ResponseHeader, json};
 
 messages! {
     /// Creates a lease.
-    pub struct LeaseGrantRequest {
+    pub struct LeaseGrantRequest: Deserialize {
         /// The time to live, in seconds.
         #[prost(int64, tag = 1)]
         #[serde(rename = "TTL")]
@@ -33,7 +33,7 @@ messages! {
     }
 
     /// Ends a lease and deletes its keys.
-    pub struct LeaseRevokeRequest {
+    pub struct LeaseRevokeRequest: Deserialize {
         /// The lease.
         #[prost(int64, tag = 1)]
         #[serde(rename = "ID")]
@@ -41,7 +41,7 @@ messages! {
     }
 
     /// Renews a lease.
-    pub struct LeaseKeepAliveRequest {
+    pub struct LeaseKeepAliveRequest: Deserialize {
         /// The lease.
         #[prost(int64, tag = 1)]
         #[serde(rename = "ID")]
@@ -64,7 +64,7 @@ messages! {
     }
 
     /// Requests the state of a lease.
-    pub struct LeaseTimeToLiveRequest {
+    pub struct LeaseTimeToLiveRequest: Deserialize {
         /// The lease.
         #[prost(int64, tag = 1)]
         #[serde(rename = "ID")]
@@ -97,7 +97,7 @@ messages! {
     }
 
     /// Requests all leases.
-    pub struct LeaseLeasesRequest {}
+    pub struct LeaseLeasesRequest: Deserialize {}
 
     /// One entry in the list of leases.
     pub struct LeaseStatus {

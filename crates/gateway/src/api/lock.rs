@@ -6,7 +6,7 @@ use super::{KeyValue, ResponseHeader, json};
 
 messages! {
     /// Waits for a lock.
-    pub struct LockRequest {
+    pub struct LockRequest: Deserialize {
         /// The name of the lock.
         #[prost(bytes = "bytes", tag = 1)]
         pub name: Bytes,
@@ -27,14 +27,14 @@ messages! {
     }
 
     /// Releases a lock. It succeeds whether or not the lock was held.
-    pub struct UnlockRequest {
+    pub struct UnlockRequest: Deserialize {
         /// The key from the [`LockResponse`].
         #[prost(bytes = "bytes", tag = 1)]
         pub key: Bytes,
     }
 
     /// Waits to be elected.
-    pub struct CampaignRequest {
+    pub struct CampaignRequest: Deserialize {
         /// The name of the election.
         #[prost(bytes = "bytes", tag = 1)]
         pub name: Bytes,
@@ -57,7 +57,7 @@ messages! {
     }
 
     /// Identifies one leadership.
-    pub struct LeaderKey {
+    pub struct LeaderKey: Deserialize {
         /// The name of the election.
         #[prost(bytes = "bytes", tag = 1)]
         pub name: Bytes,
@@ -73,7 +73,7 @@ messages! {
     }
 
     /// Changes a leader's value.
-    pub struct ProclaimRequest {
+    pub struct ProclaimRequest: Deserialize {
         /// The leadership from the [`CampaignResponse`].
         #[prost(message, optional, tag = 1)]
         pub leader: Option<LeaderKey>,
@@ -83,7 +83,7 @@ messages! {
     }
 
     /// Requests the leader of an election.
-    pub struct LeaderRequest {
+    pub struct LeaderRequest: Deserialize {
         /// The name of the election.
         #[prost(bytes = "bytes", tag = 1)]
         pub name: Bytes,
@@ -101,14 +101,14 @@ messages! {
 
     /// Requests the current leader and all later ones. etcd uses [`LeaderRequest`] for this too,
     /// but here a request's type determines its method.
-    pub struct ObserveRequest {
+    pub struct ObserveRequest: Deserialize {
         /// The name of the election.
         #[prost(bytes = "bytes", tag = 1)]
         pub name: Bytes,
     }
 
     /// Ends a leadership. It succeeds even if that has already ended.
-    pub struct ResignRequest {
+    pub struct ResignRequest: Deserialize {
         /// The leadership from the [`CampaignResponse`].
         #[prost(message, optional, tag = 1)]
         pub leader: Option<LeaderKey>,

@@ -1,6 +1,6 @@
 //! The table of the methods that the gateway serves, with their paths and message types.
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use prost::Message;
 
 use super::auth::*;
@@ -22,12 +22,15 @@ pub trait Rpc: Message + Default + Into<Request> {
 /// Declares [`Method`] and [`Request`] with one variant for each method, and [`Response`] with one
 /// for each type.
 macro_rules! methods {
-    ($($name:ident $request:tt -> $response:ident, $grpc:literal, $json:tt;)* --- $($others:tt)*) => {
+    (
+        $($name:ident $request:tt -> $response:ident, $grpc:literal, $json:tt;)*
+        --- $($others:tt)*
+    ) => {
         methods!(@all $($name $request -> $response, $grpc, $json;)* $($others)*);
 
         /// A response from any method. Each variant is named after the first method that has its
         /// type.
-        #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+        #[derive(Clone, Debug, PartialEq, serde::Serialize)]
         #[serde(untagged)]
         pub enum Response {$(
             #[doc = concat!("A response from `", $grpc, "`.")]
@@ -41,7 +44,7 @@ macro_rules! methods {
             }
 
             /// Appends the protobuf form to `buffer`.
-            pub fn encode_protobuf(&self, buffer: &mut impl BufMut) {
+            pub fn encode_protobuf(&self, buffer: &mut Vec<u8>) {
                 match self { $(Self::$name(message) => message.encode_raw(buffer),)* }
             }
         }
@@ -54,7 +57,9 @@ macro_rules! methods {
             }
         )*
     };
-    (@all $($name:ident($request:ident) -> $response:ident, $grpc:literal, [$($json:literal),*];)*) => {
+    (@all
+        $($name:ident($request:ident) -> $response:ident, $grpc:literal, [$($json:literal),*];)*
+    ) => {
         /// A method that the gateway serves.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Method {$(
@@ -63,7 +68,7 @@ macro_rules! methods {
         )*}
 
         /// A request to any method.
-        #[derive(Clone, Debug, PartialEq, Eq)]
+        #[derive(Clone, Debug, PartialEq)]
         pub enum Request {$(
             #[doc = concat!("A request to `", $grpc, "`.")]
             $name($request),
@@ -98,7 +103,9 @@ macro_rules! methods {
             /// # Errors
             /// Fails if `message` is malformed.
             pub fn decode_json(self, message: &[u8]) -> serde_json::Result<Request> {
-                Ok(match self { $(Self::$name => Request::$name(serde_json::from_slice(message)?),)* })
+                Ok(match self {
+                    $(Self::$name => Request::$name(serde_json::from_slice(message)?),)*
+                })
             }
         }
 
@@ -129,68 +136,87 @@ methods! {
     Range(RangeRequest) -> RangeResponse, "etcdserverpb.KV/Range", ["kv/range"];
     RangeStream(RangeStreamRequest) -> RangeStreamResponse, "etcdserverpb.KV/RangeStream", [];
     Put(PutRequest) -> PutResponse, "etcdserverpb.KV/Put", ["kv/put"];
-    DeleteRange(DeleteRangeRequest) -> DeleteRangeResponse, "etcdserverpb.KV/DeleteRange", ["kv/deleterange"];
+    DeleteRange(DeleteRangeRequest) -> DeleteRangeResponse,
+        "etcdserverpb.KV/DeleteRange", ["kv/deleterange"];
     Txn(TxnRequest) -> TxnResponse, "etcdserverpb.KV/Txn", ["kv/txn"];
     Compact(CompactionRequest) -> Confirmation, "etcdserverpb.KV/Compact", ["kv/compaction"];
     Watch(WatchRequest) -> WatchResponse, "etcdserverpb.Watch/Watch", ["watch"];
-    LeaseGrant(LeaseGrantRequest) -> LeaseGrantResponse, "etcdserverpb.Lease/LeaseGrant", ["lease/grant"];
-    LeaseKeepAlive(LeaseKeepAliveRequest) -> LeaseKeepAliveResponse, "etcdserverpb.Lease/LeaseKeepAlive",
-        ["lease/keepalive"];
-    LeaseTimeToLive(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse, "etcdserverpb.Lease/LeaseTimeToLive",
-        ["lease/timetolive", "kv/lease/timetolive"];
-    LeaseLeases(LeaseLeasesRequest) -> LeaseLeasesResponse, "etcdserverpb.Lease/LeaseLeases",
-        ["lease/leases", "kv/lease/leases"];
-    Authenticate(AuthenticateRequest) -> AuthenticateResponse, "etcdserverpb.Auth/Authenticate", ["auth/authenticate"];
-    AuthStatus(AuthStatusRequest) -> AuthStatusResponse, "etcdserverpb.Auth/AuthStatus", ["auth/status"];
-    RoleGet(AuthRoleGetRequest) -> AuthRoleGetResponse, "etcdserverpb.Auth/RoleGet", ["auth/role/get"];
-    UserList(AuthUserListRequest) -> AuthUserListResponse, "etcdserverpb.Auth/UserList", ["auth/user/list"];
-    RoleList(AuthRoleListRequest) -> AuthRoleListResponse, "etcdserverpb.Auth/RoleList", ["auth/role/list"];
+    LeaseGrant(LeaseGrantRequest) -> LeaseGrantResponse,
+        "etcdserverpb.Lease/LeaseGrant", ["lease/grant"];
+    LeaseKeepAlive(LeaseKeepAliveRequest) -> LeaseKeepAliveResponse,
+        "etcdserverpb.Lease/LeaseKeepAlive", ["lease/keepalive"];
+    LeaseTimeToLive(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse,
+        "etcdserverpb.Lease/LeaseTimeToLive", ["lease/timetolive", "kv/lease/timetolive"];
+    LeaseLeases(LeaseLeasesRequest) -> LeaseLeasesResponse,
+        "etcdserverpb.Lease/LeaseLeases", ["lease/leases", "kv/lease/leases"];
+    Authenticate(AuthenticateRequest) -> AuthenticateResponse,
+        "etcdserverpb.Auth/Authenticate", ["auth/authenticate"];
+    AuthStatus(AuthStatusRequest) -> AuthStatusResponse,
+        "etcdserverpb.Auth/AuthStatus", ["auth/status"];
+    RoleGet(AuthRoleGetRequest) -> AuthRoleGetResponse,
+        "etcdserverpb.Auth/RoleGet", ["auth/role/get"];
+    UserList(AuthUserListRequest) -> AuthUserListResponse,
+        "etcdserverpb.Auth/UserList", ["auth/user/list"];
+    RoleList(AuthRoleListRequest) -> AuthRoleListResponse,
+        "etcdserverpb.Auth/RoleList", ["auth/role/list"];
     Lock(LockRequest) -> LockResponse, "v3lockpb.Lock/Lock", ["lock/lock"];
-    Campaign(CampaignRequest) -> CampaignResponse, "v3electionpb.Election/Campaign", ["election/campaign"];
+    Campaign(CampaignRequest) -> CampaignResponse,
+        "v3electionpb.Election/Campaign", ["election/campaign"];
     Leader(LeaderRequest) -> LeaderResponse, "v3electionpb.Election/Leader", ["election/leader"];
-    MemberList(MemberListRequest) -> MemberListResponse, "etcdserverpb.Cluster/MemberList", ["cluster/member/list"];
-    MemberAdd(MemberAddRequest) -> MemberAddResponse, "etcdserverpb.Cluster/MemberAdd", ["cluster/member/add"];
-    Status(StatusRequest) -> StatusResponse, "etcdserverpb.Maintenance/Status", ["maintenance/status"];
+    MemberList(MemberListRequest) -> MemberListResponse,
+        "etcdserverpb.Cluster/MemberList", ["cluster/member/list"];
+    MemberAdd(MemberAddRequest) -> MemberAddResponse,
+        "etcdserverpb.Cluster/MemberAdd", ["cluster/member/add"];
+    Status(StatusRequest) -> StatusResponse,
+        "etcdserverpb.Maintenance/Status", ["maintenance/status"];
     Alarm(AlarmRequest) -> AlarmResponse, "etcdserverpb.Maintenance/Alarm", ["maintenance/alarm"];
-    MoveLeader(MoveLeaderRequest) -> EmptyResponse, "etcdserverpb.Maintenance/MoveLeader",
-        ["maintenance/transfer-leadership"];
-    Snapshot(SnapshotRequest) -> SnapshotResponse, "etcdserverpb.Maintenance/Snapshot", ["maintenance/snapshot"];
+    MoveLeader(MoveLeaderRequest) -> EmptyResponse,
+        "etcdserverpb.Maintenance/MoveLeader", ["maintenance/transfer-leadership"];
+    Snapshot(SnapshotRequest) -> SnapshotResponse,
+        "etcdserverpb.Maintenance/Snapshot", ["maintenance/snapshot"];
     Hash(HashRequest) -> HashResponse, "etcdserverpb.Maintenance/Hash", ["maintenance/hash"];
-    HashKv(HashKvRequest) -> HashKvResponse, "etcdserverpb.Maintenance/HashKV", ["maintenance/hashkv"];
+    HashKv(HashKvRequest) -> HashKvResponse,
+        "etcdserverpb.Maintenance/HashKV", ["maintenance/hashkv"];
     // The remaining methods reuse a response type from above.
     ---
     HealthWatch(HealthWatchRequest) -> HealthCheckResponse, "grpc.health.v1.Health/Watch", [];
-    LeaseRevoke(LeaseRevokeRequest) -> Confirmation, "etcdserverpb.Lease/LeaseRevoke",
-        ["lease/revoke", "kv/lease/revoke"];
+    LeaseRevoke(LeaseRevokeRequest) -> Confirmation,
+        "etcdserverpb.Lease/LeaseRevoke", ["lease/revoke", "kv/lease/revoke"];
     Unlock(UnlockRequest) -> Confirmation, "v3lockpb.Lock/Unlock", ["lock/unlock"];
-    Proclaim(ProclaimRequest) -> Confirmation, "v3electionpb.Election/Proclaim", ["election/proclaim"];
-    Observe(ObserveRequest) -> LeaderResponse, "v3electionpb.Election/Observe", ["election/observe"];
+    Proclaim(ProclaimRequest) -> Confirmation,
+        "v3electionpb.Election/Proclaim", ["election/proclaim"];
+    Observe(ObserveRequest) -> LeaderResponse,
+        "v3electionpb.Election/Observe", ["election/observe"];
     Resign(ResignRequest) -> Confirmation, "v3electionpb.Election/Resign", ["election/resign"];
-    MemberPromote(MemberPromoteRequest) -> MemberListResponse, "etcdserverpb.Cluster/MemberPromote",
-        ["cluster/member/promote"];
-    MemberUpdate(MemberUpdateRequest) -> MemberListResponse, "etcdserverpb.Cluster/MemberUpdate",
-        ["cluster/member/update"];
-    MemberRemove(MemberRemoveRequest) -> MemberListResponse, "etcdserverpb.Cluster/MemberRemove",
-        ["cluster/member/remove"];
-    Defragment(DefragmentRequest) -> EmptyResponse, "etcdserverpb.Maintenance/Defragment",
-        ["maintenance/defragment"];
+    MemberPromote(MemberPromoteRequest) -> MemberListResponse,
+        "etcdserverpb.Cluster/MemberPromote", ["cluster/member/promote"];
+    MemberUpdate(MemberUpdateRequest) -> MemberListResponse,
+        "etcdserverpb.Cluster/MemberUpdate", ["cluster/member/update"];
+    MemberRemove(MemberRemoveRequest) -> MemberListResponse,
+        "etcdserverpb.Cluster/MemberRemove", ["cluster/member/remove"];
+    Defragment(DefragmentRequest) -> EmptyResponse,
+        "etcdserverpb.Maintenance/Defragment", ["maintenance/defragment"];
     AuthEnable(AuthEnableRequest) -> Confirmation, "etcdserverpb.Auth/AuthEnable", ["auth/enable"];
-    AuthDisable(AuthDisableRequest) -> Confirmation, "etcdserverpb.Auth/AuthDisable", ["auth/disable"];
+    AuthDisable(AuthDisableRequest) -> Confirmation,
+        "etcdserverpb.Auth/AuthDisable", ["auth/disable"];
     UserAdd(AuthUserAddRequest) -> Confirmation, "etcdserverpb.Auth/UserAdd", ["auth/user/add"];
-    UserGet(AuthUserGetRequest) -> AuthRoleListResponse, "etcdserverpb.Auth/UserGet", ["auth/user/get"];
-    UserDelete(AuthUserDeleteRequest) -> Confirmation, "etcdserverpb.Auth/UserDelete", ["auth/user/delete"];
-    UserChangePassword(AuthUserChangePasswordRequest) -> Confirmation, "etcdserverpb.Auth/UserChangePassword",
-        ["auth/user/changepw"];
-    UserGrantRole(AuthUserGrantRoleRequest) -> Confirmation, "etcdserverpb.Auth/UserGrantRole",
-        ["auth/user/grant"];
-    UserRevokeRole(AuthUserRevokeRoleRequest) -> Confirmation, "etcdserverpb.Auth/UserRevokeRole",
-        ["auth/user/revoke"];
+    UserGet(AuthUserGetRequest) -> AuthRoleListResponse,
+        "etcdserverpb.Auth/UserGet", ["auth/user/get"];
+    UserDelete(AuthUserDeleteRequest) -> Confirmation,
+        "etcdserverpb.Auth/UserDelete", ["auth/user/delete"];
+    UserChangePassword(AuthUserChangePasswordRequest) -> Confirmation,
+        "etcdserverpb.Auth/UserChangePassword", ["auth/user/changepw"];
+    UserGrantRole(AuthUserGrantRoleRequest) -> Confirmation,
+        "etcdserverpb.Auth/UserGrantRole", ["auth/user/grant"];
+    UserRevokeRole(AuthUserRevokeRoleRequest) -> Confirmation,
+        "etcdserverpb.Auth/UserRevokeRole", ["auth/user/revoke"];
     RoleAdd(AuthRoleAddRequest) -> Confirmation, "etcdserverpb.Auth/RoleAdd", ["auth/role/add"];
-    RoleDelete(AuthRoleDeleteRequest) -> Confirmation, "etcdserverpb.Auth/RoleDelete", ["auth/role/delete"];
-    RoleGrantPermission(AuthRoleGrantPermissionRequest) -> Confirmation, "etcdserverpb.Auth/RoleGrantPermission",
-        ["auth/role/grant"];
-    RoleRevokePermission(AuthRoleRevokePermissionRequest) -> Confirmation, "etcdserverpb.Auth/RoleRevokePermission",
-        ["auth/role/revoke"];
+    RoleDelete(AuthRoleDeleteRequest) -> Confirmation,
+        "etcdserverpb.Auth/RoleDelete", ["auth/role/delete"];
+    RoleGrantPermission(AuthRoleGrantPermissionRequest) -> Confirmation,
+        "etcdserverpb.Auth/RoleGrantPermission", ["auth/role/grant"];
+    RoleRevokePermission(AuthRoleRevokePermissionRequest) -> Confirmation,
+        "etcdserverpb.Auth/RoleRevokePermission", ["auth/role/revoke"];
 }
 
 impl Method {

@@ -68,7 +68,8 @@ pub struct Status {
 macro_rules! etcd_errors {
     ($($name:ident = $code:ident, $text:literal;)*) => {$(
         #[doc = concat!("`etcdserver: ", $text, "`")]
-        pub const $name: Self = Self { code: Code::$code, message: Cow::Borrowed(concat!("etcdserver: ", $text)) };
+        pub const $name: Self =
+            Self { code: Code::$code, message: Cow::Borrowed(concat!("etcdserver: ", $text)) };
     )*};
 }
 
@@ -100,8 +101,10 @@ impl Status {
         MEMBER_BAD_URLS = INVALID_ARGUMENT, "given member URLs are invalid";
         PEER_URL_EXISTS = FAILED_PRECONDITION, "Peer URLs already exists";
         MEMBER_NOT_LEARNER = FAILED_PRECONDITION, "can only promote a learner member";
-        LEARNER_NOT_READY = FAILED_PRECONDITION, "can only promote a learner member which is in sync with leader";
-        NOT_ENOUGH_STARTED = FAILED_PRECONDITION, "re-configuration failed due to not enough started members";
+        LEARNER_NOT_READY = FAILED_PRECONDITION,
+            "can only promote a learner member which is in sync with leader";
+        NOT_ENOUGH_STARTED = FAILED_PRECONDITION,
+            "re-configuration failed due to not enough started members";
         UNHEALTHY = UNAVAILABLE, "unhealthy cluster";
         EMPTY_KEY = INVALID_ARGUMENT, "key is not provided";
         KEY_NOT_FOUND = INVALID_ARGUMENT, "key not found";

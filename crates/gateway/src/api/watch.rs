@@ -39,7 +39,7 @@ messages! {
     }
 
     /// One request on a watch stream. One field is set.
-    pub struct WatchRequest {
+    pub struct WatchRequest: Deserialize {
         /// Adds a watch to the stream.
         #[prost(message, optional, tag = 1)]
         #[serde(alias = "createRequest")]
@@ -55,7 +55,7 @@ messages! {
     }
 
     /// Starts a watch.
-    pub struct WatchCreateRequest {
+    pub struct WatchCreateRequest: Deserialize {
         /// The first key of the range.
         #[prost(bytes = "bytes", tag = 1)]
         pub key: Bytes,
@@ -88,7 +88,7 @@ messages! {
     }
 
     /// Ends a watch.
-    pub struct WatchCancelRequest {
+    pub struct WatchCancelRequest: Deserialize {
         /// The watch to end.
         #[prost(int64, tag = 1)]
         #[serde(alias = "watchId")]
@@ -96,7 +96,7 @@ messages! {
     }
 
     /// Asks up to which revision all watches of the stream have been sent their events.
-    pub struct WatchProgressRequest {}
+    pub struct WatchProgressRequest: Deserialize {}
 
     /// One response on a watch stream. Without events or flags, it reports progress.
     pub struct WatchResponse {
