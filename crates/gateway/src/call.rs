@@ -18,7 +18,7 @@ use crate::api::{Event, EventType, Method, Request, Response, Status, WatchRespo
 use crate::shares::Permit;
 
 /// Identifies a call. A key is never reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CallKey {
     /// The connection that the call arrived on.
     pub connection: u64,
@@ -78,7 +78,12 @@ impl CallHead {
             || self.method == Method::MemberList && self.encoding == Encoding::Json
     }
 
-    /// Returns the party for which the gateway sends this call's requests.
+    /// Returns whether the caller gave a deadline that has passed.
+    pub(crate) fn is_overdue(&self, now: Instant) -> bool {
+        self.deadline.is_some_and(|deadline| deadline <= now)
+    }
+
+    /// Returns the user for which the gateway sends this call's requests.
     pub(crate) fn requester(&self) -> Requester {
         let proof = (!self.is_public()).then(|| self.proof());
         Requester { proof, needs_root: self.method.needs_root() }
@@ -109,7 +114,9 @@ pub trait Output {
     /// Queues the responses of a watch for one large revision. A transport encodes them as the
     /// caller reads, and the call has no capacity until then.
     fn send_shared(&mut self, call: CallKey, responses: Vec<SharedResponse>) {
-        responses.into_iter().for_each(|response| self.send(call, response.into()));
+        for response in responses {
+            self.send(call, response.into());
+        }
     }
 
     /// Queues the last response of a unary call, and ends the call. `permit` has counted the
@@ -150,7 +157,7 @@ pub trait Output {
     fn pause_requests(&mut self, call: CallKey, is_paused: bool);
 }
 
-/// A watch response whose events are not its own.
+/// A watch response whose events are in a list that several watches share.
 #[derive(Debug)]
 pub struct SharedResponse {
     /// The response without its events.
@@ -205,7 +212,7 @@ impl Iterator for SharedEvents {
             filter.includes(event.r#type == EventType::Put as i32)
                 && event.kv.as_ref().is_some_and(|pair| filter.keys.contains(&pair.key))
         })?;
-        let prev_kv = prev_kv.as_ref().filter(|_| filter.with_previous).cloned();
+        let prev_kv = if filter.with_previous { prev_kv.clone() } else { None };
         Some(Event { r#type: *r#type, kv: kv.clone(), prev_kv })
     }
 }

@@ -65,10 +65,12 @@ pub struct Flags {
     watch_progress_notify_interval: Option<Duration>,
     /// The most compares in a transaction, and operations in each of its branches, from 2 to 4096
     /// [default: 128]
-    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(2..=MAX_TXN_ITEMS as i64 / 3))]
+    #[arg(long, value_name = "N")]
+    #[arg(value_parser = value_parser!(u16).range(2..=MAX_TXN_ITEMS as i64 / 3))]
     max_txn_ops: Option<u16>,
     /// The most bytes of keys and values in a write, up to 10485760 [default: 1572864]
-    #[arg(long, value_name = "BYTES", value_parser = value_parser!(u32).range(1..=MAX_REQUEST_BYTES as i64))]
+    #[arg(long, value_name = "BYTES")]
+    #[arg(value_parser = value_parser!(u32).range(1..=MAX_REQUEST_BYTES as i64))]
     max_request_bytes: Option<u32>,
     /// Log calls that take at least this many milliseconds, at most one per second. 0 logs none
     #[arg(long, value_name = "MS", default_value_t = DEFAULT_SLOW_CALL_MS)]

@@ -49,9 +49,7 @@ enum Command {
 fn main() -> ExitCode {
     pid_one::exit_on_signal();
     ignore_file_size_signal();
-    if let Some(message) = removed_setting() {
-        return wrong_usage(message);
-    }
+
     let dialling = removed_tls_setting(
         "--tls",
         &["KVSTORE_GATEWAY_TLS", "KVSTORE_TLS"],
@@ -60,7 +58,7 @@ fn main() -> ExitCode {
     let replacement = "--cert-file, --key-file, --trusted-ca-file and --client-cert-auth";
     let listening =
         removed_tls_setting("--listen-tls", &["KVSTORE_GATEWAY_LISTEN_TLS"], replacement);
-    if let Some(message) = dialling.or(listening) {
+    if let Some(message) = removed_setting().map(str::to_owned).or(dialling).or(listening) {
         return wrong_usage(message);
     }
     let command = VARIABLES.document(Cli::command());

@@ -77,7 +77,10 @@ impl Url {
             Err(_) if host.contains('%') => host.replacen("%25", "%", 1),
             Err(_) => host.to_ascii_lowercase(),
         };
-        let port = port.parse().ok().filter(|_| !port.starts_with('+'))?;
+        if port.starts_with('+') {
+            return None;
+        }
+        let port = port.parse().ok()?;
         Some(Self { text: format!("{scheme}://{rest}"), host, port })
     }
 }

@@ -167,8 +167,8 @@ impl Connection {
             self.is_accepted = true;
             let account = certified.holder();
             let address = self.peer.ok_or(io::ErrorKind::NotConnected)?;
-            (self.is_authenticated, self.caller) =
-                (account.is_some(), Caller::new(account, address, self.id));
+            self.is_authenticated = account.is_some();
+            self.caller = Caller::new(account, address, self.id);
             if let Some(node_connections) = &shared.node_connections
                 && node_connections::is_native(&self.stream.input)
             {

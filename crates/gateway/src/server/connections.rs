@@ -171,7 +171,9 @@ impl Connections {
             log::debug!("cannot limit the unsent bytes of connection {id}: {error}");
         }
         let connection = Connection::new(now, id, stream, security == Security::Either);
-        self.unauthenticated.extend((security != Security::Plain).then_some(id));
+        if security != Security::Plain {
+            self.unauthenticated.insert(id);
+        }
         let entry = Entry {
             connection,
             is_scheduled: false,
@@ -319,15 +321,19 @@ impl Connections {
 
     /// Returns whether the large responses of a connection must wait for memory.
     fn must_wait(&self, id: u64) -> bool {
-        let is_spared = |entry: &Entry| self.spared.contains(&entry.connection.caller.client);
         self.held_bytes >= self.max_held_bytes()
             || self.held_bytes >= self.budget_bytes
-                && self.entries.get(&id).is_some_and(|entry| is_spared(entry))
+                && self
+                    .entries
+                    .get(&id)
+                    .is_some_and(|entry| self.spared.contains(&entry.connection.caller.client))
     }
 
     fn next_to_resume(&self) -> Option<CallKey> {
-        let calls = self.starved.iter().take_while(|_| self.held_bytes < self.max_held_bytes());
-        calls.copied().find(|call| !self.must_wait(call.connection))
+        if self.held_bytes >= self.max_held_bytes() {
+            return None;
+        }
+        self.starved.iter().copied().find(|call| !self.must_wait(call.connection))
     }
 
     fn method(&mut self, call: CallKey) -> Option<Method> {
@@ -359,7 +365,8 @@ impl Connections {
             self.update(now, id);
         }
         if self.held_bytes < self.budget_bytes {
-            (self.over_budget_since, self.all_waiting_since) = (None, None);
+            self.over_budget_since = None;
+            self.all_waiting_since = None;
             self.spared.clear();
             return;
         }
@@ -372,7 +379,9 @@ impl Connections {
     /// Brings the table's records of a connection up to date.
     fn update(&mut self, now: Instant, id: u64) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
-        entry.exempt.take_if(|_| entry.connection.held_bytes() < CONNECTION_UNSENT_BYTES);
+        if entry.exempt.is_some() && entry.connection.held_bytes() < CONNECTION_UNSENT_BYTES {
+            entry.exempt = None;
+        }
         entry.recount(&mut self.held_bytes);
 
         let progress = entry.connection.large_progress();
@@ -393,7 +402,9 @@ impl Connections {
             return self.evict(now, id);
         }
 
-        if let Some(since) = entry.idle_since.take_if(|_| entry.has_been_busy) {
+        if entry.has_been_busy
+            && let Some(since) = entry.idle_since.take()
+        {
             self.idle.remove(&(since, id));
         }
         if entry.connection.is_idle() {
@@ -514,9 +525,10 @@ impl Connections {
             .map_or("an unknown address".to_owned(), |peer| peer.ip().to_canonical().to_string());
         let line =
             format!("rejected a caller at {caller}: {}", reason.replace(char::is_control, " "));
-        match connection.is_authenticated {
-            true => self.log.warn(now, line),
-            false => self.log.warn_of_unauthenticated(now, line),
+        if connection.is_authenticated {
+            self.log.warn(now, line);
+        } else {
+            self.log.warn_of_unauthenticated(now, line);
         }
     }
 
@@ -556,13 +568,14 @@ impl Connections {
     /// Asks every caller to leave once its calls have ended.
     pub(super) fn shut_down(&mut self, now: Instant) {
         self.schedule_all();
-        self.entries.values_mut().for_each(|entry| entry.connection.shut_down(now));
+        for entry in self.entries.values_mut() {
+            entry.connection.shut_down(now);
+        }
     }
 
     /// Returns the time at which the next turn is due if no event arrives.
     pub(super) fn next_turn(&self) -> Instant {
-        let may_feed = self.next_to_resume().is_some();
-        if may_feed
+        if self.next_to_resume().is_some()
             || !self.scheduled.is_empty()
             || !self.cancelled.is_empty()
             || !self.handshakes.is_empty()

@@ -104,9 +104,12 @@ impl CallMetrics {
         // A client cancels a call when its deadline passes, which is slightly earlier than it does
         // here. If that counted as a cancellation, an outage would cause no failures. Streams and
         // waiters time out in normal use.
-        let deadline = deadline.filter(|_| !method.is_streaming() && !method.is_waiter());
-        let overdue_at =
-            deadline.map_or(Instant::MAX, |deadline| began + deadline.since(began) / 10 * 9);
+        let overdue_at = match deadline {
+            Some(deadline) if !method.is_streaming() && !method.is_waiter() => {
+                began + deadline.since(began) / 10 * 9
+            }
+            _ => Instant::MAX,
+        };
         CallTimer { method, began, overdue_at }
     }
 

@@ -122,7 +122,8 @@ impl Server {
     /// Fails if an address cannot be bound, or if the endpoints are not valid.
     pub fn start(config: Config) -> anyhow::Result<Self> {
         let descriptors = net::raise_descriptor_limit();
-        let reserved = RESERVED_DESCRIPTORS + config.node.as_ref().map_or(0, |_| NODE_DESCRIPTORS);
+        let reserved =
+            RESERVED_DESCRIPTORS + if config.node.is_some() { NODE_DESCRIPTORS } else { 0 };
         let for_callers = descriptors - reserved.min(descriptors / 2);
         let poll = Poll::new().context("cannot create the event loop")?;
         let clock = Clock::start();
@@ -240,7 +241,9 @@ impl Server {
         for event in &self.events {
             match event.token() {
                 LISTENER => {
-                    self.listeners.iter_mut().for_each(|listener| listener.due = Instant::ZERO)
+                    for listener in &mut self.listeners {
+                        listener.due = Instant::ZERO;
+                    }
                 }
                 WAKER => {}
                 SIGNALS => has_signals = true,
@@ -382,19 +385,14 @@ impl Server {
     }
 
     fn render(&self, page: Page, now: Instant) -> kvstore_http::Response {
-        if let Some(reason) =
-            self.node.as_ref().and_then(|node| node.restart_reason()).filter(|_| page.is_probe())
+        if let Some(node) = &self.node
+            && let Some(reason) = node.restart_reason()
+            && page.is_probe()
         {
-            return kvstore_http::Response::json(
-                503,
-                format!(r#"{{"health":"false","reason":"{reason}"}}"#),
-            );
+            return pages::unhealthy(reason);
         }
         if page == Page::Health && self.service.is_corrupt(now) {
-            return kvstore_http::Response::json(
-                503,
-                r#"{"health":"false","reason":"ALARM CORRUPT"}"#,
-            );
+            return pages::unhealthy("ALARM CORRUPT");
         }
         page.render(self.is_ready(), || {
             self.metrics_page.get_or_init(|| self.metrics(now).into()).clone()
@@ -445,7 +443,8 @@ impl Server {
 
     /// Stops listening and ends all streams. The calls in flight may finish until `exit_at`.
     fn shut_down(&mut self, now: Instant, exit_at: Instant) {
-        (self.next_turn, self.exit_at) = (now, self.exit_at.min(exit_at));
+        self.next_turn = now;
+        self.exit_at = self.exit_at.min(exit_at);
         if self.shared.is_stopping.replace(true) {
             return;
         }

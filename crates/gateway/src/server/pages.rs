@@ -55,9 +55,7 @@ impl Page {
             (Self::LocalHealth, _) | (Self::Health, true) => {
                 Response::json(200, r#"{"health":"true","reason":""}"#)
             }
-            (Self::Health, false) => {
-                Response::json(503, r#"{"health":"false","reason":"RAFT NO LEADER"}"#)
-            }
+            (Self::Health, false) => unhealthy("RAFT NO LEADER"),
             (Self::Live, _) | (Self::Ready, true) => Response::line(200, "ok"),
             (Self::Ready, false) => Response::line(
                 503,
@@ -70,4 +68,9 @@ impl Page {
             },
         }
     }
+}
+
+/// Returns the response to a health check that fails for `reason`.
+pub(super) fn unhealthy(reason: &str) -> Response {
+    Response::json(503, format!(r#"{{"health":"false","reason":"{reason}"}}"#))
 }

@@ -40,7 +40,10 @@ impl Section {
         if let Some(field) = self.field {
             return message::encode(field, element, piece);
         }
-        piece.extend(std::mem::replace(&mut self.has_begun, true).then_some(b','));
+        if self.has_begun {
+            piece.push(b',');
+        }
+        self.has_begun = true;
         serde_json::to_writer(piece, element).expect("a message always serializes");
     }
 }
@@ -184,16 +187,16 @@ impl Iterator for Pieces {
                 break;
             };
             piece.append(&mut section.head);
-            let encoded = match &mut section.list {
-                List::Events(events) => {
-                    events.next().map(|event| section.encode(&event, &mut piece))
-                }
-                List::Pairs(pairs) => pairs.pop_front().map(|pair| {
-                    self.held_bytes -= bytes_held_by(&pair);
-                    section.encode(&pair, &mut piece);
-                }),
-            };
-            if encoded.is_none() {
+            if let List::Events(events) = &mut section.list
+                && let Some(event) = events.next()
+            {
+                section.encode(&event, &mut piece);
+            } else if let List::Pairs(pairs) = &mut section.list
+                && let Some(pair) = pairs.pop_front()
+            {
+                self.held_bytes -= bytes_held_by(&pair);
+                section.encode(&pair, &mut piece);
+            } else {
                 self.sections.pop_front();
             }
         }

@@ -17,9 +17,10 @@ pub(super) fn grpc_method(path: &str) -> Result<Method, Status> {
     let name = shorten(path.trim_start_matches('/'));
     let (service, method) = name.rsplit_once('/').unwrap_or((name, ""));
     let is_known = |known: &Method| known.grpc_path().split('/').nth(1) == Some(service);
-    let message = match Method::ALL.iter().any(is_known) {
-        true => format!("unknown method {method} for service {service}"),
-        false => format!("unknown service {service}"),
+    let message = if Method::ALL.iter().any(is_known) {
+        format!("unknown method {method} for service {service}")
+    } else {
+        format!("unknown service {service}")
     };
     Err(Status::new(Code::UNIMPLEMENTED, message))
 }

@@ -52,8 +52,9 @@ impl Callers {
     ) -> bool {
         // One machine must not get more turns at guessing passwords by using several of its
         // addresses.
-        if let (true, None, Some(address)) =
-            (head.method.is_public(), &head.common_name, head.address)
+        if head.method.is_public()
+            && head.common_name.is_none()
+            && let Some(address) = head.address
         {
             head.caller = head.caller.with_client(Account::of_machine(address));
         }

@@ -116,10 +116,12 @@ pub(super) struct Cluster {
     pub(super) local: Option<LocalMember>,
     /// The member that the gateway claims to be: the local node, or else the last known leader.
     /// `etcdctl move-leader` needs an endpoint that is the leader.
-    member: NodeId,
+    pub(super) member: NodeId,
     term: Term,
     revision: Revision,
-    quota: QuotaStatus,
+    /// The size of the data and the quota at the last successful probe. Both are 0 before the
+    /// first.
+    pub(super) quota: QuotaStatus,
     /// The last term in which a leader has responded.
     leader_term: Term,
     /// The number of terms in which a leader has responded. As in etcd, the first leader counts.
@@ -196,11 +198,6 @@ impl Cluster {
         })
     }
 
-    /// Returns the member that the gateway claims to be.
-    pub(super) fn member(&self) -> NodeId {
-        self.member
-    }
-
     /// Returns the highest revision that any response has reported, or 0, which means unknown, if
     /// the gateway has started during the current outage. A node that has restarted too knows only
     /// the revision of its last snapshot.
@@ -208,12 +205,6 @@ impl Cluster {
         // The first probe takes a second to fail, so assume an outage until a leader has responded.
         let may_be_outage = self.is_failing() || self.leader_term == Term::ZERO;
         if self.last_success.is_none() && may_be_outage { Revision(0) } else { self.revision }
-    }
-
-    /// Returns the size of the data and the quota at the last successful probe. Both are 0 before
-    /// the first.
-    pub(super) fn quota(&self) -> &QuotaStatus {
-        &self.quota
     }
 
     /// Returns the members that have a warning of this `kind`.
@@ -227,8 +218,13 @@ impl Cluster {
 
     /// Returns the current warnings as the end of a log line, each after a semicolon.
     pub(super) fn diagnosis(&self) -> String {
-        let parts = self.warnings.iter().flat_map(|warning| ["; ", &warning.message]);
-        parts.collect::<String>().replace(char::is_control, " ")
+        if self.warnings.is_empty() { String::new() } else { format!("; {}", self.warnings_text()) }
+    }
+
+    /// Returns the current warnings on one line.
+    fn warnings_text(&self) -> String {
+        let messages: Vec<_> = self.warnings.iter().map(|warning| &*warning.message).collect();
+        messages.join("; ").replace(char::is_control, " ")
     }
 
     /// Adds the metrics about the cluster to `out`.
@@ -436,9 +432,9 @@ impl Cluster {
         id: RequestId,
         result: &Result<Completion, Error>,
     ) -> bool {
-        match self.probes {
-            [Probe::Running(probe), _] if probe.id == id => self.on_probed(now, probe, result),
-            [_, Probe::Running(probe)] if probe.id == id => self.on_warnings(now, probe, result),
+        match (&self.probes[AVAILABILITY], &self.probes[WARNINGS]) {
+            (&Probe::Running(probe), _) if probe.id == id => self.on_probed(now, probe, result),
+            (_, &Probe::Running(probe)) if probe.id == id => self.on_warnings(now, probe, result),
             _ => return false,
         }
         true
@@ -458,7 +454,7 @@ impl Cluster {
             self.warnings.clone_from(warnings);
         }
         if self.warnings.iter().any(|warning| !known.contains(&(warning.kind, warning.member))) {
-            log::warn!("the cluster reports: {}", self.diagnosis().trim_start_matches("; "));
+            log::warn!("the cluster reports: {}", self.warnings_text());
         }
         let next =
             if self.is_identified() { RequestBody::LeaderWarnings } else { RequestBody::Warnings };

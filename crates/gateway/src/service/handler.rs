@@ -12,12 +12,12 @@ use kvstore_core::types::account::Caller;
 
 use super::auth::AuthCall;
 use super::cluster::{Cluster, NodeRequest};
-use super::local_member::{self, Change};
+use super::local_member::Change;
 use super::{convert, kv, lease, members};
 use crate::api::{
     AlarmAction, AlarmResponse, Code, Confirmation, EmptyResponse, LeaseGrantResponse,
-    LeaseLeasesResponse, LeaseStatus, MemberListResponse, RangeResponse, RangeStreamRequest,
-    RangeStreamResponse, Request, Response, ResponseHeader, Status,
+    LeaseLeasesResponse, LeaseStatus, MemberListResponse, Method, RangeResponse,
+    RangeStreamRequest, RangeStreamResponse, Request, Response, ResponseHeader, Status,
 };
 
 /// The maximum size of the pairs in one response, in bytes.
@@ -25,8 +25,8 @@ const MAX_RESULT_BYTES: usize = 1 << 30;
 
 /// The state of a unary call whose request has passed all checks. It does no I/O.
 ///
-/// Only a result that it is given advances it, so a read whose response was discarded can be
-/// repeated.
+/// Only [`on_result`](Self::on_result) advances the call. The scheduler can therefore discard
+/// the result of a read, and send the same request again.
 pub(super) enum Handler {
     /// A range or a read-only transaction.
     Read {
@@ -37,12 +37,12 @@ pub(super) enum Handler {
         request_bytes: usize,
     },
     Write {
-        method: WriteMethod,
+        method: Method,
         operation: Operation,
     },
     /// A write that has been applied, and whose results take further requests.
     Applied {
-        method: WriteMethod,
+        method: Method,
         pager: Pager,
     },
     LeaseTimeToLive {
@@ -71,17 +71,6 @@ pub(super) enum Handler {
     Auth(Box<AuthCall>),
 }
 
-/// A method that is served by one write.
-#[derive(Clone, Copy)]
-pub(super) enum WriteMethod {
-    Put,
-    DeleteRange,
-    Txn,
-    Compact,
-    LeaseGrant,
-    LeaseRevoke,
-}
-
 impl Handler {
     /// Checks and translates a request.
     pub(super) fn new(
@@ -89,23 +78,22 @@ impl Handler {
         caller: Caller,
         max_txn_ops: usize,
     ) -> Result<Self, Status> {
-        let is_streamed = matches!(request, Request::RangeStream(_));
+        let method = request.method();
+        let is_streamed = method == Method::RangeStream;
         let read = |is_serializable, range: Range| {
             let request_bytes = range.keys.payload_bytes();
             Self::Read { pager: Pager::range(range), is_serializable, is_streamed, request_bytes }
         };
-        let write = |method, operation| Self::Write { method, operation };
-        let change = |change| Self::ChangeMember(Box::new(change));
+        let write = |operation| Self::Write { method, operation };
         Ok(match request {
             Request::Range(request) => read(request.serializable, kv::range(request)?),
             Request::RangeStream(RangeStreamRequest(request)) => {
                 read(request.serializable, kv::streamed_range(request)?)
             }
-            Request::Put(request) => write(WriteMethod::Put, kv::put_operation(kv::put(&request)?)),
-            Request::DeleteRange(request) => write(
-                WriteMethod::DeleteRange,
-                Operation::Txn(Txn::default().then(kv::delete_range(request)?)),
-            ),
+            Request::Put(request) => write(kv::put_operation(kv::put(&request)?)),
+            Request::DeleteRange(request) => {
+                write(Operation::Txn(Txn::default().then(kv::delete_range(request)?)))
+            }
             Request::Txn(request) => {
                 let is_serializable = kv::is_serializable(&request);
                 match kv::txn(request, max_txn_ops)? {
@@ -115,25 +103,32 @@ impl Handler {
                         is_serializable,
                         is_streamed: false,
                     },
-                    txn => write(WriteMethod::Txn, Operation::Txn(txn)),
+                    txn => write(Operation::Txn(txn)),
                 }
             }
             Request::Compact(request) => {
                 let revision =
                     Revision(u64::try_from(request.revision).map_err(|_| Status::COMPACTED)?);
-                write(WriteMethod::Compact, Operation::Compact { revision })
+                write(Operation::Compact { revision })
             }
-            Request::LeaseGrant(request) => {
-                write(WriteMethod::LeaseGrant, lease::grant(&request, caller)?)
-            }
+            Request::LeaseGrant(request) => write(lease::grant(&request, caller)?),
             Request::LeaseRevoke(request) => {
-                write(WriteMethod::LeaseRevoke, Operation::RevokeLease { id: LeaseId(request.id) })
+                write(Operation::RevokeLease { id: LeaseId(request.id) })
             }
             Request::LeaseTimeToLive(request) => {
                 let id = LeaseId(request.id);
                 Self::LeaseTimeToLive { id, pager: Pager::lease(id, request.keys) }
             }
             Request::LeaseLeases(_) => Self::LeaseLeases,
+            _ if method.is_auth() => Self::Auth(Box::new(AuthCall::new(request, caller)?)),
+            _ => Self::for_administration(request)?,
+        })
+    }
+
+    /// Checks and translates a request of the Cluster or Maintenance service.
+    fn for_administration(request: Request) -> Result<Self, Status> {
+        let change = |change| Self::ChangeMember(Box::new(change));
+        Ok(match request {
             Request::MemberList(request) => {
                 Self::MemberList { is_serializable: !request.linearizable }
             }
@@ -162,9 +157,6 @@ impl Handler {
             },
             Request::Defragment(_) => Self::Defragment,
             Request::MoveLeader(request) => Self::CheckTransferee(NodeId(request.target_id)),
-            request if request.method().is_auth() => {
-                Self::Auth(Box::new(AuthCall::new(request, caller)?))
-            }
             other => unreachable!("another part of the service handles {:?}", other.method()),
         })
     }
@@ -317,20 +309,28 @@ impl Handler {
             );
             return Err(self.failure(Status::new(Code::RESOURCE_EXHAUSTED, message)));
         };
-        self.on_whole_result(whole, cluster)
+        match self {
+            Self::Auth(call) => call.on_result(cluster.header(whole.revision), whole.value),
+            &mut Self::CheckTransferee(to) => {
+                members::check_transfer(&whole, to)?;
+                *self = Self::Transfer(to);
+                Ok(None)
+            }
+            _ => self.response(whole, cluster).map(Some).ok_or_else(convert::unexpected_response),
+        }
     }
 
-    /// Converts a result whose pages have all arrived. Returns `None` if the call needs another
-    /// request.
-    fn on_whole_result(
-        &mut self,
+    /// Translates the call's last result, or returns `None` if that does not match the request.
+    fn response(
+        &self,
         Completion { value, revision, index, node, .. }: Completion,
         cluster: &Cluster,
-    ) -> Result<Option<Response>, Status> {
-        // A node serves these calls even before it has applied its log again after a restart.
+    ) -> Option<Response> {
+        // A restarted node serves these calls before it has applied its log again, so the revision
+        // in its response may be too low.
         let is_status = matches!(self, Self::MemberList { .. } | Self::Status | Self::ListAlarms);
         let header = cluster.header(if is_status { cluster.revision() } else { revision });
-        Ok(Some(match (&mut *self, value) {
+        Some(match (self, value) {
             (Self::Read { is_streamed: true, .. }, ResponseBody::Range(result)) => {
                 RangeStreamResponse { range_response: Some(kv::range_response(header, result)) }
                     .into()
@@ -344,9 +344,7 @@ impl Handler {
             (
                 Self::Write { method, .. } | Self::Applied { method, .. },
                 ResponseBody::Written { outcome, .. },
-            ) => method
-                .response(header, revision, outcome)
-                .ok_or_else(convert::unexpected_response)?,
+            ) => write_response(*method, header, revision, outcome)?,
             (Self::LeaseTimeToLive { id, .. }, ResponseBody::Lease(info)) => {
                 lease::time_to_live_response(header, *id, info).into()
             }
@@ -354,26 +352,11 @@ impl Handler {
                 let leases = ids.into_iter().map(|id| LeaseStatus { id: id.0 }).collect();
                 LeaseLeasesResponse { header, leases }.into()
             }
-            (Self::MemberList { .. }, ResponseBody::Members(list)) => {
-                MemberListResponse { header, members: members::from_leader(&list, cluster) }.into()
+            (Self::MemberList { .. }, body) => {
+                MemberListResponse { header, members: members::list(&body, cluster)? }.into()
             }
-            (Self::MemberList { .. }, ResponseBody::Status(status)) => {
-                MemberListResponse { header, members: members::from_status(&status, cluster) }
-                    .into()
-            }
-            (Self::MemberList { .. }, ResponseBody::Roster(roster))
-                if let Some(local) = &cluster.local =>
-            {
-                MemberListResponse { header, members: local.list(&roster) }.into()
-            }
-            (Self::Status, ResponseBody::Roster(roster)) => {
-                local_member::status_response(cluster, &roster, index).into()
-            }
-            (Self::Status, ResponseBody::Members(_)) => {
-                members::status_response(cluster, Some(node), index).into()
-            }
-            (Self::Status, ResponseBody::Status(status)) => {
-                members::status_response(cluster, status.leader, index).into()
+            (Self::Status, body) => {
+                members::status_response(header, &body, node, index, cluster)?.into()
             }
             (Self::ListAlarms, ResponseBody::History(..) | ResponseBody::Status(_)) => {
                 AlarmResponse { alarms: members::alarms(cluster), header }.into()
@@ -386,21 +369,8 @@ impl Handler {
             }
             (Self::Defragment, ResponseBody::History(..) | ResponseBody::Roster(_))
             | (Self::Transfer(_), ResponseBody::Transferred) => EmptyResponse {}.into(),
-            (&mut Self::CheckTransferee(to), ResponseBody::Members(list)) => {
-                *self = Self::Transfer(to);
-                return if members::is_voter(&list, to) {
-                    Ok(None)
-                } else {
-                    Err(Status::BAD_LEADER_TRANSFEREE)
-                };
-            }
-            (&mut Self::CheckTransferee(to), ResponseBody::Roster(roster)) => {
-                *self = Self::Transfer(to);
-                return local_member::check_transfer(&roster, node, to).map(|()| None);
-            }
-            (Self::Auth(call), result) => return call.on_result(header, result),
-            _ => return Err(convert::unexpected_response()),
-        }))
+            _ => return None,
+        })
     }
 
     /// Returns the whole response that `result` completes, or `None` if it has further pages.
@@ -428,32 +398,28 @@ fn txn_bytes(txn: &Txn) -> usize {
     txn.payload_bytes() + txn.item_count() * size_of::<Op>()
 }
 
-impl WriteMethod {
-    /// Translates the outcome of this method's write, or returns `None` if it belongs to another
-    /// kind of write.
-    fn response(
-        self,
-        header: Option<ResponseHeader>,
-        revision: Revision,
-        outcome: Outcome,
-    ) -> Option<Response> {
-        Some(match (self, outcome) {
-            (Self::Put, Outcome::Done) => kv::put_response(header, None).into(),
-            (Self::Txn, Outcome::Txn(result)) => kv::txn_response(header, revision, result).into(),
-            (_, Outcome::Txn(TxnResult { mut results, .. })) => match (self, results.pop()?) {
-                (Self::Put, OpResult::Put { previous }) => {
-                    kv::put_response(header, previous).into()
-                }
-                (Self::DeleteRange, OpResult::Delete { deleted, previous }) => {
-                    kv::delete_range_response(header, deleted, previous).into()
-                }
-                _ => return None,
-            },
-            (Self::Compact | Self::LeaseRevoke, Outcome::Done) => Confirmation { header }.into(),
-            (Self::LeaseGrant, Outcome::LeaseGranted { id, ttl_ms }) => {
-                LeaseGrantResponse { header, id: id.0, ttl: lease::ttl_seconds(ttl_ms) }.into()
+/// Translates the outcome of the write for `method`, or returns `None` if it belongs to another
+/// kind of write.
+fn write_response(
+    method: Method,
+    header: Option<ResponseHeader>,
+    revision: Revision,
+    outcome: Outcome,
+) -> Option<Response> {
+    Some(match (method, outcome) {
+        (Method::Put, Outcome::Done) => kv::put_response(header, None).into(),
+        (Method::Txn, Outcome::Txn(result)) => kv::txn_response(header, revision, result).into(),
+        (_, Outcome::Txn(TxnResult { mut results, .. })) => match (method, results.pop()?) {
+            (Method::Put, OpResult::Put { previous }) => kv::put_response(header, previous).into(),
+            (Method::DeleteRange, OpResult::Delete { deleted, previous }) => {
+                kv::delete_range_response(header, deleted, previous).into()
             }
             _ => return None,
-        })
-    }
+        },
+        (Method::Compact | Method::LeaseRevoke, Outcome::Done) => Confirmation { header }.into(),
+        (Method::LeaseGrant, Outcome::LeaseGranted { id, ttl_ms }) => {
+            LeaseGrantResponse { header, id: id.0, ttl: lease::ttl_seconds(ttl_ms) }.into()
+        }
+        _ => return None,
+    })
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::api::{Code, HealthCheckResponse, Request, ServingStatus, Status};
+use crate::api::{Code, HealthCheckResponse, Request, Response, ServingStatus, Status};
 use crate::call::{CallKey, Input, Output};
 
 /// The most open health calls on one connection. They need no authentication, so they must not be
@@ -55,7 +55,7 @@ impl Health {
         self.open.insert(call, true);
         match request {
             Request::HealthCheck(check) if check.service.is_empty() => {
-                out.send(call, HealthCheckResponse { status: self.status() }.into());
+                out.send(call, self.response());
                 self.finish(call, Ok(()), out);
             }
             Request::HealthCheck(_) => {
@@ -76,7 +76,9 @@ impl Health {
     /// Records whether the gateway is ready, and reports a change to the watchers.
     pub(super) fn set_ready(&mut self, is_ready: bool, out: &mut dyn Output) {
         if std::mem::replace(&mut self.is_ready, is_ready) != is_ready {
-            self.watchers.iter().for_each(|call| self.notify(*call, out));
+            for call in &self.watchers {
+                self.notify(*call, out);
+            }
         }
     }
 
@@ -89,13 +91,14 @@ impl Health {
         }
     }
 
-    fn status(&self) -> i32 {
-        (if self.is_ready { ServingStatus::Serving } else { ServingStatus::NotServing }) as i32
+    fn response(&self) -> Response {
+        let status = if self.is_ready { ServingStatus::Serving } else { ServingStatus::NotServing };
+        HealthCheckResponse { status: status as i32 }.into()
     }
 
     fn notify(&self, call: CallKey, out: &mut dyn Output) {
         if out.has_own_capacity(call) {
-            out.send(call, HealthCheckResponse { status: self.status() }.into());
+            out.send(call, self.response());
         }
     }
 

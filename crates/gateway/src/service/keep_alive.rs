@@ -167,7 +167,9 @@ impl KeepAlives {
         let Some(key) = self.running.remove(&id) else { return };
         let stream = self.streams.get_mut(&key).expect("a stream with a running renewal is open");
         self.lane.remove_started(stream.head.caller, 0);
-        let (renewal, lease, started) = (stream.started.iter_mut())
+        let (renewal, lease, started) = stream
+            .started
+            .iter_mut()
             .find_map(|renewal| match *renewal {
                 Renewal::Running(lease, started) if started.id == id => {
                     Some((renewal, lease, started))
@@ -228,14 +230,9 @@ impl KeepAlives {
     pub(super) fn expire(&mut self, turn: &mut Turn) {
         let is_leaderless = turn.cluster.is_leaderless(turn.now);
         let has_failed = |stream: &Stream| {
-            let oldest_waiting = stream.waiting.front().map(|(_, deadline)| *deadline);
             stream.head.requires_leader && is_leaderless
-                || stream
-                    .head
-                    .deadline
-                    .into_iter()
-                    .chain(oldest_waiting)
-                    .any(|deadline| deadline <= turn.now)
+                || stream.head.is_overdue(turn.now)
+                || stream.waiting.front().is_some_and(|(_, deadline)| *deadline <= turn.now)
         };
         let failed =
             self.streams.iter().filter(|(_, stream)| has_failed(stream)).map(|(key, _)| *key);

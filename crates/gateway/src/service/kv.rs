@@ -70,7 +70,9 @@ pub fn put(request: &PutRequest) -> Result<Put, Status> {
     }
     let mut put =
         Put::new(detached(&request.key), detached(&request.value)).with_previous(request.prev_kv);
-    put.value = put.value.filter(|_| !request.ignore_value);
+    if request.ignore_value {
+        put.value = None;
+    }
     put.lease = (!request.ignore_lease).then_some(LeaseId(request.lease));
     Ok(put)
 }

@@ -75,7 +75,8 @@ impl<K: Copy + Ord> Lane<K> {
         }
         // Only clients and connections with started calls are skipped, so the search is short.
         self.queued.iter().find_map(|(&client, connections)| {
-            let (_, calls) = (connections.iter())
+            let (_, calls) = connections
+                .iter()
                 .map(|(&connection, calls)| (Caller { client, connection }, calls))
                 .take_while(|(caller, _)| {
                     self.started.client_allowance(*caller, self.max_started) > 0

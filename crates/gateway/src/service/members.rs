@@ -1,28 +1,34 @@
 //! Translates the results of the Cluster and Maintenance services.
 
+use kvstore_client::nonblocking::{Completion, ResponseBody};
 use kvstore_client::{LogIndex, NodeId, Revision};
 use kvstore_core::wire::entry::MemberRole;
-use kvstore_protocol::client::{MemberList, NodeStatus, WarningKind};
+use kvstore_protocol::client::{Roster, WarningKind};
 
 use super::cluster::Cluster;
-use super::convert::signed;
+use super::convert::{signed, unexpected_response};
 use crate::api::{
     API_VERSION, AlarmMember, AlarmType, HashKvResponse, HashResponse, Member, Response,
     ResponseHeader, Status, StatusResponse,
 };
 
-/// Translates the leader's list of the members.
-pub(super) fn from_leader(list: &MemberList, cluster: &Cluster) -> Vec<Member> {
-    let records = list.members.iter().map(|member| &member.record);
-    let members =
-        records.map(|record| member(record.id, &record.address, record.role != MemberRole::Voter));
-    with_gateways(members.collect(), cluster)
-}
-
-/// Translates the members in a node's status, which does not say which of them vote.
-pub(super) fn from_status(status: &NodeStatus, cluster: &Cluster) -> Vec<Member> {
-    let members = status.members.iter().map(|known| member(known.id, &known.address, false));
-    with_gateways(members.collect(), cluster)
+/// Translates the members in a node's response, or returns `None` if it lists none.
+pub(super) fn list(body: &ResponseBody, cluster: &Cluster) -> Option<Vec<Member>> {
+    let members = match body {
+        ResponseBody::Roster(roster) => return Some(cluster.local.as_ref()?.list(roster)),
+        ResponseBody::Members(list) => {
+            let records = list.members.iter().map(|member| &member.record);
+            records
+                .map(|record| member(record.id, &record.address, record.role != MemberRole::Voter))
+                .collect()
+        }
+        // A node's status does not say which members vote.
+        ResponseBody::Status(status) => {
+            status.members.iter().map(|known| member(known.id, &known.address, false)).collect()
+        }
+        _ => return None,
+    };
+    Some(with_gateways(members, cluster))
 }
 
 /// Gives each advertised URL to one member, because clients join the client URLs of all members
@@ -56,11 +62,25 @@ fn member(id: NodeId, address: &str, is_learner: bool) -> Member {
     }
 }
 
-/// Returns whether leadership can be transferred to `id`.
-pub(super) fn is_voter(list: &MemberList, id: NodeId) -> bool {
-    list.members
-        .iter()
-        .any(|member| member.record.id == id && member.record.role == MemberRole::Voter)
+/// Checks that leadership can be transferred to the member `to`, given a `reply` that lists the
+/// members. A gateway with a local member also requires that member to be the leader.
+pub(super) fn check_transfer(reply: &Completion, to: NodeId) -> Result<(), Status> {
+    let is_voter = match &reply.value {
+        ResponseBody::Members(list) => list
+            .members
+            .iter()
+            .any(|member| member.record.id == to && member.record.role == MemberRole::Voter),
+        ResponseBody::Roster(roster) if roster.leader != Some(reply.node) => {
+            return Err(Status::NOT_LEADER);
+        }
+        ResponseBody::Roster(roster) => has_role(roster, to, MemberRole::Voter),
+        _ => return Err(unexpected_response()),
+    };
+    if is_voter { Ok(()) } else { Err(Status::BAD_LEADER_TRANSFEREE) }
+}
+
+fn has_role(roster: &Roster, id: NodeId, role: MemberRole) -> bool {
+    roster.configuration.record(id).is_some_and(|record| record.role == role)
 }
 
 /// Returns the active alarms. `NOSPACE` belongs to the member that the gateway claims to be.
@@ -68,7 +88,7 @@ pub(super) fn alarms(cluster: &Cluster) -> Vec<AlarmMember> {
     let alarm =
         |member: NodeId, kind: AlarmType| AlarmMember { member_id: member.0, alarm: kind as i32 };
     let no_space =
-        (!cluster.quota().alarm.is_empty()).then(|| alarm(cluster.member(), AlarmType::NoSpace));
+        (!cluster.quota.alarm.is_empty()).then(|| alarm(cluster.member, AlarmType::NoSpace));
     let corrupt = cluster
         .members_with(WarningKind::Corrupt)
         .into_iter()
@@ -76,16 +96,28 @@ pub(super) fn alarms(cluster: &Cluster) -> Vec<AlarmMember> {
     no_space.into_iter().chain(corrupt).collect()
 }
 
-/// Returns the status of the gateway, given the state of the node that was asked.
+/// Returns the status of the gateway, given the response of a `node` and its `applied` index.
+/// Returns `None` if that response does not describe the node.
 pub(super) fn status_response(
-    cluster: &Cluster,
-    leader: Option<NodeId>,
+    header: Option<ResponseHeader>,
+    body: &ResponseBody,
+    node: NodeId,
     applied: LogIndex,
-) -> StatusResponse {
-    let header = cluster.header(cluster.revision());
+    cluster: &Cluster,
+) -> Option<StatusResponse> {
+    let (leader, raft_index, is_learner) = match body {
+        // A local member reports the end of its log. Operators compare this index to find the most
+        // complete member, which may have restarted without a leader.
+        ResponseBody::Roster(roster) => {
+            (roster.leader, roster.last_index, has_role(roster, cluster.member, MemberRole::Reader))
+        }
+        ResponseBody::Members(_) => (Some(node), applied, false),
+        ResponseBody::Status(status) => (status.leader, applied, false),
+        _ => return None,
+    };
     // The history is left out: it fills what the live data leaves of the quota, so the store would
     // always look full.
-    let db_size = signed(cluster.quota().live_bytes).max(1);
+    let db_size = signed(cluster.quota.live_bytes).max(1);
     let no_leader = leader.is_none().then(|| Status::NO_LEADER.message.into_owned());
     // A slow member is not listed, because tools take any error here to mean that the endpoint is
     // unhealthy.
@@ -93,19 +125,19 @@ pub(super) fn status_response(
         let name = if alarm == AlarmType::Corrupt as i32 { "CORRUPT" } else { "NOSPACE" };
         format!("memberID:{member_id} alarm:{name} ")
     });
-    StatusResponse {
+    Some(StatusResponse {
         raft_term: header.as_ref().map_or(0, |header| header.raft_term),
         header,
         version: API_VERSION.to_owned(),
         db_size,
         leader: leader.map_or(0, |leader| leader.0),
-        raft_index: applied.0,
+        raft_index: raft_index.0,
         raft_applied_index: applied.0,
         errors: no_leader.into_iter().chain(alarms).collect(),
         db_size_in_use: db_size,
-        is_learner: false,
-        db_size_quota: signed(cluster.quota().quota_bytes),
-    }
+        is_learner,
+        db_size_quota: signed(cluster.quota.quota_bytes),
+    })
 }
 
 /// Returns the response to `HashKV` for the `requested` revision, or to `Hash` if there is none.

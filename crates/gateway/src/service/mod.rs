@@ -2,7 +2,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `handler`, with `auth`, `kv`, `lease`, `members` and `convert` | translates unary calls, without I/O |
+//! | `handler`, `auth`, `kv`, `lease`, `members`, `convert` | translate unary calls, without I/O |
 //! | `unary`, with `lane` | decides when a unary call runs, and limits what the calls hold |
 //! | `keep_alive`, `watch` | the two kinds of stream |
 //! | `locks` | the Lock and Election services, which are built on unary calls and watch streams |
@@ -10,7 +10,7 @@
 //! | `callers` | finds out which user a caller is, for the shares of the limits |
 //! | `health` | gRPC's standard health checks |
 //! | `cluster` | the client of the cluster, the response header, and whether there is a leader |
-//! | `local_member` | names and changes the members, if the gateway runs in the same process as a node |
+//! | `local_member` | names and changes the members, if a node runs in this process |
 //! | `succession` | decides whether to serve a restored cluster |
 //!
 //! Nothing here deals with a failover. The driver retries every request until its deadline, and
@@ -407,8 +407,7 @@ impl Service {
     /// place.
     pub fn is_corrupt(&self, now: Instant) -> bool {
         let corrupt = self.cluster.members_with(WarningKind::Corrupt);
-        corrupt.contains(&self.cluster.member())
-            || !corrupt.is_empty() && !self.cluster.is_ready(now)
+        corrupt.contains(&self.cluster.member) || !corrupt.is_empty() && !self.cluster.is_ready(now)
     }
 
     /// Returns the number of bytes of requests that wait to be written to the nodes.

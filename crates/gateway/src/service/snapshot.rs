@@ -70,7 +70,7 @@ impl Snapshots {
         Self { quota: limits.quota(Limit::Snapshots), downloads: BTreeMap::new() }
     }
 
-    /// Returns the number of downloads.
+    /// Returns the number of downloads, including the abandoned ones.
     pub(super) fn len(&self) -> usize {
         self.downloads.len()
     }
@@ -102,7 +102,8 @@ impl Snapshots {
                 Some(download @ Download { permit: None, .. }),
             ) => match self.quota.take(download.head.caller, 1) {
                 Ok(permit) => {
-                    (download.permit, download.waiting) = (Some(permit), Waiting::Turn(turn.now))
+                    download.permit = Some(permit);
+                    download.waiting = Waiting::Turn(turn.now);
                 }
                 Err(status) => self.end(key, Err(status), turn),
             },
@@ -166,11 +167,13 @@ impl Snapshots {
             download.is_local = true;
         }
         // If the slower request has begun an export too, that export expires.
-        download
-            .requests()
-            .filter(|other| *other != id)
-            .for_each(|other| turn.cluster.cancel(other));
-        (download.waiting, download.fallback) = (Waiting::Caller(turn.now), None);
+        for other in download.requests() {
+            if other != id {
+                turn.cluster.cancel(other);
+            }
+        }
+        download.waiting = Waiting::Caller(turn.now);
+        download.fallback = None;
         let (remaining_bytes, blob) = match result.map(|reply| reply.value) {
             Ok(ResponseBody::ExportChunk { export, remaining_bytes, chunk }) => {
                 download.export = Some(export);
@@ -209,11 +212,13 @@ impl Snapshots {
     /// retried.
     pub(super) fn release_abandoned(&mut self, turn: &mut Turn) {
         let mut cancelled = Vec::new();
-        for (key, download) in
-            self.downloads.iter_mut().filter(|(_, download)| download.is_abandoned)
-        {
-            if !download.requests().any(|id| turn.cluster.awaits_response(id)) {
-                download.requests().for_each(|id| turn.cluster.cancel(id));
+        for (key, download) in &mut self.downloads {
+            if download.is_abandoned
+                && !download.requests().any(|id| turn.cluster.awaits_response(id))
+            {
+                for id in download.requests() {
+                    turn.cluster.cancel(id);
+                }
                 download.waiting = Waiting::Caller(turn.now);
                 cancelled.push(*key);
             }
@@ -232,9 +237,7 @@ impl Snapshots {
         }
         let failure = |download: &Download| match download.waiting {
             _ if download.is_abandoned => None,
-            _ if download.head.deadline.is_some_and(|deadline| deadline <= turn.now) => {
-                Some(timeout_status(is_leaderless))
-            }
+            _ if download.head.is_overdue(turn.now) => Some(timeout_status(is_leaderless)),
             Waiting::Caller(since) if since + MAX_STALL <= turn.now => {
                 let message =
                     format!("kvstore: the snapshot was not read for {} s", MAX_STALL.as_secs());
@@ -257,7 +260,9 @@ impl Snapshots {
     /// Ends every call with `status`, without waiting for the nodes.
     pub(super) fn end_all(&mut self, status: &Status, turn: &mut Turn) {
         for (key, download) in std::mem::take(&mut self.downloads) {
-            download.requests().for_each(|id| turn.cluster.cancel(id));
+            for id in download.requests() {
+                turn.cluster.cancel(id);
+            }
             turn.out.finish(key, Err(status.clone()));
         }
     }
@@ -301,7 +306,9 @@ impl Download {
             Self { export: None, waiting: Waiting::Node(_), is_abandoned: false, .. }
         );
         if !turn.cluster.is_leaderless(turn.now) {
-            self.fallback.take().into_iter().for_each(|id| turn.cluster.cancel(id));
+            if let Some(id) = self.fallback.take() {
+                turn.cluster.cancel(id);
+            }
         } else if is_beginning && self.fallback.is_none() && !self.head.requires_leader {
             let body = RequestBody::Export(ExportStep::BeginLocal);
             self.fallback = Some(self.request(CHUNK_TIMEOUT, body, turn));
@@ -321,14 +328,14 @@ impl Download {
     /// Returns the status for a failed request. No other node can continue an export, so the caller
     /// must start again.
     fn failure(&self, error: &Error) -> Status {
-        let Some(ExportId { node, .. }) = self.export.filter(|_| {
-            !matches!(
-                error,
-                Error::Rejected { reason: Rejection::Forbidden, .. }
-                    | Error::Store(StoreError::Auth(_))
-            )
-        }) else {
-            return convert::status(error);
+        let is_denied = matches!(
+            error,
+            Error::Rejected { reason: Rejection::Forbidden, .. }
+                | Error::Store(StoreError::Auth(_))
+        );
+        let node = match self.export {
+            Some(export) if !is_denied => export.node,
+            _ => return convert::status(error),
         };
         let message = format!(
             "kvstore: node {node} stopped sending the snapshot after {} bytes ({error}). Save it \

@@ -84,7 +84,9 @@ impl Succession {
     pub(super) fn on_available(&mut self, dispatcher: &Dispatcher) {
         self.note_others(dispatcher);
         self.concurrent.clone_from(&self.others);
-        (self.checked_at, self.candidate, self.next_advice) = Default::default();
+        self.checked_at = Instant::ZERO;
+        self.candidate = None;
+        self.next_advice = Instant::ZERO;
     }
 
     fn note_others(&mut self, dispatcher: &Dispatcher) {

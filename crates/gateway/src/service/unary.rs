@@ -49,7 +49,7 @@ use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::cost::Cost;
 use super::handler::Handler;
 use super::lane::Lane;
-use super::{DEFAULT_TIMEOUT, ServiceConfig, Turn, convert, timeout_status};
+use super::{DEFAULT_TIMEOUT, ServiceConfig, Tuning, Turn, convert, timeout_status};
 use crate::api::{RangeStreamRequest, Request, RequestOp, Status};
 use crate::call::{CallHead, CallKey, Input};
 use crate::shares::{Limit, Permit, Quota};
@@ -201,8 +201,7 @@ pub(super) struct UnaryCalls {
     call_quota: Quota,
     request_quota: Quota,
     result_quota: Quota,
-    max_txn_ops: usize,
-    max_write_bytes: usize,
+    tuning: Tuning,
     slow_log: SlowLog,
 }
 
@@ -217,8 +216,7 @@ impl UnaryCalls {
             call_quota: limits.quota(Limit::Calls),
             request_quota: limits.quota(Limit::RequestBytes),
             result_quota: limits.quota(Limit::ResultBytes),
-            max_txn_ops: tuning.max_txn_ops,
-            max_write_bytes: tuning.max_write_bytes,
+            tuning: *tuning,
             slow_log: SlowLog::new(tuning.slow_call),
         }
     }
@@ -277,9 +275,9 @@ impl UnaryCalls {
     ) -> Result<(), Status> {
         let cost = Cost::of(&request);
         let key_prefix = KeyPrefix::of(first_key(&request).unwrap_or_default());
-        let handler = Handler::new(request, head.caller, self.max_txn_ops)?;
+        let handler = Handler::new(request, head.caller, self.tuning.max_txn_ops)?;
         if let Handler::Write { operation, .. } = &handler
-            && operation.payload_bytes() > self.max_write_bytes
+            && operation.payload_bytes() > self.tuning.max_write_bytes
         {
             return Err(Status::REQUEST_TOO_LARGE);
         }
@@ -356,15 +354,7 @@ impl UnaryCalls {
             {
                 call.own_class = Some(std::mem::replace(&mut call.class, Class::LargeRead));
             }
-            let deadline = match call.may_fall_back() {
-                // A member serves a stale read immediately, so even a short deadline must leave
-                // time for one.
-                true if cluster.local.is_some() && !call.is_stale => {
-                    now + SERIALIZABLE_ATTEMPT.min(call.deadline.since(now) / 2)
-                }
-                true => call.deadline.min(now + SERIALIZABLE_ATTEMPT),
-                false => call.deadline,
-            };
+            let deadline = call.attempt_deadline(now, cluster);
             let mut requester = call.head.requester();
             requester.needs_root |= matches!(call.handler, Handler::Disarm);
             match cluster.start(now, deadline, requester, call.request(cluster)) {
@@ -408,56 +398,61 @@ impl UnaryCalls {
         match &result {
             Ok(reply) => {
                 turn.cluster.on_success(turn.now, started, reply);
-                let result_bytes = reply.value.payload_bytes();
-                call.result_bytes += result_bytes;
-                let is_large_read = call.handler.assembled_bytes() + result_bytes
-                    > SMALL_RESULT_BYTES as usize
-                    && !call.handler.has_effect();
-                if is_large_read {
-                    call.class = Class::LargeRead;
-                }
-                self.lanes[call.class as usize].on_result(result_bytes);
+                let is_large_read = self.measure_result(&mut call, reply.value.payload_bytes());
                 if is_large_read && !turn.out.has_capacity(key) {
+                    // The result is discarded, and read again once the caller has capacity.
                     return self.put(key, call, Stage::Blocked(turn.now));
                 }
             }
-            Err(Error::Store(StoreError::ResultTooLarge)) if call.class.is_small_read() => {
-                call.class = Class::LargeRead;
-                return self.put(key, call, Stage::Queued);
-            }
-            Err(error)
-                if error.is_transient() && call.may_fall_back() && turn.now < call.deadline =>
-            {
-                call.is_stale = !call.is_stale;
-                return self.put(key, call, Stage::Queued);
-            }
-            Err(_) => {}
-        }
-        let response = call.handler.on_result(turn.now, result, turn.cluster);
-        if !matches!(response, Ok(None)) {
-            self.log_if_slow(turn.now, &call, response.is_ok(), turn.cluster);
-        }
-        match response {
-            Ok(Some(response)) => turn.out.respond(key, response, call.result_permit),
-            // Unlike a page, a further round is no progress, so it does not move the deadline.
-            Ok(None) if let Handler::ChangeMember(change) = &call.handler => {
-                let stage = if change.is_waiting() { Stage::Paused } else { Stage::Queued };
-                self.put(key, call, stage);
-            }
-            Ok(None) => {
-                if let Some(part) = call.handler.take_part() {
-                    turn.out.send(key, part);
-                    // However small this page was, the next one must wait for capacity.
-                    call.class = Class::LargeRead;
+            Err(error) => {
+                if call.prepare_retry(turn.now, error) {
+                    return self.put(key, call, Stage::Queued);
                 }
-                if let Err(status) = self.reserve_result(&mut call, turn) {
-                    return turn.out.finish(key, Err(call.handler.failure(status)));
-                }
-                call.deadline = deadline(&call.head, turn.now);
-                self.put(key, call, Stage::Queued);
             }
+        }
+
+        let Some(outcome) = call.handler.on_result(turn.now, result, turn.cluster).transpose()
+        else {
+            return self.queue_next_request(key, call, turn);
+        };
+        self.log_if_slow(turn.now, &call, outcome.is_ok(), turn.cluster);
+        match outcome {
+            Ok(response) => turn.out.respond(key, response, call.result_permit),
             Err(status) => turn.out.finish(key, Err(status)),
         }
+    }
+
+    /// Records the size of a result for the call and its lane. Returns whether the call is a read
+    /// with a large result, and if so moves it to the lane for those.
+    fn measure_result(&mut self, call: &mut Call, bytes: usize) -> bool {
+        call.result_bytes += bytes;
+        let is_large_read = call.handler.assembled_bytes() + bytes > SMALL_RESULT_BYTES as usize
+            && !call.handler.has_effect();
+        if is_large_read {
+            call.class = Class::LargeRead;
+        }
+        self.lanes[call.class as usize].on_result(bytes);
+        is_large_read
+    }
+
+    /// Continues a call that needs another request, such as the one for its next page.
+    fn queue_next_request(&mut self, key: CallKey, mut call: Box<Call>, turn: &mut Turn) {
+        // A change of the members polls the leader. Unlike a page, a further round is no progress,
+        // so it does not move the deadline.
+        if let Handler::ChangeMember(change) = &call.handler {
+            let stage = if change.is_waiting() { Stage::Paused } else { Stage::Queued };
+            return self.put(key, call, stage);
+        }
+        if let Some(part) = call.handler.take_part() {
+            turn.out.send(key, part);
+            // However small this page was, the next one must wait for capacity.
+            call.class = Class::LargeRead;
+        }
+        if let Err(status) = self.reserve_result(&mut call, turn) {
+            return turn.out.finish(key, Err(call.handler.failure(status)));
+        }
+        call.deadline = deadline(&call.head, turn.now);
+        self.put(key, call, Stage::Queued);
     }
 
     /// Counts the pages that `call` holds towards its caller's share. A write that has been applied
@@ -493,29 +488,16 @@ impl UnaryCalls {
                 && (turn.out.is_reading(*key)
                     || call.handler.is_streamed() && turn.out.is_full(*key))
             {
-                (call.stage, call.deadline) =
-                    (Stage::Blocked(turn.now), deadline(&call.head, turn.now));
+                call.stage = Stage::Blocked(turn.now);
+                call.deadline = deadline(&call.head, turn.now);
             }
         }
         let is_leaderless = turn.cluster.is_leaderless(turn.now);
-        let failure = |call: &Call| match (call.stage, call.head.requires_leader && is_leaderless) {
-            // A caller may take "no leader" to mean that its write was not applied.
-            (Stage::Started(_), true) if call.handler.has_effect() => Some(Status::TIMED_OUT),
-            (_, true) => Some(Status::NO_LEADER),
-            // The driver ends a started request by its deadline, and knows what delayed it.
-            (Stage::Started(_), false) => None,
-            (Stage::Blocked(since), false) if since + BLOCKED_TIMEOUT <= turn.now => {
-                Some(Status::TIMED_OUT)
-            }
-            (Stage::Blocked(_), false) if call.handler.is_streamed() => call
-                .head
-                .deadline
-                .is_some_and(|deadline| deadline <= turn.now)
-                .then_some(Status::TIMED_OUT),
-            (_, false) => (call.deadline <= turn.now).then(|| timeout_status(is_leaderless)),
-        };
-        let failed: Vec<_> =
-            self.calls.iter().filter_map(|(key, call)| Some((*key, failure(call)?))).collect();
+        let failed: Vec<_> = self
+            .calls
+            .iter()
+            .filter_map(|(key, call)| Some((*key, call.expiry(turn.now, is_leaderless)?)))
+            .collect();
         for (key, status) in failed {
             self.fail(key, status, turn);
         }
@@ -526,7 +508,7 @@ impl UnaryCalls {
     pub(super) fn on_member_removed(&mut self, turn: &mut Turn) {
         for key in self.calls.keys().copied().collect::<Vec<_>>() {
             if let Handler::ChangeMember(change) = &self.calls[&key].handler
-                && change.is_removing(turn.cluster.member())
+                && change.is_removing(turn.cluster.member)
             {
                 let response = change.response(turn.cluster.header(turn.cluster.revision()));
                 let call = self.take(key);
@@ -569,8 +551,8 @@ impl UnaryCalls {
     }
 
     /// Logs a call that has ended, if it was slow. The nodes know where its time went, but only the
-    /// gateway knows its caller. The line also names any slow member, which the call's status
-    /// cannot: etcd's clients compare that text.
+    /// gateway knows its caller. The line also names any slow member. The call's status cannot do
+    /// that, because etcd's clients recognise an error by its exact text.
     fn log_if_slow(&mut self, now: Instant, call: &Call, is_ok: bool, cluster: &Cluster) {
         let Call { head, key_prefix, arrived_at, started_at, request_bytes, result_bytes, .. } =
             call;
@@ -595,9 +577,8 @@ impl UnaryCalls {
     /// Keeps the request `id` in its lane until [`release_abandoned`](Self::release_abandoned)
     /// finds it finished.
     fn abandon(&mut self, id: RequestId, call: &Call) {
+        let Call { class, request_bytes, .. } = *call;
         let caller = call.head.caller;
-        let class = call.class;
-        let request_bytes = call.request_bytes;
         self.lanes[class as usize].add_started(caller, request_bytes);
         self.abandoned.push(Abandoned { id, caller, class, request_bytes });
     }
@@ -643,6 +624,52 @@ impl Call {
     fn request(&self, cluster: &Cluster) -> NodeRequest {
         let request = self.handler.request(self.is_stale, cluster.local.is_some());
         if self.class.is_small_read() { request.limited_to(SMALL_RESULT_BYTES) } else { request }
+    }
+
+    /// Returns the deadline for a request that starts at `now`.
+    fn attempt_deadline(&self, now: Instant, cluster: &Cluster) -> Instant {
+        if !self.may_fall_back() {
+            self.deadline
+        } else if cluster.local.is_some() && !self.is_stale {
+            // A member serves a stale read immediately, so even a short deadline must leave time
+            // for one.
+            now + SERIALIZABLE_ATTEMPT.min(self.deadline.since(now) / 2)
+        } else {
+            self.deadline.min(now + SERIALIZABLE_ATTEMPT)
+        }
+    }
+
+    /// Changes the call so that its next request can avoid `error`. Returns `false` if no change
+    /// would help.
+    fn prepare_retry(&mut self, now: Instant, error: &Error) -> bool {
+        if matches!(error, Error::Store(StoreError::ResultTooLarge)) && self.class.is_small_read() {
+            self.class = Class::LargeRead;
+            true
+        } else if error.is_transient() && self.may_fall_back() && now < self.deadline {
+            self.is_stale = !self.is_stale;
+            true
+        } else {
+            false
+        }
+    }
+
+    /// Returns the error with which the call must end at `now`, or `None` if it may keep waiting.
+    fn expiry(&self, now: Instant, is_leaderless: bool) -> Option<Status> {
+        let lacks_leader = self.head.requires_leader && is_leaderless;
+        match self.stage {
+            // A caller may take "no leader" to mean that its write was not applied.
+            Stage::Started(_) if lacks_leader && self.handler.has_effect() => {
+                Some(Status::TIMED_OUT)
+            }
+            _ if lacks_leader => Some(Status::NO_LEADER),
+            // The driver ends a started request by its deadline, and knows what delayed it.
+            Stage::Started(_) => None,
+            Stage::Blocked(since) if since + BLOCKED_TIMEOUT <= now => Some(Status::TIMED_OUT),
+            Stage::Blocked(_) if self.handler.is_streamed() => {
+                self.head.is_overdue(now).then_some(Status::TIMED_OUT)
+            }
+            _ => (self.deadline <= now).then(|| timeout_status(is_leaderless)),
+        }
     }
 
     /// Returns whether the call alternates between linearizable and stale requests until one

@@ -249,7 +249,9 @@ fn write_block(first: FrameHead, mut fields: &[u8], output: &mut BytesMut) {
         if rest.is_empty() {
             return;
         }
-        (kind, flags, fields) = (CONTINUATION, 0, rest);
+        kind = CONTINUATION;
+        flags = 0;
+        fields = rest;
     }
 }
 
@@ -274,7 +276,8 @@ fn read_integer(bytes: &mut &[u8], mask: u8) -> Option<u32> {
 fn write_integer(tag: u8, mask: u8, value: u32, output: &mut Vec<u8>) {
     output.push(tag | value.min(mask.into()) as u8);
     if let Some(rest) = value.checked_sub(mask.into()) {
-        prost::encoding::encode_varint(rest.into(), output); // Protobuf has the same variable-length encoding.
+        // Protobuf has the same variable-length encoding.
+        prost::encoding::encode_varint(rest.into(), output);
     }
 }
 

@@ -117,7 +117,8 @@ impl Call {
     pub(super) fn take_message(&mut self, length: usize) -> Bytes {
         self.request_deadline = None;
         if !self.method.is_streaming() {
-            (self.body, self.is_delivered) = (None, true);
+            self.body = None;
+            self.is_delivered = true;
             return std::mem::take(&mut self.inbox).freeze().slice(PREFIX_BYTES..length);
         }
         // A watch keeps its key for a long time, and a slice would keep the whole inbox allocated.

@@ -107,10 +107,10 @@ impl Calls {
             if !is_alive {
                 self.count_reset(now);
                 self.remove(number, Some(CANCELLED));
-                match is_announced {
-                    true => return Some((number, Input::Cancelled)),
-                    false => continue,
+                if is_announced {
+                    return Some((number, Input::Cancelled));
                 }
+                continue;
             }
             let input = match call.head.take() {
                 Some(head) => Ok(Some(Input::Opened(head))),
@@ -181,9 +181,10 @@ impl Calls {
 
     /// Returns the index of the first call in `stalled` that need not wait any longer.
     fn next_to_resume(&self) -> Option<usize> {
-        let mut stalled =
-            self.stalled.iter().take_while(|_| self.signal.unsent() < CONNECTION_UNSENT_BYTES);
-        stalled.position(|number| self.is_below_unsent_limit(*number))
+        if self.signal.unsent() >= CONNECTION_UNSENT_BYTES {
+            return None;
+        }
+        self.stalled.iter().position(|number| self.is_below_unsent_limit(*number))
     }
 
     fn call(&mut self, number: u64) -> &mut Call {
@@ -198,7 +199,9 @@ impl Calls {
         let limit = self.shared.request_limit;
         let call = self.call(number);
         let length = wire::message_length(call.method, &call.inbox, limit)?;
-        if let Some(length) = length.filter(|length| *length <= call.inbox.len()) {
+        if let Some(length) = length
+            && length <= call.inbox.len()
+        {
             call.request_deadline = None;
             if !may_start {
                 self.uploads.remove(&number);
@@ -221,8 +224,9 @@ impl Calls {
             }
             return wire::decode(method, message).map(|request| Some(Input::Request(request)));
         }
-        if let Some(length) =
-            length.filter(|length| *length > SMALL_MESSAGE_BYTES && call.upload_bytes == 0)
+        if let Some(length) = length
+            && length > SMALL_MESSAGE_BYTES
+            && call.upload_bytes == 0
         {
             if !may_upload && call.is_receiving() {
                 call.request_deadline = None; // The delay is not the caller's fault.
@@ -323,7 +327,8 @@ impl Calls {
         else {
             return;
         };
-        (call.is_paused, call.request_deadline) = (is_paused, None);
+        call.is_paused = is_paused;
+        call.request_deadline = None;
         if !is_paused {
             self.ready.push_back(number);
         }
@@ -428,11 +433,13 @@ impl Calls {
 
     /// Counts all calls as cancelled, and returns those that were reported to the service.
     pub(super) fn abort(self) -> Vec<u64> {
-        self.open.values().for_each(|call| self.shared.metrics.end(call.timer, Some(CANCELLED)));
-        self.open
-            .iter()
-            .filter(|(_, call)| call.head.is_none())
-            .map(|(number, _)| *number)
-            .collect()
+        let mut reported = Vec::new();
+        for (number, call) in &self.open {
+            self.shared.metrics.end(call.timer, Some(CANCELLED));
+            if call.head.is_none() {
+                reported.push(*number);
+            }
+        }
+        reported
     }
 }

@@ -178,7 +178,8 @@ impl Protocol for GrpcProtocol {
             .apply(bytes, &mut self.buffers.borrow_mut().input, |ping| self.ping.hold(now, ping));
         self.drive(now);
         if let Err((reason, description)) = result {
-            (self.filter, self.rejection) = (None, Some(format!("invalid HTTP/2: {description}")));
+            self.filter = None;
+            self.rejection = Some(format!("invalid HTTP/2: {description}"));
             self.close(reason);
         }
         // The connection may have been accepted before the shutdown, but have sent its preface

@@ -119,7 +119,8 @@ fn read_timeout(value: &[u8]) -> Option<Duration> {
 pub(super) fn response_head(status: StatusCode, mut headers: HeaderMap) -> http::Response<()> {
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     let mut response = http::Response::new(());
-    (*response.status_mut(), *response.headers_mut()) = (status, headers);
+    *response.status_mut() = status;
+    *response.headers_mut() = headers;
     response
 }
 

@@ -230,32 +230,35 @@ impl JsonProtocol {
             return Ok(None);
         }
         // Public methods are exempt, so that a caller without credentials cannot occupy the slots.
-        if let (Some(max), None, &Target::Call(method)) =
-            (self.shared.max_streams, &exchange.slot, &exchange.target)
+        if let Some(max) = self.shared.max_streams
+            && exchange.slot.is_none()
+            && let Target::Call(method) = exchange.target
             && !method.is_public()
         {
             if Rc::strong_count(&self.shared.json_slots) > max as usize {
                 self.deadline = now + SLOT_RETRY_INTERVAL;
                 return Ok(None);
             }
-            (exchange.slot, self.deadline) =
-                (Some(Rc::clone(&self.shared.json_slots)), Instant::MAX);
+            exchange.slot = Some(Rc::clone(&self.shared.json_slots));
+            self.deadline = Instant::MAX;
         }
         if let Target::Call(method) = exchange.target
             && method.is_streaming()
         {
             let number = exchange.number;
             let input = exchange.next_stream_input(method, &mut self.input)?;
-            match input.is_some() || exchange.splitter.content.is_empty() {
-                true => self.deadline = Instant::MAX,
-                false => self.await_rest(now)?,
+            if input.is_some() || exchange.splitter.content.is_empty() {
+                self.deadline = Instant::MAX;
+            } else {
+                self.await_rest(now)?;
             }
             return Ok(input.map(|input| Event::Call(number, input)));
         }
         if !exchange.read_whole_body(&mut self.input, self.shared.request_limit)? {
             return self.await_rest(now).map(|()| None);
         }
-        (exchange.is_delivered, self.deadline) = (true, Instant::MAX);
+        exchange.is_delivered = true;
+        self.deadline = Instant::MAX;
         match exchange.target {
             Target::Call(method) => {
                 Ok(Some(Event::Call(exchange.number, exchange.unary_input(method)?)))
@@ -492,21 +495,19 @@ impl Protocol for JsonProtocol {
 
     fn send(&mut self, call: u64, mut response: Response) {
         let Some(exchange) = &mut self.exchange else { return };
-        match exchange.method_of(call).map(Method::is_streaming) {
-            Some(true) => {
-                response::stream_message(&mut exchange.responder, &response, &mut self.output)
-            }
-            Some(false) => match Pieces::take(&mut response, Encoding::Json) {
-                Some(pieces) => exchange.pieces = Some(Box::new(pieces)),
-                None => exchange.reply = Some(response::success(&response)),
-            },
-            None => {}
+        let Some(method) = exchange.method_of(call) else { return };
+        if method.is_streaming() {
+            response::stream_message(&mut exchange.responder, &response, &mut self.output);
+        } else if let Some(pieces) = Pieces::take(&mut response, Encoding::Json) {
+            exchange.pieces = Some(Box::new(pieces));
+        } else {
+            exchange.reply = Some(response::success(&response));
         }
     }
 
     fn send_shared(&mut self, call: u64, responses: Vec<SharedResponse>) {
-        if let Some(exchange) =
-            self.exchange.as_mut().filter(|exchange| exchange.method_of(call).is_some())
+        if let Some(exchange) = &mut self.exchange
+            && exchange.method_of(call).is_some()
         {
             let pieces = self.revision.get_or_insert_default();
             pieces.tail().append(&mut self.output);

@@ -53,7 +53,8 @@ impl Splitter {
             return Ok(None);
         }
         let object = self.content.split_to(self.scanned);
-        (self.scanned, self.elements) = (0, 0);
+        self.scanned = 0;
+        self.elements = 0;
         decode(method, &object).map(Some)
     }
 
@@ -67,7 +68,10 @@ impl Splitter {
                 b'"' => self.is_in_string = !self.is_in_string,
                 _ if self.is_in_string => self.is_escaped = *byte == b'\\',
                 b',' => self.elements += 1,
-                b'{' | b'[' => (self.depth, self.elements) = (self.depth + 1, self.elements + 1),
+                b'{' | b'[' => {
+                    self.depth += 1;
+                    self.elements += 1;
+                }
                 b'}' | b']' => {
                     self.depth -= 1;
                     if self.depth == 0 {
@@ -84,7 +88,7 @@ impl Splitter {
 /// Decodes one JSON object.
 pub(super) fn decode(method: Method, object: &[u8]) -> Result<Request, Status> {
     // The error can quote a string from the request, which may be megabytes long.
-    let invalid =
-        |error: String| Status::new(Code::INVALID_ARGUMENT, routes::shorten(&error).to_owned());
-    method.decode_json(object).map_err(|error| invalid(error.to_string()))
+    method.decode_json(object).map_err(|error| {
+        Status::new(Code::INVALID_ARGUMENT, routes::shorten(&error.to_string()).to_owned())
+    })
 }

@@ -261,34 +261,7 @@ impl Change {
             }
             (Action::Remove, None) if self.effect != Effect::None => Step::Finish,
             (_, None) => return Err(Status::MEMBER_NOT_FOUND),
-            (Action::Remove, Some(record)) if is_leaving(record) => {
-                self.effect = Effect::Committed;
-                Step::Wait
-            }
-            // The leader could not complete the removal, and has cancelled it.
-            (Action::Remove, Some(_)) if self.effect == Effect::Committed => {
-                return Err(Status::UNHEALTHY);
-            }
-            // This removal could unblock another one, whose caller has given up. The leader soon
-            // completes or cancels that.
-            (Action::Remove, Some(_)) if roster.configuration.records().iter().any(is_leaving) => {
-                Step::Wait
-            }
-            // A new leader at first counts a frozen voter as responsive, so a retry needs proof
-            // that the voter is back.
-            (Action::Remove, Some(_))
-                if let Some(at) = self.rejected_at
-                    && !has_majority_without(id, roster) =>
-            {
-                return if now.since(at) < CATCH_UP_TIMEOUT {
-                    Ok(Step::Wait)
-                } else {
-                    Err(Status::UNHEALTHY)
-                };
-            }
-            (Action::Remove, Some(_)) => {
-                Step::Propose(MemberChange::Remove { ids: vec![id], force: true })
-            }
+            (Action::Remove, Some(record)) => self.removal_step(now, record, roster)?,
             (Action::Promote, Some(record)) => {
                 self.promotion_step(record, roster, now.since(began_at))?
             }
@@ -312,6 +285,33 @@ impl Change {
                 }
             }
         })
+    }
+
+    fn removal_step(
+        &mut self,
+        now: Instant,
+        record: &MemberRecord,
+        roster: &Roster,
+    ) -> Result<Step, Status> {
+        if is_leaving(record) {
+            self.effect = Effect::Committed;
+            Ok(Step::Wait)
+        } else if self.effect == Effect::Committed {
+            // The leader could not complete the removal, and has cancelled it.
+            Err(Status::UNHEALTHY)
+        } else if roster.configuration.records().iter().any(is_leaving) {
+            // This removal could unblock another one, whose caller has given up. The leader soon
+            // completes or cancels the other removal.
+            Ok(Step::Wait)
+        } else if let Some(at) = self.rejected_at
+            && !has_majority_without(self.id, roster)
+        {
+            // A new leader at first counts a frozen voter as responsive, so a retry needs proof
+            // that the voter is back.
+            if now.since(at) < CATCH_UP_TIMEOUT { Ok(Step::Wait) } else { Err(Status::UNHEALTHY) }
+        } else {
+            Ok(Step::Propose(MemberChange::Remove { ids: vec![self.id], force: true }))
+        }
     }
 
     fn promotion_step(

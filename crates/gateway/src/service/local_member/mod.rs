@@ -2,7 +2,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | this one | the members' names and URLs, and the calls that only read them |
+//! | this one | the members' names and URLs |
 //! | `change` | adds, promotes, updates and removes members, without I/O |
 //! | `publication` | stores the local member's name and client URLs after each start |
 
@@ -12,16 +12,13 @@ mod publication;
 mod tests;
 
 use bytes::Bytes;
-use kvstore_client::{LogIndex, NodeId};
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
 use kvstore_protocol::client::Roster;
 use prost::Message;
 
 pub(super) use self::change::Change;
 pub(super) use self::publication::Publication;
-use super::cluster::Cluster;
-use super::members;
-use crate::api::{Member, Status, StatusResponse};
+use crate::api::Member;
 use crate::url::Url;
 
 /// The limit on the encoded peer URLs of one member, in bytes. The rest of the metadata is for its
@@ -103,35 +100,6 @@ impl LocalMember {
         };
         roster.configuration.records().iter().map(member).collect()
     }
-}
-
-/// Returns the status of the local member, whose node has reported `roster` and its `applied`
-/// index.
-pub(super) fn status_response(
-    cluster: &Cluster,
-    roster: &Roster,
-    applied: LogIndex,
-) -> StatusResponse {
-    StatusResponse {
-        // Operators compare this index to find the most complete member, which may have restarted
-        // without a leader.
-        raft_index: roster.last_index.0,
-        is_learner: role(roster, cluster.member()) == Some(MemberRole::Reader),
-        ..members::status_response(cluster, roster.leader, applied)
-    }
-}
-
-/// Checks that the member `local` can transfer leadership to the member `to`.
-pub(super) fn check_transfer(roster: &Roster, local: NodeId, to: NodeId) -> Result<(), Status> {
-    match role(roster, to) {
-        _ if roster.leader != Some(local) => Err(Status::NOT_LEADER),
-        Some(MemberRole::Voter) => Ok(()),
-        _ => Err(Status::BAD_LEADER_TRANSFEREE),
-    }
-}
-
-fn role(roster: &Roster, id: NodeId) -> Option<MemberRole> {
-    roster.configuration.record(id).map(|record| record.role)
 }
 
 /// Returns the canonical `HOST:PORT` of a peer URL, or `None` if the URL is invalid.

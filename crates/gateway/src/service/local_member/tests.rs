@@ -1,7 +1,7 @@
 //! Tests the interleavings of a change that real processes produce only by chance.
 
 use kvstore_client::nonblocking::{Instant, RequestBody, ResponseBody};
-use kvstore_client::{Error, Rejection, Term};
+use kvstore_client::{Error, LogIndex, NodeId, Rejection, Term};
 use kvstore_core::types::{ClusterId, Incarnation};
 use kvstore_core::wire::cluster_version::MEMBER_METADATA;
 use kvstore_core::wire::entry::{Configuration, Goal};
@@ -9,6 +9,7 @@ use kvstore_protocol::client::{MemberChange, SeenMembers};
 
 use super::change::CATCH_UP_TIMEOUT;
 use super::*;
+use crate::api::Status;
 
 fn urls(id: u64) -> Vec<String> {
     vec![format!("http://db{id}:2380")]

@@ -181,9 +181,10 @@ impl Locks {
                 head.common_name = Some(ROOT.into());
             }
             if call.permit.is_some() {
-                // `expire` applies these to the whole call. A write must not end with an unknown
-                // outcome for them.
-                (head.deadline, head.requires_leader) = (Some(Instant::MAX), false);
+                // `expire` checks the deadline and the leader for the whole call. If a step did so
+                // too, it could end a write whose outcome the recipe must know to leave the queue.
+                head.deadline = Some(Instant::MAX);
+                head.requires_leader = false;
             }
             self.pass_to_step(key, Input::Opened(head), unary, watches, turn);
             for request in requests {
@@ -193,8 +194,12 @@ impl Locks {
         has_changes
     }
 
-    /// Passes an input to the running step of a call, if it has one. The watches ignore an unknown
-    /// call.
+    /// Passes an input to the current step of the call `key`, and the step's output to its recipe.
+    ///
+    /// A step is either a unary call or a watch stream. [`Input::Opened`] begins a step, and its
+    /// method says which of the two it is. A later input goes to the unary calls if they have the
+    /// key, and otherwise to the watches. That is also correct if no step is running, because the
+    /// watches ignore a key that they do not know.
     fn pass_to_step(
         &mut self,
         key: CallKey,
@@ -207,25 +212,31 @@ impl Locks {
             Input::Opened(head) => head.method != Method::Watch,
             _ => unary.contains(key),
         };
-        self.intercept(turn, |turn| match is_unary {
-            true => unary.on_input(key, input, turn),
-            false => watches.on_input(key, input, turn),
+        self.intercept(turn, |turn| {
+            if is_unary {
+                unary.on_input(key, input, turn);
+            } else {
+                watches.on_input(key, input, turn);
+            }
         });
     }
 
     /// Ends the waiters whose deadline has passed or that require a missing leader, and schedules
     /// the retries.
     pub(super) fn expire(&mut self, unary: &UnaryCalls, turn: &mut Turn) {
-        let due = self
-            .calls
-            .iter()
-            .filter(|(_, call)| call.starts_at.is_some_and(|start| start <= turn.now));
-        self.changed.extend(due.map(|(key, _)| *key));
+        for (key, call) in &self.calls {
+            if call.starts_at.is_some_and(|start| start <= turn.now) {
+                self.changed.insert(*key);
+            }
+        }
         let now = turn.now;
         let is_leaderless = turn.cluster.is_leaderless(now);
-        self.end_waiters(unary, turn, |head| match head.requires_leader && is_leaderless {
-            true => Some(Status::NO_LEADER),
-            false => overdue(head, now),
+        self.end_waiters(unary, turn, |head| {
+            if head.requires_leader && is_leaderless {
+                Some(Status::NO_LEADER)
+            } else {
+                overdue(head, now)
+            }
         });
     }
 
@@ -239,7 +250,9 @@ impl Locks {
     /// Ends every call with `status`, and leaves the keys as they are.
     pub(super) fn end_all(&mut self, status: &Status, turn: &mut Turn) {
         for key in self.opened.keys().chain(self.calls.keys()).copied().collect::<Vec<_>>() {
-            self.calls.entry(key).and_modify(|call| call.recipe.stop());
+            if let Some(call) = self.calls.get_mut(&key) {
+                call.recipe.stop();
+            }
             self.end(turn.now, key, Err(status.clone()), false, turn.out);
         }
     }
@@ -298,8 +311,7 @@ impl Locks {
 /// Returns the error of a call whose deadline has passed. It is not `Unavailable`, because the
 /// cluster is not at fault.
 fn overdue(head: &CallHead, now: Instant) -> Option<Status> {
-    let is_overdue = head.deadline.is_some_and(|deadline| deadline <= now);
-    is_overdue.then(|| Status::new(Code::DEADLINE_EXCEEDED, "context deadline exceeded"))
+    head.is_overdue(now).then(|| Status::new(Code::DEADLINE_EXCEEDED, "context deadline exceeded"))
 }
 
 /// Passes the output of each step to its recipe, and that of all other calls to their callers.
@@ -321,8 +333,9 @@ impl Intercept<'_> {
         // `expire` runs only periodically, and a caller that has given up must not be granted the
         // lock.
         let call = &locks.calls[&key];
-        if let Some(status) =
-            overdue(&call.head, *now).filter(|_| call.permit.is_some() && !call.has_ended)
+        if call.permit.is_some()
+            && !call.has_ended
+            && let Some(status) = overdue(&call.head, *now)
         {
             locks.end(*now, key, Err(status), true, *out);
         }
@@ -350,32 +363,37 @@ impl Intercept<'_> {
 
 impl Output for Intercept<'_> {
     fn send(&mut self, key: CallKey, response: Response) {
-        match self.locks.calls.contains_key(&key) {
-            true => self.deliver(key, |recipe, send| recipe.on_response(response, send)),
-            false => self.out.send(key, response),
+        if self.locks.calls.contains_key(&key) {
+            self.deliver(key, |recipe, send| recipe.on_response(response, send));
+        } else {
+            self.out.send(key, response);
         }
     }
 
     fn send_shared(&mut self, key: CallKey, responses: Vec<SharedResponse>) {
-        match self.locks.calls.contains_key(&key) {
-            true => responses.into_iter().for_each(|response| self.send(key, response.into())),
-            false => self.out.send_shared(key, responses),
+        if self.locks.calls.contains_key(&key) {
+            for response in responses {
+                self.send(key, response.into());
+            }
+        } else {
+            self.out.send_shared(key, responses);
         }
     }
 
     fn respond(&mut self, key: CallKey, response: Response, permit: Permit) {
-        match self.locks.calls.contains_key(&key) {
-            true => self.send(key, response),
-            false => self.out.respond(key, response, permit),
+        if self.locks.calls.contains_key(&key) {
+            self.send(key, response);
+        } else {
+            self.out.respond(key, response, permit);
         }
     }
 
     fn finish(&mut self, key: CallKey, result: Result<(), Status>) {
-        match (self.locks.calls.contains_key(&key), result) {
-            // A step succeeds only after the response that has ended it.
-            (true, Ok(())) => {}
-            (true, Err(status)) => self.deliver(key, |recipe, _| recipe.on_error(status)),
-            (false, result) => self.out.finish(key, result),
+        // A step's success needs no handling, because the recipe has already seen its response.
+        if !self.locks.calls.contains_key(&key) {
+            self.out.finish(key, result);
+        } else if let Err(status) = result {
+            self.deliver(key, |recipe, _| recipe.on_error(status));
         }
     }
 

@@ -281,15 +281,11 @@ impl Recipe {
                 return self.on_position(result, send);
             }
             (Step::ReadPastPosition { .. }, Response::Range(older)) => {
-                return if older.kvs.is_empty() {
-                    fail(self.expired())
-                } else {
-                    self.go_to(Step::Join)
-                };
+                return if older.kvs.is_empty() { self.expired() } else { self.go_to(Step::Join) };
             }
             (Step::Leave, Response::Txn(_)) => return self.go_to(Step::Done),
             (Step::FindDeletion, Response::Watch(watch)) if watch.canceled => {
-                return fail(self.expired());
+                return self.expired();
             }
             // The history was compacted, or the caller has no share of the watches left. Reading
             // works in any case.
@@ -298,9 +294,7 @@ impl Recipe {
                 let mut events = watch.events.into_iter();
                 let next =
                     events.find_map(|event| self.on_event(watch.header.clone(), event, send));
-                return next.map_or(Next::Continue, |step| {
-                    step.map_or_else(fail, |step| self.go_to(step))
-                });
+                return next.unwrap_or(Next::Continue);
             }
             (Step::ReadLeader, Response::Range(mut range)) if self.method == Method::Observe => {
                 let after = revision(&range.header);
@@ -345,8 +339,10 @@ impl Recipe {
         let found = range.kvs.first();
         if is_join {
             self.written = after;
-            self.token =
-                found.filter(|_| !result.succeeded).map_or(after, |own| own.create_revision);
+            self.token = match found {
+                Some(existing) if !result.succeeded => existing.create_revision,
+                _ => after,
+            };
             if self.is_abandoned {
                 return self.go_to(Step::Leave);
             } else if !result.succeeded {
@@ -370,34 +366,33 @@ impl Recipe {
         Next::End(Ok(()))
     }
 
-    /// Handles an event of the current step's watches. Returns the next step, or `None` if this one
-    /// continues.
+    /// Handles an event of the current step's watches. Returns `None` if that step continues.
     fn on_event(
         &mut self,
         header: Option<ResponseHeader>,
         event: Event,
         send: &mut dyn FnMut(Response),
-    ) -> Option<Result<Step, Status>> {
+    ) -> Option<Next> {
         let pair = event.kv?;
         let is_put = event.r#type == EventType::Put as i32;
         let after = pair.mod_revision;
         match self.step {
-            Step::Wait { .. } if pair.key != self.key => Some(Ok(Step::ReadPosition)),
+            Step::Wait { .. } if pair.key != self.key => Some(self.go_to(Step::ReadPosition)),
             Step::Wait { .. } | Step::FindDeletion => {
                 let was_shared =
                     event.prev_kv.is_some_and(|last| last.mod_revision != self.written);
                 Some(if was_shared {
-                    Ok(Step::ReadPastPosition { deleted: after })
+                    self.go_to(Step::ReadPastPosition { deleted: after })
                 } else {
-                    Err(self.expired())
+                    self.expired()
                 })
             }
             _ if is_put => {
                 self.report(at_revision(header, after), pair, send);
                 matches!(self.step, Step::AwaitLeader { .. })
-                    .then_some(Ok(Step::FollowLeader { after }))
+                    .then(|| self.go_to(Step::FollowLeader { after }))
             }
-            _ => Some(Ok(Step::ReadLeader)),
+            _ => Some(self.go_to(Step::ReadLeader)),
         }
     }
 
@@ -409,7 +404,8 @@ impl Recipe {
         send: &mut dyn FnMut(Response),
     ) {
         if (&leader.key, leader.mod_revision) != (&self.key, self.written) {
-            (self.key, self.written) = (detached(&leader.key), leader.mod_revision);
+            self.key = detached(&leader.key);
+            self.written = leader.mod_revision;
             send(LeaderResponse { header, kv: Some(leader) }.into());
         }
     }
@@ -432,7 +428,7 @@ impl Recipe {
             Code::UNAVAILABLE if self.step == Step::Join && !self.is_abandoned => {
                 return self.retry();
             }
-            _ if matches!(self.step, Step::ReadPastPosition { .. }) => return fail(self.expired()),
+            _ if matches!(self.step, Step::ReadPastPosition { .. }) => return self.expired(),
             Code::UNAVAILABLE if self.method == Method::Observe => return self.retry(),
             // The key would otherwise acquire the lock for a caller that knows nothing of it.
             _ if self.step == Step::Leave && status.is_denial() && !self.leaves_as_root => {
@@ -463,7 +459,8 @@ impl Recipe {
     /// `is_sent` says whether the current step may have reached a node. Returns whether that step
     /// must continue.
     pub(super) fn abandon(&mut self, is_sent: bool) -> bool {
-        (self.is_abandoned, self.value) = (true, Bytes::new());
+        self.is_abandoned = true;
+        self.value = Bytes::new();
         self.step = match self.step {
             // Only its result tells what to delete, and a delete that was sent now could overtake
             // it.
@@ -494,14 +491,14 @@ impl Recipe {
         Next::Step
     }
 
-    /// Ends the steps of a waiter whose key has been deleted, and returns its error.
-    fn expired(&mut self) -> Status {
+    /// Fails a waiter whose key has been deleted. It has no queue left to leave.
+    fn expired(&mut self) -> Next {
         self.step = Step::Done;
-        error(if self.method == Method::Lock {
+        fail(error(if self.method == Method::Lock {
             "mutex: session is expired"
         } else {
             "election: session is expired"
-        })
+        }))
     }
 }
 

@@ -72,7 +72,8 @@ pub(super) fn shared_responses(
         if size.begins_next(&event) {
             let mut fragment = events.clone();
             let index = rest.indexes.start - 1;
-            (fragment.indexes.end, events.indexes.start) = (index, index);
+            fragment.indexes.end = index;
+            events.indexes.start = index;
             responses.push(SharedResponse { head: head(true), events: fragment });
         }
     }

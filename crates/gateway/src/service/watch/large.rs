@@ -24,7 +24,7 @@ use crate::shares::Holdings;
 /// A revision is large once one watch has received this many bytes of it.
 const LARGE_BYTES: u64 = 4 << 20;
 /// Every incomplete revision counts as large once all watches together have received this many
-/// bytes of such.
+/// bytes of incomplete revisions.
 const LARGE_TOTAL_BYTES: u64 = 32 << 20;
 /// How long a copy is kept after its last response has been sent, for watches that are slightly
 /// behind.
@@ -109,7 +109,9 @@ impl LargeRevisions {
                 || fetched.events.is_ok() && fetched.scope.covers(&scope)
         };
         if let Some(fetched) = self.fetched.iter_mut().find(has_scope) {
-            fetched.unused_since.take_if(|_| fetched.events.is_ok());
+            if fetched.events.is_ok() {
+                fetched.unused_since = None;
+            }
             return Some(fetched.events.clone());
         }
         if self.fetch.is_none() && self.holdings.allowance(head.caller, self.max_bytes) > 0 {
@@ -303,7 +305,9 @@ mod tests {
         large.enqueue(CALLS[0]);
         assert!(large.has_ready() && is_kept(&mut large, 7_000));
         large.remove(CALLS[0]);
-        CALLS.into_iter().for_each(|call| large.block(call));
+        for call in CALLS {
+            large.block(call);
+        }
         large.remove(CALLS[0]);
         assert!(!large.has_ready() && !is_kept(&mut large, 7_000));
         assert_eq!([large.next_ready(), large.next_ready()], [Some(CALLS[1]), None]);

@@ -209,7 +209,9 @@ impl Watches {
         if self.next_notify <= now {
             self.next_notify = now + self.notify_interval;
             let context = &mut self.shared.context(turn);
-            self.streams.values_mut().for_each(|stream| stream.notify_idle_watches(context));
+            for stream in self.streams.values_mut() {
+                stream.notify_idle_watches(context);
+            }
         }
         // This needs no timer, because the nodes' notices cause a turn every 100 ms.
         if self.next_refresh <= now && self.refresh_idle_watches(turn) {
@@ -256,9 +258,8 @@ impl Watches {
             return false;
         }
         let context = &mut self.shared.context(turn);
-        let lowest =
+        self.shared.lowest_resume =
             self.streams.values_mut().filter_map(|stream| stream.refresh(horizon, context)).min();
-        self.shared.lowest_resume = lowest;
         true
     }
 

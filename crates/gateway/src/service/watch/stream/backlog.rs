@@ -96,7 +96,9 @@ impl Stream {
                 continue;
             }
             if changes.revision == *compacted {
-                changes.events.iter_mut().for_each(|event| event.previous = None);
+                for event in &mut changes.events {
+                    event.previous = None;
+                }
             }
             if !batch.has_capacity_for(&changes) {
                 self.send_batch(id, std::mem::take(&mut batch), context);
@@ -113,7 +115,8 @@ impl Stream {
         let Some(revision) = batch.last else { return };
         self.is_reading = true;
         let watch = self.watch_mut(id);
-        (watch.is_idle, watch.resumes_at) = (false, revision.next());
+        watch.is_idle = false;
+        watch.resumes_at = revision.next();
         for response in batch.into_responses(id, watch.selection.may_fragment) {
             context.send(self.call, revision, response);
         }

@@ -94,7 +94,9 @@ impl Stream {
     }
 
     pub(super) fn on_request(&mut self, request: WatchRequest) {
-        self.requests.queued.extend(Command::new(request));
+        if let Some(command) = Command::new(request) {
+            self.requests.queued.push_back(command);
+        }
     }
 
     /// Handles the driver's report that the watch with this id, or a probe, has something new.
@@ -190,13 +192,19 @@ impl Stream {
 
     /// Releases all that the stream holds in the driver and in the totals.
     pub(super) fn close(self, context: &mut Context) {
-        self.requests.creating.iter().for_each(|create| close_source(create.source, context));
+        for create in &self.requests.creating {
+            close_source(create.source, context);
+        }
         match self.progress {
             Progress::Idle => {}
             Progress::Probing(probe) => close_source(probe, context),
-            Progress::Barrier { .. } => _ = context.shared.awaiting_progress.remove(&self.call),
+            Progress::Barrier { .. } => {
+                context.shared.awaiting_progress.remove(&self.call);
+            }
         }
-        self.watches.values().for_each(|watch| watch.source.close(context));
+        for watch in self.watches.values() {
+            watch.source.close(context);
+        }
         if self.suspended.is_queued {
             context.shared.large.remove(self.call);
         }

@@ -131,11 +131,8 @@ impl Stream {
 
     /// Advances the oldest create request. Returns whether it has been responded to.
     pub(super) fn continue_create(&mut self, context: &mut Context) -> bool {
-        let Some(Create { id, selection, permits, source, current }) =
-            self.requests.creating.pop_front()
-        else {
-            return false;
-        };
+        let Some(mut create) = self.requests.creating.pop_front() else { return false };
+        let Create { id, source, current, ref selection, .. } = create;
         let status = context.cluster.driver.dispatcher.watch_status(source);
         let revision = match (current, status.revision, status.error) {
             // If the start is compacted, `forward_changes` says so in a second response, as etcd
@@ -143,9 +140,9 @@ impl Stream {
             (Some(current), _, error) if status.is_created || error.is_some() => current,
             (None, Some(current), _) if (Revision(1)..=current).contains(&selection.start) => {
                 close_source(source, context);
-                let source = self.open_watch(id, &selection, selection.start, context);
-                let reopened = Create { id, selection, permits, source, current: Some(current) };
-                self.requests.creating.push_front(reopened);
+                create.source = self.open_watch(id, selection, selection.start, context);
+                create.current = Some(current);
+                self.requests.creating.push_front(create);
                 return false;
             }
             (None, Some(current), _) => current,
@@ -161,13 +158,7 @@ impl Stream {
                 return true;
             }
             _ => {
-                self.requests.creating.push_front(Create {
-                    id,
-                    selection,
-                    permits,
-                    source,
-                    current,
-                });
+                self.requests.creating.push_front(create);
                 return false;
             }
         };
@@ -175,8 +166,8 @@ impl Stream {
         context.send(self.call, revision, created);
         let resumes_at = if selection.start == Revision(0) { revision } else { selection.start };
         let watch = Watch {
-            selection,
-            _permits: permits,
+            selection: create.selection,
+            _permits: create.permits,
             source: Source::Open(source),
             unread_bytes: 0,
             compacted: status.oldest,

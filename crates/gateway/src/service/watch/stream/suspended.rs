@@ -77,10 +77,10 @@ impl Stream {
     /// queue. That watch is reopened once the caller has read the revision.
     pub(in crate::service::watch) fn take_large_revision(&mut self, context: &mut Context) {
         self.suspended.is_queued = false;
-        let Some(&id) = self.suspended.awaiting_large.front().filter(|_| self.is_drained(context))
-        else {
+        let Some(&id) = self.suspended.awaiting_large.front() else { return };
+        if !self.is_drained(context) {
             return;
-        };
+        }
         let watch = self.watches.get_mut(&id).expect("a suspended watch exists");
         let revision = watch.position(context).next();
         let mut filter = watch.selection.filter.clone();
@@ -94,7 +94,8 @@ impl Stream {
             Some(Ok(all)) => all,
             Some(Err(error)) => return self.fail(id, &error, context),
             None => {
-                (self.suspended.is_queued, context.shared.has_opened) = (true, true);
+                self.suspended.is_queued = true;
+                context.shared.has_opened = true;
                 return context.shared.large.block(self.call);
             }
         };
@@ -106,19 +107,22 @@ impl Stream {
             watch.selection.may_fragment,
         );
         if !responses.is_empty() {
-            (watch.is_idle, watch.resumes_at) = (false, revision.next());
+            watch.is_idle = false;
+            watch.resumes_at = revision.next();
             context.out.send_shared(self.call, responses);
         }
         watch.source = Source::Suspended(revision.next());
-        self.suspended.ready.extend(self.suspended.awaiting_large.pop_front());
+        self.suspended.awaiting_large.pop_front();
+        self.suspended.ready.push_back(id);
     }
 
     pub(super) fn reopen_suspended(&mut self, context: &mut Context) {
         while self.suspended.reopening.len() < MAX_REOPENING
             && self.backlog.waiting.is_empty()
-            && let Some(id) =
-                self.suspended.ready.pop_front_if(|_| context.out.has_capacity(self.call))
+            && let Some(&id) = self.suspended.ready.front()
+            && context.out.has_capacity(self.call)
         {
+            self.suspended.ready.pop_front();
             let watch = &self.watches[&id];
             let source =
                 self.open_watch(id, &watch.selection, watch.position(context).next(), context);
