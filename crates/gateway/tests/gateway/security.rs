@@ -316,7 +316,8 @@ fn stalled_handshakes_do_not_block_other_callers() -> Result<()> {
     let mut stalled = Vec::new();
     for _ in 0..=MAX_UNAUTHENTICATED {
         let mut socket = TcpStream::connect(("127.0.0.1", secured.gateway.port()))?;
-        socket.write_all(&[0x16, 3, 1, 2, 0])?; // the header of a handshake record that never arrives
+        // This is the header of a handshake record that never arrives.
+        socket.write_all(&[0x16, 3, 1, 2, 0])?;
         stalled.push(socket);
     }
     get(&mut secured.client("root")?, "a")?;

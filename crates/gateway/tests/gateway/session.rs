@@ -54,7 +54,11 @@ impl Call {
             ["role", "list", ..] => (Method::RoleList, json!({})),
             ["role", "delete", role, ..] => (Method::RoleDelete, json!({"role": role})),
             ["role", "grant-permission", name, access, start, end] => {
-                let grant = json!({"permType": access.to_uppercase(), "key": key(start), "range_end": key(end)});
+                let grant = json!({
+                    "permType": access.to_uppercase(),
+                    "key": key(start),
+                    "range_end": key(end),
+                });
                 (Method::RoleGrantPermission, json!({"name": name, "perm": grant}))
             }
             ["role", "revoke-permission", role, start, end, _] => (

@@ -89,7 +89,8 @@ fn patroni_keeps_running_while_its_etcd_is_converted_and_taken_back() -> Result<
     let programs = require_patroni();
     let mut etcd = Etcd::start(3)?;
     raise_term(&etcd)?;
-    let store = json!({"hosts": Vec::from_iter((0..3).map(|member| format!("127.0.0.1:{}", etcd.port(member))))});
+    let hosts = Vec::from_iter((0..3).map(|member| format!("127.0.0.1:{}", etcd.port(member))));
+    let store = json!({"hosts": hosts});
     let mut first = Patroni::start("first", &programs, &store, None)?;
     first.process.wait_for(IS_PRIMARY)?;
     let mut second = Patroni::start("second", &programs, &store, None)?;

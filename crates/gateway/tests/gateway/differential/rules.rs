@@ -30,7 +30,8 @@ pub(super) const REJECTIONS: &[Rejection] = &[
     Rejection {
         name: "an undefined sort option is rejected",
         applies: |request, response| {
-            matches!(request, Request::Range(range) if range.sort_order > 2 || range.sort_target > 4)
+            matches!(request, Request::Range(range)
+                if range.sort_order > 2 || range.sort_target > 4)
                 && response["error"] == *Status::INVALID_SORT_OPTION.message
         },
     },
@@ -38,7 +39,8 @@ pub(super) const REJECTIONS: &[Rejection] = &[
     Rejection {
         name: "a watch from a negative revision is rejected",
         applies: |request, response| {
-            matches!(request, Request::Watch(WatchRequest { create_request: Some(create), .. }) if create.start_revision < 0)
+            matches!(request, Request::Watch(WatchRequest { create_request: Some(create), .. })
+                if create.start_revision < 0)
                 && response["cancel_reason"] == *Status::COMPACTED.message
         },
     },

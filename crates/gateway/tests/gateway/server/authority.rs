@@ -23,7 +23,14 @@ const PRIORITY: u8 = 0x20;
 /// What kube-apiserver 1.23 sends.
 const GO_AUTHORITY: &[u8] = b"#initially=[http://127.0.0.1:2379]";
 /// Strings with their Huffman code.
-const HUFFMAN: [(&[u8], &[u8]); 2] = [(b":authority", b"\xb8\x3b\x53\x39\xec\x32\x7d\x7f"), (GO_AUTHORITY, b"\xff\xa3\x54\x64\x98\x74\x51\xea\x0f\xfd\xce\x94\xd7\x71\x86\x02\x27\x57\x02\xe0\x5c\x37\x04\xcb\xaf\xff\xf3")];
+const HUFFMAN: [(&[u8], &[u8]); 2] = [
+    (b":authority", b"\xb8\x3b\x53\x39\xec\x32\x7d\x7f"),
+    (
+        GO_AUTHORITY,
+        b"\xff\xa3\x54\x64\x98\x74\x51\xea\x0f\xfd\xce\x94\
+          \xd7\x71\x86\x02\x27\x57\x02\xe0\x5c\x37\x04\xcb\xaf\xff\xf3",
+    ),
+];
 
 /// An HPACK encoder that makes every choice at random.
 struct Encoder {

@@ -138,7 +138,10 @@ fn a_stream_has_many_requests_and_one_message_per_chunk() {
     assert_eq!(wire.take_requests().len(), 2);
     wire.protocol.send(0, created());
     wire.protocol.finish(0, Err(Status::NO_LEADER));
-    let error = r#"{"grpc_code":14,"http_code":503,"message":"etcdserver: no leader","http_status":"Service Unavailable"}"#;
+    let error = concat!(
+        r#"{"grpc_code":14,"http_code":503,"message":"etcdserver: no leader","#,
+        r#""http_status":"Service Unavailable"}"#
+    );
     let expected = format!(
         "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n\
          1c\r\n{{\"result\":{{\"created\":true}}}}\n\r\n71\r\n{{\"error\":{error}}}\n\r\n0\r\n\r\n"

@@ -257,7 +257,8 @@ fn compaction_keeps_its_revision_and_drops_earlier_ones() -> Result<()> {
     let at = |revision| RangeRequest { revision, ..get("k") };
     assert_eq!(client.call(&at(3))?.kvs[0].value, "3");
     assert_eq!(client.call(&at(2)), Err(Status::COMPACTED));
-    assert_eq!(client.call(&txn([put_op(put("k", "5")), range_op(at(2))])), Err(Status::COMPACTED)); // #18667
+    // See etcd's issue #18667.
+    assert_eq!(client.call(&txn([put_op(put("k", "5")), range_op(at(2))])), Err(Status::COMPACTED));
     assert_eq!(client.call(&compact(3)), Err(Status::COMPACTED));
     assert_eq!(client.call(&compact(-1)), Err(Status::COMPACTED));
     assert_eq!(client.call(&compact(5)), Err(Status::FUTURE_REVISION));

@@ -44,9 +44,10 @@ fn all_calls_of_the_auth_service_work_over_grpc_and_json() -> Result<()> {
         ("role grant-permission editor write a c", done()),
         (
             "role get editor",
-            Ok(
-                json!({"perm": [{"permType": "WRITE", "key": "YQ==", "range_end": "Yw=="}, {"key": "Yg=="}]}),
-            ),
+            Ok(json!({"perm": [
+                {"permType": "WRITE", "key": "YQ==", "range_end": "Yw=="},
+                {"key": "Yg=="},
+            ]})),
         ),
         ("role revoke-permission editor a", Err(Status::PERMISSION_NOT_GRANTED)),
         ("role revoke-permission editor a c", done()),
