@@ -11,7 +11,7 @@
 use bytes::Bytes;
 use kvstore_core::raft::{
     ClusterId, ClusterTime, Config, Configuration, Duration, Envelope, HardState, Incarnation,
-    Instant, Member, NodeId, Payload, Raft,
+    Instant, LinkEvent, Member, NodeId, Payload, Priority, Raft,
 };
 
 struct Node {
@@ -24,7 +24,10 @@ impl Node {
     fn new(member: Member, now: Instant) -> Self {
         // Different seeds give the nodes different election timeouts.
         let config = Config::new(member, member.id.0);
-        Self { raft: Raft::new(config, HardState::default(), Vec::new(), now), applied: Vec::new() }
+        Self {
+            raft: Raft::new(config, HardState::default(), None, &[], Vec::new(), now),
+            applied: Vec::new(),
+        }
     }
 
     /// Runs one iteration of the node's event loop, and adds its messages to `network`.
@@ -33,11 +36,15 @@ impl Node {
         let mut send = |envelope| network.push((member, envelope));
         self.raft.tick(now);
         let ready = self.raft.ready(now);
-        ready.messages.into_iter().for_each(&mut send);
+        for envelope in ready.messages {
+            send(envelope);
+        }
         // A node that can restart must sync `ready.hard_state` and `ready.entries` to disk here,
         // because `advance` releases its votes and acknowledgements.
-        self.raft.advance(now, ready.mark).into_iter().for_each(&mut send);
-        while let Some(entry) = self.raft.next_to_apply() {
+        for envelope in self.raft.advance(now, ready.mark) {
+            send(envelope);
+        }
+        while let Some(entry) = self.raft.log_mut().next_to_apply() {
             if let Payload::Command(command) = entry.payload {
                 println!("{:4} ms: node {member} applies {command:?}", now.as_millis());
                 self.applied.push(command);
@@ -59,7 +66,7 @@ impl Cluster {
         for node in &mut nodes {
             for peer in members {
                 if peer != node.raft.member() {
-                    node.raft.on_link_up(now, peer);
+                    node.raft.on_link(now, peer, LinkEvent::Up);
                 }
             }
         }
@@ -80,7 +87,9 @@ impl Cluster {
             assert!(self.now < deadline, "the cluster made no progress for 5 seconds");
             self.now += Duration::from_millis(1);
             let mut network = Vec::new();
-            self.nodes.iter_mut().for_each(|node| node.turn(self.now, &mut network));
+            for node in &mut self.nodes {
+                node.turn(self.now, &mut network);
+            }
             for (from, Envelope { to, message }) in network {
                 if let Some(node) = self.nodes.iter_mut().find(|node| node.raft.member() == to) {
                     node.raft.step(self.now, from, message);
@@ -103,7 +112,7 @@ impl Cluster {
         );
         // The timestamp is for state machines that expire data.
         leader
-            .propose(ClusterTime::ZERO, command.clone())
+            .propose(ClusterTime::ZERO, command.clone(), Priority::Normal)
             .expect("an idle leader accepts a command");
         self.run_until(|nodes| nodes.iter().all(|node| node.applied.contains(&command)));
     }

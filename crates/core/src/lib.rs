@@ -1,5 +1,5 @@
 //! The parts of kvstore that need no socket and no file: [`raft`], the [`timer_wheel`], and the
-//! framing and messages in [`wire`].
+//! framing and encodings in [`wire`]. The crate `kvstore-protocol` has all messages except Raft's.
 //!
 //! Each is a state machine that takes its input and the current [`time`] as arguments, so a test
 //! can run it deterministically. `examples/three_nodes.rs` runs a Raft cluster in memory.

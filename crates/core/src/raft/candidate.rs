@@ -62,8 +62,9 @@ impl Campaign {
     /// the timeout, competing candidates would split the vote in every term. It also doubles, up to
     /// five times, while the responses to pre-votes are late, so that it exceeds the round trip.
     fn timeout(&self, core: &mut Core) -> Duration {
-        core.candidate_timeout()
-            * (1 << self.tries.saturating_sub(1).min(3).max(self.late_rounds.min(5)))
+        let failures = self.tries.saturating_sub(1);
+        let doublings = failures.min(3).max(self.late_rounds.min(5));
+        core.candidate_timeout() * (1 << doublings)
     }
 }
 
@@ -191,6 +192,8 @@ impl Candidate {
         self.count(core)
     }
 
+    /// Counts a response to the current pre-vote round. A response to an earlier round shows that
+    /// the timeout is shorter than the round trip, and so lengthens the next one.
     pub(super) fn on_pre_vote_response(
         &mut self,
         core: &Core,
@@ -198,7 +201,8 @@ impl Candidate {
         message: PreVoteResponse,
     ) -> Transition {
         if self.phase != (Phase::PreVote { round: message.round }) {
-            if self.phase != Phase::Vote && !std::mem::replace(&mut self.is_late, true) {
+            if self.phase != Phase::Vote && !self.is_late {
+                self.is_late = true;
                 self.campaign.late_rounds += 1;
             }
             return Transition::Stay; // Ignore responses to earlier pre-vote rounds.
@@ -207,6 +211,7 @@ impl Candidate {
         self.count(core)
     }
 
+    /// Counts a vote of the current term, even if this node has begun another pre-vote since.
     pub(super) fn on_request_vote_response(
         &mut self,
         core: &mut Core,

@@ -33,7 +33,7 @@ pub(super) struct Core {
     /// The peers that this node is currently connected to, and when each link was last reported to
     /// be up.
     pub(super) links: BTreeMap<Member, Instant>,
-    /// See [`Raft::quarantined`](super::Raft::quarantined).
+    /// The [quarantined](super::quarantine) members, each with its applied index.
     pub(super) quarantined: BTreeMap<Member, LogIndex>,
     pub(super) reads: Vec<ReadState>,
     pub(super) events: Vec<RaftEvent>,
@@ -52,8 +52,6 @@ pub(super) struct Durable {
     pub(super) hard_state: HardState,
     pub(super) in_flight: Option<Mark>,
     pub(super) batches: u64,
-    /// The latest durable snapshot. The log starts at or before its index.
-    pub(super) snapshot: Option<Snapshot>,
     /// The term that this node was leading before it restarted. Cleared when the node reports
     /// stepping down or wins another election.
     pub(super) led_before: Option<Term>,
@@ -65,6 +63,15 @@ pub(super) struct Durable {
 pub(super) struct UniqueCounter {
     pub(super) pre_vote_round: u64,
     pub(super) read_request: u64,
+}
+
+/// Whether a proposal must respect [`Config::max_uncommitted_bytes`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Priority {
+    /// The proposal is rejected once the uncommitted entries have reached the limit.
+    Normal,
+    /// The proposal may exceed the limit. The caller must limit the total size of such proposals.
+    Reserved,
 }
 
 /// The reason that a proposal was rejected. A rejected proposal is not in any log.
@@ -118,7 +125,7 @@ impl Core {
             config,
             rng,
             hard_state,
-            durable: Durable { hard_state, in_flight: None, batches: 0, snapshot, led_before },
+            durable: Durable { hard_state, in_flight: None, batches: 0, led_before },
             log,
             outbox: Outbox::default(),
             links: BTreeMap::new(),
@@ -154,6 +161,16 @@ impl Core {
 
     pub(super) fn is_hard_state_durable(&self) -> bool {
         self.durable.hard_state == self.hard_state
+    }
+
+    /// Returns whether the term, the vote or any entry is not known to be durable.
+    pub(super) fn has_unsynced(&self) -> bool {
+        !self.is_hard_state_durable() || self.log.stable() < self.log.last_index()
+    }
+
+    /// Returns whether this node is [quarantined](super::quarantine).
+    pub(super) fn is_quarantined(&self) -> bool {
+        self.quarantined.contains_key(&self.config.member)
     }
 
     /// Returns the current minimum election timeout.
@@ -216,6 +233,17 @@ impl Core {
         self.links.get(&peer).is_some_and(|linked_at| *linked_at <= time)
     }
 
+    /// Records a stall if a heartbeat response arrives after this node has stepped down in the same
+    /// term. Round 0 responds to no heartbeat of this term, so it does not count.
+    pub(super) fn note_late_response(&mut self, now: Instant, from: Member, round: u64) {
+        if round != 0
+            && let Some(began) = self.timeouts.contact_at.take()
+            && self.is_linked_since(from, began)
+        {
+            self.timeouts.observe(&self.config, from, began, now);
+        }
+    }
+
     /// Enters a higher term and clears the vote; both are persisted in one record. Drops the
     /// messages of the old term that are still waiting for a disk write.
     pub(super) fn begin_term(&mut self, term: Term) {
@@ -267,11 +295,10 @@ impl Core {
     /// Returns whether the snapshot covers entries that this log is not known to contain, or ends a
     /// quarantine.
     pub(super) fn needs_snapshot(&self, id: &SnapshotId) -> bool {
-        match self.log.term_at(id.index) == Some(id.term) {
-            true => {
-                self.quarantined.contains_key(&self.config.member) && id.index > self.log.applied()
-            }
-            false => id.index > self.log.committed(),
+        if self.log.term_at(id.index) == Some(id.term) {
+            self.is_quarantined() && id.index > self.log.applied()
+        } else {
+            id.index > self.log.committed()
         }
     }
 
@@ -289,9 +316,8 @@ impl Core {
 
     /// Rejects a ReadIndex request because this node is not the leader of the request's term.
     pub(super) fn reject_read(&mut self, from: Member, message: ReadIndex) {
-        let term = self.term();
-        let request = message.request;
-        let rejection = ReadIndexResponse { term, request, read_index: None };
+        let rejection =
+            ReadIndexResponse { term: self.term(), request: message.request, read_index: None };
         self.send_in_term(from, Message::ReadIndexResponse(rejection));
     }
 

@@ -111,6 +111,7 @@ impl Follower {
         self.undecided_until.is_some()
     }
 
+    /// Delays the response to a pre-vote, in place of any earlier one from the same node.
     pub(super) fn hold(&mut self, from: Member, message: PreVote) {
         self.held.retain(|(candidate, _)| *candidate != from);
         self.held.push((from, message));
@@ -127,10 +128,11 @@ impl Follower {
     /// receiving AppendEntries RPC from current leader or granting vote to candidate: convert to
     /// candidate" (Figure 2). A node that may not campaign only forgets the unresponsive leader.
     pub(super) fn tick(&mut self, core: &mut Core, now: Instant) -> Transition {
-        match now >= self.election_deadline {
-            true if core.may_campaign() => return Transition::PreCandidate(self.cause),
-            true => self.forget_leader(core),
-            false => {}
+        if now >= self.election_deadline {
+            if core.may_campaign() {
+                return Transition::PreCandidate(self.cause);
+            }
+            self.forget_leader(core);
         }
         Transition::Stay
     }
@@ -168,10 +170,10 @@ impl Follower {
         }
     }
 
-    /// Sends a heartbeat response of round 0 in each heartbeat interval in which no message from
-    /// the leader `from` was complete. The leader's heartbeats are then stuck behind a large entry,
-    /// and without responses it would step down. Also restarts the election timer, as the heartbeat
-    /// would have done, so that a lost packet causes no election.
+    /// Keeps in contact with the leader `from` while its heartbeats are stuck behind a large entry.
+    ///
+    /// Without responses the leader would step down, so this sends one (with round 0) in each
+    /// heartbeat interval. It also restarts the election timer, as the heartbeat would have done.
     pub(super) fn reassure_leader(&mut self, core: &mut Core, now: Instant, from: Option<Member>) {
         if let Some(leader) = self.leader
             && from == Some(leader)
@@ -193,6 +195,7 @@ impl Follower {
         }
     }
 
+    /// Starts delaying the responses to pre-votes if the lost link was the one to the leader.
     pub(super) fn on_link_down(&mut self, now: Instant, peer: Member) {
         if self.leader == Some(peer) {
             self.undecided_until = Some(now + Config::HOLD);
@@ -209,9 +212,9 @@ impl Follower {
         }
     }
 
-    /// Shortens the first election timeout of a restarted leader if all members have accepted its
-    /// links, so that none knows its data to be rolled back. A new leader sends a heartbeat on each
-    /// new link, within the time left.
+    /// Lets a restarted leader campaign early once it has links to all members. A member that knew
+    /// its data to be rolled back would have rejected the link. If the cluster has a new leader,
+    /// that leader sends a heartbeat on the new link before the shortened timeout expires.
     pub(super) fn resume(&mut self, core: &Core, now: Instant) {
         let is_linked =
             |member: &Member| *member == core.config.member || core.links.contains_key(member);
@@ -263,7 +266,8 @@ impl Follower {
             let late = if self.stalled.is_zero() { from } else { core.config.member };
             core.timeouts.observe(&core.config, late, began, now);
         }
-        (self.heard_at, self.stalled) = (now, Duration::ZERO);
+        self.heard_at = now;
+        self.stalled = Duration::ZERO;
         self.election_deadline = now + core.election_timeout();
         self.cause = Cause::Timeout;
         self.undecided_until = None;
@@ -319,10 +323,11 @@ impl Follower {
             return;
         }
         core.log.commit_to(message.snapshot.index);
-        let term = core.term();
-        let snapshot = message.snapshot;
-        let result = InstallResult::Installed;
-        let response = InstallSnapshotResponse { term, snapshot, result };
+        let response = InstallSnapshotResponse {
+            term: core.term(),
+            snapshot: message.snapshot,
+            result: InstallResult::Installed,
+        };
         core.outbox.promise(from, Message::InstallSnapshotResponse(response));
     }
 
@@ -379,9 +384,9 @@ impl Follower {
         if !core.is_voter() {
             return;
         }
-        let question = core.next_pre_vote();
-        self.transfer_round = Some(question.round);
-        core.outbox.send(from, Message::PreVote(question));
+        let pre_vote = core.next_pre_vote();
+        self.transfer_round = Some(pre_vote.round);
+        core.outbox.send(from, Message::PreVote(pre_vote));
     }
 
     /// Handles the leader's response to the pre-vote that followed a TimeoutNow. If it is granted,
@@ -396,9 +401,10 @@ impl Follower {
             return Transition::Stay; // Ignore responses to earlier pre-vote rounds.
         }
         self.transfer_round = None;
-        match message.vote_granted {
-            true => Transition::Candidate { cause: Cause::LeadershipTransfer },
-            false => Transition::Stay,
+        if message.vote_granted {
+            Transition::Candidate { cause: Cause::LeadershipTransfer }
+        } else {
+            Transition::Stay
         }
     }
 

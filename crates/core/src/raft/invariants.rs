@@ -21,7 +21,7 @@ pub fn check(raft: &Raft) {
         log.stable(),
         last.index
     );
-    let snapshot = raft.snapshot_index();
+    let snapshot = log.snapshot_index();
     assert!(
         log.base().index <= snapshot,
         "log base {} exceeds snapshot index {snapshot}",
@@ -46,9 +46,9 @@ pub fn check(raft: &Raft) {
     }
     if let Role::Leader(_) = &raft.role {
         let local = Some(raft.config().member);
-        assert_eq!(raft.hard_state().voted_for, local, "a leader must have voted for itself");
+        assert_eq!(raft.core.hard_state.voted_for, local, "a leader must have voted for itself");
         assert!(log.voters().contains(raft.config().member), "a leader must be a voter");
-        assert_eq!(durable, raft.hard_state(), "a leader's term and vote must be durable");
+        assert_eq!(durable, raft.core.hard_state, "a leader's term and vote must be durable");
         assert_eq!(last.term, raft.term(), "a leader's last entry must be from its current term");
     }
 }

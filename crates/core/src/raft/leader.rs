@@ -10,7 +10,7 @@ use super::progress::{Progress, ProgressState};
 use super::quorum;
 use super::read_index::{ReadOrigin, Rounds};
 use super::ready::{RaftEvent, ReadState, StepDown, Timeline};
-use super::snapshots::{SnapshotInput, SnapshotReceiver};
+use super::snapshots::SnapshotInput;
 use super::transfer::Transfer;
 use crate::time::{Duration, Instant};
 use crate::types::{ClusterTime, LogIndex, Term};
@@ -77,6 +77,7 @@ impl Leader {
         self.progress.values().filter(|progress| progress.is_voter)
     }
 
+    /// Appends an entry of the current term, and returns its index. Timestamps never decrease.
     pub(super) fn append(
         &mut self,
         core: &mut Core,
@@ -195,6 +196,7 @@ impl Leader {
         quorum::reached(measured.chain([core.latency.typical()]).map(Reverse)).0
     }
 
+    /// Sends a heartbeat to every follower. The responses confirm the reads that are waiting now.
     fn begin_round(&mut self, core: &mut Core, now: Instant) {
         let committed = core.log.committed();
         let read_index = self.may_read(core).then_some(committed);
@@ -206,7 +208,9 @@ impl Leader {
             // interval.
             let [oldest, before, last] = self.committed_before;
             self.committed_before = [before, last, committed];
-            self.progress.values_mut().for_each(|progress| progress.note_whether_ready(oldest));
+            for progress in self.progress.values_mut() {
+                progress.note_whether_ready(oldest);
+            }
         }
         self.heartbeat_deadline = now + core.config.heartbeat;
         for (id, progress) in &mut self.progress {
@@ -216,9 +220,12 @@ impl Leader {
             let heartbeat = Heartbeat { term: core.term(), commit, round };
             core.outbox.send(*id, Message::Heartbeat(heartbeat));
         }
-        self.confirm_rounds(core, now, core.config.member); // A single voter is a majority by itself.
+        // A single voter is a majority by itself.
+        self.confirm_rounds(core, now, core.config.member);
     }
 
+    /// Returns whether a follower needs an AppendEntries now: to receive entries, to find where its
+    /// log matches, or to detect lost messages.
     fn wants_append(core: &Core, progress: &Progress) -> bool {
         let next = progress.next_index();
         let is_being_read = next >= core.log.first_index() && next_entry(core, progress).is_none();
@@ -236,17 +243,16 @@ impl Leader {
             }
             let prev_log_index = progress.next_index().prev();
             let Some(prev_log_term) = core.log.term_at(prev_log_index) else {
-                let snapshot = core
-                    .durable
-                    .snapshot
-                    .as_ref()
-                    .expect("a snapshot covers every compacted entry");
+                let snapshot =
+                    core.log.snapshot().expect("a snapshot covers every compacted entry");
                 progress.begin_snapshot(snapshot.index);
                 continue;
             };
-            let mut entries = match may_send(core, progress) {
-                true => next_entries(core, progress),
-                false => Vec::new(), // An empty message detects whether entries were lost.
+            let mut entries = if may_send(core, progress) {
+                next_entries(core, progress)
+            } else {
+                // An empty message detects whether entries were lost.
+                Vec::new()
             };
             if !progress.is_voter {
                 entries.retain(|entry| entry.index <= core.log.committed());
@@ -269,7 +275,7 @@ impl Leader {
     /// Switches followers whose snapshot transfer has stalled to the latest snapshot, so that the
     /// leader need not keep older snapshots for them.
     fn renew_snapshots(&mut self, core: &Core, now: Instant) {
-        let Some(last) = &core.durable.snapshot else { return };
+        let Some(last) = core.log.snapshot() else { return };
         for progress in self.progress.values_mut() {
             let is_older =
                 matches!(progress.state(), ProgressState::Snapshot { index } if index < last.index);
@@ -279,6 +285,9 @@ impl Leader {
         }
     }
 
+    /// Handles a follower's response. "If successful: update nextIndex and matchIndex for follower.
+    /// If AppendEntries fails because of log inconsistency: decrement nextIndex and retry"
+    /// (Figure 2).
     pub(super) fn on_append_entries_response(
         &mut self,
         core: &mut Core,
@@ -303,9 +312,10 @@ impl Leader {
                 // The follower's hint is the last index at which its log may match. If that index
                 // is already compacted, continue right after it. The leader then finds that it
                 // lacks the next entry, and sends a snapshot.
-                let next_index = match hint_index < core.log.base().index {
-                    true => hint_index.next(),
-                    false => core.log.last_possible_match(hint).index.next(),
+                let next_index = if hint_index < core.log.base().index {
+                    hint_index.next()
+                } else {
+                    core.log.last_possible_match(hint).index.next()
                 };
                 progress.on_conflict(prev_log_index, next_index);
             }
@@ -340,25 +350,7 @@ impl Leader {
         }
     }
 
-    /// Returns the followers that need a snapshot.
-    pub(super) fn snapshot_receivers(&self, core: &Core) -> impl Iterator<Item = SnapshotReceiver> {
-        self.progress.iter().filter_map(|(id, progress)| {
-            let at_least = match progress.state() {
-                ProgressState::Snapshot { index } => index,
-                _ => {
-                    let saved = core.durable.snapshot.as_ref()?.index;
-                    core.quarantined.get(id).filter(|applied| **applied < saved)?.next()
-                }
-            };
-            Some(SnapshotReceiver {
-                id: *id,
-                at_least,
-                is_linked: core.links.contains_key(id),
-                window_bytes: progress.window.width(),
-            })
-        })
-    }
-
+    /// Records that a follower still accepts this leader, which may confirm reads.
     pub(super) fn on_heartbeat_response(
         &mut self,
         core: &mut Core,
@@ -397,20 +389,7 @@ impl Leader {
             core.timeouts.observe(&core.config, from, began, now);
         }
         for (read_index, reader) in self.rounds.confirm(reached) {
-            self.respond_to_read(core, read_index, reader);
-        }
-    }
-
-    fn respond_to_read(&mut self, core: &mut Core, read_index: LogIndex, reader: ReadOrigin) {
-        match reader {
-            ReadOrigin::Local { batch } => {
-                core.reads.push(ReadState { batch, read_index: Some(read_index) })
-            }
-            ReadOrigin::Remote { follower, request } => {
-                let term = core.term();
-                let response = ReadIndexResponse { term, request, read_index: Some(read_index) };
-                core.outbox.send(follower, Message::ReadIndexResponse(response));
-            }
+            respond_to_read(core, reader, Some(read_index));
         }
     }
 
@@ -517,15 +496,18 @@ impl Leader {
         core.timeouts.contact_at = (term == self.term).then(|| self.heard_quorum_at());
         core.events.push(RaftEvent::SteppingDown { from: self.term, to: term, cause });
         for reader in self.rounds.abandon() {
-            match reader {
-                ReadOrigin::Local { batch } => {
-                    core.reads.push(ReadState { batch, read_index: None })
-                }
-                ReadOrigin::Remote { follower, request } => {
-                    let response = ReadIndexResponse { term, request, read_index: None };
-                    core.send_in_term(follower, Message::ReadIndexResponse(response));
-                }
-            }
+            respond_to_read(core, reader, None);
+        }
+    }
+}
+
+/// Gives a waiting read its index, or fails it if `read_index` is `None`.
+fn respond_to_read(core: &mut Core, reader: ReadOrigin, read_index: Option<LogIndex>) {
+    match reader {
+        ReadOrigin::Local { batch } => core.reads.push(ReadState { batch, read_index }),
+        ReadOrigin::Remote { follower, request } => {
+            let response = ReadIndexResponse { term: core.term(), request, read_index };
+            core.send_in_term(follower, Message::ReadIndexResponse(response));
         }
     }
 }
@@ -551,9 +533,10 @@ fn next_entry<'a>(core: &'a Core, progress: &'a Progress) -> Option<&'a Entry> {
 /// first be read back from disk.
 fn next_entries(core: &Core, progress: &Progress) -> Vec<Entry> {
     let max_bytes = progress.window.available(&core.config);
-    match progress.next_index() < core.log.first_in_memory() {
-        true => progress.to_send.batch(max_bytes),
-        false => core.log.entries_from(progress.next_index(), max_bytes),
+    if progress.next_index() < core.log.first_in_memory() {
+        progress.to_send.batch(max_bytes)
+    } else {
+        core.log.entries_from(progress.next_index(), max_bytes)
     }
 }
 

@@ -32,6 +32,8 @@ use crate::wire::entry::{Configuration, Entry, Member, Payload, Snapshot};
 ///    latest one.
 #[derive(Clone, Debug)]
 pub struct Log {
+    /// The latest durable snapshot. The base is at or before its index.
+    pub(super) snapshot: Option<Snapshot>,
     /// The base, followed by the first entry of each later term.
     term_starts: Vec<Position>,
     entries: VecDeque<Entry>,
@@ -66,7 +68,7 @@ pub struct Position {
 
 /// The reason that a leader's entries were not appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mismatch {
+pub(super) enum Mismatch {
     /// The log has no entry that matches `prev`, the position just before the leader's new entries.
     /// The leader should retry from `hint` or earlier.
     Conflict {
@@ -80,12 +82,7 @@ pub enum Mismatch {
 
 impl Log {
     /// Builds a log from what storage recovered. Everything up to `snapshot` counts as committed
-    /// and applied.
-    ///
-    /// - `term_starts` lists the oldest position on disk and the first entry of each later term. It
-    ///   lets the log reach back before the snapshot, and may be empty.
-    /// - `entries` follow the snapshot. They may omit commands that are on disk, except for the
-    ///   last entry and the first entry of each term.
+    /// and applied. [`Raft::new`](super::Raft::new) describes `term_starts` and `entries`.
     ///
     /// # Panics
     /// If the indexes of `entries` do not increase, or their terms decrease. Storage rules out
@@ -107,6 +104,7 @@ impl Log {
             term_starts = vec![last];
         }
         let mut log = Self {
+            snapshot: snapshot.cloned(),
             term_starts,
             entries: VecDeque::new(),
             to_apply: ReadBuffer::default(),
@@ -132,7 +130,8 @@ impl Log {
                 log.last.index = entry.index.prev();
             }
             log.append(entry);
-            (log.stable, log.unstable_bytes) = (log.last.index, 0);
+            log.stable = log.last.index;
+            log.unstable_bytes = 0;
         }
         log
     }
@@ -166,7 +165,7 @@ impl Log {
     ///
     /// # Panics
     /// If `upto` is beyond the applied index or the durable index.
-    pub(super) fn compact(&mut self, upto: LogIndex) {
+    pub(super) fn move_base(&mut self, upto: LogIndex) {
         assert!(
             upto <= self.applied.min(self.stable),
             "cannot compact to {upto}, which is not both durable and applied (applied index {})",
@@ -200,7 +199,8 @@ impl Log {
     /// snapshot's last entry.
     pub(super) fn skip_to(&mut self, snapshot: &Snapshot) {
         self.commit_to(snapshot.index);
-        (self.applied, self.applied_timestamp) = (snapshot.index, snapshot.timestamp);
+        self.applied = snapshot.index;
+        self.applied_timestamp = snapshot.timestamp;
         self.to_apply.advance_to(snapshot.index.next());
     }
 
@@ -386,8 +386,11 @@ impl Log {
 
     /// Returns the position in `term_starts` of the term that `index` belongs to.
     fn run_of(&self, index: LogIndex) -> Option<usize> {
+        if index > self.last.index {
+            return None;
+        }
         let later = self.term_starts.partition_point(|start| start.index <= index);
-        later.checked_sub(1).filter(|_| index <= self.last.index)
+        later.checked_sub(1)
     }
 
     /// Returns whether the "candidate's log is at least as up-to-date as receiver's log" (sections
@@ -401,7 +404,7 @@ impl Log {
     ///
     /// # Panics
     /// If the entry does not have the next index, or its term is lower than the last entry's.
-    pub fn append(&mut self, entry: Entry) {
+    pub(super) fn append(&mut self, entry: Entry) {
         let last = self.last();
         assert_eq!(
             entry.index,
@@ -419,10 +422,8 @@ impl Log {
         self.held_bytes += entry.memory_bytes();
         self.uncommitted_bytes += entry.encoded().len();
         self.unstable_bytes += entry.encoded().len();
-        (self.last, self.last_timestamp) = (
-            Position { index: entry.index, term: entry.term },
-            entry.timestamp.max(self.last_timestamp),
-        );
+        self.last = Position { index: entry.index, term: entry.term };
+        self.last_timestamp = entry.timestamp.max(self.last_timestamp);
         if entry.term > last.term {
             self.term_starts.push(self.last);
         }
@@ -438,7 +439,11 @@ impl Log {
     /// which is the index of `prev` plus the number of entries.
     ///
     /// `entries` must be contiguous after `prev`, which the decoder guarantees.
-    pub fn splice(&mut self, prev: Position, entries: Vec<Entry>) -> Result<LogIndex, Mismatch> {
+    pub(super) fn splice(
+        &mut self,
+        prev: Position,
+        entries: Vec<Entry>,
+    ) -> Result<LogIndex, Mismatch> {
         let match_index = prev.index.plus(entries.len() as u64);
         if prev.index >= self.base().index && self.term_at(prev.index) != Some(prev.term) {
             if prev.index <= self.committed {
@@ -458,7 +463,9 @@ impl Log {
             return Err(Mismatch::Contradiction);
         }
         self.truncate_from(new[0].index);
-        entries.into_iter().skip(first_new).for_each(|entry| self.append(entry));
+        for entry in entries.into_iter().skip(first_new) {
+            self.append(entry);
+        }
         Ok(match_index)
     }
 
@@ -539,7 +546,7 @@ impl Log {
     ///
     /// # Panics
     /// If `index` is beyond the last entry.
-    pub fn commit_to(&mut self, index: LogIndex) {
+    pub(super) fn commit_to(&mut self, index: LogIndex) {
         assert!(
             index <= self.last_index(),
             "cannot commit {index}, which is beyond last index {}",
@@ -558,7 +565,10 @@ impl Log {
     /// Returns the next committed entry without marking it as applied. Returns `None` if there is
     /// none, or if it must first be read back from disk.
     pub fn peek_to_apply(&self) -> Option<&Entry> {
-        let index = Some(self.applied.next()).filter(|index| *index <= self.committed)?;
+        let index = self.applied.next();
+        if index > self.committed {
+            return None;
+        }
         self.entry(index).or_else(|| self.to_apply.peek(index))
     }
 
@@ -571,11 +581,12 @@ impl Log {
     }
 
     /// Returns the next committed entry and marks it as applied. "If commitIndex > lastApplied:
-    /// increment lastApplied, apply `log[lastApplied]`" (Figure 2).
+    /// increment lastApplied, apply `log[lastApplied]`" (Figure 2). An entry that has left memory
+    /// is returned only after it has been [read back](super::Raft::on_entries_read).
     pub fn next_to_apply(&mut self) -> Option<Entry> {
         let entry = self.peek_to_apply()?.clone();
-        (self.applied, self.applied_timestamp) =
-            (entry.index, entry.timestamp.max(self.applied_timestamp));
+        self.applied = entry.index;
+        self.applied_timestamp = entry.timestamp.max(self.applied_timestamp);
         self.to_apply.advance_to(entry.index.next());
         Some(entry)
     }
@@ -587,7 +598,7 @@ impl Log {
 
     /// Records that the log is durable up to `position`, unless that entry has since been
     /// truncated.
-    pub fn stable_to(&mut self, position: Position) {
+    pub(super) fn stable_to(&mut self, position: Position) {
         if position.index > self.stable && self.term_at(position.index) == Some(position.term) {
             self.unstable_bytes -= self.bytes_between(self.stable, position.index);
             self.stable = position.index;
@@ -718,7 +729,7 @@ mod tests {
         let mut log = log(&[0, 1, 1, 2]);
         log.commit_to(LogIndex(4));
         while log.next_to_apply().is_some() {}
-        log.compact(LogIndex(3));
+        log.move_base(LogIndex(3));
         log
     }
 
@@ -749,7 +760,7 @@ mod tests {
     #[test]
     fn fully_compacted_log_still_has_a_last_position() {
         let mut log = compacted();
-        log.compact(LogIndex(4));
+        log.move_base(LogIndex(4));
         assert_eq!(log.last(), position(4, 2));
         assert_eq!(log.splice(position(4, 2), vec![entry(5, 2)]), Ok(LogIndex(5)));
     }

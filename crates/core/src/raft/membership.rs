@@ -19,7 +19,6 @@ use smallvec::SmallVec;
 use thiserror::Error;
 
 use super::core::Core;
-use super::latency::WriteLatency;
 use super::leader::Leader;
 use super::node::{Raft, Role};
 use super::progress::Progress;
@@ -146,31 +145,4 @@ impl Raft {
         leader.follow_configuration(core, now);
         Ok(index)
     }
-
-    /// Returns the replication progress of `member`, or `None` if this node is not the leader or
-    /// does not replicate to it.
-    pub fn progress_of(&self, member: Member) -> Option<MemberProgress> {
-        let progress = self.leading()?.progress.get(&member)?;
-        let match_index = progress.match_index();
-        let heard_at = progress.seen_at;
-        Some(MemberProgress {
-            match_index,
-            heard_at,
-            is_ready: progress.is_ready(),
-            latency: progress.latency,
-        })
-    }
-}
-
-/// A member's replication progress, as seen by the leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MemberProgress {
-    /// The highest index known to be replicated on the member.
-    pub match_index: LogIndex,
-    /// When the leader last received a response from the member.
-    pub heard_at: Instant,
-    /// Whether the member has kept up with the commit index for three consecutive heartbeats.
-    pub is_ready: bool,
-    /// How long the member takes to acknowledge entries on its current connection.
-    pub latency: WriteLatency,
 }

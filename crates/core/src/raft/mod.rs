@@ -16,23 +16,52 @@
 //! Commands are opaque bytes, so Raft knows nothing of keys or clients. This module exports the
 //! types that a caller needs, and `examples/three_nodes.rs` uses them to run a cluster in memory.
 //!
+//! # API
+//!
+//! Every caller needs these methods:
+//!
+//! | purpose | methods |
+//! |---|---|
+//! | start | [`Raft::new`], and [`Raft::bootstrap`] on one node of a new cluster |
+//! | pass in what the network reports | [`Raft::step`], [`Raft::on_link`] |
+//! | pass in time | [`Raft::tick`], at the latest at [`Raft::next_deadline`] |
+//! | send and persist | [`Raft::ready`], then [`Raft::advance`] |
+//! | write | [`Raft::propose`], then [`Log::next_to_apply`] on [`Raft::log_mut`] |
+//! | read | [`Raft::read_index`], then [`Raft::take_reads`] |
+//! | find the leader | [`Raft::term`], [`Raft::leader`], [`Raft::is_leader`], [`Raft::member`] |
+//! | observe | [`Raft::status`], [`Raft::log`], [`Raft::config`], [`Raft::take_events`] |
+//!
+//! A first reading can skip the others:
+//!
+//! | purpose | methods |
+//! |---|---|
+//! | change the members | [`Raft::change_configuration`], guided by [`Raft::followers`] |
+//! | change the leader | [`Raft::transfer_leadership`], [`Raft::resign`] |
+//! | keep the log small | [`Raft::snapshot_transfers`], [`Raft::on_entries_read`] |
+//! | tolerate slow machines | [`Raft::take_messages`], [`Raft::on_unread`], [`Raft::on_stalled`] |
+//! | repair a wrong state machine | [`Raft::set_quarantined`] |
+//!
+//! # Files
+//!
 //! | file | contents |
 //! |---|---|
 //! | `config.rs` `core.rs` | settings; state shared by all roles |
 //! | `../wire/raft.rs` `../wire/entry.rs` | messages; log entries and configurations |
 //! | `node.rs` | the rules for all servers, and all role transitions (Figure 4) |
-//! | `follower.rs` `candidate.rs` `leader.rs` | each role's state, with one `on_<message>` handler per message |
+//! | `follower.rs` `candidate.rs` `leader.rs` | each role's state and message handlers |
 //! | `log.rs` | the log and the Log Matching Property |
 //! | `read_back.rs` | entries that have left memory and are needed again |
 //! | `membership.rs` | voters and membership changes |
 //! | `progress.rs` `window.rs` `quorum.rs` | replication progress; flow control; majorities |
 //! | `read_index.rs` | linearizable reads without a log entry |
 //! | `stickiness.rs` | leader stickiness and detection of a dead leader |
-//! | `timeouts.rs` `latency.rs` | election timeouts that follow stalls; the speed of each member's log |
+//! | `timeouts.rs` `latency.rs` | adaptive election timeouts; the speed of each member's log |
 //! | `rivals.rs` | avoiding split votes on slow disks |
 //! | `transfer.rs` | leadership transfer |
 //! | `snapshots.rs` | log compaction, and which followers need a snapshot |
 //! | `ready.rs` | outputs, and when the caller may act on them |
+//! | `status.rs` `leader_view.rs` | read-only views of a node and of its followers |
+//! | `quarantine.rs` | members whose state machine is wrong |
 //! | `invariants.rs` | assertions on every state |
 //! | `test_util/` | assertions on every step, for tests |
 //!
@@ -80,6 +109,7 @@ mod leader;
 mod stickiness;
 
 mod latency;
+mod leader_view;
 mod log;
 mod membership;
 mod progress;
@@ -90,6 +120,7 @@ mod read_index;
 mod ready;
 mod rivals;
 mod snapshots;
+mod status;
 mod timeouts;
 mod transfer;
 mod window;
@@ -98,15 +129,18 @@ pub mod invariants;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
 
-pub use core::{ProposeError, TransferError};
+pub use core::{Priority, ProposeError, TransferError};
 
 pub use config::Config;
 pub use latency::WriteLatency;
+pub use leader_view::{Followers, MemberProgress};
 pub use log::{Log, Position};
-pub use membership::{ChangeError, MemberProgress, Voters};
+pub use membership::{ChangeError, Voters};
 pub use node::Raft;
 pub use ready::{Cause, Envelope, Mark, RaftEvent, ReadState, Ready, StepDown, Timeline};
-pub use snapshots::{SnapshotInput, SnapshotReceiver};
+pub use snapshots::{SnapshotInput, SnapshotReceiver, SnapshotTransfers};
+pub use status::Status;
+pub use stickiness::LinkEvent;
 pub use timeouts::Stall;
 
 pub use crate::time::{Duration, Instant};

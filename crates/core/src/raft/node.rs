@@ -2,22 +2,19 @@
 
 use bytes::Bytes;
 
-use super::candidate::{Campaign, Candidate, Phase};
+use super::candidate::{Campaign, Candidate};
 use super::config::Config;
-use super::core::{Core, ProposeError};
+use super::core::{Core, Priority, ProposeError};
 use super::follower::Follower;
-use super::latency::WriteLatency;
 use super::leader::Leader;
 use super::log::{Log, Position};
-use super::progress::Progress;
 use super::ready::{Cause, RaftEvent, ReadState, Timeline};
-use super::timeouts::Stall;
-use crate::time::{Duration, Instant};
+use crate::time::Instant;
 use crate::types::{ClusterTime, LogIndex, Term};
 use crate::wire::entry::{Configuration, Entry, HardState, Member, Payload, Snapshot};
 use crate::wire::raft::{
     AppendEntriesResponse, AppendResult, HeartbeatResponse, InstallResult, InstallSnapshotResponse,
-    Message, RoleName,
+    Message,
 };
 
 /// The largest amount by which a message's term may exceed the local term. No correct node is
@@ -27,13 +24,7 @@ const MAX_TERM_JUMP: u64 = 1 << 32;
 /// The consensus state of one node. It does no I/O and reads no clock: the caller passes in time
 /// and messages, and carries out the resulting actions.
 ///
-/// - **Inputs**: [`step`](Raft::step), [`tick`](Raft::tick), and the `on_link_…` and `on_peer_…`
-///   methods.
-/// - **Commands**: [`bootstrap`](Raft::bootstrap), [`propose`](Raft::propose),
-///   [`read_index`](Raft::read_index) and [`transfer_leadership`](Raft::transfer_leadership).
-/// - **Outputs**: once per turn, call [`ready`](Raft::ready), persist its result, then call
-///   [`advance`](Raft::advance). Call [`next_to_apply`](Raft::next_to_apply), `take_reads` and
-///   `take_events` at any time. Read the [`wanted_entries`](Raft::wanted_entries) from disk.
+/// The [module documentation](super#api) lists the methods by purpose.
 #[derive(Debug)]
 pub struct Raft {
     pub(super) core: Core,
@@ -60,21 +51,17 @@ pub(super) enum Transition {
 }
 
 impl Raft {
-    /// Creates a node from the state that storage recovered. A node without entries does not belong
-    /// to a cluster yet. "When servers start up, they begin as followers" (section 5.2).
+    /// Creates a node from the state that storage recovered. "When servers start up, they begin as
+    /// followers" (section 5.2). A node with an empty log does not belong to a cluster yet.
     ///
-    /// # Panics
-    /// If there are entries but no configuration among them. Storage rules this out.
-    pub fn new(config: Config, hard_state: HardState, entries: Vec<Entry>, now: Instant) -> Self {
-        Self::recover(config, hard_state, None, &[], entries, now)
-    }
-
-    /// Creates a node like [`Raft::new`], but from an optional snapshot and the entries that follow
-    /// it. [`Log::recover_after`] describes `term_starts`, and which entries may be omitted.
+    /// - `term_starts` lists the oldest position on disk and the first entry of each later term. It
+    ///   lets the log reach back before the snapshot, and may be empty.
+    /// - `entries` follow the snapshot. They may omit commands that are on disk, except for the
+    ///   last entry and the first entry of each term.
     ///
     /// # Panics
     /// If there is no snapshot, and there are entries but no configuration among them.
-    pub fn recover(
+    pub fn new(
         config: Config,
         hard_state: HardState,
         snapshot: Option<Snapshot>,
@@ -91,8 +78,8 @@ impl Raft {
         let mut follower = Follower::new(&mut core, now, now);
         follower.may_resume =
             config.resumes_leadership && hard_state.voted_for == Some(config.member);
-        // Learners get one timeout to reject this node, in case its data directory has been rolled
-        // back.
+        // A node that is alone has no leader to wait for. A single voter with learners does wait
+        // one timeout, so that they can reject it if its data directory has been rolled back.
         if core.is_voter() && core.log.members().len() == 1 {
             follower.campaign_at(now, Cause::OnlyVoter);
         }
@@ -126,6 +113,7 @@ impl Raft {
         if from == self.core.config.member || self.is_implausible(from, &message) {
             return;
         }
+        // These two cases precede the term check, because they must not raise this node's term.
         match &message {
             Message::PreVote(pre_vote) => return self.on_pre_vote(now, from, *pre_vote),
             Message::RequestVote(request)
@@ -142,11 +130,13 @@ impl Raft {
                 return self.respond_to_stale(from, &message);
             }
         }
-        let transition = self.dispatch(now, from, message);
+        let transition = self.step_in_term(now, from, message);
         self.transition(now, transition);
         self.respond_to_held(now);
     }
 
+    /// Returns whether the message's term is more than [`MAX_TERM_JUMP`] ahead, and reports the
+    /// sender if so.
     fn is_implausible(&mut self, from: Member, message: &Message) -> bool {
         let claimed = match message {
             Message::PreVote(pre_vote) => Some(pre_vote.term),
@@ -199,8 +189,7 @@ impl Raft {
             }
             Message::InstallSnapshot(stale) => {
                 let snapshot = stale.snapshot;
-                let chunk = stale.offset;
-                let result = InstallResult::Received { chunk, offset: 0 };
+                let result = InstallResult::Received { chunk: stale.offset, offset: 0 };
                 Message::InstallSnapshotResponse(InstallSnapshotResponse { term, snapshot, result })
             }
             Message::ReadIndex(stale) => return self.core.reject_read(from, *stale),
@@ -209,8 +198,8 @@ impl Raft {
         self.core.send_in_term(from, response);
     }
 
-    /// Passes a message of the current term to the handler for the current role.
-    fn dispatch(&mut self, now: Instant, from: Member, message: Message) -> Transition {
+    /// Handles a message of the current term, which may first turn a candidate into a follower.
+    fn step_in_term(&mut self, now: Instant, from: Member, message: Message) -> Transition {
         let is_leader_message = matches!(
             message,
             Message::AppendEntries(_)
@@ -229,84 +218,53 @@ impl Raft {
         {
             self.transition(now, Transition::Follower);
         }
+        self.dispatch(now, from, message)
+    }
+
+    /// Passes a message of the current term to the handler for the current role.
+    fn dispatch(&mut self, now: Instant, from: Member, message: Message) -> Transition {
         let core = &mut self.core;
-        match (&mut self.role, message) {
-            (Role::Follower(_) | Role::Candidate(_), Message::HeartbeatResponse(response)) => {
-                // Round 0 responds to no heartbeat of this term. Any other round means that this
-                // node led the current term, and stepped down before this response arrived.
-                if response.round != 0
-                    && let Some(began) = core.timeouts.contact_at.take()
-                    && core.is_linked_since(from, began)
-                {
-                    core.timeouts.observe(&core.config, from, began, now);
+        // Each role ignores the responses to requests that the node sent in a previous role.
+        match &mut self.role {
+            Role::Follower(follower) => match message {
+                Message::AppendEntries(m) => follower.on_append_entries(core, from, m),
+                Message::Heartbeat(m) => follower.on_heartbeat(core, from, m),
+                Message::InstallSnapshot(m) => follower.on_install_snapshot(core, from, m),
+                Message::RequestVote(m) => follower.on_request_vote(core, now, from, &m),
+                Message::ReadIndexResponse(m) => follower.on_read_index_response(core, from, m),
+                Message::TimeoutNow(_) => follower.on_timeout_now(core, from),
+                Message::PreVoteResponse(m) => return follower.on_pre_vote_response(from, m),
+                Message::ReadIndex(m) => core.reject_read(from, m),
+                Message::HeartbeatResponse(m) => core.note_late_response(now, from, m.round),
+                _ => {}
+            },
+            Role::Candidate(candidate) => match message {
+                Message::PreVoteResponse(m) => {
+                    return candidate.on_pre_vote_response(core, from, m);
                 }
-                Transition::Stay
-            }
-            (Role::Follower(follower), message) => {
-                Self::to_follower(follower, core, now, from, message)
-            }
-            (Role::Candidate(candidate), Message::PreVoteResponse(m)) => {
-                candidate.on_pre_vote_response(core, from, m)
-            }
-            (Role::Candidate(candidate), Message::RequestVoteResponse(m)) => {
-                candidate.on_request_vote_response(core, from, m)
-            }
-            (Role::Leader(leader), message) => Self::to_leader(leader, core, now, from, message),
-            (Role::Candidate(_), Message::RequestVote(_)) => {
-                core.reject_vote(from);
-                Transition::Stay
-            }
-            (Role::Candidate(_), Message::ReadIndex(m)) => {
-                core.reject_read(from, m);
-                Transition::Stay
-            }
-            (Role::Candidate(_), _) => Transition::Stay,
-        }
-    }
-
-    fn to_follower(
-        follower: &mut Follower,
-        core: &mut Core,
-        now: Instant,
-        from: Member,
-        message: Message,
-    ) -> Transition {
-        match message {
-            Message::AppendEntries(m) => follower.on_append_entries(core, from, m),
-            Message::Heartbeat(m) => follower.on_heartbeat(core, from, m),
-            Message::InstallSnapshot(m) => follower.on_install_snapshot(core, from, m),
-            Message::RequestVote(m) => follower.on_request_vote(core, now, from, &m),
-            Message::ReadIndexResponse(m) => follower.on_read_index_response(core, from, m),
-            Message::TimeoutNow(_) => follower.on_timeout_now(core, from),
-            Message::PreVoteResponse(m) => return follower.on_pre_vote_response(from, m),
-            Message::ReadIndex(m) => core.reject_read(from, m),
-            _ => {} // Ignore responses to requests sent in a previous role.
-        }
-        Transition::Stay
-    }
-
-    fn to_leader(
-        leader: &mut Leader,
-        core: &mut Core,
-        now: Instant,
-        from: Member,
-        message: Message,
-    ) -> Transition {
-        if let Message::AppendEntriesResponse(_) | Message::InstallSnapshotResponse(_) = message {
-            leader.note_response(now, from);
-        }
-        match message {
-            Message::AppendEntriesResponse(m) => {
-                leader.on_append_entries_response(core, now, from, m)
-            }
-            Message::HeartbeatResponse(m) => leader.on_heartbeat_response(core, now, from, m),
-            Message::InstallSnapshotResponse(m) => {
-                leader.on_install_snapshot_response(core, now, from, m)
-            }
-            Message::ReadIndex(m) => leader.on_read_index(now, from, m),
-            // A leader has already voted for itself in this term.
-            Message::RequestVote(_) => core.reject_vote(from),
-            _ => {} // Ignore responses to requests sent in a previous role.
+                Message::RequestVoteResponse(m) => {
+                    return candidate.on_request_vote_response(core, from, m);
+                }
+                Message::RequestVote(_) => core.reject_vote(from),
+                Message::ReadIndex(m) => core.reject_read(from, m),
+                Message::HeartbeatResponse(m) => core.note_late_response(now, from, m.round),
+                _ => {}
+            },
+            Role::Leader(leader) => match message {
+                Message::AppendEntriesResponse(m) => {
+                    leader.note_response(now, from);
+                    leader.on_append_entries_response(core, now, from, m);
+                }
+                Message::InstallSnapshotResponse(m) => {
+                    leader.note_response(now, from);
+                    leader.on_install_snapshot_response(core, now, from, m);
+                }
+                Message::HeartbeatResponse(m) => leader.on_heartbeat_response(core, now, from, m),
+                Message::ReadIndex(m) => leader.on_read_index(now, from, m),
+                // A leader has already voted for itself in this term.
+                Message::RequestVote(_) => core.reject_vote(from),
+                _ => {}
+            },
         }
         Transition::Stay
     }
@@ -356,28 +314,18 @@ impl Raft {
         &mut self,
         timestamp: ClusterTime,
         command: Bytes,
+        priority: Priority,
     ) -> Result<LogIndex, ProposeError> {
-        let is_accepting = self.leading().is_some_and(|leader| leader.transfer.is_none());
-        if is_accepting && self.core.log.pending_bytes() >= self.core.config.max_uncommitted_bytes {
+        let core = &mut self.core;
+        let Role::Leader(leader) = &mut self.role else { return Err(ProposeError::NotLeader) };
+        if leader.transfer.is_some() {
+            return Err(ProposeError::Transferring);
+        }
+        let is_full = core.log.pending_bytes() >= core.config.max_uncommitted_bytes;
+        if is_full && priority == Priority::Normal {
             return Err(ProposeError::Full);
         }
-        self.propose_reserved(timestamp, command)
-    }
-
-    /// Appends a command like [`Raft::propose`], but even if the uncommitted entries have reached
-    /// their size limit. The caller must limit the total size of such commands.
-    pub fn propose_reserved(
-        &mut self,
-        timestamp: ClusterTime,
-        command: Bytes,
-    ) -> Result<LogIndex, ProposeError> {
-        match &mut self.role {
-            Role::Leader(leader) if leader.transfer.is_some() => Err(ProposeError::Transferring),
-            Role::Leader(leader) => {
-                Ok(leader.append(&mut self.core, timestamp, Payload::Command(command)))
-            }
-            _ => Err(ProposeError::NotLeader),
-        }
+        Ok(leader.append(core, timestamp, Payload::Command(command)))
     }
 
     /// Requests a read index (the log index that must be applied before a linearizable read) for a
@@ -479,30 +427,9 @@ impl Raft {
         Transition::Stay
     }
 
-    /// Returns the node's role as shown to operators. Unlike the three Raft roles, the result
-    /// distinguishes learners from followers and pre-candidates from candidates.
-    pub fn role_name(&self) -> RoleName {
-        match &self.role {
-            Role::Follower(_) if self.configuration().is_some() && !self.core.is_voter() => {
-                RoleName::Learner
-            }
-            Role::Follower(_) => RoleName::Follower,
-            Role::Candidate(candidate) => match candidate.phase() {
-                Phase::PreVote { .. } => RoleName::PreCandidate,
-                Phase::Vote => RoleName::Candidate,
-            },
-            Role::Leader(_) => RoleName::Leader,
-        }
-    }
-
     /// Returns the leader state, or `None` if this node is not the leader.
     pub(super) fn leading(&self) -> Option<&Leader> {
         if let Role::Leader(leader) = &self.role { Some(leader) } else { None }
-    }
-
-    /// Returns the progress of each follower. Empty if this node is not the leader.
-    pub(super) fn followers(&self) -> impl Iterator<Item = (&Member, &Progress)> {
-        self.leading().into_iter().flat_map(|leader| &leader.progress)
     }
 
     /// Returns the leader of the current term, if known. It may be this node.
@@ -524,19 +451,6 @@ impl Raft {
         self.core.config.member
     }
 
-    /// Returns whether this node is a follower that has heard from its leader within two heartbeat
-    /// intervals.
-    pub fn hears_leader(&self, now: Instant) -> bool {
-        let Role::Follower(follower) = &self.role else { return false };
-        follower.leader().is_some()
-            && now.since(follower.heard_at()) < self.core.config.heartbeat * 2
-    }
-
-    /// Returns the current term and vote, which may not be durable yet.
-    pub fn hard_state(&self) -> HardState {
-        self.core.hard_state
-    }
-
     /// Returns the current term.
     pub fn term(&self) -> Term {
         self.core.term()
@@ -547,35 +461,14 @@ impl Raft {
         &self.core.log
     }
 
-    /// Returns the current minimum election timeout: the configured one, or a longer one while
-    /// stalls recur.
-    pub fn election_min(&self) -> Duration {
-        self.core.election_min()
-    }
-
-    /// Returns the current maximum election timeout, like [`Raft::election_min`].
-    pub fn election_max(&self) -> Duration {
-        self.core.election_max()
-    }
-
-    /// Returns the stall because of which the election timeouts are extended, if they are.
-    pub fn recurring_stall(&self) -> Option<Stall> {
-        self.core.timeouts.recurring()
-    }
-
-    /// Returns how long this node takes to store its term, vote and entries.
-    pub fn write_latency(&self) -> WriteLatency {
-        self.core.latency
+    /// Returns the log, so that the caller can take committed entries and discard applied ones.
+    /// Only Raft itself can append, truncate or commit entries.
+    pub fn log_mut(&mut self) -> &mut Log {
+        &mut self.core.log
     }
 
     /// Returns this node's Raft settings.
     pub fn config(&self) -> &Config {
         &self.core.config
-    }
-
-    /// Returns the latest configuration in the log, or `None` if this node does not belong to a
-    /// cluster yet.
-    pub fn configuration(&self) -> Option<&Configuration> {
-        self.core.log.configuration()
     }
 }

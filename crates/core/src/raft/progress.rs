@@ -147,8 +147,10 @@ impl Progress {
     /// `enough_bytes` are waiting. A probe needs no entries, so nothing is read until the logs are
     /// known to match.
     pub(super) fn wanted_entries(&self, log: &Log, enough_bytes: usize) -> Option<LogIndex> {
-        let wanted = self.to_send.wanted(self.next_index, log, enough_bytes);
-        wanted.filter(|_| self.state == ProgressState::Replicate)
+        if self.state != ProgressState::Replicate {
+            return None;
+        }
+        self.to_send.wanted(self.next_index, log, enough_bytes)
     }
 
     /// Records that an AppendEntries with entries up to `last_index` was sent. For an empty
@@ -266,10 +268,9 @@ impl Progress {
     /// Returns to sending one message at a time, and treats the messages in flight as lost.
     pub(super) fn probe(&mut self, paused: bool) {
         self.state = ProgressState::Probe { paused };
-        self.next_index = match self.window.is_empty() {
-            true => self.next_index,
-            false => self.match_index.next(),
-        };
+        if !self.window.is_empty() {
+            self.next_index = self.match_index.next();
+        }
         self.window.clear();
         self.to_send = ReadBuffer::default();
         self.check();

@@ -10,8 +10,6 @@
 //! log may be the only one with the latest committed entries. The caller must then make it
 //! [resign](Raft::resign).
 
-use std::collections::BTreeMap;
-
 use super::node::Raft;
 use crate::types::LogIndex;
 use crate::wire::entry::Member;
@@ -24,15 +22,5 @@ impl Raft {
             Some(index) => self.core.quarantined.insert(member, index),
             None => self.core.quarantined.remove(&member),
         };
-    }
-
-    /// Returns the quarantined members, each with its applied index.
-    pub fn quarantined(&self) -> &BTreeMap<Member, LogIndex> {
-        &self.core.quarantined
-    }
-
-    /// Returns whether this node is quarantined.
-    pub fn is_quarantined(&self) -> bool {
-        self.core.quarantined.contains_key(&self.member())
     }
 }

@@ -1,8 +1,8 @@
 //! Reads entries back from disk after they have left memory, to apply them or to send them to a
 //! follower.
 //!
-//! Raft does no I/O, so the caller reads the entries that [`Raft::wanted_entries`] names and passes
-//! them to [`Raft::on_entries_read`]. The log may have been truncated or replaced in the meantime.
+//! Raft does no I/O, so the caller reads the [wanted entries](super::Status::wanted_entries) and
+//! passes them to [`Raft::on_entries_read`]. The log may have been truncated or replaced meanwhile.
 //! An entry is therefore accepted only if the log still has its index and term. By the Log Matching
 //! Property, it is then the same entry.
 
@@ -65,25 +65,15 @@ impl ReadBuffer {
     }
 }
 
-impl Raft {
+impl Log {
     /// Frees the durable, applied entries up to `upto`. They are read back from disk if a follower
     /// needs them.
     pub fn evict_applied(&mut self, upto: LogIndex) {
-        self.core.log.evict(upto.min(self.core.log.applied()), 0);
+        self.evict(upto.min(self.applied()), 0);
     }
+}
 
-    /// Returns the indexes from which the caller should read entries from disk: at most one for the
-    /// state machine and one for each follower. An index is returned again until
-    /// [`Raft::on_entries_read`] supplies its entry.
-    pub fn wanted_entries(&self) -> impl Iterator<Item = LogIndex> {
-        let log = &self.core.log;
-        let enough_bytes = self.core.config.max_append_bytes;
-        let to_send = self
-            .followers()
-            .filter_map(move |(_, progress)| progress.wanted_entries(log, enough_bytes));
-        log.wanted_to_apply(enough_bytes).into_iter().chain(to_send)
-    }
-
+impl Raft {
     /// Supplies contiguous entries that were read from this node's disk. Ignores entries that are
     /// no longer wanted or no longer in the log, so a read may complete at any time.
     pub fn on_entries_read(&mut self, entries: &[Entry]) {

@@ -73,7 +73,7 @@ impl Rounds {
 
     /// Returns when the oldest unconfirmed round started, if confirming `round` would confirm it.
     pub(super) fn awaited_since(&self, round: u64) -> Option<Instant> {
-        self.open.front().copied().filter(|_| round > self.confirmed)
+        if round > self.confirmed { self.open.front().copied() } else { None }
     }
 
     /// Queues a read to be confirmed by the next round of heartbeats.

@@ -182,8 +182,8 @@ const MAX_PROMISES: usize = 4096;
 /// [`Outbox::release`].
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
-    messages: Vec<Envelope>,
-    promises: Vec<Envelope>,
+    pub(super) messages: Vec<Envelope>,
+    pub(super) promises: Vec<Envelope>,
     /// The messages that may be sent once the disk write in progress has completed.
     in_batch: Vec<Envelope>,
 }
@@ -278,7 +278,7 @@ impl Raft {
     #[must_use]
     pub fn take_messages(&mut self, now: Instant) -> Vec<Envelope> {
         self.evict();
-        if self.has_unsynced() {
+        if self.core.has_unsynced() {
             self.core.latency.begin(now, LogIndex::ZERO);
         }
         match &mut self.role {
@@ -324,20 +324,19 @@ impl Raft {
         let took = self.core.latency.pending(now);
         self.core.latency.end(now, mark.last.index);
         self.core.timeouts.on_write(&self.core.config, took.min(self.core.latency.typical()), now);
+        let has_voted = before != mark.hard_state && mark.hard_state.voted_for.is_some();
         let transition = match &mut self.role {
             Role::Candidate(candidate) if self.core.is_hard_state_durable() => {
                 candidate.on_local_vote_durable(&mut self.core, now)
             }
-            Role::Follower(follower)
-                if before != mark.hard_state && mark.hard_state.voted_for.is_some() =>
-            {
+            Role::Follower(follower) if has_voted => {
                 follower.on_vote_durable(&mut self.core, now);
                 Transition::Stay
             }
             _ => Transition::Stay,
         };
         self.transition(now, transition);
-        if before != mark.hard_state && mark.hard_state.voted_for.is_some() {
+        if has_voted {
             self.wait_for_winner(now);
         }
         if let Role::Leader(leader) = &mut self.role {
@@ -348,51 +347,9 @@ impl Raft {
         self.core.outbox.take_messages()
     }
 
-    /// Returns whether there is anything to send or persist now. Work that waits for a timeout or a
-    /// response does not count.
-    pub fn has_ready(&self, now: Instant) -> bool {
-        self.has_messages(now) || self.has_unsynced() || !self.core.outbox.promises.is_empty()
-    }
-
-    /// Returns whether the term, the vote or any entry is not known to be durable.
-    pub fn has_unsynced(&self) -> bool {
-        !self.core.is_hard_state_durable() || self.core.log.stable() < self.core.log.last_index()
-    }
-
-    /// Returns whether there is anything to do now that need not wait for the disk.
-    pub fn has_messages(&self, now: Instant) -> bool {
-        let core = &self.core;
-        let has_role_work = match &self.role {
-            Role::Leader(leader) => leader.has_work(core, now),
-            Role::Follower(follower) => follower.wants_request(core, now),
-            Role::Candidate(_) => false,
-        };
-        has_role_work || !core.outbox.messages.is_empty() || !core.snapshot_inputs.is_empty()
-    }
-
-    /// Returns the next committed entry to apply. Each entry is returned once, in log order. An
-    /// entry that has left memory is returned only after [`Raft::on_entries_read`] has supplied it.
-    pub fn next_to_apply(&mut self) -> Option<Entry> {
-        self.core.log.next_to_apply()
-    }
-
     /// Takes the results of the `read_index` requests that completed since the last call.
     pub fn take_reads(&mut self) -> Vec<ReadState> {
         std::mem::take(&mut self.core.reads)
-    }
-
-    /// Returns, for each follower, the highest committed index known to be durable on it. Empty if
-    /// this node is not the leader.
-    pub fn acknowledged(&self) -> impl Iterator<Item = (Member, LogIndex)> {
-        // Uncommitted entries do not count, because the follower may still have to truncate them.
-        self.followers()
-            .map(|(id, progress)| (*id, progress.match_index().min(self.core.log.committed())))
-    }
-
-    /// Returns the largest number of entry bytes in flight to any one follower, or 0 if this node
-    /// is not the leader.
-    pub fn in_flight_bytes(&self) -> usize {
-        self.followers().map(|(_, progress)| progress.window.in_flight_bytes()).max().unwrap_or(0)
     }
 
     /// Takes the events that occurred since the last call.

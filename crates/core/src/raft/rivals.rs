@@ -39,7 +39,9 @@ impl Raft {
 
     /// Applies rule 1 after this node has granted a pre-vote.
     pub(super) fn wait_for_rival(&mut self, now: Instant) {
-        if let Some(write) = self.slow_write(now).filter(|_| now >= self.core.rivals.next_wait_at) {
+        if let Some(write) = self.slow_write(now)
+            && now >= self.core.rivals.next_wait_at
+        {
             let until = now + write * 2 + self.core.election_timeout();
             self.core.rivals.next_wait_at = until + self.core.election_max();
             self.postpone_campaign(until);
@@ -54,7 +56,9 @@ impl Raft {
 
     /// Applies rules 2 and 3 after this node's vote has become durable.
     pub(super) fn wait_for_winner(&mut self, now: Instant) {
-        if let Some(write) = self.slow_write(now).filter(|_| self.leader().is_none()) {
+        if let Some(write) = self.slow_write(now)
+            && self.leader().is_none()
+        {
             let wait = write.min(self.core.election_max());
             self.core.rivals = Rivals { ignored_until: now + wait, next_wait_at: now };
             let voting =

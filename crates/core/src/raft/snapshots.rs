@@ -5,9 +5,8 @@
 //! instead. Snapshot chunks pass through this module only for the term and leadership checks; the
 //! caller handles the data.
 
+use super::log::Log;
 use super::node::{Raft, Role};
-use super::progress::ProgressState;
-use crate::time::Instant;
 use crate::types::LogIndex;
 use crate::wire::entry::{Member, Snapshot, SnapshotId};
 use crate::wire::raft::{InstallResult, InstallSnapshot, InstallSnapshotResponse, Message};
@@ -35,10 +34,10 @@ pub struct SnapshotReceiver {
     pub window_bytes: usize,
 }
 
-impl Raft {
+impl Log {
     /// Returns the metadata of this node's latest durable snapshot.
     pub fn snapshot(&self) -> Option<&Snapshot> {
-        self.core.durable.snapshot.as_ref()
+        self.snapshot.as_ref()
     }
 
     /// Returns the index of the latest durable snapshot, or 0 if there is none.
@@ -50,7 +49,7 @@ impl Raft {
     /// nothing was applied since the last snapshot. The caller may save the snapshot only once the
     /// log is durable up to its index.
     pub fn next_snapshot(&self) -> Option<Snapshot> {
-        if self.core.log.applied() <= self.snapshot_index() {
+        if self.applied() <= self.snapshot_index() {
             return None;
         }
         self.applied_snapshot()
@@ -59,15 +58,14 @@ impl Raft {
     /// Returns the metadata that describes the currently applied state, or `None` if no entry has
     /// been applied.
     pub fn applied_snapshot(&self) -> Option<Snapshot> {
-        let log = &self.core.log;
-        let index = log.applied();
+        let index = self.applied();
         // Use the configuration in effect at the snapshot's index, not the latest one, which may be
         // uncommitted and could still be truncated.
-        let configuration = log.configuration_at(index)?.clone();
+        let configuration = self.configuration_at(index)?.clone();
         Some(Snapshot {
             index,
-            term: log.term_at(index)?,
-            timestamp: log.timestamp_at(index),
+            term: self.term_at(index)?,
+            timestamp: self.timestamp_at(index),
             configuration,
         })
     }
@@ -79,64 +77,62 @@ impl Raft {
     /// match the log.
     pub fn on_snapshot_saved(&mut self, snapshot: Snapshot) {
         assert!(
-            self.snapshot_index() < snapshot.index && snapshot.index <= self.core.log.applied(),
+            self.snapshot_index() < snapshot.index && snapshot.index <= self.applied(),
             "the snapshot is outdated or beyond the applied index"
         );
         assert_eq!(
-            self.core.log.term_at(snapshot.index),
+            self.term_at(snapshot.index),
             Some(snapshot.term),
             "the snapshot's term does not match the log"
         );
-        self.core.durable.snapshot = Some(snapshot);
+        self.snapshot = Some(snapshot);
     }
 
     /// Drops the entries up to `upto` from the log, but only those that the snapshot covers. The
-    /// caller may then delete the entries up to the log's [base](super::Log::base) from disk.
+    /// caller may then delete the entries up to the log's [base](Log::base) from disk.
     pub fn compact(&mut self, upto: LogIndex) {
-        if let Some(snapshot) = &self.core.durable.snapshot {
-            self.core.log.compact(upto.min(snapshot.index));
+        if let Some(snapshot) = &self.snapshot {
+            self.move_base(upto.min(snapshot.index));
         }
     }
+}
 
-    /// Returns the index after which responsive followers still need entries. A follower that is
-    /// receiving a snapshot needs the entries after that snapshot. Returns the last index if this
-    /// node is not the leader.
-    pub fn wanted_after(&self, now: Instant) -> LogIndex {
-        let moving =
-            self.followers().filter(|(_, progress)| progress.is_responsive(&self.core.config, now));
-        let after = moving.map(|(_, progress)| match progress.state() {
-            ProgressState::Snapshot { index } => index,
-            _ => progress.match_index(),
-        });
-        after.min().unwrap_or(self.core.log.last_index())
+/// Raft's side of sending and receiving snapshots. Only a caller that compacts the log or
+/// quarantines members needs it.
+#[derive(Debug)]
+pub struct SnapshotTransfers<'a> {
+    raft: &'a mut Raft,
+}
+
+impl Raft {
+    /// Returns the interface for the code that moves snapshot data between nodes.
+    pub fn snapshot_transfers(&mut self) -> SnapshotTransfers<'_> {
+        SnapshotTransfers { raft: self }
     }
+}
 
-    /// Returns the followers that need a snapshot. Empty if this node is not the leader, or is
-    /// quarantined.
-    pub fn snapshot_receivers(&self) -> impl Iterator<Item = SnapshotReceiver> {
-        let leader = self.leading().filter(|_| !self.is_quarantined());
-        leader.into_iter().flat_map(|leader| leader.snapshot_receivers(&self.core))
+impl SnapshotTransfers<'_> {
+    /// Takes the snapshot messages received since the last call.
+    pub fn take_inputs(&mut self) -> Vec<SnapshotInput> {
+        std::mem::take(&mut self.raft.core.snapshot_inputs)
     }
 
     /// Reports that `bytes` bytes of snapshot data are in flight to follower `to`. Flow control
     /// needs the number because heartbeats queue behind that data.
     pub fn on_chunks(&mut self, to: Member, bytes: usize) {
-        if let Role::Leader(leader) = &mut self.role
+        if let Role::Leader(leader) = &mut self.raft.role
             && let Some(progress) = leader.progress.get_mut(&to)
         {
             progress.chunk_bytes = bytes;
         }
     }
 
-    /// Takes the snapshot messages received since the last call.
-    pub fn take_snapshot_inputs(&mut self) -> Vec<SnapshotInput> {
-        std::mem::take(&mut self.core.snapshot_inputs)
-    }
-
-    /// Returns whether the snapshot covers entries that this node's log is not known to contain, or
-    /// ends this node's quarantine.
-    pub fn needs_snapshot(&self, id: &SnapshotId) -> bool {
-        self.core.needs_snapshot(id)
+    /// Sends the response to a snapshot chunk. Pass [`InstallResult::Installed`] only once the
+    /// snapshot is durable.
+    pub fn respond_to_chunk(&mut self, to: Member, snapshot: SnapshotId, result: InstallResult) {
+        let term = self.raft.core.term();
+        let response = InstallSnapshotResponse { term, snapshot, result };
+        self.raft.core.send_in_term(to, Message::InstallSnapshotResponse(response));
     }
 
     /// Reports that a snapshot from the leader is durably installed, which ends a quarantine. The
@@ -144,26 +140,20 @@ impl Raft {
     ///
     /// # Panics
     /// If this node is the leader, is writing a batch, or has committed another entry at the
-    /// snapshot's index (see [`Raft::needs_snapshot`]).
-    pub fn on_snapshot_installed(&mut self, snapshot: Snapshot) {
+    /// snapshot's index (see [`needs_snapshot`](super::Status::needs_snapshot)).
+    pub fn on_installed(&mut self, snapshot: Snapshot) {
         assert_eq!(
-            self.core.durable.in_flight, None,
+            self.raft.core.durable.in_flight, None,
             "cannot install a snapshot while a batch is being written"
         );
-        assert!(!self.is_leader(), "a leader never installs a snapshot");
-        match self.core.log.term_at(snapshot.index) == Some(snapshot.term) {
-            true => self.core.log.skip_to(&snapshot),
-            false => self.core.log.reset(&snapshot),
+        assert!(!self.raft.is_leader(), "a leader never installs a snapshot");
+        let log = self.raft.log_mut();
+        if log.term_at(snapshot.index) == Some(snapshot.term) {
+            log.skip_to(&snapshot);
+        } else {
+            log.reset(&snapshot);
         }
-        self.set_quarantined(self.member(), None);
-        self.core.durable.snapshot = Some(snapshot);
-    }
-
-    /// Sends the response to a snapshot chunk. Pass [`InstallResult::Installed`] only once the
-    /// snapshot is durable.
-    pub fn respond_to_chunk(&mut self, to: Member, snapshot: SnapshotId, result: InstallResult) {
-        let term = self.core.term();
-        let response = InstallSnapshotResponse { term, snapshot, result };
-        self.core.send_in_term(to, Message::InstallSnapshotResponse(response));
+        log.snapshot = Some(snapshot);
+        self.raft.set_quarantined(self.raft.member(), None);
     }
 }

@@ -13,50 +13,51 @@ use crate::time::Instant;
 use crate::wire::entry::Member;
 use crate::wire::raft::{Message, PreVote, PreVoteResponse};
 
+/// A change in the link (the established connection) to a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkEvent {
+    /// A new link is available, possibly in place of an earlier one. Only a linked peer can receive
+    /// a leadership transfer, or extend this node's election timeouts by stalling.
+    Up,
+    /// The link is down. The caller reconnects to find out whether the peer's process has died.
+    Down,
+    /// The peer's process has died, as a refused attempt to reconnect shows, for example.
+    PeerDead,
+}
+
 impl Raft {
-    /// Reports that a link (an established peer connection) to `peer` is now available.
-    ///
-    /// Only a linked peer can receive a leadership transfer, or extend this node's election
-    /// timeouts by stalling. A repeated call counts as a new link.
-    pub fn on_link_up(&mut self, now: Instant, peer: Member) {
-        self.core.links.insert(peer, now);
-        match &mut self.role {
-            Role::Follower(follower) => {
-                follower.on_link_up(now, peer, &self.core.config);
-                follower.resume(&self.core, now);
-                self.respond_to_held(now);
+    /// Reports a change in the link to `peer`.
+    pub fn on_link(&mut self, now: Instant, peer: Member, event: LinkEvent) {
+        let core = &mut self.core;
+        match event {
+            LinkEvent::Up => {
+                core.links.insert(peer, now);
             }
-            Role::Candidate(_) => {}
-            Role::Leader(leader) => leader.on_link_up(&mut self.core, now, peer),
-        }
-    }
-
-    /// Reports that the connection to `peer` is down. The caller then reconnects to find out
-    /// whether the peer's process has died.
-    pub fn on_link_down(&mut self, now: Instant, peer: Member) {
-        self.core.links.remove(&peer);
-        self.core.quarantined.remove(&peer);
-        match &mut self.role {
-            Role::Follower(follower) => follower.on_link_down(now, peer),
-            Role::Candidate(_) => {}
-            Role::Leader(leader) => leader.on_link_down(peer),
-        }
-    }
-
-    /// Returns whether this node is connected to `peer`.
-    pub fn is_linked(&self, peer: Member) -> bool {
-        self.core.links.contains_key(&peer)
-    }
-
-    /// Reports evidence that `peer`'s process has died, such as a refused attempt to reconnect.
-    pub fn on_peer_dead(&mut self, now: Instant, peer: Member) {
-        match &mut self.role {
-            Role::Follower(follower) => {
-                follower.on_peer_dead(&mut self.core, now, peer);
-                self.respond_to_held(now);
+            LinkEvent::Down => {
+                core.links.remove(&peer);
+                core.quarantined.remove(&peer);
             }
+            LinkEvent::PeerDead => {}
+        }
+        match &mut self.role {
+            Role::Follower(follower) => match event {
+                LinkEvent::Up => {
+                    follower.on_link_up(now, peer, &core.config);
+                    follower.resume(core, now);
+                    self.respond_to_held(now);
+                }
+                LinkEvent::Down => follower.on_link_down(now, peer),
+                LinkEvent::PeerDead => {
+                    follower.on_peer_dead(core, now, peer);
+                    self.respond_to_held(now);
+                }
+            },
             Role::Candidate(_) => {}
-            Role::Leader(leader) => leader.on_peer_dead(peer),
+            Role::Leader(leader) => match event {
+                LinkEvent::Up => leader.on_link_up(core, now, peer),
+                LinkEvent::Down => leader.on_link_down(peer),
+                LinkEvent::PeerDead => leader.on_peer_dead(peer),
+            },
         }
     }
 
@@ -103,7 +104,7 @@ impl Raft {
     /// There are three exceptions: a RequestVote with the leadership transfer flag, a follower that
     /// has evidence of its leader's death, and a pre-vote from the target of this leader's
     /// transfer.
-    pub fn is_sticky(&self, now: Instant) -> bool {
+    pub(super) fn is_sticky(&self, now: Instant) -> bool {
         match &self.role {
             Role::Follower(follower) => follower.is_sticky(now, &self.core),
             Role::Candidate(_) => false,

@@ -65,7 +65,11 @@ impl Leader {
     /// Returns the best leadership transfer target among the connected voters that satisfy
     /// `may_lead`. Prefers a voter that keeps up with the log and is not leaving the cluster, then
     /// the highest match index, then the most recent heartbeat acknowledged, then the lowest id.
-    fn successor(&self, core: &Core, may_lead: impl Fn(Member) -> bool) -> Option<Member> {
+    pub(super) fn successor(
+        &self,
+        core: &Core,
+        may_lead: impl Fn(Member) -> bool,
+    ) -> Option<Member> {
         let may_win = |id: Member, progress: &Progress| {
             progress.is_voter && core.links.contains_key(&id) && !core.quarantined.contains_key(&id)
         };
@@ -193,9 +197,9 @@ impl Leader {
 
 impl Raft {
     /// Starts transferring leadership to `to`. The transfer has succeeded once `to` is the leader.
-    /// It has failed if [`transferring_to`](Raft::transferring_to) returns `None` and this node is
-    /// still the leader, unless it was [confirmed](Raft::has_confirmed_transfer), in which case it
-    /// may still succeed.
+    /// It has failed if [`transferring_to`](super::Status::transferring_to) is `None` and this node
+    /// is still the leader, unless it was [confirmed](super::Followers::has_confirmed_transfer), in
+    /// which case it may still succeed.
     ///
     /// # Errors
     /// If the transfer cannot start. The node's state is then unchanged.
@@ -214,23 +218,5 @@ impl Raft {
             Role::Leader(leader) => leader.resign(&mut self.core, now),
             _ => None,
         }
-    }
-
-    /// Returns the most up-to-date connected voter that satisfies `may_lead`, preferring voters
-    /// that are not leaving. Returns `None` if there is none or this node is not the leader.
-    pub fn successor(&self, may_lead: impl Fn(Member) -> bool) -> Option<Member> {
-        self.leading()?.successor(&self.core, may_lead)
-    }
-
-    /// Returns the target of the leadership transfer in progress, if any.
-    pub fn transferring_to(&self) -> Option<Member> {
-        self.leading()?.transfer.map(|transfer| transfer.to)
-    }
-
-    /// Returns whether this leader has allowed `peer` to campaign in a leadership transfer during
-    /// the current term. If so, the transfer may succeed even after the leader has abandoned it.
-    pub fn has_confirmed_transfer(&self, peer: Member) -> bool {
-        let progress = self.leading().and_then(|leader| leader.progress.get(&peer));
-        progress.is_some_and(|progress| progress.may_win)
     }
 }

@@ -174,7 +174,8 @@ impl<T> TimerWheel<T> {
         self.unlink(key.slot);
         let sequence = self.next_sequence();
         let timer = self.timer_mut(key.slot);
-        (timer.deadline, timer.sequence) = (deadline, sequence);
+        timer.deadline = deadline;
+        timer.sequence = sequence;
         self.link(key.slot, self.list_of(deadline));
         true
     }
@@ -270,21 +271,22 @@ impl<T> TimerWheel<T> {
         level * SLOTS + (deadline >> shift(level)) as usize % SLOTS
     }
 
+    /// Adds the timer at slab index `slot` to the front of `list`.
     fn link(&mut self, slot: u32, list: usize) {
         let head = self.heads[list].replace(slot);
         if let Some(head) = head {
             self.timer_mut(head).previous = Some(slot);
         }
         let timer = self.timer_mut(slot);
-        (timer.list, timer.previous, timer.next) = (list, None, head);
+        timer.list = list;
+        timer.previous = None;
+        timer.next = head;
         self.mark(list);
     }
 
+    /// Removes the timer at slab index `slot` from its list, but not from the slab.
     fn unlink(&mut self, slot: u32) {
-        let timer = &self.timers[slot as usize];
-        let list = timer.list;
-        let previous = timer.previous;
-        let next = timer.next;
+        let TimerEntry { list, previous, next, .. } = self.timers[slot as usize];
         match previous {
             Some(previous) => self.timer_mut(previous).next = next,
             None => self.heads[list] = next,

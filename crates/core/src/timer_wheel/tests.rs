@@ -381,7 +381,10 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
 
     #[test]
-    fn wheel_matches_a_sorted_map_for_any_operations(start in start(), steps in vec(step(), 1..150)) {
+    fn wheel_matches_a_sorted_map_for_any_operations(
+        start in start(),
+        steps in vec(step(), 1..150),
+    ) {
         let now = ms(start);
         let model = Model { now, sequence: 0, set: BTreeMap::new() };
         let mut pair = Pair { wheel: TimerWheel::new(now), model, keys: Vec::new() };

@@ -98,9 +98,10 @@ impl NodeId {
 
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.is_decimal() {
-            true => self.0.fmt(f),
-            false => write!(f, "{:01$x}", self.0, Self::MAX_DECIMAL_DIGITS + 1),
+        if self.is_decimal() {
+            self.0.fmt(f)
+        } else {
+            write!(f, "{:01$x}", self.0, Self::MAX_DECIMAL_DIGITS + 1)
         }
     }
 }

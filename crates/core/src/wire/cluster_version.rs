@@ -70,9 +70,10 @@ impl VersionRange {
     /// # Errors
     /// Fails if the version is outside the range. The error says which release to install.
     pub fn check(self, cluster_version: u32) -> Result<(), ClusterVersionError> {
-        match (self.lowest..=self.highest).contains(&cluster_version) {
-            true => Ok(()),
-            false => Err(ClusterVersionError { cluster_version, versions: self }),
+        if (self.lowest..=self.highest).contains(&cluster_version) {
+            Ok(())
+        } else {
+            Err(ClusterVersionError { cluster_version, versions: self })
         }
     }
 }
@@ -97,7 +98,10 @@ impl fmt::Display for Release {
 
 /// A build does not support the cluster's version. The message says which release to install.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("the cluster version is {}, {}", Release(*.cluster_version), hint(*.cluster_version, *.versions))]
+#[error(
+    "the cluster version is {}, {}",
+    Release(*.cluster_version), hint(*.cluster_version, *.versions)
+)]
 pub struct ClusterVersionError {
     /// The cluster's current version.
     pub cluster_version: u32,
@@ -109,17 +113,16 @@ fn hint(cluster_version: u32, VersionRange { lowest, highest }: VersionRange) ->
     let cluster_version = Release(cluster_version);
     let lowest = Release(lowest);
     let highest = Release(highest);
-    match cluster_version.0 > highest.0 {
-        true => {
-            format!(
-                "but this build supports at most {highest}: install kvstore {cluster_version} or \
-                 later"
-            )
-        }
-        false => format!(
+    if cluster_version.0 > highest.0 {
+        format!(
+            "but this build supports at most {highest}: install kvstore {cluster_version} or \
+             later"
+        )
+    } else {
+        format!(
             "but this build needs at least {lowest}: install kvstore {lowest} on every node first, \
              and wait until the cluster version is {lowest}"
-        ),
+        )
     }
 }
 

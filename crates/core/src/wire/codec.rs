@@ -3,7 +3,6 @@
 
 use std::io;
 
-use byteorder::{ByteOrder, LittleEndian};
 use bytes::{Buf, Bytes};
 use thiserror::Error;
 
@@ -119,18 +118,18 @@ impl Reader {
     /// Reads a little-endian `u32`.
     #[inline]
     pub fn u32(&mut self) -> Result<u32, DecodeError> {
-        Ok(LittleEndian::read_u32(&self.number::<4>()?))
+        self.number().map(u32::from_le_bytes)
     }
 
     /// Reads a little-endian `u64`.
     #[inline]
     pub fn u64(&mut self) -> Result<u64, DecodeError> {
-        Ok(LittleEndian::read_u64(&self.number::<8>()?))
+        self.number().map(u64::from_le_bytes)
     }
 
     /// Reads a little-endian `u128`.
     pub fn u128(&mut self) -> Result<u128, DecodeError> {
-        Ok(LittleEndian::read_u128(&self.number::<16>()?))
+        self.number().map(u128::from_le_bytes)
     }
 
     /// Reads a byte that must be 0 or 1. `what` names the field in errors.

@@ -5,12 +5,15 @@
 //! entry:  index u64 | term u64 | timestamp u64 | type u8 | payload
 //!   type 0  no-op          leader u64
 //!   type 1  configuration  cluster u128 | cluster version u32 | list of members, sorted by id
-//!                          since cluster version 0.2, for each member: next address string | metadata bytes
-//!                          if any member has a key: an empty list before the list of members, and at the end,
-//!                          for each member: option key (32 bytes)
-//!                          if there is a secret: two empty lists, and after the keys, the secret (32 bytes)
-//!   type 2  command        the rest of the entry, opaque here (see client::Command)
-//! member: id u64 | option incarnation u64 | address string | role u8 | goal u8 | cluster version u32
+//!                          since cluster version 0.2, for each member:
+//!                            next address string | metadata bytes
+//!                          if any member has a key: an empty list before the list of members,
+//!                            and at the end, for each member: option key (32 bytes)
+//!                          if there is a secret: two empty lists, and after the keys,
+//!                            the secret (32 bytes)
+//!   type 2  command        the rest of the entry, opaque here (`Command` in kvstore-protocol)
+//! member: id u64 | option incarnation u64 | address string | role u8 | goal u8
+//!         | cluster version u32
 //!   role 1 joining, 2 reader, 3 voter; goal 0 none, 1 leave, 2 replaced by (id u64 follows)
 //! join record: cluster u128 | index u64 | option removed u64
 //! snapshot id: index u64 | term u64 | bytes u64 | checksum u32
@@ -215,7 +218,8 @@ impl MemberRecord {
 // the newer fields.
 layout! {
     struct MemberRecord {
-        id, directory, address, role, goal: Goal, cluster_version, next_address: Omitted, metadata: Omitted, key: Omitted
+        id, directory, address, role, goal: Goal, cluster_version, next_address: Omitted,
+        metadata: Omitted, key: Omitted
     }
 }
 
@@ -246,18 +250,21 @@ impl Configuration {
     ) -> Option<Self> {
         records.sort_unstable_by_key(|record| record.id);
         let is_distinct = records.windows(2).all(|pair| pair[0].id < pair[1].id);
-        let is_voter = |record: &&MemberRecord| record.role == MemberRole::Voter;
-        let has_voters = records.iter().any(|record| is_voter(&record));
-        let have_come = records.iter().filter(is_voter).all(|record| record.directory.is_some());
-        let is_encodable = records.iter().all(|record| match cluster_version >= MEMBER_METADATA {
-            true => record.metadata.len() <= MAX_METADATA_BYTES,
-            false => record.metadata.is_empty() && record.next_address.is_empty(),
+        let mut voters = records.iter().filter(|record| record.role == MemberRole::Voter);
+        let has_voters = voters.clone().next().is_some();
+        let voters_have_joined = voters.all(|record| record.directory.is_some());
+        let is_encodable = records.iter().all(|record| {
+            if cluster_version >= MEMBER_METADATA {
+                record.metadata.len() <= MAX_METADATA_BYTES
+            } else {
+                record.metadata.is_empty() && record.next_address.is_empty()
+            }
         });
         let keys_fit =
             cluster_version >= MEMBER_KEYS || records.iter().all(|record| record.key.is_none());
         (is_distinct
             && has_voters
-            && have_come
+            && voters_have_joined
             && is_encodable
             && keys_fit
             && records.len() <= MAX_MEMBERS)
@@ -378,10 +385,12 @@ impl Field for Configuration {
             }
         }
         let secret = if has_secret { Some(ClusterSecret(take(bytes, "secret")?)) } else { None };
-        let is_ascending = records.windows(2).all(|pair| pair[0].id < pair[1].id);
-        let configuration =
-            is_ascending.then(|| Self::new(cluster, cluster_version, records)).flatten();
-        Ok(Self { secret, ..configuration.ok_or(DecodeError::Invalid("configuration"))? })
+        if records.is_sorted_by_key(|record| record.id)
+            && let Some(configuration) = Self::new(cluster, cluster_version, records)
+        {
+            return Ok(Self { secret, ..configuration });
+        }
+        Err(DecodeError::Invalid("configuration"))
     }
 }
 

@@ -20,8 +20,8 @@ use thiserror::Error;
 
 use super::codec::Writer;
 
-/// The first two bytes of every frame. They differ from the start of an HTTP, TLS or SSH
-/// connection.
+/// The first two bytes of every frame. They reveal a peer that speaks another protocol, such as
+/// HTTP.
 pub const MAGIC: [u8; 2] = *b"KV";
 /// The protocol version, which covers both frames and their payloads.
 pub const VERSION: u8 = 1;
@@ -54,7 +54,7 @@ pub enum FrameKind {
     /// A `Confirmation`, in which a node confirms the connections that it opened, in response
     /// to a `DialBack` frame. The sender then closes the connection.
     Confirmation = 9,
-    /// Asks a member of `kv_etcd` to describe its log. The payload is ignored.
+    /// A `SurveyRequest`, which asks a member to describe its log.
     Survey = 10,
     /// A `SurveyResponse`, after which the sender closes the connection.
     SurveyResponse = 11,

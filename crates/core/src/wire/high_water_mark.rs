@@ -47,9 +47,10 @@ impl HighWaterMark {
     /// counts, because in the current run its log may have grown since it sent the report.
     pub fn forgotten_by(&self, boot: BootNumber, last_index: LogIndex) -> Option<RollbackEvidence> {
         let floor = self.floor(boot);
-        match boot < self.boot {
-            true => Some(RollbackEvidence::Boot(self.boot)),
-            false => (last_index < floor).then_some(RollbackEvidence::Index(floor)),
+        if boot < self.boot {
+            Some(RollbackEvidence::Boot(self.boot))
+        } else {
+            (last_index < floor).then_some(RollbackEvidence::Index(floor))
         }
     }
 

@@ -38,7 +38,10 @@ pub trait Field<T = Self> {
 /// the syntax.
 #[macro_export]
 macro_rules! layout {
-    (struct $type:ident { $($field:ident $(: $as:ty)?),* $(,)? } $(if $is_sound:expr, $what:literal)?) => {
+    (
+        struct $type:ident { $($field:ident $(: $as:ty)?),* $(,)? }
+        $(if $is_sound:expr, $what:literal)?
+    ) => {
         impl $crate::wire::layout::Field for $type {
             #[inline]
             fn put(value: &Self, out: &mut $crate::wire::Writer) {
@@ -47,7 +50,10 @@ macro_rules! layout {
             }
 
             #[inline]
-            fn take(bytes: &mut $crate::wire::Reader, _: &'static str) -> Result<Self, $crate::wire::DecodeError> {
+            fn take(
+                bytes: &mut $crate::wire::Reader,
+                _: &'static str,
+            ) -> Result<Self, $crate::wire::DecodeError> {
                 let value = Self { $($field: layout!(@take bytes, $field $(, $as)?)),* };
                 $(if !$is_sound(&value) {
                     return Err($crate::wire::DecodeError::Invalid($what));
@@ -57,7 +63,8 @@ macro_rules! layout {
         }
     };
     (enum $type:ident $what:literal { $(
-        $tag:literal => $variant:ident $(($($inner:ident $(: $inner_as:ty)?),*))? $({ $($field:ident $(: $as:ty)?),* })?
+        $tag:literal => $variant:ident $(($($inner:ident $(: $inner_as:ty)?),*))?
+            $({ $($field:ident $(: $as:ty)?),* })?
     ),* $(,)? } $(else $nested:ident)?) => {
         impl $crate::wire::layout::Field for $type {
             #[inline]
@@ -74,7 +81,10 @@ macro_rules! layout {
             }
 
             #[inline]
-            fn take(bytes: &mut $crate::wire::Reader, _: &'static str) -> Result<Self, $crate::wire::DecodeError> {
+            fn take(
+                bytes: &mut $crate::wire::Reader,
+                _: &'static str,
+            ) -> Result<Self, $crate::wire::DecodeError> {
                 layout!(@nested bytes, $($tag)|* $(, $nested)?);
                 match bytes.u8()? {
                     $($tag => {
@@ -88,8 +98,12 @@ macro_rules! layout {
         }
     };
     (@put $out:ident, $field:ident) => { $crate::wire::layout::put($field, $out) };
-    (@put $out:ident, $field:ident, $as:ty) => { <$as as $crate::wire::layout::Field<_>>::put($field, $out) };
-    (@take $bytes:ident, $field:ident) => { $crate::wire::layout::take($bytes, stringify!($field))? };
+    (@put $out:ident, $field:ident, $as:ty) => {
+        <$as as $crate::wire::layout::Field<_>>::put($field, $out)
+    };
+    (@take $bytes:ident, $field:ident) => {
+        $crate::wire::layout::take($bytes, stringify!($field))?
+    };
     (@take $bytes:ident, $field:ident, $as:ty) => {
         <$as as $crate::wire::layout::Field<_>>::take($bytes, stringify!($field))?
     };
@@ -166,7 +180,9 @@ pub fn take_whole<T: Field>(payload: Bytes) -> Result<T, DecodeError> {
 
 /// Implements `Field` for simple types, given an encode and a decode expression for each.
 macro_rules! fields {
-    ($($type:ty: |$value:ident, $out:ident| $put:expr, |$bytes:ident, $name:ident| $take:expr;)*) => {$(
+    ($(
+        $type:ty: |$value:ident, $out:ident| $put:expr, |$bytes:ident, $name:ident| $take:expr;
+    )*) => {$(
         impl Field for $type {
             #[inline]
             fn put($value: &Self, $out: &mut Writer) {
@@ -186,7 +202,8 @@ fields! {
     u64: |value, out| out.u64(*value), |bytes, _name| bytes.u64();
     u128: |value, out| out.u128(*value), |bytes, _name| bytes.u128();
     bool: |value, out| out.bool(*value), |bytes, name| bytes.bool(name);
-    LeaseId: |id, out| out.u64(id.0.cast_unsigned()), |bytes, _name| bytes.u64().map(|id| Self(id.cast_signed()));
+    LeaseId: |id, out| out.u64(id.0.cast_unsigned()),
+        |bytes, _name| bytes.u64().map(|id| Self(id.cast_signed()));
     // Strings are printed to terminals, so control characters are rejected.
     String: |text, out| out.byte_string(text.as_bytes()), |bytes, name| {
         let text = bytes.string(name, MAX_ADDRESS_BYTES)?;
@@ -201,7 +218,9 @@ fields! {
 /// Implements `Field` for newtypes that are encoded like the value inside.
 macro_rules! newtypes {
     ($($type:ty),*) => {
-        fields! { $($type: |value, out| put(&value.0, out), |bytes, name| take(bytes, name).map(Self);)* }
+        fields! {
+            $($type: |value, out| put(&value.0, out), |bytes, name| take(bytes, name).map(Self);)*
+        }
     };
 }
 

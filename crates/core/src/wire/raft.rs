@@ -339,7 +339,8 @@ impl AppendEntries {
         let mut term = self.prev_log_term;
         self.entries.iter().all(|entry| {
             let follows = index.checked_add(1) == Some(entry.index.0) && entry.term >= term;
-            (index, term) = (entry.index.0, entry.term);
+            index = entry.index.0;
+            term = entry.term;
             follows
         }) && term <= self.term
     }

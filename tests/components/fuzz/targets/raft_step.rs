@@ -6,8 +6,9 @@ use kvstore_core::raft::invariants::check;
 use kvstore_core::raft::test_util::{InvariantState, check_step};
 use kvstore_core::raft::{
     AppendEntries, AppendEntriesResponse, AppendResult, Config, Heartbeat, HeartbeatResponse,
-    InstallResult, InstallSnapshot, InstallSnapshotResponse, Message, PreVote, PreVoteResponse,
-    Raft, ReadIndex, ReadIndexResponse, RequestVote, RequestVoteResponse, TimeoutNow,
+    InstallResult, InstallSnapshot, InstallSnapshotResponse, LinkEvent, Message, PreVote,
+    PreVoteResponse, Priority, Raft, ReadIndex, ReadIndexResponse, RequestVote,
+    RequestVoteResponse, TimeoutNow,
 };
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
@@ -44,7 +45,8 @@ pub fn roles_taken(data: &[u8]) -> Vec<RoleName> {
         Payload::Configuration(configuration),
     );
     let mut now = Instant::ZERO;
-    let mut raft = Raft::new(Config::new(LOCAL, 1), HardState::default(), vec![bootstrap], now);
+    let mut raft =
+        Raft::new(Config::new(LOCAL, 1), HardState::default(), None, &[], vec![bootstrap], now);
     let mut asked: Vec<(Member, Message)> = Vec::new();
     while !source.is_empty() {
         let before = InvariantState::of(&raft);
@@ -52,8 +54,8 @@ pub fn roles_taken(data: &[u8]) -> Vec<RoleName> {
         act(&mut raft, now, &mut source, &mut asked);
         check(&raft);
         check_step(&before, &InvariantState::of(&raft));
-        if !roles.contains(&raft.role_name()) {
-            roles.push(raft.role_name());
+        if !roles.contains(&raft.status().role) {
+            roles.push(raft.status().role);
         }
     }
     roles
@@ -63,10 +65,10 @@ fn act(raft: &mut Raft, now: Instant, source: &mut Source<'_>, asked: &mut Vec<(
     let peer = node(u64::from(source.byte() % 7));
     match source.choice(16) {
         0 => raft.tick(now),
-        1 => raft.on_link_up(now, peer),
-        2 => raft.on_link_down(now, peer),
-        3 => raft.on_peer_dead(now, peer),
-        4 => drop(raft.propose(ClusterTime::ZERO, Bytes::from_static(b"x"))),
+        1 => raft.on_link(now, peer, LinkEvent::Up),
+        2 => raft.on_link(now, peer, LinkEvent::Down),
+        3 => raft.on_link(now, peer, LinkEvent::PeerDead),
+        4 => drop(raft.propose(ClusterTime::ZERO, Bytes::from_static(b"x"), Priority::Normal)),
         5 => raft.read_index(now.as_nanos()),
         6 => drop(raft.transfer_leadership(now, peer)),
         7 => drop(raft.resign(now)),
@@ -76,11 +78,12 @@ fn act(raft: &mut Raft, now: Instant, source: &mut Source<'_>, asked: &mut Vec<(
             let sent = ready.messages.into_iter().chain(promised);
             asked.extend(sent.map(|envelope| (envelope.to, envelope.message)));
             asked.drain(..asked.len().saturating_sub(MAX_ASKED));
-            while raft.next_to_apply().is_some() {}
-            drop(raft.take_snapshot_inputs());
-            if let Some(snapshot) = raft.next_snapshot().filter(|_| source.choice(4) == 0) {
-                raft.on_snapshot_saved(snapshot);
-                raft.compact(raft.log().first_index().plus(3));
+            while raft.log_mut().next_to_apply().is_some() {}
+            drop(raft.snapshot_transfers().take_inputs());
+            if let Some(snapshot) = raft.log().next_snapshot().filter(|_| source.choice(4) == 0) {
+                raft.log_mut().on_snapshot_saved(snapshot);
+                let upto = raft.log().first_index().plus(3);
+                raft.log_mut().compact(upto);
             }
         }
         10 | 11 if !asked.is_empty() => {

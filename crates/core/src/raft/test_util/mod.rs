@@ -33,9 +33,9 @@ impl InvariantState {
     pub fn of(raft: &Raft) -> Self {
         let log = raft.log();
         Self {
-            role: raft.role_name(),
+            role: raft.status().role,
             term: raft.term(),
-            voted_for: raft.hard_state().voted_for,
+            voted_for: raft.status().hard_state.voted_for,
             committed: log.committed(),
             last_index: log.last_index(),
             applied: log.applied(),

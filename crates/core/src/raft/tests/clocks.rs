@@ -16,13 +16,15 @@ fn deadlines_near_the_maximum_instant_do_not_wrap() {
         let mut raft = Raft::new(
             Config::new(member(NodeId(1)), 7),
             HardState::default(),
+            None,
+            &[],
             vec![bootstrap],
             start,
         );
         for step in 0..100 {
             let now = start + Duration::from_millis(step * 10);
             raft.tick(now);
-            assert!(raft.next_deadline() >= now || raft.has_ready(now));
+            assert!(raft.next_deadline() >= now || raft.status().has_ready(now));
             let ready = raft.ready(now);
             let _ = raft.advance(now, ready.mark);
         }

@@ -8,10 +8,10 @@ use bytes::Bytes;
 
 use super::checks::Checks;
 use super::report::{self, Snapshot};
-use crate::raft::Envelope;
 use crate::raft::{
     ChangeError, Config, ProposeError, Raft, RaftEvent, Ready, TransferError, invariants, test_util,
 };
+use crate::raft::{Envelope, LinkEvent, Priority};
 use crate::time::{Duration, Instant};
 use crate::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use crate::wire::codec::Writer;
@@ -249,7 +249,7 @@ impl Cluster {
         let mut config = Config::new(member(id), id.0 * 1000 + node.boots);
         tune(&mut config);
         let Disk { hard_state, entries } = node.disk.clone();
-        node.raft = Some(Raft::new(config, hard_state, entries, now));
+        node.raft = Some(Raft::new(config, hard_state, None, &[], entries, now));
         self.say(|| format!("n{id} starts"));
     }
 
@@ -307,7 +307,7 @@ impl Cluster {
 
     /// Notifies node `id` that its link to `peer` is up.
     pub(super) fn link_up(&mut self, id: NodeId, peer: NodeId) {
-        self.call(id, |raft, now| raft.on_link_up(now, member(peer)));
+        self.call(id, |raft, now| raft.on_link(now, member(peer), LinkEvent::Up));
     }
 
     /// Connects node `id` to every other running node, notifying both sides.
@@ -328,11 +328,11 @@ impl Cluster {
     }
 
     pub(super) fn link_down(&mut self, id: NodeId, peer: NodeId) {
-        self.call(id, |raft, now| raft.on_link_down(now, member(peer)));
+        self.call(id, |raft, now| raft.on_link(now, member(peer), LinkEvent::Down));
     }
 
     pub(super) fn peer_dead(&mut self, id: NodeId, peer: NodeId) {
-        self.call(id, |raft, now| raft.on_peer_dead(now, member(peer)));
+        self.call(id, |raft, now| raft.on_link(now, member(peer), LinkEvent::PeerDead));
     }
 
     pub(super) fn bootstrap(&mut self, id: NodeId) {
@@ -346,14 +346,14 @@ impl Cluster {
         // Otherwise an event loop that sleeps until that deadline would spin.
         let raft = self.raft(id);
         let now = self.now;
-        let is_calm = raft.next_deadline() > now || raft.has_ready(now);
+        let is_calm = raft.next_deadline() > now || raft.status().has_ready(now);
         assert!(is_calm, "node {id} requests another tick immediately but has no work");
     }
 
     pub(super) fn propose(&mut self, id: NodeId, command: &str) -> Result<LogIndex, ProposeError> {
         let command = Bytes::copy_from_slice(command.as_bytes());
         let timestamp = ClusterTime(self.now.as_millis());
-        self.call(id, |raft, _| raft.propose(timestamp, command))
+        self.call(id, |raft, _| raft.propose(timestamp, command, Priority::Normal))
     }
 
     /// Starts a read, which must see every entry that any node has committed so far.
@@ -405,7 +405,7 @@ impl Cluster {
     /// Starts the disk reads that a node wants. Each returns up to three entries. Returns whether
     /// there were any.
     pub(super) fn begin_reads(&mut self, id: NodeId) -> bool {
-        let wanted: Vec<LogIndex> = self.raft(id).wanted_entries().collect();
+        let wanted: Vec<LogIndex> = self.raft(id).status().wanted_entries().collect();
         for from in &wanted {
             let on_disk = self.node(id).disk.entries.iter().skip_while(|entry| entry.index < *from);
             let entries: Vec<Entry> = on_disk.take(3).cloned().collect();
@@ -428,7 +428,7 @@ impl Cluster {
 
     fn apply(&mut self, id: NodeId) {
         let mut applied = Vec::new();
-        while let Some(entry) = self.call(id, |raft, _| raft.next_to_apply()) {
+        while let Some(entry) = self.call(id, |raft, _| raft.log_mut().next_to_apply()) {
             applied.push(entry);
         }
         if !applied.is_empty() {
@@ -467,7 +467,8 @@ impl Cluster {
     /// Returns whether a node has pending output and is not busy writing.
     pub(super) fn has_ready(&self, id: NodeId) -> bool {
         let raft = self.raft(id);
-        !self.is_writing(id) && (raft.has_ready(self.now) || raft.log().peek_to_apply().is_some())
+        !self.is_writing(id)
+            && (raft.status().has_ready(self.now) || raft.log().peek_to_apply().is_some())
     }
 
     /// Completes every node's disk writes and delivers messages until the cluster is idle. No

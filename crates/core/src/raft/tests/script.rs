@@ -395,13 +395,16 @@ fn look(cluster: &mut Cluster, command: &str) {
         let line = match &cluster.node(id).raft {
             None => "is not running".to_owned(),
             Some(raft) if command == "status" => {
-                let vote =
-                    raft.hard_state().voted_for.map_or("-".to_owned(), |id| format!("n{id}"));
+                let vote = raft
+                    .status()
+                    .hard_state
+                    .voted_for
+                    .map_or("-".to_owned(), |id| format!("n{id}"));
                 let leader = raft.leader().map_or("-".to_owned(), |id| format!("n{id}"));
                 let log = raft.log();
                 format!(
                     "{} term={} vote={vote} leader={leader} last={} stable={} commit={} applied={}",
-                    report::role(raft.role_name()),
+                    report::role(raft.status().role),
                     raft.term(),
                     log.last_index(),
                     log.stable(),

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use super::cluster::{Cluster, InFlightMessage, configuration, member};
-use crate::raft::{Config, Raft, RaftEvent, SnapshotInput, SnapshotReceiver};
+use crate::raft::{Config, LinkEvent, Raft, RaftEvent, SnapshotInput, SnapshotReceiver};
 use crate::time::{Duration, Instant};
 use crate::types::{ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use crate::wire::entry::{Entry, HardState, Member, Payload, Snapshot, SnapshotId};
@@ -31,9 +31,9 @@ fn one_behind() -> (Cluster, Snapshot) {
     }
     // The log is about to be compacted, so disable the checks that compare whole logs.
     cluster.checks.is_forged = true;
-    let snapshot = cluster.raft(LEADER).next_snapshot().expect("entries are applied");
+    let snapshot = cluster.raft(LEADER).log().next_snapshot().expect("entries are applied");
     let saved = snapshot.clone();
-    cluster.call(LEADER, |raft, _| raft.on_snapshot_saved(saved));
+    cluster.call(LEADER, |raft, _| raft.log_mut().on_snapshot_saved(saved));
     (cluster, snapshot)
 }
 
@@ -43,16 +43,22 @@ fn id_of(snapshot: &Snapshot) -> SnapshotId {
 
 /// Compacts the leader's log as far as its snapshot allows.
 fn compact(cluster: &mut Cluster) {
-    cluster.call(LEADER, |raft, _| raft.compact(raft.log().last_index()));
+    cluster.call(LEADER, |raft, _| {
+        let upto = raft.log().last_index();
+        raft.log_mut().compact(upto);
+    });
 }
 
 /// Compacts the leader's log as far as its snapshot and its responsive followers allow.
 fn compact_unwanted(cluster: &mut Cluster) {
-    cluster.call(LEADER, |raft, now| raft.compact(raft.wanted_after(now)));
+    cluster.call(LEADER, |raft, now| {
+        let upto = raft.followers().wanted_after(now);
+        raft.log_mut().compact(upto);
+    });
 }
 
 fn receivers(cluster: &Cluster) -> Vec<(NodeId, LogIndex)> {
-    let receivers = cluster.raft(LEADER).snapshot_receivers();
+    let receivers = cluster.raft(LEADER).followers().snapshot_receivers();
     receivers.map(|SnapshotReceiver { id, at_least, .. }| (id.id, at_least)).collect()
 }
 
@@ -90,13 +96,13 @@ fn follower_behind_the_compacted_log_catches_up_by_snapshot() {
     // Receiving the last chunk does not advance the match index; only installing the snapshot does.
     respond(&mut cluster, id_of(&snapshot), InstallResult::Received { chunk: 0, offset: 10_000 });
     assert_eq!(receivers(&cluster), [(BEHIND, snapshot.index)]);
-    let inputs = cluster.call(LEADER, |raft, _| raft.take_snapshot_inputs());
+    let inputs = cluster.call(LEADER, |raft, _| raft.snapshot_transfers().take_inputs());
     assert!(matches!(inputs[..], [SnapshotInput::Response(Member { id: BEHIND, .. }, _)]));
 
     let installed = snapshot.clone();
     let id = id_of(&snapshot);
     cluster.node_mut(BEHIND).disk.entries = cluster.node(LEADER).disk.entries.clone();
-    cluster.call(BEHIND, |raft, _| raft.on_snapshot_installed(installed));
+    cluster.call(BEHIND, |raft, _| raft.snapshot_transfers().on_installed(installed));
     respond(&mut cluster, id, InstallResult::Installed);
     assert_eq!(receivers(&cluster), []);
     cluster.propose(LEADER, "after").unwrap();
@@ -129,7 +135,7 @@ fn entries_are_kept_for_a_lagging_follower_until_it_stalls() {
 #[test]
 fn entries_that_only_a_dead_follower_lacks_are_not_kept() {
     let (mut cluster, snapshot) = one_behind();
-    cluster.call(LEADER, |raft, now| raft.on_peer_dead(now, member(BEHIND)));
+    cluster.call(LEADER, |raft, now| raft.on_link(now, member(BEHIND), LinkEvent::PeerDead));
     compact_unwanted(&mut cluster);
     assert_eq!(cluster.raft(LEADER).log().first_index(), snapshot.index.next());
 }
@@ -143,9 +149,9 @@ fn snapshot_transfer_resumes_on_a_new_link_despite_a_newer_snapshot() {
     cluster.run();
     cluster.propose(LEADER, "after").unwrap();
     cluster.run();
-    let later = cluster.raft(LEADER).next_snapshot().expect("an entry is applied");
+    let later = cluster.raft(LEADER).log().next_snapshot().expect("an entry is applied");
     let saved = later.clone();
-    cluster.call(LEADER, |raft, _| raft.on_snapshot_saved(saved));
+    cluster.call(LEADER, |raft, _| raft.log_mut().on_snapshot_saved(saved));
     cluster.link_down(LEADER, BEHIND);
     cluster.link_up(LEADER, BEHIND);
     cluster.run();
@@ -165,9 +171,12 @@ fn chunk_of_an_unneeded_snapshot_is_acknowledged_after_the_write() {
     let message = chunk(&cluster, id_of(&snapshot));
     let follower = NodeId(2);
     cluster.deliver(InFlightMessage { from: LEADER, to: follower, message });
-    assert_eq!(cluster.call(follower, |raft, _| raft.take_snapshot_inputs()), []);
+    assert_eq!(cluster.call(follower, |raft, _| raft.snapshot_transfers().take_inputs()), []);
     let reports_installed = |cluster: &Cluster| {
-        let says = |flight: &InFlightMessage| matches!(&flight.message, Message::InstallSnapshotResponse(m) if m.result == InstallResult::Installed);
+        let says = |flight: &InFlightMessage| match &flight.message {
+            Message::InstallSnapshotResponse(m) => m.result == InstallResult::Installed,
+            _ => false,
+        };
         cluster.network.iter().any(says)
     };
     cluster.ready(follower);
@@ -184,7 +193,7 @@ fn needed_chunk_goes_to_the_caller_and_resets_the_election_timer() {
     let before = cluster.raft(BEHIND).next_deadline();
     cluster.deliver(InFlightMessage { from: LEADER, to: BEHIND, message });
     assert!(cluster.raft(BEHIND).next_deadline() > before);
-    let inputs = cluster.call(BEHIND, |raft, _| raft.take_snapshot_inputs());
+    let inputs = cluster.call(BEHIND, |raft, _| raft.snapshot_transfers().take_inputs());
     assert!(matches!(inputs[..], [SnapshotInput::Chunk(Member { id: LEADER, .. }, _)]));
 }
 
@@ -196,7 +205,7 @@ fn snapshot_has_the_configuration_at_its_index() {
     cluster.cuts.insert((LEADER, NodeId(2)));
     cluster.change(LEADER, configuration([1, 2], [])).unwrap();
     cluster.run();
-    let snapshot = cluster.raft(LEADER).next_snapshot().expect("an entry is applied");
+    let snapshot = cluster.raft(LEADER).log().next_snapshot().expect("an entry is applied");
     assert_eq!(
         snapshot.configuration,
         configuration([1, 2, 3], []),
@@ -213,7 +222,7 @@ fn with_uncommitted_entries() -> Raft {
     };
     let entries = [cluster.bootstrap_entry()].into_iter().chain((2..=30).map(command)).collect();
     let hard_state = HardState { term: Term(3), voted_for: None };
-    Raft::new(Config::new(member(BEHIND), 1), hard_state, entries, Instant::ZERO)
+    Raft::new(Config::new(member(BEHIND), 1), hard_state, None, &[], entries, Instant::ZERO)
 }
 
 #[test]
@@ -222,7 +231,7 @@ fn snapshot_is_needed_unless_the_log_is_known_to_hold_its_last_entry() {
     let needs = |index, term| {
         let index = LogIndex(index);
         let term = Term(term);
-        raft.needs_snapshot(&SnapshotId { index, term, bytes: 10_000, checksum: 7 })
+        raft.status().needs_snapshot(&SnapshotId { index, term, bytes: 10_000, checksum: 7 })
     };
     assert!(!needs(1, 0), "committed");
     assert!(!needs(20, 2), "the log has the snapshot's last entry");
@@ -246,7 +255,11 @@ fn chunk_of_an_unneeded_snapshot_advances_the_commit_index() {
     let snapshot = SnapshotId { index: LogIndex(20), term: Term(2), bytes: 10_000, checksum: 7 };
     let chunk = InstallSnapshot { term: Term(3), snapshot, offset: 0, chunk: vec![1; 10].into() };
     raft.step(Instant::ZERO, member(LEADER), Message::InstallSnapshot(chunk));
-    assert_eq!(raft.take_snapshot_inputs(), [], "the log already has the snapshot's last entry");
+    assert_eq!(
+        raft.snapshot_transfers().take_inputs(),
+        [],
+        "the log already has the snapshot's last entry"
+    );
     assert_eq!(raft.log().committed(), LogIndex(20), "entries covered by a snapshot are committed");
 }
 
@@ -267,7 +280,7 @@ fn acknowledged_index_is_limited_to_the_commit_index() {
         crate::raft::test_util::counted_of(raft, member(NodeId(2))).unwrap().0,
         committed.next()
     );
-    let known = raft.acknowledged().find(|(id, _)| *id == member(NodeId(2))).unwrap().1;
+    let known = raft.followers().acknowledged().find(|(id, _)| *id == member(NodeId(2))).unwrap().1;
     assert_eq!(
         known, committed,
         "uncommitted entries must not count: truncating them would look like a stale data \
