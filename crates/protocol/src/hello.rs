@@ -11,8 +11,9 @@
 //! DialBack     node u64 | advertise string | list of dial u64
 //! Confirmation node u64 | incarnation u64 | boot u64 | list of dial u64
 //! ClientHello  empty
-//! ServerHello  cluster option u128 | node u64 | cluster time u64 | revision u64 | index u64 | term u64
-//!              | leader option u64 | list of (id u64, address string) | cluster version u32
+//! ServerHello  cluster option u128 | node u64 | cluster time u64 | revision u64 | index u64
+//!              | term u64 | leader option u64 | list of (id u64, address string)
+//!              | cluster version u32
 //! Reject       reason u8 | message string | for a removal: the index of a configuration u64
 //!              | optionally, up to the end of the frame: the sender's PeerHello
 //! ```
@@ -121,8 +122,8 @@ impl PeerHello {
 
 layout! {
     struct PeerHello {
-        cluster, node, incarnation, boot, last_index, dial, advertise, met: UpTo<MAX_MEMBERS>, joined, has_moved,
-        committed_voters, versions, key: Omitted, is_endorsed: Omitted
+        cluster, node, incarnation, boot, last_index, dial, advertise, met: UpTo<MAX_MEMBERS>,
+        joined, has_moved, committed_voters, versions, key: Omitted, is_endorsed: Omitted
     }
     if PeerHello::has_id, "node id"
 }
@@ -254,7 +255,11 @@ pub struct ServerHello {
     pub cluster_version: u32,
 }
 
-layout! { struct ServerHello { cluster, node, cluster_time, revision, index, term, leader, members, cluster_version } }
+layout! {
+    struct ServerHello {
+        cluster, node, cluster_time, revision, index, term, leader, members, cluster_version
+    }
+}
 
 impl ServerHello {
     /// Appends the encoded hello to `out`.

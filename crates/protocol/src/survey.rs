@@ -42,7 +42,8 @@ pub struct SurveyResponse {
 
 layout! {
     struct SurveyResponse {
-        configuration: Option<WithoutSecret>, last_entry, is_leader, high_water_marks, note: UpTo<MAX_NOTE_BYTES>
+        configuration: Option<WithoutSecret>, last_entry, is_leader, high_water_marks,
+        note: UpTo<MAX_NOTE_BYTES>
     }
 }
 formats! { whole SurveyResponse }

@@ -268,10 +268,17 @@ impl Operation {
 
     pub(super) fn detach(&mut self) {
         match self {
-            Operation::Put { key, value } => [key, value].into_iter().for_each(detach),
+            Operation::Put { key, value } => {
+                detach(key);
+                detach(value);
+            }
             Operation::Delete { key } => detach(key),
             Operation::CompareAndSet { key, expected, new } => {
-                [key, new].into_iter().chain(expected).for_each(detach);
+                detach(key);
+                detach(new);
+                if let Some(expected) = expected {
+                    detach(expected);
+                }
             }
             Operation::Txn(txn) => txn.detach(),
             Operation::ChangeUsers(change) => {

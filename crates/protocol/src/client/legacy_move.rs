@@ -110,7 +110,11 @@ layout! {
         5 => Ended,
     }
 }
-layout! { struct Following { source, addresses: UpTo<MAX_SOURCE_ADDRESSES>, owner, stage, lag, reported_at } }
+layout! {
+    struct Following {
+        source, addresses: UpTo<MAX_SOURCE_ADDRESSES>, owner, stage, lag, reported_at
+    }
+}
 layout! {
     enum FollowStep "step" {
         1 => Claim { source, addresses: UpTo<MAX_SOURCE_ADDRESSES>, unless_after },

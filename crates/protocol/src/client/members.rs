@@ -143,4 +143,8 @@ layout! {
 layout! { struct SeenMembers { term, index } }
 layout! { struct MemberList { seen, members, summary: Line, cluster_version, upgrade: Line } }
 layout! { struct MemberInfo { record, state: Line, lag, version } }
-layout! { struct Roster { configuration: WithoutSecret, seen, leader, in_sync: UpTo<MAX_MEMBERS>, last_index } }
+layout! {
+    struct Roster {
+        configuration: WithoutSecret, seen, leader, in_sync: UpTo<MAX_MEMBERS>, last_index
+    }
+}

@@ -1,7 +1,8 @@
 //! The client protocol: requests, responses, and the commands that become log entries.
 //!
 //! ```text
-//! Request   id u64 | time left u32 (ms) | unresponsive leader option (id u64, term u64) | type u8 | fields
+//! Request   id u64 | time left u32 (ms) | unresponsive leader option (id u64, term u64)
+//!           | type u8 | fields
 //! Response  id u64 | revision u64 | index u64 | term u64 | type u8 | fields
 //! Command   type u8 | fields
 //! ```

@@ -123,52 +123,62 @@ pub struct Properties<'a> {
 
 impl RequestBody {
     /// Returns the properties of this request, or of the request that it wraps.
-    #[rustfmt::skip]
     pub fn properties(&self) -> Properties<'_> {
-        use {Effect::{OnUsers, StartsTtl}, Flag::*, RequestBody as R, Route::*, Subject::*, Timing::*};
+        use {
+            Effect::{OnUsers, StartsTtl},
+            Flag::*,
+            RequestBody as R,
+            Route::*,
+            Subject::*,
+            Timing::*,
+        };
         let (route, timing, flags, subject): (_, _, &[Flag], _) = match self {
-            R::Write(w) if w.operation.has(StartsTtl) => (Leader, Clock, &[Changes],          Write(w)),
-            R::Write(w) if w.operation.has(OnUsers)   => (Leader, Now,   &[Changes, NeedsUsers], Write(w)),
-            R::Write(w)                               => (Leader, Now,   &[Changes],          Write(w)),
-            R::Get { key, stale: false }              => (Any,    Read,  &[Keys, Limitable],  Key(key)),
-            R::Get { key, stale: true }               => (Given,  Stale, &[Keys, Limitable],  Key(key)),
-            R::Range { range, stale: false }          => (Any,    Read,  &[Keys, Limitable],  Range(range)),
-            R::Range { range, stale: true }           => (Given,  Stale, &[Keys, Limitable],  Range(range)),
-            R::ResultPage { range, stale: false }     => (Any,    Read,  &[Keys, Limitable],  Page(range)),
-            R::ResultPage { range, stale: true }      => (Given,  Stale, &[Keys, Limitable],  Page(range)),
-            R::Read { txn, stale: false }             => (Any,    Read,  &[Keys, Limitable],  Txn(txn)),
-            R::Read { txn, stale: true }              => (Given,  Stale, &[Keys, Limitable],  Txn(txn)),
-            R::Watch { keys, .. }                     => (Any,    Read,  &[Keys],             Watch(keys)),
-            R::WatchCredit { .. }                     => (Any,    Now,   &[Unjoined, OneWay], Status),
-            R::CancelWatch { .. }                     => (Any,    Now,   &[Unjoined, OneWay], Status),
-            R::WatchProgress                          => (Any,    Now,   &[Unjoined],         Status),
+            R::Write(w) if w.operation.has(StartsTtl) => (Leader, Clock, &[Changes], Write(w)),
+            R::Write(w) if w.operation.has(OnUsers) => {
+                (Leader, Now, &[Changes, NeedsUsers], Write(w))
+            }
+            R::Write(w) => (Leader, Now, &[Changes], Write(w)),
+            R::Get { key, stale: false } => (Any, Read, &[Keys, Limitable], Key(key)),
+            R::Get { key, stale: true } => (Given, Stale, &[Keys, Limitable], Key(key)),
+            R::Range { range, stale: false } => (Any, Read, &[Keys, Limitable], Range(range)),
+            R::Range { range, stale: true } => (Given, Stale, &[Keys, Limitable], Range(range)),
+            R::ResultPage { range, stale: false } => (Any, Read, &[Keys, Limitable], Page(range)),
+            R::ResultPage { range, stale: true } => (Given, Stale, &[Keys, Limitable], Page(range)),
+            R::Read { txn, stale: false } => (Any, Read, &[Keys, Limitable], Txn(txn)),
+            R::Read { txn, stale: true } => (Given, Stale, &[Keys, Limitable], Txn(txn)),
+            R::Watch { keys, .. } => (Any, Read, &[Keys], Watch(keys)),
+            R::WatchCredit { .. } => (Any, Now, &[Unjoined, OneWay], Status),
+            R::CancelWatch { .. } => (Any, Now, &[Unjoined, OneWay], Status),
+            R::WatchProgress => (Any, Now, &[Unjoined], Status),
             // A renewal is harmless to repeat, so its outcome does not matter to a caller that has
             // given up.
-            R::RenewLease { id }                      => (Leader, Clock, &[],                 Renewal(id)),
+            R::RenewLease { id } => (Leader, Clock, &[], Renewal(id)),
             // Only the leader's cluster clock is running, so only the leader knows a lease's
             // remaining time.
-            R::LeaseInfo { id, keys_from: key }       => (Leader, Read,  &[Keys, Limitable],  Lease(id, key)),
-            R::ListLeases                             => (Any,    Read,  &[Keys, Limitable],  Leases),
-            R::Status | R::Warnings                   => (Given,  Now,   &[Unjoined],         Status),
-            R::History                                => (Any,    Read,  &[],                 Status),
-            R::Members                                => (Leader, Now,   &[],                 Status),
-            R::Roster { stale: false }                => (Leader, Read,  &[Direct],           Status),
-            R::Roster { stale: true }                 => (Given,  Now,   &[Unjoined],         Status),
-            R::LeaderWarnings                         => (Leader, Now,   &[Direct],           Status),
-            R::ChangeMembers { .. }                   => (Leader, Now,   &[Changes],          Admin),
-            R::Transfer { .. }                        => (Leader, Now,   &[Changes],          Admin),
-            R::ListSessions                           => (Any,    Read,  &[],                 Admin),
-            R::Hash { stale: false, .. }              => (Given,  Read,  &[Keys],             Admin),
-            R::Hash { stale: true, .. }               => (Given,  Stale, &[Keys],             Admin),
-            R::Snapshot                               => (Given,  Now,   &[Slow],             Admin),
+            R::LeaseInfo { id, keys_from: key } => {
+                (Leader, Read, &[Keys, Limitable], Lease(id, key))
+            }
+            R::ListLeases => (Any, Read, &[Keys, Limitable], Leases),
+            R::Status | R::Warnings => (Given, Now, &[Unjoined], Status),
+            R::History => (Any, Read, &[], Status),
+            R::Members => (Leader, Now, &[], Status),
+            R::Roster { stale: false } => (Leader, Read, &[Direct], Status),
+            R::Roster { stale: true } => (Given, Now, &[Unjoined], Status),
+            R::LeaderWarnings => (Leader, Now, &[Direct], Status),
+            R::ChangeMembers { .. } => (Leader, Now, &[Changes], Admin),
+            R::Transfer { .. } => (Leader, Now, &[Changes], Admin),
+            R::ListSessions => (Any, Read, &[], Admin),
+            R::Hash { stale: false, .. } => (Given, Read, &[Keys], Admin),
+            R::Hash { stale: true, .. } => (Given, Stale, &[Keys], Admin),
+            R::Snapshot => (Given, Now, &[Slow], Admin),
             // A download begins with a linearizable read, so that it contains every acknowledged
             // write.
-            R::Export(ExportStep::Begin)              => (Any,    Read,  &[Keys, Slow],       Admin),
-            R::Export(_)                              => (Any,    Now,   &[Slow],             Admin),
-            R::RecordBackup                           => (Any,    Now,   &[],                 Admin),
-            R::LogIn { .. }                           => (Leader, Read,  &[NeedsUsers],       Status),
-            R::HashPassword { .. }                    => (Leader, Read,  &[NeedsUsers],       Admin),
-            R::Users(query)                           => (Any,    Read,  &[NeedsUsers],       Users(query)),
+            R::Export(ExportStep::Begin) => (Any, Read, &[Keys, Slow], Admin),
+            R::Export(_) => (Any, Now, &[Slow], Admin),
+            R::RecordBackup => (Any, Now, &[], Admin),
+            R::LogIn { .. } => (Leader, Read, &[NeedsUsers], Status),
+            R::HashPassword { .. } => (Leader, Read, &[NeedsUsers], Admin),
+            R::Users(query) => (Any, Read, &[NeedsUsers], Users(query)),
             R::AsUser { body, .. } | R::Limited { body, .. } => return body.properties(),
         };
         Properties { route, timing, flags, subject }

@@ -54,7 +54,11 @@ impl KeyValue {
     }
 }
 
-layout! { struct KeyValue { key: Key, value: Value, create_revision, mod_revision, version, lease } }
+layout! {
+    struct KeyValue {
+        key: Key, value: Value, create_revision, mod_revision, version, lease
+    }
+}
 
 /// A set of keys that are adjacent in byte order.
 ///
@@ -233,7 +237,11 @@ impl Range {
     }
 }
 
-layout! { struct Range { keys, revision, limit, keys_only, count_only, sort, descending, create, modified } }
+layout! {
+    struct Range {
+        keys, revision, limit, keys_only, count_only, sort, descending, create, modified
+    }
+}
 
 /// The field of a [`KeyValue`] by which a [`Range`] is sorted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -271,7 +271,11 @@ impl RequestBody {
             | RequestBody::ResultPage { range: Range { keys, .. }, .. }
             | RequestBody::Watch { keys, .. } => keys.detach(),
             RequestBody::Read { txn, .. } => txn.detach(),
-            RequestBody::LeaseInfo { keys_from, .. } => keys_from.iter_mut().for_each(detach),
+            RequestBody::LeaseInfo { keys_from, .. } => {
+                if let Some(key) = keys_from {
+                    detach(key);
+                }
+            }
             RequestBody::AsUser { body, .. } | RequestBody::Limited { body, .. } => body.detach(),
             RequestBody::Status
             | RequestBody::LogIn { .. }

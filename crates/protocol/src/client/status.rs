@@ -140,13 +140,17 @@ pub struct SessionInfo {
 
 layout! {
     struct NodeStatus {
-        id, cluster: Result<ClusterId, Line>, role, term, leader, commit, applied, first_index, last_index,
-        cluster_time, disk, quota, following, security, version, members, resources,
+        id, cluster: Result<ClusterId, Line>, role, term, leader, commit, applied, first_index,
+        last_index, cluster_time, disk, quota, following, security, version, members, resources
     }
 }
 layout! { struct DiskStatus { fsync, free_bytes, reserve_bytes } }
 layout! { struct QuotaStatus { live_bytes, stored_bytes, quota_bytes, alarm: Line } }
-layout! { struct SecurityStatus { insecure, certificate_expires, expiring_ca: Line, last_error: Line } }
+layout! {
+    struct SecurityStatus {
+        insecure, certificate_expires, expiring_ca: Line, last_error: Line
+    }
+}
 layout! { struct ResourceUsage { name, used, limit } }
 layout! { struct Warning { kind, member, message: Line } }
 layout! { enum WarningKind "warning kind" { 1 => Slow, 2 => Corrupt } }

@@ -49,7 +49,10 @@ pub enum StoreError {
     #[error("the transaction is nested too deeply; the limit is {MAX_TXN_DEPTH} levels")]
     TooDeep,
     /// The TTL is below [`MIN_LEASE_TTL_MS`] or above [`MAX_LEASE_TTL_MS`].
-    #[error("the TTL is out of range; it must be between {MIN_LEASE_TTL_MS} ms and {} s", MAX_LEASE_TTL_MS / 1000)]
+    #[error(
+        "the TTL is out of range; it must be between {MIN_LEASE_TTL_MS} ms and {} s",
+        MAX_LEASE_TTL_MS / 1000
+    )]
     TtlOutOfRange,
     /// The lease has a key that the prefixes of a
     /// [`RestrictedWrite`](super::Command::RestrictedWrite) do not cover.

@@ -123,9 +123,12 @@ impl Txn {
 
     fn check_depth(&self, levels: usize) -> Result<(), StoreError> {
         let levels = levels.checked_sub(1).ok_or(StoreError::TooDeep)?;
-        self.ops().try_for_each(|op| {
-            if let Op::Txn(nested) = op { nested.check_depth(levels) } else { Ok(()) }
-        })
+        for op in self.ops() {
+            if let Op::Txn(nested) = op {
+                nested.check_depth(levels)?;
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn detach(&mut self) {
@@ -140,7 +143,12 @@ impl Txn {
                 Op::Range(Range { keys, .. }) | Op::Delete(DeleteRange { keys, .. }) => {
                     keys.detach()
                 }
-                Op::Put(Put { key, value, .. }) => [key].into_iter().chain(value).for_each(detach),
+                Op::Put(Put { key, value, .. }) => {
+                    detach(key);
+                    if let Some(value) = value {
+                        detach(value);
+                    }
+                }
                 Op::Txn(nested) => nested.detach(),
             }
         }
@@ -169,32 +177,32 @@ impl Compare {
     /// Creates a condition on the value of `key`. It never holds if the key is absent.
     #[must_use]
     pub fn value(key: impl Into<Bytes>, relation: Relation, value: impl Into<Bytes>) -> Self {
-        Self { keys: KeyRange::key(key), relation, target: CompareTarget::Value(value.into()) }
+        Self::new(KeyRange::key(key), relation, CompareTarget::Value(value.into()))
     }
 
     /// Creates a condition on the version of `key`, which is zero if the key is absent.
     #[must_use]
     pub fn version(key: impl Into<Bytes>, relation: Relation, version: u64) -> Self {
-        Self { keys: KeyRange::key(key), relation, target: CompareTarget::Version(version) }
+        Self::new(KeyRange::key(key), relation, CompareTarget::Version(version))
     }
 
     /// Creates a condition on the revision that created `key`, which is zero if the key is absent.
     #[must_use]
     pub fn create(key: impl Into<Bytes>, relation: Relation, revision: Revision) -> Self {
-        Self { keys: KeyRange::key(key), relation, target: CompareTarget::Create(revision) }
+        Self::new(KeyRange::key(key), relation, CompareTarget::Create(revision))
     }
 
     /// Creates a condition on the revision that last changed `key`, which is zero if the key is
     /// absent.
     #[must_use]
     pub fn modified(key: impl Into<Bytes>, relation: Relation, revision: Revision) -> Self {
-        Self { keys: KeyRange::key(key), relation, target: CompareTarget::Mod(revision) }
+        Self::new(KeyRange::key(key), relation, CompareTarget::Mod(revision))
     }
 
     /// Creates a condition on the lease of `key`, which is [`LeaseId::NONE`] if the key is absent.
     #[must_use]
     pub fn lease(key: impl Into<Bytes>, relation: Relation, lease: LeaseId) -> Self {
-        Self { keys: KeyRange::key(key), relation, target: CompareTarget::Lease(lease) }
+        Self::new(KeyRange::key(key), relation, CompareTarget::Lease(lease))
     }
 
     fn payload_bytes(&self) -> usize {

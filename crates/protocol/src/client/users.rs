@@ -241,7 +241,14 @@ pub enum UserQuery {
 }
 
 layout! {
-    enum UserQuery "query of users" { 1 => Switch, 2 => Caller, 3 => Users, 4 => Roles, 5 => RolesOf(user), 6 => GrantsOf(role) }
+    enum UserQuery "query of users" {
+        1 => Switch,
+        2 => Caller,
+        3 => Users,
+        4 => Roles,
+        5 => RolesOf(user),
+        6 => GrantsOf(role),
+    }
 }
 
 /// The result of a [`UserQuery`] or of [`RequestBody::HashPassword`].
@@ -264,7 +271,12 @@ pub enum UserReport {
 }
 
 layout! {
-    enum UserReport "report of users" { 1 => Switch { is_enabled, revision }, 2 => Names(names), 3 => Grants(grants), 4 => Hash(hash) }
+    enum UserReport "report of users" {
+        1 => Switch { is_enabled, revision },
+        2 => Names(names),
+        3 => Grants(grants),
+        4 => Hash(hash),
+    }
 }
 
 /// A log command about users that a node creates itself. Applying one twice is harmless, so it

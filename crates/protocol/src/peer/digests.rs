@@ -20,4 +20,8 @@ pub struct DigestReport {
     pub quarantined_at: Option<LogIndex>,
 }
 
-layout! { struct DigestReport { latest: UpTo<2>, echoed: UpTo<{ 2 * MAX_MEMBERS }>, is_urgent, quarantined_at } }
+layout! {
+    struct DigestReport {
+        latest: UpTo<2>, echoed: UpTo<{ 2 * MAX_MEMBERS }>, is_urgent, quarantined_at
+    }
+}

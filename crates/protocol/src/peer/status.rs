@@ -90,7 +90,7 @@ pub struct PeerStatus {
 
 layout! {
     struct PeerStatus {
-        disk_space, high_water_mark: UpTo<MAX_MEMBERS>, links: UpTo<MAX_MEMBERS>, version, is_lagging,
-        capacity,
+        disk_space, high_water_mark: UpTo<MAX_MEMBERS>, links: UpTo<MAX_MEMBERS>, version,
+        is_lagging, capacity
     }
 }
