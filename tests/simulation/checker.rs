@@ -185,8 +185,12 @@ impl Checker {
         }
         self.check_promises(node, raft, effects);
         self.membership.on_turn(node, raft.log());
-        effects.sends.iter().for_each(|sent| self.membership.check_send(node, raft, &sent.what));
-        effects.sends.iter().for_each(|sent| self.transfers.on_send(raft, &sent.what.1));
+        for sent in &effects.sends {
+            self.membership.check_send(node, raft, &sent.what);
+        }
+        for sent in &effects.sends {
+            self.transfers.on_send(raft, &sent.what.1);
+        }
         self.check_leader(node, raft, before.as_ref());
         self.check_counted(node, raft);
         if effects.failed.is_some() && raft.log().committed() <= LogIndex(1) {
@@ -194,6 +198,9 @@ impl Checker {
         }
         self.check_commit(node, raft);
         self.check_state(node, replica);
+        if effects.failed.is_none() {
+            replica.check_invariants();
+        }
         for (_, message) in effects.sends.iter().map(|sent| &sent.what).chain(&effects.late_sends) {
             let PeerMessage::RelayResponse(relayed) = message else { continue };
             let is_write = matches!(relayed.response.body, ResponseBody::Written { .. });
@@ -234,7 +241,7 @@ impl Checker {
     /// Records what a turn has made durable, and checks each message against the disk at the time
     /// when it was sent.
     fn check_promises(&mut self, node: Member, raft: &Raft, effects: &TurnEffects) {
-        self.books(node).mirror.hard_state = raft.hard_state();
+        self.books(node).mirror.hard_state = raft.status().hard_state;
         for sent in effects.sends.iter().filter(|sent| sent.syncs == 0) {
             self.check_send(node, sent);
         }
@@ -264,7 +271,7 @@ impl Checker {
 
     /// Records a node's latest snapshot. Returns whether it is new.
     fn note_snapshot(&mut self, node: Member, raft: &Raft, is_installed: bool) -> bool {
-        let index = raft.snapshot().map_or(LogIndex::ZERO, |snapshot| snapshot.index);
+        let index = raft.log().snapshot().map_or(LogIndex::ZERO, |snapshot| snapshot.index);
         let is_new = std::mem::replace(&mut self.books(node).snapshot, index) != index;
         if is_new {
             self.transfers.on_snapshot(is_installed);
@@ -424,7 +431,7 @@ impl Checker {
     /// "if a log entry is committed in a given term, then that entry will be present in the logs of
     /// the leaders for all higher-numbered terms".
     fn check_leader(&mut self, node: Member, raft: &Raft, before: Option<&InvariantState>) {
-        if raft.role_name() != RoleName::Leader {
+        if raft.status().role != RoleName::Leader {
             return;
         }
         let term = raft.term();
@@ -548,7 +555,7 @@ impl Checker {
         if index != replica.raft().log().applied().0 {
             violated!("the state follows the log", "node {} is at {index}", node);
         }
-        let mut quarantined = replica.raft().quarantined().keys();
+        let mut quarantined = replica.raft().status().quarantined.keys();
         if self.damaged.map_or_else(
             || replica.has_corruption_alarm(),
             |damaged| quarantined.any(|other| *other != damaged),
@@ -591,7 +598,7 @@ fn check_log_limit(node: Member, raft: &Raft) {
         last.term == raft.term()
             && Command::decode(command.clone()).is_ok_and(|command| command.as_write().is_some())
     };
-    if raft.role_name() == RoleName::Leader
+    if raft.status().role == RoleName::Leader
         && used > raft.config().max_uncommitted_bytes + slack
         && raft.log().entry(raft.log().last_index()).is_some_and(is_accepted_write)
     {

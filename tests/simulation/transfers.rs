@@ -78,7 +78,7 @@ impl Transfers {
         if (log.first_index()..log.first_in_memory()).contains(&first.index) {
             self.counts.from_disk += 1;
             let is_covered =
-                sender.snapshot().is_some_and(|snapshot| first.index <= snapshot.index);
+                sender.log().snapshot().is_some_and(|snapshot| first.index <= snapshot.index);
             self.counts.covered_from_disk += u64::from(is_covered);
         }
     }

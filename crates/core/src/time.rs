@@ -80,7 +80,7 @@ impl fmt::Display for Instant {
 ///
 /// Invariant: `now` never goes backwards, even if the system clock does, as on some virtual
 /// machines.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub struct Clock {
     origin: std::time::Instant,
     unix_origin: Duration,

@@ -21,10 +21,12 @@ fn with_a_leader_that_is_to_leave(count: usize) -> World {
 fn is_to_leave(mut world: World) -> World {
     let count = world.nodes.len();
     change(&mut world, 0, 1, MemberChange::Remove { ids: vec![NodeId(1)], force: true });
-    while world.node(0).raft().transferring_to().is_none() {
+    while world.node(0).raft().status().transferring_to.is_none() {
         world.deliver_all();
         world.now += Duration::from_millis(1);
-        (0..count).for_each(|node| world.turn(node));
+        for node in 0..count {
+            world.turn(node);
+        }
         assert!(world.now < Instant::from_millis(3_000), "{:?}", world.response(1));
     }
     assert!(matches!(world.response(1).unwrap().1.body, ResponseBody::MembersChanged(_)));
@@ -33,7 +35,7 @@ fn is_to_leave(mut world: World) -> World {
 
 /// Returns the index of the node to which node 1 is transferring leadership.
 fn target(world: &mut World) -> usize {
-    world.node(0).raft().transferring_to().unwrap().id.0 as usize - 1
+    world.node(0).raft().status().transferring_to.unwrap().id.0 as usize - 1
 }
 
 /// Returns whether the current leader completes a write within 1 ms.
@@ -205,10 +207,14 @@ fn blocked_removal_completes_within_three_seconds_or_is_cancelled() {
         world.pass(200);
         world.cut_off.insert(2);
         change(&mut world, 0, 2, MemberChange::Remove { ids: vec![NodeId(leaving)], force: true });
-        (0..outage_ms / 10).for_each(|_| world.step(10));
+        for _ in 0..outage_ms / 10 {
+            world.step(10);
+        }
         assert!(matches!(world.response(2).unwrap().1.body, ResponseBody::MembersChanged(_)));
         world.cut_off.clear();
-        (0..200).for_each(|_| world.step(10));
+        for _ in 0..200 {
+            world.step(10);
+        }
         assert_eq!(
             world.node(2).raft().log().voters().len(),
             voters,

@@ -27,7 +27,7 @@ fn offer(world: &mut World, missing_bytes: usize) -> PeerMessage {
     let mut writer = SnapshotWriter::new(leader.state().clone());
     let mut state: Vec<u8> = std::iter::from_fn(|| writer.next_slice(1 << 16)).flatten().collect();
     state.truncate(state.len() - missing_bytes);
-    let snapshot = leader.raft().applied_snapshot().unwrap();
+    let snapshot = leader.raft().log().applied_snapshot().unwrap();
     let file: Vec<u8> =
         encode_snapshot(&snapshot, std::iter::once(state.into())).flatten().collect();
     let mut check = SnapshotCheck::begin(None);
@@ -126,7 +126,9 @@ fn follower_returns_to_its_state_if_an_intact_snapshot_cannot_be_decoded() {
     let offer = offer(&mut world, 1);
     stall_loading(&mut world, offer.clone());
     world.free[2].set_stalled(false);
-    (0..20).for_each(|_| world.turn(2));
+    for _ in 0..20 {
+        world.turn(2);
+    }
     assert_eq!((world.node(2).state().digest(), world.files(2, ".snap")), (before, 1));
 
     world.network.queue.clear();

@@ -43,7 +43,9 @@ impl World {
     fn diverge(&mut self, nodes: &[usize]) {
         let values: Vec<Bytes> =
             nodes.iter().map(|node| self.stored(*node).slice(node..)).collect();
-        values.iter().for_each(|value| flip(&value[0]));
+        for value in values.iter() {
+            flip(&value[0]);
+        }
         let RequestBody::Write(write) = ephemeral_put(1, "", "") else { unreachable!() };
         let operation = Operation::CompareAndSet {
             key: "key".into(),
@@ -52,20 +54,24 @@ impl World {
         };
         self.ask(0, 2, RequestBody::Write(Write { operation, ..write }));
         self.idle(40);
-        values.iter().for_each(|value| flip(&value[0]));
+        for value in values.iter() {
+            flip(&value[0]);
+        }
         assert!(nodes.iter().all(|node| self.stored(*node) == VALUE));
     }
 
     /// Runs one turn of each node, so that a repair can be observed step by step.
     fn step_once(&mut self) {
         self.now += Duration::from_millis(5);
-        self.running().into_iter().for_each(|node| self.turn(node));
+        for node in self.running() {
+            self.turn(node);
+        }
         self.deliver_all();
     }
 
     fn until_quarantined(&mut self, node: usize) {
         let deadline = self.now + Duration::from_secs(2);
-        while !self.node(node).raft().is_quarantined() {
+        while !self.node(node).raft().status().is_quarantined {
             assert!(self.now < deadline, "node {node} is not quarantined");
             self.step_once();
         }
@@ -137,7 +143,9 @@ fn member_that_always_lags_is_compared_and_keeps_its_entries_in_the_repair() {
     for sequence in 2..300 {
         world.ask(0, 10, put(sequence, "other", "value"));
         world.now += Duration::from_millis(5);
-        (0..3).for_each(|node| world.turn(node));
+        for node in 0..3 {
+            world.turn(node);
+        }
         let (late, prompt): (VecDeque<_>, _) =
             world.network.queue.drain(..).partition(|sent| sent.1 == NodeId(3));
         delayed.push_back(late);
@@ -212,9 +220,12 @@ fn wrong_snapshot_is_replaced_despite_a_crash_at_any_step_of_the_repair() {
         world.cut_off.clear();
 
         world.until_quarantined(2);
-        (0..steps).for_each(|_| world.step_once());
-        let durable =
-            |world: &mut World| (world.node(2).raft().hard_state(), world.node(2).durable_index());
+        for _ in 0..steps {
+            world.step_once();
+        }
+        let durable = |world: &mut World| {
+            (world.node(2).raft().status().hard_state, world.node(2).durable_index())
+        };
         let before = durable(&mut world);
         let is_repaired = world.node(2).has_state();
         world.kill(2);
@@ -235,7 +246,9 @@ fn difference_without_a_majority_raises_an_alarm_and_replaces_nothing() {
         let mut world = World::with_value(cluster_of(count));
         world.diverge(wrong);
         world.ask(1, 3, BACKUP);
-        world.running().into_iter().for_each(|node| world.ask(node, 4, RequestBody::Snapshot));
+        for node in world.running() {
+            world.ask(node, 4, RequestBody::Snapshot);
+        }
         world.idle(10_500);
         assert!(world.has_failed(3));
         for node in world.running() {
@@ -285,7 +298,9 @@ fn late_and_repeated_reports_quarantine_no_good_member() {
     world.diverge(&[2]);
     let mut reports = Vec::new();
     for _ in 0..200 {
-        (0..3).for_each(|node| world.turn(node));
+        for node in 0..3 {
+            world.turn(node);
+        }
         reports.extend(
             world
                 .network
@@ -406,13 +421,15 @@ fn node_with_damaged_memory_asks_for_a_restart_only_without_an_intact_leader() {
         [(1, 1, true), (3, 1, true), (2, 2, false), (3, 2, false)]
     {
         let mut world = World::with_value(cluster_of(count));
-        (running..count as usize).for_each(|node| world.kill(node));
+        for node in running..count as usize {
+            world.kill(node);
+        }
         flip(&world.stored(0)[0]);
         world.ask(0, 3, RequestBody::Snapshot);
         world.until_quarantined(0);
         world.idle(500);
         let now = world.now;
-        assert!(world.node(0).raft().is_quarantined());
+        assert!(world.node(0).raft().status().is_quarantined);
         assert_eq!(
             world.node(0).restart_reason(now).is_some(),
             needs_restart,
@@ -427,10 +444,12 @@ fn outvoted_node_asks_for_no_restart() {
     world.diverge(&[2]);
     world.until_quarantined(2);
     world.cut_off.insert(2);
-    (0..2).for_each(|node| world.kill(node));
+    for node in 0..2 {
+        world.kill(node);
+    }
     world.idle(2_000);
     let now = world.now;
-    assert!(world.node(2).raft().is_quarantined() && world.node(2).leader().is_none());
+    assert!(world.node(2).raft().status().is_quarantined && world.node(2).leader().is_none());
     assert_eq!(world.node(2).restart_reason(now), None);
 }
 
@@ -452,6 +471,6 @@ fn wrong_or_disputed_state_reaches_no_local_export() {
             world.idle(20);
             assert!(world.has_failed(id));
         }
-        assert_eq!(world.node(1).raft().is_quarantined(), !matches_its_digest);
+        assert_eq!(world.node(1).raft().status().is_quarantined, !matches_its_digest);
     }
 }

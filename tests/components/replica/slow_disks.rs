@@ -23,7 +23,9 @@ impl World {
     }
 
     fn set_syncs(&mut self, sync_ms: &[u64]) {
-        self.free.iter().zip(sync_ms).for_each(|(disk, ms)| disk.sync_ms.set(*ms));
+        for (disk, ms) in self.free.iter().zip(sync_ms) {
+            disk.sync_ms.set(*ms);
+        }
     }
 
     /// Advances time until `is_done` holds, which must take at most `limit_ms`. Returns the time
@@ -41,7 +43,9 @@ impl World {
     }
 
     fn wait(&mut self, ms: u64) {
-        (0..ms / STEP_MS).for_each(|_| self.step(STEP_MS));
+        for _ in 0..ms / STEP_MS {
+            self.step(STEP_MS);
+        }
     }
 
     /// Sends `body` to the leader, which must respond within `limit_ms`.
@@ -74,7 +78,9 @@ impl World {
     fn pause_host(&mut self, ms: u64) {
         let began = self.now;
         let now = self.now + Duration::from_millis(ms);
-        self.running().into_iter().for_each(|node| self.node(node).on_stalled(began, now));
+        for node in self.running() {
+            self.node(node).on_stalled(began, now);
+        }
         self.step(ms);
     }
 
@@ -115,9 +121,13 @@ fn write_that_only_the_followers_have_synced_survives_a_crash_of_all_nodes() {
     let mut world = World::with_syncs(&[1_000, 0, 0]);
     assert_eq!(world.call_within(0, put(1, "key", "value")), written(false));
     world.wait(100);
-    (0..3).for_each(|node| world.kill(node));
+    for node in 0..3 {
+        world.kill(node);
+    }
     world.set_syncs(&[0; 3]);
-    (0..2).for_each(|node| world.restart(node));
+    for node in 0..2 {
+        world.restart(node);
+    }
     assert!(world.node(0).durable_index() < world.node(1).durable_index());
     world.time_until(1_000, |world| world.node(0).state().get(b"key").is_some());
 }
@@ -266,11 +276,11 @@ fn follower_whose_log_is_always_behind_its_state_saves_snapshots() {
 fn repeated_pauses_of_the_host_extend_the_timeouts_for_a_while() {
     let mut world = World::with_syncs(&[0; 3]);
     for _ in 0..2 {
-        assert_eq!(world.node(1).raft().election_min(), Duration::from_millis(150));
+        assert_eq!(world.node(1).raft().status().election_min, Duration::from_millis(150));
         world.pause_host(400);
         world.wait(600);
     }
-    assert!(world.node(1).raft().election_min() >= Duration::from_millis(600));
+    assert!(world.node(1).raft().status().election_min >= Duration::from_millis(600));
     world.assert_warns(1, "node 2 was delayed: its process stalled for 400 ms");
     world.assert_warns(1, "node 2 was delayed: it was repeatedly ");
     world.wait(20_000);

@@ -47,11 +47,15 @@ impl World {
 fn is_no_space(body: &ResponseBody, node: u64) -> bool {
     let named = format!("node {node} has");
     matches!(body, ResponseBody::Error(rejected @ RequestError::NoSpace(message))
-        if rejected.is_definite() && message.contains(&named) && message.contains("free some space"))
+        if rejected.is_definite() && message.contains(&named)
+            && message.contains("free some space"))
 }
 
 fn advises_deleting(body: &ResponseBody) -> bool {
-    matches!(body, ResponseBody::Error(RequestError::NoSpace(message)) if message.contains("delete keys"))
+    matches!(
+        body,
+        ResponseBody::Error(RequestError::NoSpace(message)) if message.contains("delete keys")
+    )
 }
 
 fn delete(sequence: u64, key: &str) -> RequestBody {
@@ -139,7 +143,9 @@ fn burst_that_could_overrun_the_reserve_is_slowed_down() {
     }
     let free = world.low(0) + 4_000;
     world.set_free(&[(0, free)]);
-    (3..=6).for_each(|sequence| world.ask(0, sequence, put(sequence, "key", &value)));
+    for sequence in 3..=6 {
+        world.ask(0, sequence, put(sequence, "key", &value));
+    }
     world.pass(250);
     assert_eq!(world.response(3).unwrap().1.body, written(false));
     let response = world.response(6).unwrap().1.body;
@@ -255,7 +261,7 @@ fn write_during_a_low_space_transfer_is_redirected_to_the_next_leader() {
     let mut world = World::bootstrapped(3);
     let low = world.low(0);
     world.free[0].set(low);
-    while world.node(0).raft().transferring_to().is_none() {
+    while world.node(0).raft().status().transferring_to.is_none() {
         world.now += Duration::from_millis(1);
         world.turn(0);
     }
@@ -291,7 +297,7 @@ fn leader_low_on_space_transfers_to_the_most_up_to_date_follower() {
         world.free[0].set(low);
         let to = (0..200).find_map(|_| {
             world.pass(1);
-            world.node(0).raft().transferring_to()
+            world.node(0).raft().status().transferring_to
         });
         assert_eq!(to.or(world.node(0).leader()), Some(ahead));
     }

@@ -42,7 +42,7 @@ impl World {
     }
 
     pub(crate) fn snapshot_index(&mut self, node: usize) -> LogIndex {
-        self.node(node).raft().snapshot().map_or(LogIndex(0), |snapshot| snapshot.index)
+        self.node(node).raft().log().snapshot().map_or(LogIndex(0), |snapshot| snapshot.index)
     }
 
     /// Asserts that all running nodes reach the same state, and that it has the values of
@@ -109,8 +109,12 @@ fn full_restart_after_compaction_loses_nothing() {
     let mut world = World::bootstrapped_with(3, TINY);
     world.put_numbers(1..200);
     let before = world.node(0).state().digest();
-    (0..3).for_each(|node| world.kill(node));
-    (0..3).for_each(|node| world.restart(node));
+    for node in 0..3 {
+        world.kill(node);
+    }
+    for node in 0..3 {
+        world.restart(node);
+    }
     let applied = world.node(0).raft().log().applied();
     assert!(applied > LogIndex(100), "the log before the snapshot is not applied again");
     world.pass(600);
@@ -126,8 +130,12 @@ fn write_retried_after_snapshot_and_restart_gets_the_first_response() {
     world.pass(1);
     let first = world.response(1).unwrap().1;
     world.put_numbers(2..150);
-    (0..3).for_each(|node| world.kill(node));
-    (0..3).for_each(|node| world.restart(node));
+    for node in 0..3 {
+        world.kill(node);
+    }
+    for node in 0..3 {
+        world.restart(node);
+    }
     world.pass(600);
     let leader = world.leader().unwrap();
     world.ask(leader, 2, put(1, "once", "value"));
@@ -411,12 +419,19 @@ fn duplicate_chunk_is_written_once() {
     world.restart(2);
     let mut begun = 0;
     for _ in 0..200 {
-        (0..3).for_each(|node| world.turn(node));
+        for node in 0..3 {
+            world.turn(node);
+        }
         let is_chunk = |(_, _, message): &&(usize, NodeId, PeerMessage)| {
             matches!(message, PeerMessage::Raft(Message::InstallSnapshot(_)))
         };
         let again: Vec<_> = world.network.queue.iter().filter(is_chunk).cloned().collect();
-        let is_first = |message: &PeerMessage| matches!(message, PeerMessage::Raft(Message::InstallSnapshot(chunk)) if chunk.offset == 0);
+        let is_first = |message: &PeerMessage| {
+            matches!(
+                message,
+                PeerMessage::Raft(Message::InstallSnapshot(chunk)) if chunk.offset == 0
+            )
+        };
         begun += again.iter().filter(|(_, _, message)| is_first(message)).count();
         world.network.queue.extend(again);
         world.deliver_all();
@@ -437,7 +452,9 @@ fn chunks_beyond_the_queue_limit_are_dropped() {
             PeerMessage::Raft(Message::InstallSnapshot(chunk)),
         );
     }
-    (0..110).for_each(|_| world.turn(1));
+    for _ in 0..110 {
+        world.turn(1);
+    }
     let is_response = |message: &PeerMessage| {
         matches!(message, PeerMessage::Raft(Message::InstallSnapshotResponse(_)))
     };
@@ -540,7 +557,9 @@ fn partly_received_snapshot_is_abandoned_when_the_log_catches_up() {
         PeerMessage::DigestReport(DigestReport { latest, ..DigestReport::default() });
     world.node(1).on_message(now, member(1), confirmation);
     world.ask(1, 1, RequestBody::Snapshot);
-    (0..10).for_each(|_| world.turn(1));
+    for _ in 0..10 {
+        world.turn(1);
+    }
     let response =
         world.response(1).expect("the abandoned transfer does not block the snapshot").1.body;
     assert!(
@@ -577,7 +596,9 @@ fn snapshot_that_the_log_overtakes_while_it_is_synced_is_not_installed() {
             member(1),
             PeerMessage::Raft(Message::InstallSnapshot(chunk)),
         );
-        (0..3).for_each(|_| world.turn(2));
+        for _ in 0..3 {
+            world.turn(2);
+        }
         let result = InstallResult::Received { chunk: 0, offset: snapshot.bytes };
         let received =
             PeerMessage::Raft(Message::InstallSnapshotResponse(InstallSnapshotResponse {
@@ -651,7 +672,9 @@ fn snapshot_that_is_not_understood_is_not_received_again_and_again() {
             member(1),
             PeerMessage::Raft(Message::InstallSnapshot(chunk)),
         );
-        (0..2).for_each(|_| world.turn(1));
+        for _ in 0..2 {
+            world.turn(1);
+        }
         world.sent_by(1).iter().any(|message| {
             matches!(message, PeerMessage::Raft(Message::InstallSnapshotResponse(_)))
         })
@@ -672,7 +695,9 @@ fn chunks_resume_at_the_followers_offset_and_late_responses_are_ignored() {
     world.restart(2);
     let sent = (0..100).find_map(|_| {
         world.deliver_all();
-        (0..3).for_each(|node| world.turn(node));
+        for node in 0..3 {
+            world.turn(node);
+        }
         world.sent_by(0).into_iter().find_map(|message| match message {
             PeerMessage::Raft(Message::InstallSnapshot(chunk)) if chunk.offset > 0 => Some(chunk),
             _ => None,
@@ -689,7 +714,10 @@ fn chunks_resume_at_the_followers_offset_and_late_responses_are_ignored() {
             member(3),
             PeerMessage::Raft(Message::InstallSnapshotResponse(response)),
         );
-        (0..2).for_each(|_| world.turn(0)); // one turn reads the chunk and the next sends it
+        // one turn reads the chunk and the next sends it
+        for _ in 0..2 {
+            world.turn(0);
+        }
         let sent = world.sent_by(0);
         world.network.queue.clear();
         sent.into_iter().find_map(|message| match message {
@@ -816,7 +844,9 @@ fn snapshot_transfer_resumes_after_a_reconnect() {
     let mut world = large_state_and_one_behind(30);
     let mut far = Far::new(Duration::from_millis(15));
     for _ in 0..5 {
-        (0..50).for_each(|_| far.pass(&mut world));
+        for _ in 0..50 {
+            far.pass(&mut world);
+        }
         far.in_flight.clear();
         let now = world.now;
         for (node, peer) in [(0, 2), (2, 0)] {

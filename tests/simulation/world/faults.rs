@@ -275,9 +275,9 @@ impl World {
         let request = Request { id: 1, time_left_ms: 1, unresponsive_leader: None, body };
         let end = Instant::ZERO + self.plan.turmoil;
         for at in (1..8).map(|step| until + timeout / 2 * step).filter(|at| *at < end) {
-            others.iter().for_each(|node| {
-                self.queue.add(at, SimEvent::Operator { node: *node, request: request.clone() })
-            });
+            for node in others.iter() {
+                self.queue.add(at, SimEvent::Operator { node: *node, request: request.clone() });
+            }
         }
     }
 
@@ -285,7 +285,7 @@ impl World {
     pub(super) fn leader(&self) -> Option<usize> {
         let raft = |node: &usize| Some(self.nodes[*node].process.as_ref()?.replica().raft());
         let leads =
-            |node: &usize| raft(node).is_some_and(|raft| raft.role_name() == RoleName::Leader);
+            |node: &usize| raft(node).is_some_and(|raft| raft.status().role == RoleName::Leader);
         (0..self.plan.nodes)
             .filter(leads)
             .max_by_key(|node| raft(node).map(kvstore_core::raft::Raft::term))

@@ -31,7 +31,7 @@ impl World {
         let Some(process) = &self.nodes[node].process else { return };
         self.stats.disks.read_back += 1;
         let raft = process.replica().raft();
-        let snapshot = raft.snapshot().map_or(LogIndex::ZERO, |snapshot| snapshot.index);
+        let snapshot = raft.log().snapshot().map_or(LogIndex::ZERO, |snapshot| snapshot.index);
         let committed = raft.log().committed().min(raft.log().stable());
         let image = self.nodes[node].disk.fork(self.streams.disks.u64());
         image.end_process(End::PowerCut);

@@ -108,7 +108,8 @@ impl World {
         // exceeds them.
         let has_core_adapted = core.iter().all(|node| {
             let process = self.nodes[*node].process.as_ref();
-            process.is_some_and(|process| process.replica().raft().recurring_stall().is_some())
+            process
+                .is_some_and(|process| process.replica().raft().status().recurring_stall.is_some())
         });
         let may_be_replaced =
             |node: usize| is_slow(node) || (sleepy.contains(&node) && has_core_adapted);
@@ -231,9 +232,9 @@ impl World {
         match how {
             Defect::Dead => self.end_process(node, End::PowerCut),
             Defect::Flapping => {
-                (0..self.plan.nodes)
-                    .filter(|other| *other != node)
-                    .for_each(|other| self.reset_link(node, other));
+                for other in (0..self.plan.nodes).filter(|other| *other != node) {
+                    self.reset_link(node, other);
+                }
             }
             Defect::Restarting => self.end_process(node, End::Kill),
             Defect::Sleepy => self.pause(node, self.now + next * 9 / 10),
@@ -259,7 +260,7 @@ impl World {
             .iter()
             .filter_map(|node| Some(node.process.as_ref()?.replica().raft()))
             .collect();
-        let leaders = rafts.iter().filter(|raft| raft.role_name() == RoleName::Leader);
+        let leaders = rafts.iter().filter(|raft| raft.status().role == RoleName::Leader);
         let voters = self.voters();
         let voters: Vec<&Raft> = voters
             .iter()
@@ -307,7 +308,8 @@ impl World {
                     | Error::OutcomeForgotten)
         ) || matches!(
             result,
-            Err(Error::Unknown { reason, .. }) if !matches!(reason, kvstore::client::UnknownReason::Deadline)
+            Err(Error::Unknown { reason, .. })
+                if !matches!(reason, kvstore::client::UnknownReason::Deadline)
         );
         // Only one node can continue a backup, and it may be faulty or have cancelled the download.
         let is_lost_backup = matches!(record.asked, Asked::Backup(step) if step.node().is_some());
@@ -364,7 +366,12 @@ impl World {
         const CHUNK_TIME: Duration = Duration::from_millis(1);
         let mut processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
         let is_sending = processes.any(|process| {
-            process.replica().raft().snapshot_receivers().any(|receiver| receiver.is_linked)
+            process
+                .replica()
+                .raft()
+                .followers()
+                .snapshot_receivers()
+                .any(|receiver| receiver.is_linked)
         });
         let chunks = LARGEST_SNAPSHOT_BYTES / self.plan.snapshots.slice_bytes as u32;
         if is_sending { CHUNK_TIME * chunks } else { Duration::ZERO }
@@ -399,7 +406,7 @@ impl World {
             }
         }
         let leads = |node: &usize| {
-            self.nodes[*node].process.as_ref().map(|process| process.replica().raft().role_name())
+            self.nodes[*node].process.as_ref().map(|process| process.replica().raft().status().role)
                 == Some(RoleName::Leader)
         };
         let leaders: BTreeSet<usize> = (0..self.plan.nodes).filter(leads).collect();

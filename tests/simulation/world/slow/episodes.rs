@@ -122,8 +122,12 @@ impl World {
         match crash {
             Crash::LeaderFirst(how) => self.serve_without_leader(how, election),
             Crash::All(how) => {
-                nodes.iter().for_each(|node| self.end_process(*node, how));
-                nodes.iter().for_each(|node| self.start(*node));
+                for node in nodes.iter() {
+                    self.end_process(*node, how);
+                }
+                for node in nodes.iter() {
+                    self.start(*node);
+                }
                 self.serve(Duration::ZERO, election + STARTUP);
             }
             Crash::None | Crash::LeaderLast(_) => {}
@@ -142,7 +146,9 @@ impl World {
     fn play_hung(&mut self, nodes: &[usize]) {
         let lease = self.keep_lease(RENEWED_TTL);
         let until = self.now + FAULT_LENGTH;
-        nodes.iter().for_each(|node| self.stall(*node, Stalled::Disk, until));
+        for node in nodes.iter() {
+            self.stall(*node, Stalled::Disk, until);
+        }
         self.check_adapts(STEP_ASIDE);
         self.serve(until.since(self.now) + SLACK, SLACK);
         self.check_kept(lease);
@@ -180,7 +186,7 @@ impl World {
     fn longest_timeout(&self) -> Duration {
         let processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
         processes
-            .map(|process| process.replica().raft().election_max())
+            .map(|process| process.replica().raft().status().election_max)
             .max()
             .expect("a node is running")
     }
