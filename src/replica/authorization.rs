@@ -7,14 +7,14 @@
 //! | a write | when its entry is applied, on every node |
 //! | a read or a new watch | when it is served, which is after its read index unless it is stale |
 //! | an open watch | after each change of the users, before any further event |
-//! | any other request for the leader | on arrival, once the leader has applied the changes that it has inherited |
+//! | any other request for the leader | on arrival, once inherited user changes are applied |
 //! | an export without a leader | after the node has replayed its whole log |
 //!
 //! Writes are also checked on arrival, so that a client without permission cannot fill the log. A
 //! request that fails on arrival is checked again after a read index, because this node may not
 //! have applied its login or its grant yet.
 
-use kvstore_core::raft::ProposeError;
+use kvstore_core::raft::{Priority, ProposeError};
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Account;
 use kvstore_core::wire::cluster_version::USERS;
@@ -102,7 +102,7 @@ impl<D: Disk> Replica<D> {
     ) -> Result<bool, RequestError> {
         let body = &pending.request.body;
         match self.authorize(pending) {
-            Err(_) if self.leader().is_some() && !self.raft.is_quarantined() => Ok(true),
+            Err(_) if self.leader().is_some() && !self.raft.status().is_quarantined => Ok(true),
             // The token may be from a login that this node has not applied, and a new login would
             // need a leader.
             Err(error) if error == AuthError::InvalidToken.into() => Err(RequestError::NoLeader),
@@ -165,10 +165,10 @@ impl<D: Disk> Replica<D> {
     /// long as it matters.
     pub(super) fn propose_user_command(&mut self, now: Instant, command: UserCommand) {
         if self.supports_users() && self.space.check_renewal(&self.raft, &self.state).is_ok() {
-            let timestamp = self.clock.read(now, self.state.cluster_time());
+            let timestamp = self.cluster_time(now);
             let command = Command::Users(command).to_bytes();
             self.space.on_lease_entries(command.len());
-            _ = self.raft.propose(timestamp, command);
+            _ = self.raft.propose(timestamp, command, Priority::Normal);
         }
     }
 
@@ -193,7 +193,7 @@ impl<D: Disk> Replica<D> {
             token: digest_of(token.expose()),
             ttl_ms: self.user_upkeep.ttl_ms(),
         };
-        let timestamp = self.clock.read(now, self.state.cluster_time());
+        let timestamp = self.cluster_time(now);
         let command = Command::Users(login);
         self.space.on_lease_entries(command.to_bytes().len());
         match self.requests.propose(waiter, &command, timestamp, &mut self.raft) {

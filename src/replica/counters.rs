@@ -87,9 +87,11 @@ impl Counters {
             return;
         }
         let is_full = self.proposed.len() == MAX_TURNS;
-        match self.proposed.back_mut().filter(|_| is_full) {
-            Some(turn) => (turn.last, turn.count) = (last, turn.count + count),
-            None => self.proposed.push_back(Proposed { last, count, at: now }),
+        if is_full && let Some(turn) = self.proposed.back_mut() {
+            turn.last = last;
+            turn.count += count;
+        } else {
+            self.proposed.push_back(Proposed { last, count, at: now });
         }
     }
 

@@ -34,12 +34,14 @@ impl Defragmentation {
         let bytes = state.stored_bytes() + state.changes().retained_bytes();
         self.peak_bytes = self.peak_bytes.max(bytes);
         if self.peak_bytes - bytes > bytes.max(MIN_FREED_BYTES) {
-            (self.peak_bytes, self.next) = (bytes, Some((now + DELAY, Vec::new())));
+            self.peak_bytes = bytes;
+            self.next = Some((now + DELAY, Vec::new()));
         }
         if let Some((_, key)) = self.next.take_if(|(due, _)| *due <= now) {
-            self.next = match is_cloned {
-                true => Some((now + DELAY, key)),
-                false => state.reallocate(&key).map(|key| (now + Duration::from_millis(1), key)),
+            self.next = if is_cloned {
+                Some((now + DELAY, key))
+            } else {
+                state.reallocate(&key).map(|key| (now + Duration::from_millis(1), key))
             };
         }
     }

@@ -8,7 +8,7 @@ use kvstore_core::raft::ProposeError;
 use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::TimerKey;
 use kvstore_core::types::account::Account;
-use kvstore_core::types::{ClientId, LeaseId, LogIndex, Revision};
+use kvstore_core::types::{ClientId, ClusterTime, LeaseId, LogIndex, NodeId, Revision};
 use kvstore_core::wire::cluster_version::LARGE_REQUESTS;
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::layout::to_bytes;
@@ -16,14 +16,14 @@ use kvstore_core::wire::{MAX_RESPONSE_BYTES, USUAL_REQUEST_BYTES};
 use kvstore_protocol::client::properties::{Flag, Properties, Route, Timing};
 use kvstore_protocol::client::users::{AuthError, Author};
 use kvstore_protocol::client::{
-    Command, ExportStep, ITEM_BYTES, Operation, Range, RangeResult, RequestBody, RequestError,
-    ResponseBody, StoreError, Txn, UnresponsiveLeader, Write,
+    Command, ExportStep, ITEM_BYTES, MemberChange, Operation, Range, RangeResult, RequestBody,
+    RequestError, ResponseBody, SeenMembers, StoreError, Txn, UnresponsiveLeader, Write,
 };
 use kvstore_protocol::peer::RelayRequest;
 use kvstore_storage::Disk;
 use kvstore_store::{Recorded, StateMachine};
 
-use super::membership::is_joining;
+use super::membership::{Membership, is_joining, seen_members};
 use super::requests::{Pacer, PendingRequest, digest_of};
 use super::transport::{ClientConnection, Header, Progress, Transport, Waiter, busy};
 use super::watches::NewWatch;
@@ -55,26 +55,10 @@ impl<D: Disk> Replica<D> {
         waiter: Waiter,
         mut pending: PendingRequest,
     ) -> Result<(), RequestError> {
-        if self.raft.is_quarantined() && !pending.request.body.has(Flag::Unjoined) {
+        if self.raft.status().is_quarantined && !pending.request.body.has(Flag::Unjoined) {
             return Err(self.not_leader());
         }
-        if !self.supports_users() {
-            if pending.request.body.has(Flag::NeedsUsers) {
-                return Err(RequestError::Malformed(
-                    "users need cluster version 0.2: upgrade all nodes".into(),
-                ));
-            }
-            // Authentication is off, and a member of release 0.1 could decode neither field.
-            pending.requester.proof = None;
-            pending.author = Author::Anonymous;
-        }
-        // A member of release 0.1 could decode a larger write neither as an entry nor as a relayed
-        // request.
-        if let RequestBody::Write(write) = &pending.request.body
-            && self.configuration().is_some_and(|latest| latest.cluster_version < LARGE_REQUESTS)
-        {
-            kvstore_store::check_write_size(&write.operation, USUAL_REQUEST_BYTES)?;
-        }
+        self.fit_to_cluster_version(&mut pending)?;
         if let Some(leader) = self.relay_target(&pending) {
             // The leader checks the user, but it may have been started without the root password.
             if self.awaits_root() {
@@ -120,6 +104,29 @@ impl<D: Disk> Replica<D> {
         Ok(())
     }
 
+    /// Rejects a request that a member of an older release could not decode, or removes the fields
+    /// that such a member does not know.
+    fn fit_to_cluster_version(&self, pending: &mut PendingRequest) -> Result<(), RequestError> {
+        if !self.supports_users() {
+            if pending.request.body.has(Flag::NeedsUsers) {
+                return Err(RequestError::Malformed(
+                    "users need cluster version 0.2: upgrade all nodes".into(),
+                ));
+            }
+            // Authentication is off, and a member of release 0.1 could decode neither field.
+            pending.requester.proof = None;
+            pending.author = Author::Anonymous;
+        }
+        // A member of release 0.1 could decode a larger write neither as an entry nor as a relayed
+        // request.
+        if let RequestBody::Write(write) = &pending.request.body
+            && self.configuration().is_some_and(|latest| latest.cluster_version < LARGE_REQUESTS)
+        {
+            kvstore_store::check_write_size(&write.operation, USUAL_REQUEST_BYTES)?;
+        }
+        Ok(())
+    }
+
     /// Executes a request that has waited as its [`Timing`] requires, and adds the work of a read
     /// to `work_bytes`. Every timing leads to this one match, so a new request cannot compile
     /// without a handler.
@@ -138,14 +145,15 @@ impl<D: Disk> Replica<D> {
                 return self.on_write(now, waiter, write.clone(), pending, false);
             }
             R::Get { key, .. } => ResponseBody::Value(self.state.get(&key)),
-            R::Range { range, .. } => self.page_response(
-                now,
-                &range,
-                self.state.range_counted(&range, max_bytes, work_bytes),
-            ),
+            R::Range { range, .. } => {
+                let page = self.state.range_counted(&range, max_bytes, work_bytes);
+                self.page_response(now, &range, page)
+            }
             R::ResultPage { range, .. } => {
                 let page = self.state.retained_range(&range, max_bytes, work_bytes);
-                let page = page.inspect(|_| self.hold_revision_of(now, &range));
+                if page.is_ok() {
+                    self.hold_revision_of(now, &range);
+                }
                 self.page_response(now, &range, page)
             }
             R::Read { txn, .. } => self.txn_response(now, &txn, max_bytes, work_bytes)?,
@@ -166,7 +174,7 @@ impl<D: Disk> Replica<D> {
             R::WatchProgress => return self.on_watch_progress(waiter),
             R::RenewLease { id } => return self.on_renewal(now, pending, id),
             R::LeaseInfo { id, ref keys_from } => {
-                let time = self.clock.read(now, self.state.cluster_time());
+                let time = self.cluster_time(now);
                 leases::lease_info(self.state.leases(), id, keys_from.clone(), time, work_bytes)
             }
             R::ListLeases => {
@@ -182,27 +190,10 @@ impl<D: Disk> Replica<D> {
                 ResponseBody::Roster(self.membership.roster(now, stale, &self.raft, &self.space)?)
             }
             R::ChangeMembers { seen, change } => {
-                let index = self.membership.begin_change(
-                    now,
-                    waiter,
-                    seen,
-                    &change,
-                    &mut self.raft,
-                    &self.space,
-                )?;
-                self.requests.writes.wait_for_entry(waiter, index, self.raft.log());
-                return Ok(());
+                return self.on_member_change(now, waiter, seen, &change);
             }
             R::Transfer { to } if to == self.raft.member().id => ResponseBody::Transferred,
-            R::Transfer { to } => {
-                return self.leadership_transfer.request(
-                    now,
-                    waiter,
-                    to,
-                    &mut self.raft,
-                    &self.membership,
-                );
-            }
+            R::Transfer { to } => return self.on_transfer(now, waiter, to),
             R::ListSessions => ResponseBody::Sessions(self.state.sessions()),
             R::Snapshot => {
                 return self.snapshots.request_snapshot(waiter, self.raft.log().applied());
@@ -245,7 +236,10 @@ impl<D: Disk> Replica<D> {
 
     /// Returns the leader if the request should be relayed there, and this node can do that.
     fn relay_target(&self, pending: &PendingRequest) -> Option<Member> {
-        let leader = self.leader().filter(|_| !self.raft.is_leader())?;
+        let leader = self.leader()?;
+        if self.raft.is_leader() {
+            return None;
+        }
         let body = &pending.request.body;
         let asking = UnresponsiveLeader { id: leader.id, term: self.raft.term(), relay: true };
         let is_asked =
@@ -274,8 +268,7 @@ impl<D: Disk> Replica<D> {
         self.identify(&mut pending);
         if !self.is_member(from) {
             self.reject(pending.waiter(), RequestError::NoLeader);
-        } else if matches!(pending.request.body, RequestBody::Write(_))
-            && !self.requests.back_pressure.takes_requests(now)
+        } else if matches!(pending.request.body, RequestBody::Write(_)) && !self.takes_requests(now)
         {
             // The server is not reading from its own clients now, and relayed writes must not
             // overtake them.
@@ -307,7 +300,7 @@ impl<D: Disk> Replica<D> {
         let is_news = |unresponsive: UnresponsiveLeader| {
             unresponsive.term < self.raft.term()
                 && (self.leader().is_none_or(|leader| leader.id != unresponsive.id)
-                    || self.raft.hears_leader(now))
+                    || self.raft.status().hears_leader(now))
         };
         self.raft.is_leader() || unresponsive.is_none_or(is_news)
     }
@@ -405,7 +398,7 @@ impl<D: Disk> Replica<D> {
         let new_keys =
             if let Operation::Txn(txn) = &write.operation { txn.item_count() as u64 } else { 0 };
         let command = Command::write_from(waiter.account, pending.author.clone(), write);
-        let timestamp = self.clock.read(now, self.state.cluster_time());
+        let timestamp = self.cluster_time(now);
         waiter.trace.start(now, Progress::Proposed(self.raft.log().last_index().next()));
         match self.requests.propose(waiter, &command, timestamp, &mut self.raft) {
             Ok(index) => {
@@ -442,11 +435,11 @@ impl<D: Disk> Replica<D> {
     pub(super) fn serve_lease_arrivals(&mut self, now: Instant) {
         for pending in std::mem::take(&mut self.leases.arrived) {
             let waiter = pending.waiter();
-            let result = match self.raft.is_leader() {
-                true => self.execute(now, waiter, pending, &mut 0),
-                false => Err(self.not_leader()),
-            };
-            result.unwrap_or_else(|error| self.reject(waiter, error));
+            if !self.raft.is_leader() {
+                self.reject(waiter, self.not_leader());
+            } else if let Err(error) = self.execute(now, waiter, pending, &mut 0) {
+                self.reject(waiter, error);
+            }
         }
     }
 
@@ -457,7 +450,7 @@ impl<D: Disk> Replica<D> {
         pending: PendingRequest,
         id: LeaseId,
     ) -> Result<(), RequestError> {
-        if self.raft.transferring_to().is_some() {
+        if self.raft.status().transferring_to.is_some() {
             return self.requests.parking.park(now, pending, &mut self.timers);
         }
         self.space.check_renewal(&self.raft, &self.state)?;
@@ -477,7 +470,7 @@ impl<D: Disk> Replica<D> {
             .request
             .unresponsive_leader
             .is_some_and(|unresponsive| unresponsive.term > self.raft.term());
-        let error = if self.raft.hears_leader(now) && !is_outdated {
+        let error = if self.raft.status().hears_leader(now) && !is_outdated {
             self.not_leader()
         } else {
             RequestError::NoLeader
@@ -558,7 +551,7 @@ impl<D: Disk> Replica<D> {
         match step {
             // This node may only be lagging, and its log would then lack writes that `Begin` waits
             // for.
-            ExportStep::BeginLocal if self.raft.is_sticky(now) => {
+            ExportStep::BeginLocal if self.raft.status().is_sticky(now) => {
                 Err(busy("this node has a leader: request an ordinary export"))
             }
             ExportStep::BeginLocal if !self.can_export_log() => Err(RequestError::NoLeader),
@@ -604,6 +597,35 @@ impl<D: Disk> Replica<D> {
         Ok(())
     }
 
+    /// Proposes a membership change, unless the members differ from those that the client has
+    /// `seen`.
+    fn on_member_change(
+        &mut self,
+        now: Instant,
+        waiter: Waiter,
+        seen: SeenMembers,
+        change: &MemberChange,
+    ) -> Result<(), RequestError> {
+        if seen != seen_members(&self.raft) {
+            return Err(RequestError::MembersMoved);
+        }
+        let Membership { reconfiguration, members, .. } = &mut self.membership;
+        let facts = reconfiguration.facts(now, &self.raft, members, &self.space);
+        let index = reconfiguration.begin_change(now, waiter, change, &facts, &mut self.raft)?;
+        self.requests.writes.wait_for_entry(waiter, index, self.raft.log());
+        Ok(())
+    }
+
+    /// Starts a leadership transfer to another node.
+    fn on_transfer(
+        &mut self,
+        now: Instant,
+        waiter: Waiter,
+        to: NodeId,
+    ) -> Result<(), RequestError> {
+        self.leadership_transfer.request(now, waiter, to, &mut self.raft, &self.membership)
+    }
+
     /// Serves a read whose read index has been applied. Returns the work that it took, in bytes.
     fn respond_to_read(&mut self, now: Instant, mut pending: PendingRequest) -> u64 {
         // The login may have been applied only while the read waited.
@@ -632,8 +654,9 @@ impl<D: Disk> Replica<D> {
             // Any other write in the read queue is a retry that has already been applied.
             return self.respond_with_recorded(now, &write.clone(), pending);
         } else {
-            let result = self.execute(now, waiter, pending, &mut work_bytes);
-            result.unwrap_or_else(|error| self.reject(waiter, error));
+            if let Err(error) = self.execute(now, waiter, pending, &mut work_bytes) {
+                self.reject(waiter, error);
+            }
             return work_bytes;
         };
         self.reject(waiter, error);
@@ -691,10 +714,10 @@ impl<D: Disk> Replica<D> {
         if page.as_ref().is_ok_and(|page| page.more && page.pairs.len() as u64 != range.limit) {
             self.hold_revision_of(now, range);
         }
-        page.map_or_else(
-            |error| ResponseBody::Error(RequestError::Store(error)),
-            ResponseBody::Range,
-        )
+        match page {
+            Ok(page) => ResponseBody::Range(page),
+            Err(error) => ResponseBody::Error(RequestError::Store(error)),
+        }
     }
 
     fn hold_revision_of(&mut self, now: Instant, range: &Range) {
@@ -764,6 +787,11 @@ impl<D: Disk> Replica<D> {
         }
     }
 
+    /// Returns the timestamp for an entry that is proposed at `now`.
+    pub(super) fn cluster_time(&self, now: Instant) -> ClusterTime {
+        self.clock.read(now, self.state.cluster_time())
+    }
+
     /// Queues a response that reflects this node's current state.
     pub(super) fn respond(&mut self, waiter: Waiter, body: ResponseBody) {
         self.responses.at(self.header()).respond(waiter, body);
@@ -774,9 +802,10 @@ impl<D: Disk> Replica<D> {
     }
 
     pub(super) fn not_leader(&self) -> RequestError {
-        match self.raft.is_quarantined() && self.raft.is_leader() {
-            true => RequestError::NotLeader { term: self.raft.term(), leader: None },
-            false => self.membership.not_leader(&self.raft),
+        if self.raft.status().is_quarantined && self.raft.is_leader() {
+            RequestError::NotLeader { term: self.raft.term(), leader: None }
+        } else {
+            self.membership.not_leader(&self.raft)
         }
     }
 }

@@ -81,13 +81,7 @@ impl<D: Disk> Replica<D> {
     /// and read confirmations. Followers can then write their logs while this node writes its log.
     fn send_entries_and_heartbeats(&self, turn: &mut Turn, transport: &mut impl Transport) {
         send(transport, std::mem::take(&mut turn.messages));
-        // After a follower receives entries, it waits for its log sync before it reads its sockets
-        // again. Responses to its relayed requests would be delayed by that wait if they arrived
-        // just after the entries. The leader therefore leaves this flush to step 2, which sends
-        // both together. It does not if applying entries used up the last turn, because step 2 may
-        // then take long again, and would delay the heartbeats.
-        let may_respond = self.relay.owes_responses() && self.raft.log().peek_to_apply().is_some();
-        if !may_respond || self.is_scan_due {
+        if !self.leaves_flush_to_responses() {
             transport.flush();
         }
     }
@@ -122,14 +116,16 @@ impl<D: Disk> Replica<D> {
         clock: impl FnOnce() -> Instant,
     ) -> Result<(), WriteError> {
         let Some(Ready { hard_state, ref entries, mark, .. }) = turn.ready else { return Ok(()) };
+        assert!(self.batch.is_none(), "only one batch may be in flight");
         let is_empty = hard_state.is_none() && entries.is_empty();
         self.batch = Some(BatchInFlight { mark, began: (!is_empty).then(clock) });
         if is_empty {
             return Ok(());
         }
-        let peers = self.membership.members.take_unstored();
-        let join_record = self.membership.join.unstored().filter(|_| !entries.is_empty());
-        self.storage.begin_persist(&Batch { hard_state, join_record, entries, peers: &peers })?;
+        let marks = self.membership.members.take_unstored();
+        let peers = marks.as_slice();
+        let join_record = if entries.is_empty() { None } else { self.membership.join.unstored() };
+        self.storage.begin_persist(&Batch { hard_state, join_record, entries, peers })?;
         if !entries.is_empty() {
             self.membership.join.on_stored();
         }
@@ -144,7 +140,10 @@ impl<D: Disk> Replica<D> {
         clock: impl FnOnce() -> Instant,
         transport: &mut impl Transport,
     ) {
-        let Some(batch) = self.batch.take_if(|_| !self.storage.is_writing()) else { return };
+        if self.storage.is_writing() {
+            return;
+        }
+        let Some(batch) = self.batch.take() else { return };
         if let Some(began) = batch.began {
             turn.now = turn.now.max(clock());
             self.counters.syncs.record(turn.now.since(began), 1);
@@ -220,7 +219,7 @@ impl<D: Disk> Replica<D> {
     fn report_to_peers(&mut self, now: Instant, transport: &mut impl Transport) {
         self.membership.note_acknowledged(&self.raft);
         self.membership.reconfiguration.forward_join_requests(&self.raft, transport);
-        let is_lagging = self.pacer.is_lagging() && !self.raft.is_quarantined();
+        let is_lagging = self.pacer.is_lagging() && !self.raft.status().is_quarantined;
         self.membership.send_status(now, &self.space, is_lagging, &self.raft, transport);
     }
 
@@ -233,7 +232,9 @@ impl<D: Disk> Replica<D> {
         }
         // A quarantined leader cannot resign until a follower has all its entries.
         if self.has_state() || self.raft.is_leader() {
-            self.raft.wanted_entries().for_each(|from| self.storage.read_entries(from));
+            for from in self.raft.status().wanted_entries() {
+                self.storage.read_entries(from);
+            }
         }
         self.storage.mark_synced()
     }

@@ -1,10 +1,8 @@
 //! Logs one line for each change of Raft role or of a member. Scripts and tests depend on the
 //! wording of these lines.
 
-use kvstore_core::raft::{Cause, Raft, RaftEvent, StepDown, Timeline};
+use kvstore_core::raft::{Cause, Raft, RaftEvent, StepDown};
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::Term;
-use kvstore_core::wire::entry::Member;
 
 use super::counters::Counters;
 use super::membership::{ChangeLog, Membership};
@@ -44,12 +42,12 @@ impl EventLog {
         self.members.record(raft.log());
         let id = raft.member();
         self.events = raft.take_events();
-        for event in self.events.clone() {
+        for &event in &self.events {
+            let port = membership.members.port(id, raft);
             match event {
                 RaftEvent::ElectionStarted { term, cause } => {
                     let cause = cause.as_str();
                     *counters.elections.entry(cause).or_default() += 1;
-                    let port = membership.members.port(id, raft);
                     log::info!(
                         "election started id={id} port={port} term={term} cause=\"{cause}\""
                     );
@@ -57,13 +55,21 @@ impl EventLog {
                 RaftEvent::Won { .. } => {}
                 RaftEvent::Elected { term, timeline, committed } => {
                     counters.leader_changes += 1;
-                    self.announce_elected(
-                        id,
-                        membership.members.port(id, raft),
-                        term,
-                        timeline,
-                        committed,
-                        counters,
+                    let steps = timeline.steps(committed);
+                    let [noticed, won, committed] = steps.map(|step| step.as_secs_f64() * 1e3);
+                    let since = match timeline.cause {
+                        Cause::Bootstrap => "founding",
+                        _ if timeline.last_heard == self.started => "start",
+                        _ => {
+                            counters.on_failover(steps);
+                            "last heard"
+                        }
+                    };
+                    log::info!(
+                        "elected leader id={id} port={port} term={term} cause=\"{}\" \
+                         since=\"{since}\" noticed_ms={noticed:.1} won_ms={won:.1} \
+                         first_commit_ms={committed:.1}",
+                        timeline.cause.as_str()
                     );
                 }
                 RaftEvent::NewLeader { leader, term } => {
@@ -80,7 +86,6 @@ impl EventLog {
                         }
                         StepDown::HungDisk(_) => "hung disk".to_owned(),
                     };
-                    let port = membership.members.port(id, raft);
                     log::info!(
                         "stepping down id={id} port={port} term={from} new_term={to} \
                          cause=\"{cause}\""
@@ -98,36 +103,4 @@ impl EventLog {
             }
         }
     }
-
-    /// Logs the `elected leader` line, with the duration of each failover phase as this node
-    /// measured it.
-    fn announce_elected(
-        &self,
-        id: Member,
-        port: &str,
-        term: Term,
-        timeline: Timeline,
-        committed: Instant,
-        counters: &mut Counters,
-    ) {
-        let steps = timeline.steps(committed);
-        let [noticed, won, committed] = steps.map(millis);
-        let since = match timeline.cause {
-            Cause::Bootstrap => "founding",
-            _ if timeline.last_heard == self.started => "start",
-            _ => {
-                counters.on_failover(steps);
-                "last heard"
-            }
-        };
-        log::info!(
-            "elected leader id={id} port={port} term={term} cause=\"{}\" since=\"{since}\" \
-             noticed_ms={noticed:.1} won_ms={won:.1} first_commit_ms={committed:.1}",
-            timeline.cause.as_str(),
-        );
-    }
-}
-
-fn millis(duration: Duration) -> f64 {
-    duration.as_secs_f64() * 1e3
 }

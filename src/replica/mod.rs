@@ -12,14 +12,14 @@
 //!
 //! | folder | owns |
 //! |---|---|
-//! | `leases/` | grants and renewals that wait for a timestamp or a log entry; proposing lease expiry |
+//! | `leases/` | grants and renewals that wait for a timestamp or an entry; proposing expiry |
 //! | `users/` | passwords that wait to be checked; renewing tokens; setting the root password |
 //! | `relay/` | requests that a follower passes to the leader for a client that cannot reach it |
-//! | `requests/` | reads, writes and parked requests that wait for a response; the pace of expensive writes |
-//! | `catch_up.rs` | the index that this node must apply after a start, before it serves stale reads |
+//! | `requests/` | requests that wait for a response; the pace of expensive writes |
+//! | `catch_up.rs` | the index that a restarted node must apply before it serves stale reads |
 //! | `defragmentation.rs` | copying the remaining data together after most of it is gone |
 //! | `retention.rs` | how long compacted changes are kept for scans and watches |
-//! | `slow_calls.rs` | the log of slow calls, and the times at which entries became durable and committed |
+//! | `slow_calls.rs` | the log of slow calls, and when entries became durable and committed |
 //! | `slowness.rs` | warnings about slow members; making a slow leader step aside |
 //! | `watches/` | open watches, and the delivery of their events |
 //! | `membership/` | joining, peer status, membership changes and leadership transfer |
@@ -55,6 +55,8 @@ mod slow_calls;
 mod slowness;
 mod snapshots;
 mod space;
+#[cfg(any(test, feature = "test-util"))]
+mod test_util;
 mod time;
 mod transport;
 mod users;
@@ -67,7 +69,7 @@ pub use counters::Counters;
 use defragmentation::Defragmentation;
 use event_log::EventLog;
 use integrity::Integrity;
-use kvstore_core::raft::{self, Envelope, Message, Raft};
+use kvstore_core::raft::{self, Envelope, LinkEvent, Message, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{BootNumber, LogIndex, Term};
@@ -84,16 +86,16 @@ use membership::{LeadershipTransfers, Membership, Removal};
 pub use recovered::{StateError, check_commands, state_of, whole_state};
 use relay::Relay;
 use requests::{Pacer, Requests};
-use retention::{Circumstances, Retention};
+use retention::Retention;
 use slow_calls::SlowCalls;
 use slowness::Slowness;
 pub use snapshots::SnapshotOptions;
 use snapshots::Snapshots;
 use space::Space;
 use time::{ClusterClock, ReplicaTimer, SessionExpiry, Timers};
-use transport::Responses;
 pub(crate) use transport::resource_usage;
 pub use transport::{ClientConnection, Transport};
+use transport::{Header, Responses};
 use users::{Passwords, UserUpkeep};
 pub use users::{UserOptions, hash_password};
 pub(crate) use viewers::ViewerLogin;
@@ -147,6 +149,13 @@ pub struct ReplicaOptions {
 ///   neither while it is quarantined.
 /// - Every response is queued in `responses`, and is sent only after the state that it reports is
 ///   durable on a majority.
+/// - The snapshot on disk covers only applied entries.
+/// - After a turn, only a leader has a running cluster clock or paced writes. A quarantined node's
+///   clock is stopped, so the node derives no entry from its wrong state.
+/// - Each limit counts exactly the requests that wait in its queue, so no capacity leaks. The parts
+///   state their own invariants.
+///
+/// The simulator and the component tests call `check_invariants` after each turn.
 pub struct Replica<D: Disk> {
     raft: Raft,
     state: StateMachine,
@@ -199,12 +208,13 @@ const MAX_APPLY_BYTES: u64 = 16 << 20;
 const MAX_RESUME_BYTES: u64 = 4 << 20;
 /// After this much work on entries and reads together, a turn starts no further entry or scan, so
 /// heartbeats go out first. A request cannot be interrupted, so the last one may add up to
-/// `kv::MAX_EXAMINED` keys.
+/// `MAX_EXAMINED` keys.
 const LONG_TURN_BYTES: u64 = 2 * MAX_APPLY_BYTES;
 
 // Methods that feed events into the replica.
 impl<D: Disk> Replica<D> {
-    /// Creates a replica from the state that storage has recovered.
+    /// Creates a replica from what storage has recovered. `state` is the snapshot's state, if the
+    /// caller already has it in memory.
     ///
     /// Loading the snapshot can take seconds, so `clock` is read afterwards and timers start from
     /// that time.
@@ -212,17 +222,6 @@ impl<D: Disk> Replica<D> {
     /// # Errors
     /// If the snapshot or a command in the log has an unsupported format.
     pub fn new(
-        options: ReplicaOptions,
-        storage: Storage<D>,
-        recovered: Recovered,
-        clock: impl FnOnce() -> Instant,
-    ) -> Result<Self, StateError> {
-        Self::with_state(options, storage, recovered, None, clock)
-    }
-
-    /// Does the same as [`Replica::new`], but takes the snapshot's `state` if the caller has it in
-    /// memory.
-    pub(crate) fn with_state(
         options: ReplicaOptions,
         storage: Storage<D>,
         mut recovered: Recovered,
@@ -252,7 +251,7 @@ impl<D: Disk> Replica<D> {
             options.max_data_bytes,
         );
         let Recovered { hard_state, entries, .. } = recovered;
-        let raft = Raft::recover(config, hard_state, snapshot, storage.term_starts(), entries, now);
+        let raft = Raft::new(config, hard_state, snapshot, storage.term_starts(), entries, now);
         Ok(Self {
             event_log: EventLog::new(now, &raft),
             raft,
@@ -298,10 +297,13 @@ impl<D: Disk> Replica<D> {
     /// Handles a message from the member `from`.
     pub fn on_message(&mut self, now: Instant, from: Member, message: PeerMessage) {
         match message {
-            PeerMessage::JoinAccept(join_accept) => {
-                self.membership.on_join_accept(from, join_accept, &self.raft)
-            }
-            _ if !self.membership.accepts_messages_from(from, &self.raft) => {}
+            PeerMessage::JoinAccept(join_accept) => self.membership.join.on_join_accept(
+                from,
+                join_accept,
+                &self.raft,
+                &self.membership.members,
+            ),
+            _ if !self.membership.join.accepts_messages_from(from, &self.raft) => {}
             PeerMessage::JoinRequest(join_request) if self.raft.is_leader() => {
                 self.on_join_request(now, join_request)
             }
@@ -405,7 +407,7 @@ impl<D: Disk> Replica<D> {
         self.membership.members.on_link_up(now, peer, boot, address, versions);
         self.membership.announcements.on_link_up(peer);
         self.space.peers.on_link_up(peer);
-        self.raft.on_link_up(now, peer);
+        self.raft.on_link(now, peer, LinkEvent::Up);
         self.snapshots.sender.on_link_up(now, peer);
         // The new link may replace one that was carrying relayed requests.
         self.reject_relayed(|leader| leader == peer);
@@ -421,14 +423,14 @@ impl<D: Disk> Replica<D> {
         self.membership.members.on_link_down(peer);
         self.membership.announcements.on_link_down(peer);
         self.space.peers.on_link_down(now, peer);
-        self.raft.on_link_down(now, peer);
+        self.raft.on_link(now, peer, LinkEvent::Down);
         self.reject_relayed(|leader| leader == peer);
     }
 
     /// Handles evidence that a disconnected peer's process is dead: reconnecting was refused, or
     /// reached a process with a higher boot number.
     pub fn on_peer_dead(&mut self, now: Instant, peer: Member) {
-        self.raft.on_peer_dead(now, peer);
+        self.raft.on_link(now, peer, LinkEvent::PeerDead);
     }
 
     /// Queues a join request from a node that a `member` command has invited. The request is
@@ -528,7 +530,7 @@ impl<D: Disk> Replica<D> {
 impl<D: Disk> Replica<D> {
     /// Returns the members' high-water marks (furthest known progress) that have risen since the
     /// last call. The server uses them to reject a peer that reconnects with outdated data.
-    pub fn take_high_water_marks(&mut self) -> Vec<(Member, HighWaterMark)> {
+    pub fn take_high_water_marks(&mut self) -> impl Iterator<Item = (Member, HighWaterMark)> {
         self.membership.members.take_unpublished()
     }
 
@@ -554,12 +556,15 @@ impl<D: Disk> Replica<D> {
         if let Some(revision) = self.watches.compacted_read.take() {
             self.retention.hold_for_watch(now, revision);
         }
-        let circumstances = Circumstances {
-            watched: self.watches.oldest_needed(),
-            has_leader: self.raft.leader().is_some(),
-            is_low_on_memory: self.space.capacity().is_low_on_memory,
-        };
-        self.retention.end_turn(now, circumstances, &mut self.state, &mut self.storage);
+        let is_low_on_memory = self.space.capacity().is_low_on_memory;
+        self.retention.end_turn(
+            now,
+            self.watches.oldest_needed(),
+            self.leader().is_some(),
+            is_low_on_memory,
+            &mut self.state,
+            &mut self.storage,
+        );
         // A scan of the memory does not count. Its clone is brief, and so frequent that it would
         // starve the copying.
         let is_cloned =
@@ -571,6 +576,18 @@ impl<D: Disk> Replica<D> {
     fn send_responses(&mut self, transport: &mut impl Transport) {
         self.relay.send(&mut self.responses, transport);
         self.responses.send(transport);
+    }
+
+    /// Returns whether this turn's entries should be flushed together with its first responses.
+    ///
+    /// After a follower receives entries, it waits for its log sync before it reads its sockets
+    /// again. That wait would delay the responses to its relayed requests if they arrived just
+    /// after the entries. The leader therefore sends both together, unless applying entries used up
+    /// the last turn. Applying may then take long again, and would delay the heartbeats.
+    fn leaves_flush_to_responses(&self) -> bool {
+        self.relay.owes_responses()
+            && self.raft.log().peek_to_apply().is_some()
+            && !self.is_scan_due
     }
 
     /// Applies at most `most` committed entries, responds to the clients that wait for them, and
@@ -652,7 +669,11 @@ impl<D: Disk> Replica<D> {
                 self.on_command_applied(index, entry.term, applied);
             }
         }
-        let entry = self.raft.next_to_apply().expect("the applied entry is the next committed one");
+        let entry = self
+            .raft
+            .log_mut()
+            .next_to_apply()
+            .expect("the applied entry is the next committed one");
         self.snapshots.on_applied(&entry);
         self.integrity.comparison.on_applied(&entry, &self.state, &self.raft);
         let overwritten = self.requests.writes.take_overwritten(index);
@@ -669,13 +690,20 @@ impl<D: Disk> Replica<D> {
             }
             Applied::Renewed { ttls_ms } => {
                 self.counters.lease_renewals += ttls_ms.iter().flatten().count() as u64;
-                for (waiter, body) in self.leases.on_renewed(index, term, ttls_ms) {
-                    self.respond(waiter, body);
-                }
+                let responder = &mut self.responses.at(self.header());
+                self.leases.renewals.on_applied(index, term, ttls_ms, responder);
             }
-            _ => {
-                self.requests.on_command_applied(self.header(), term, applied, &mut self.responses)
+            Applied::Written { revision, outcome, cached } => {
+                // A write reports the revision at which it was first applied.
+                let responder = &mut self.responses.at(Header { revision, ..self.header() });
+                let body = ResponseBody::Written { outcome, cached };
+                self.requests.writes.respond(index, term, body, responder);
             }
+            Applied::Rejected(error) => {
+                let responder = &mut self.responses.at(self.header());
+                self.requests.writes.respond(index, term, ResponseBody::Error(error), responder);
+            }
+            Applied::InProgress | Applied::LimitsSet => {}
         }
     }
 
@@ -703,7 +731,8 @@ impl<D: Disk> Replica<D> {
         }
         let expired = self.relay.take_expired(now);
         self.reject_lost(expired);
-        let was_transferring = self.leadership_transfer.note_transfer(self.raft.transferring_to());
+        let was_transferring =
+            self.leadership_transfer.note_transfer(self.raft.status().transferring_to);
         self.leadership_transfer
             .respond_to_transfers(&self.raft, &mut self.responses.at(self.header()));
         if was_transferring {
@@ -716,7 +745,7 @@ impl<D: Disk> Replica<D> {
         }
         if (is_new || was_transferring)
             && self.leader().is_some()
-            && self.raft.transferring_to().is_none()
+            && self.raft.status().transferring_to.is_none()
         {
             self.serve_parked(now);
         }
@@ -855,7 +884,7 @@ impl<D: Disk> Replica<D> {
             (ReplicaTimer::Snapshot, self.snapshots.deadline(now)),
             (
                 ReplicaTimer::Watches,
-                self.watches.deadline(self.state.changes()).filter(|_| self.has_state()),
+                if self.has_state() { self.watches.deadline(self.state.changes()) } else { None },
             ),
         ];
         for (timer, deadline) in deadlines {

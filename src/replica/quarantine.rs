@@ -14,6 +14,7 @@
 //! Its only durable step is the log record for the new snapshot. After an earlier crash, the node
 //! starts from its old files, and is quarantined again if they lead to a wrong state.
 
+use kvstore_core::raft::Priority;
 use kvstore_core::time::Instant;
 use kvstore_protocol::client::Command;
 use kvstore_protocol::peer::SpaceLevel;
@@ -35,9 +36,9 @@ impl<D: Disk> Replica<D> {
         {
             self.quarantine(now, &fault, transport);
         }
-        if !self.raft.is_quarantined() {
+        if !self.raft.status().is_quarantined {
             self.prepare_repairs(now);
-        } else if self.raft.transferring_to().is_none() {
+        } else if self.raft.status().transferring_to.is_none() {
             self.raft.resign(now);
         }
         self.integrity.evict_old_entries(now, &mut self.raft);
@@ -66,9 +67,10 @@ impl<D: Disk> Replica<D> {
     /// in its files, and it would forget that verdict. An intact leader either repairs the node, or
     /// may need its vote to keep serving.
     pub(super) fn should_restart_to_repair(&self) -> bool {
-        let has_intact_leader =
-            self.leader().is_some_and(|leader| !self.raft.quarantined().contains_key(&leader));
-        self.raft.is_quarantined()
+        let has_intact_leader = self
+            .leader()
+            .is_some_and(|leader| !self.raft.status().quarantined.contains_key(&leader));
+        self.raft.status().is_quarantined
             && self.snapshots.verification.has_found_corruption()
             && !has_intact_leader
     }
@@ -77,11 +79,12 @@ impl<D: Disk> Replica<D> {
     /// member may already have a snapshot at the last index, and only a later one can replace it
     /// atomically.
     fn prepare_repairs(&mut self, now: Instant) {
-        if self.raft.quarantined().values().any(|applied| *applied == self.raft.log().last_index())
-        {
-            let timestamp = self.clock.read(now, self.state.cluster_time());
+        let last = self.raft.log().last_index();
+        if self.raft.status().quarantined.values().any(|applied| *applied == last) {
+            let timestamp = self.cluster_time(now);
             // Only the leader succeeds. If it cannot propose now, the next turn tries again.
-            let _ = self.raft.propose(timestamp, Command::ExpireSessions.to_bytes());
+            let _ =
+                self.raft.propose(timestamp, Command::ExpireSessions.to_bytes(), Priority::Normal);
         }
     }
 

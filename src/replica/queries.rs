@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvstore_core::raft::{Raft, RaftEvent};
 use kvstore_core::time::Instant;
 use kvstore_core::types::{LogIndex, NodeId};
-use kvstore_core::wire::entry::{Configuration,  JoinRecord, Member};
-use kvstore_protocol::client::{NodeStatus, ResourceUsage, SecurityStatus,  Warning};
+use kvstore_core::wire::entry::{Configuration, JoinRecord, Member};
+use kvstore_protocol::client::{NodeStatus, ResourceUsage, SecurityStatus, Warning};
 use kvstore_protocol::hello::ServerHello;
 use kvstore_storage::Disk;
 use kvstore_store::StateMachine;
@@ -56,11 +56,17 @@ impl<D: Disk> Replica<D> {
         let has_work_on_state = self.raft.log().peek_to_apply().is_some()
             || self.requests.reads.has_work(self.raft.log().applied())
             || self.watches.has_work(self.state.changes());
-        (has_work_on_state && self.has_state()) || self.pacer.has_work(now)
+        (has_work_on_state && self.has_state())
+            || self.pacer.has_work(now)
             || !self.leases.arrived.is_empty()
             || !self.responses.is_empty()
             || self.relay.has_work()
-            || self.has_snapshot_work(now) || if self.storage.is_writing() { self.raft.status().has_messages(now) } else { self.batch.is_some() || self.raft.status().has_ready(now) }
+            || self.has_snapshot_work(now)
+            || if self.storage.is_writing() {
+                self.raft.status().has_messages(now)
+            } else {
+                self.batch.is_some() || self.raft.status().has_ready(now)
+            }
     }
 
     /// Returns whether a log write has begun whose completion has not been handled yet.
@@ -135,12 +141,6 @@ impl<D: Disk> Replica<D> {
     pub fn removed_members(&self) -> &BTreeMap<Member, LogIndex> {
         self.membership.join.removed_members()
     }
-
-
-
-
-
-
 
     /// Returns the last log index that is synced to this node's disk.
     pub fn durable_index(&self) -> LogIndex {
@@ -247,7 +247,11 @@ impl<D: Disk> Replica<D> {
             .chain(self.relay.limits())
             .chain(self.pacer.limits())
             .chain(self.watches.limits())
-            .chain([self.leases.limit(), self.snapshots.downloads.limit(), super::retention::limit(&self.state)]);
+            .chain([
+                self.leases.limit(),
+                self.snapshots.downloads.limit(),
+                super::retention::limit(&self.state),
+            ]);
         limits.map(resource_usage).chain(self.state.resources()).collect()
     }
 

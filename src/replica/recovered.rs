@@ -75,9 +75,11 @@ pub fn state_of(
     limits: SessionLimits,
 ) -> Result<StateMachine, StateError> {
     let mut reader = SnapshotReader::new(limits);
-    let fed = state.into_iter().try_for_each(|slice| reader.feed(&slice));
-    let state = fed.and_then(|()| reader.finish_at(snapshot.index));
-    state.map_err(|cause| StateError::Snapshot { index: snapshot.index, cause })
+    let error = |cause| StateError::Snapshot { index: snapshot.index, cause };
+    for slice in state {
+        reader.feed(&slice).map_err(error)?;
+    }
+    reader.finish_at(snapshot.index).map_err(error)
 }
 
 /// Applies a stopped node's entire log, including entries not known to be committed. Returns the

@@ -59,14 +59,6 @@ impl Holds {
     }
 }
 
-/// What the rest of the node knows that affects retention.
-pub(super) struct Circumstances {
-    /// A revision below which no open watch reads, or `None` if there are no watches.
-    pub(super) watched: Option<Revision>,
-    pub(super) has_leader: bool,
-    pub(super) is_low_on_memory: bool,
-}
-
 /// The reasons for retaining compacted changes.
 #[derive(Default)]
 pub(super) struct Retention {
@@ -91,11 +83,14 @@ impl Retention {
         self.reads.add(revision, now + WATCH_TIMEOUT);
     }
 
-    /// Releases the changes that are no longer held, or that exceed the limit.
+    /// Releases the changes that are no longer held, or that exceed the limit. `watched` is a
+    /// revision below which no open watch reads, or `None` if there are no watches.
     pub(super) fn end_turn(
         &mut self,
         now: Instant,
-        Circumstances { watched, has_leader, is_low_on_memory }: Circumstances,
+        watched: Option<Revision>,
+        has_leader: bool,
+        is_low_on_memory: bool,
         state: &mut StateMachine,
         storage: &mut Storage<impl Disk>,
     ) {
@@ -110,7 +105,7 @@ impl Retention {
             self.compactions.add(before, now + WATCH_TIMEOUT);
         }
         // No watch can resume without a leader, so an outage must not use up the time.
-        if let (false, Some(&(revision, _))) = (has_leader, self.compactions.0.front()) {
+        if !has_leader && let Some(&(revision, _)) = self.compactions.0.front() {
             self.compactions.add(revision, now + WATCH_TIMEOUT);
         }
         // The oldest revision has lost its changes if it is large. Watches may still be moving here
@@ -144,6 +139,6 @@ fn max_bytes(state: &StateMachine) -> u64 {
 
 /// Returns the name, current usage and maximum of the limit on retained changes.
 pub(super) fn limit(state: &StateMachine) -> (&'static str, usize, usize) {
-    let [used, limit] = [state.changes().retained_bytes(), max_bytes(state)];
-    ("retained_history_bytes", used as usize, usize::try_from(limit).unwrap_or(usize::MAX))
+    let limit = usize::try_from(max_bytes(state)).unwrap_or(usize::MAX);
+    ("retained_history_bytes", state.changes().retained_bytes() as usize, limit)
 }

@@ -1,7 +1,7 @@
 //! Logs the calls that took long, and where their time went.
 //!
 //! ```text
-//! arrived --queue--> proposed --sync--> durable here --replication--> committed --apply--> responded
+//! arrived --queue--> proposed --sync--> durable --replication--> committed --apply--> responded
 //! ```
 //!
 //! The four parts add up to the whole call. Followers store an entry while the leader syncs it, so

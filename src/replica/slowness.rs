@@ -104,15 +104,20 @@ impl Slowness {
     pub(super) fn on_event(&mut self, now: Instant, raft: &Raft, event: RaftEvent) {
         let local = raft.member();
         let (member, reason) = match event {
-            RaftEvent::NewLeader { leader, .. } => return self.followed = Some(leader),
+            RaftEvent::NewLeader { leader, .. } => {
+                self.followed = Some(leader);
+                return;
+            }
             RaftEvent::Elected { timeline, .. } => {
                 // If this node was paused, the old leader may have stepped down for lack of its
                 // responses.
                 let pause = self.observations.get(&(local.id, Topic::Pause));
                 let was_paused =
                     pause.is_some_and(|pause| pause.seen_at + LONG_WAIT >= timeline.last_heard);
-                let is_to_blame = timeline.cause == Cause::Timeout && !was_paused;
-                let Some(leader) = self.followed.take().filter(|_| is_to_blame) else { return };
+                let Some(leader) = self.followed.take() else { return };
+                if timeline.cause != Cause::Timeout || was_paused {
+                    return;
+                }
                 let ms = timeline.noticed.since(timeline.last_heard).as_millis();
                 (
                     leader,
@@ -136,7 +141,7 @@ impl Slowness {
         };
         if member == local {
             self.observe(now, member, Topic::Leadership, reason);
-        } else if raft.is_linked(member) {
+        } else if raft.status().is_linked(member) {
             // A member without a connection needs no warning, because it is already shown as down.
             self.observe(now, member, Topic::Unresponsive, reason);
         }
@@ -152,7 +157,7 @@ impl Slowness {
         self.checked_at = now;
         self.observations.retain(|_, observation| now.since(observation.seen_at) < WARNING_TTL);
         self.unresponsive_at.retain(|_, at| now.since(*at) < WARNING_TTL);
-        let syncs = raft.write_latency();
+        let syncs = raft.status().write_latency;
         self.check_writes(
             now,
             raft.member(),
@@ -164,10 +169,10 @@ impl Slowness {
         for member in raft.log().members() {
             self.check_follower(now, raft, member);
         }
-        if let Some(Stall { member, length, .. }) = raft.recurring_stall() {
+        if let Some(Stall { member, length, .. }) = raft.status().recurring_stall {
             let local = raft.member();
             let ms = length.as_millis();
-            let timeout_ms = raft.election_min().as_millis();
+            let timeout_ms = raft.status().election_min.as_millis();
             let reason = format!(
                 "it was repeatedly {ms} ms late, so node {local} has raised its election timeout \
                  to {timeout_ms} ms"
@@ -182,10 +187,11 @@ impl Slowness {
     /// responding to heartbeats, but a disconnected one does not, so only the time during which it
     /// has responded counts.
     fn check_follower(&mut self, now: Instant, raft: &Raft, member: Member) {
-        let Some(MemberProgress { heard_at, latency, .. }) = raft.progress_of(member) else {
+        let Some(MemberProgress { heard_at, latency, .. }) = raft.followers().progress_of(member)
+        else {
             return;
         };
-        if now.since(heard_at) >= raft.election_min() {
+        if now.since(heard_at) >= raft.status().election_min {
             self.unresponsive_at.insert(member.id, now);
         }
         let responsive_since = self.unresponsive_at.get(&member.id).copied().unwrap_or_default();
@@ -227,16 +233,16 @@ impl Slowness {
     }
 
     fn step_aside(&mut self, now: Instant, elapsed: Duration, raft: &mut Raft, space: &Space) {
-        let local = raft.write_latency().current(now);
+        let local = raft.status().write_latency.current(now);
         let voters = raft.log().voters();
         let is_faster = |member: Member| {
-            raft.progress_of(member).is_some_and(|progress| {
+            raft.followers().progress_of(member).is_some_and(|progress| {
                 // A new leader has timed too few writes for a median, which is then zero.
                 let typical = Some(progress.latency.typical()).filter(|typical| !typical.is_zero());
                 let latency = typical
                     .unwrap_or(progress.latency.latest(now))
                     .max(progress.latency.pending(now));
-                now.since(progress.heard_at) < raft.election_min()
+                now.since(progress.heard_at) < raft.status().election_min
                     && latency * SLOWER_FACTOR <= local
             })
         };
@@ -249,9 +255,10 @@ impl Slowness {
         self.slower_for = SLOWER_FOR.min(self.slower_for + elapsed);
         // A successor that is low on space would transfer leadership back.
         if self.slower_for == SLOWER_FOR
-            && raft.write_latency().pending(now) >= SLOW_SYNC / 2
-            && let Some(to) =
-                raft.successor(|member| is_faster(member) && space.peer_has_space(member))
+            && raft.status().write_latency.pending(now) >= SLOW_SYNC / 2
+            && let Some(to) = raft
+                .followers()
+                .successor(|member| is_faster(member) && space.peer_has_space(member))
             && raft.transfer_leadership(now, to).is_ok()
         {
             self.slower_for = Duration::ZERO;

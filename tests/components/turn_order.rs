@@ -197,7 +197,7 @@ impl Node {
             contact_of: None,
             snapshots: SnapshotOptions::default(),
         };
-        let replica = Replica::new(options, storage, recovered, || NOW).unwrap();
+        let replica = Replica::new(options, storage, recovered, None, || NOW).unwrap();
         let mut node =
             Self { replica, journal, synced_at: NOW, clock_reads: 0, _directory: directory };
         let voters = (1..=3).map(|id| (member(id), String::new()));

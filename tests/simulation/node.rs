@@ -312,7 +312,9 @@ impl SimNode {
         assert!(self.process.is_none(), "the disk is in use");
         let last = self.unmounted.take();
         let is_there = last.is_some();
-        last.into_iter().for_each(|last| (self.disk, self.directory) = last);
+        for last in last {
+            (self.disk, self.directory) = last;
+        }
         is_there
     }
 
@@ -343,7 +345,7 @@ impl SimNode {
         if start.limits.raft.cached_bytes == 0 {
             omit_commands(&mut in_memory.entries);
         }
-        let replica = Replica::new(options, storage, in_memory, || local).unwrap();
+        let replica = Replica::new(options, storage, in_memory, None, || local).unwrap();
         let (listed, peers) = self.peers.iter().cloned().unzip();
         let engine = match start.pipes.zip(key) {
             None => Engine::Messages(Box::new(MessageNode::new(replica, listed))),

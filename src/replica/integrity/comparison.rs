@@ -82,7 +82,7 @@ impl Comparison {
     /// Compares the digests in a report of the member `from` with the local ones.
     pub(super) fn on_report(&mut self, from: Member, report: &DigestReport, raft: &Raft) {
         let before = self.peers.remove(&from).unwrap_or_default().differs_at;
-        let mut differs_at = before.filter(|_| report.quarantined_at.is_none());
+        let mut differs_at = if report.quarantined_at.is_none() { before } else { None };
         let ascending: BTreeMap<_, _> =
             report.echoed.iter().chain(&report.latest).copied().collect();
         for (index, digest) in ascending {
@@ -92,10 +92,14 @@ impl Comparison {
                 differs_at = (digest != sample.local).then_some(index);
             }
             sample.others.retain(|(member, _)| *member != from);
-            sample.others.extend(raft.log().voters().contains(from).then_some((from, digest)));
+            if raft.log().voters().contains(from) {
+                sample.others.push((from, digest));
+            }
             self.judge(index, digest, raft);
         }
-        if let (None, Some(index)) = (before, differs_at) {
+        if before.is_none()
+            && let Some(index) = differs_at
+        {
             log::error!("this node's data differs from that of node {from} at log index {index}");
         }
         let latest = report.latest.iter().map(|(index, _)| *index).collect();

@@ -123,7 +123,7 @@ impl Integrity {
     pub(super) fn evict_old_entries(&mut self, now: Instant, raft: &mut Raft) {
         let (due, upto) = self.eviction;
         if now >= due {
-            raft.evict_applied(upto);
+            raft.log_mut().evict_applied(upto);
             self.eviction = (now + REPORT_PERIOD, raft.log().applied());
         }
     }
@@ -140,19 +140,18 @@ impl Integrity {
         let is_urgent =
             is_due && self.awaited > Some(self.comparison.confirmed) && !self.has_alarm(raft);
         if is_due {
-            self.next_report = now
-                + if is_urgent {
-                    raft.config().heartbeat.min(REPORT_PERIOD)
-                } else {
-                    REPORT_PERIOD
-                };
+            let period =
+                if is_urgent { raft.config().heartbeat.min(REPORT_PERIOD) } else { REPORT_PERIOD };
+            self.next_report = now + period;
         }
         if is_comparing(raft) {
-            let quarantined_at = raft.quarantined().get(&raft.member()).copied();
+            let quarantined_at = raft.status().quarantined.get(&raft.member()).copied();
             let digests = self.comparison.report(raft.log().applied());
             let message =
                 PeerMessage::DigestReport(DigestReport { is_urgent, quarantined_at, ..digests });
-            members.into_iter().for_each(|to| transport.send(to, &message));
+            for to in members {
+                transport.send(to, &message);
+            }
             transport.flush();
         }
     }
@@ -170,35 +169,30 @@ impl Integrity {
     /// Returns a warning for each member that is quarantined or differs from this node.
     pub(super) fn warnings(&self, raft: &Raft) -> impl Iterator<Item = Warning> {
         let local = raft.member();
-        let quarantined = raft.quarantined().keys().map(|member| {
-            (
-                *member,
-                format!(
-                    "node {member} has corrupt data, and serves no clients until it is repaired or \
-                     restarted"
-                ),
-            )
-        });
-        let differences = self.comparison.differences().map(move |(peer, index)| {
-            match self.comparison.confirmed >= index {
-                true => {
-                    (peer, format!("the data of node {peer} differs from that of the majority"))
-                }
-                false => (
-                    local,
-                    format!(
-                        "the data of node {local} differs from that of node {peer}, and no \
-                         majority confirms it"
-                    ),
-                ),
-            }
-        });
-        let kind = WarningKind::Corrupt;
-        quarantined.chain(differences).map(move |(member, message)| Warning {
-            kind,
+        let warning = |member: Member, message| Warning {
+            kind: WarningKind::Corrupt,
             member: member.id,
             message,
-        })
+        };
+        let quarantined = raft.status().quarantined.keys().map(move |&member| {
+            let message = format!(
+                "node {member} has corrupt data, and serves no clients until it is repaired or \
+                 restarted"
+            );
+            warning(member, message)
+        });
+        let differences = self.comparison.differences().map(move |(peer, index)| {
+            if self.comparison.confirmed >= index {
+                warning(peer, format!("the data of node {peer} differs from that of the majority"))
+            } else {
+                let message = format!(
+                    "the data of node {local} differs from that of node {peer}, and no majority \
+                     confirms it"
+                );
+                warning(local, message)
+            }
+        });
+        quarantined.chain(differences)
     }
 }
 
@@ -209,6 +203,6 @@ fn is_comparing(raft: &Raft) -> bool {
 }
 
 fn other_members(raft: &Raft) -> Vec<Member> {
-    let members = raft.configuration().into_iter().flat_map(Configuration::members);
+    let members = raft.log().configuration().into_iter().flat_map(Configuration::members);
     members.filter(|member| *member != raft.member()).collect()
 }

@@ -1,8 +1,8 @@
 //! The leader's part of leases: it timestamps grants and renewals, and decides when to propose an
 //! expiry.
 //!
-//! The state machine applies all lease rules from log timestamps (`kv/lease.rs`). This module makes
-//! those timestamps safe to rely on:
+//! The state machine applies all lease rules from log timestamps. This module makes those
+//! timestamps safe to rely on:
 //!
 //! - **A lease never ends early.** Cluster time never runs faster than a leader's monotonic clock.
 //!   So a lease lives for its TTL after a request was sent if the request's timestamp is taken
@@ -19,10 +19,10 @@
 mod reads;
 mod renewals;
 
-use kvstore_core::raft::Raft;
+use kvstore_core::raft::{Priority, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClusterTime, LogIndex, Term};
-use kvstore_protocol::client::{Command, RequestError, ResponseBody, StoreError};
+use kvstore_protocol::client::Command;
 pub(super) use reads::{lease_info, list_leases};
 use renewals::Renewals;
 
@@ -101,7 +101,7 @@ impl LeaseKeeper {
                 work_bytes <= MAX_UNAPPLIED_BYTES
             });
             for _ in 0..expired.count().max(1) {
-                let index = raft.propose_reserved(timestamp, command.to_bytes());
+                let index = raft.propose(timestamp, command.to_bytes(), Priority::Reserved);
                 self.last_expiry = index.ok().map(|index| (index, raft.term()));
             }
         }
@@ -129,37 +129,25 @@ impl LeaseKeeper {
         state: &StateMachine,
         space: &Space,
     ) -> Option<ClusterTime> {
-        let expiry = state.leases().next_expiry().filter(|_| !state.has_unfinished_move())?;
+        let expiry = state.leases().next_expiry()?;
+        if state.has_unfinished_move() {
+            return None;
+        }
         let started = clock.started()?;
         let log = raft.log();
         let is_pending = self
             .last_expiry
             .is_some_and(|(index, term)| term == raft.term() && index > log.applied());
-        if is_pending || raft.transferring_to().is_some() || !space.has_space_for_leases(raft) {
+        if is_pending
+            || raft.status().transferring_to.is_some()
+            || !space.has_space_for_leases(raft)
+        {
             return None;
         }
         let interval = log.last_timestamp().since(started) / TENURE_DIVISOR;
         let interval = interval.clamp(MIN_TIMESTAMP_INTERVAL, MAX_TIMESTAMP_INTERVAL);
         let expiry = expiry.plus(clock.grace(log.last_timestamp()));
         Some(expiry.min(log.last_timestamp().plus(interval)))
-    }
-
-    /// Returns the responses to the renewals in the entry that was just applied, if this node
-    /// proposed it. `ttls_ms` has the TTL of each lease in the entry, or `None` for one that does
-    /// not exist.
-    pub(super) fn on_renewed(
-        &mut self,
-        index: LogIndex,
-        term: Term,
-        ttls_ms: Vec<Option<u64>>,
-    ) -> impl Iterator<Item = (Waiter, ResponseBody)> + use<> {
-        let renewals = self.renewals.take_applied(index, term);
-        renewals.into_iter().zip(ttls_ms).map(|((waiter, id), ttl_ms)| match ttl_ms {
-            Some(ttl_ms) => (waiter, ResponseBody::LeaseRenewed { ttl_ms }),
-            None => {
-                (waiter, ResponseBody::Error(RequestError::Store(StoreError::LeaseNotFound(id))))
-            }
-        })
     }
 
     /// Takes the clients whose renewal entries another leader has truncated, or a snapshot has
@@ -181,7 +169,7 @@ impl LeaseKeeper {
 pub(super) fn lease_state(raft: &Raft, state: &StateMachine, space: &Space) -> LeaseState {
     if state.leases().is_empty() {
         LeaseState::None
-    } else if space.has_space_for_leases(raft) && raft.transferring_to().is_none() {
+    } else if space.has_space_for_leases(raft) && raft.status().transferring_to.is_none() {
         LeaseState::Renewable
     } else {
         LeaseState::Unrenewable

@@ -2,12 +2,12 @@
 
 use std::collections::VecDeque;
 
-use kvstore_core::raft::Raft;
+use kvstore_core::raft::{Priority, Raft};
 use kvstore_core::types::account::Usage;
 use kvstore_core::types::{ClusterTime, LeaseId, LogIndex, Term};
-use kvstore_protocol::client::{Command, RequestError};
+use kvstore_protocol::client::{Command, RequestError, ResponseBody, StoreError};
 
-use crate::replica::transport::{Waiter, busy};
+use crate::replica::transport::{Responder, Waiter, busy};
 
 /// The renewals in one log entry, in the order of the entry's lease ids.
 type Batch = Vec<(Waiter, LeaseId)>;
@@ -53,19 +53,33 @@ impl Renewals {
         }
         let command = Command::RenewLeases(self.next.iter().map(|(_, id)| *id).collect());
         let index = raft
-            .propose_reserved(timestamp, command.to_bytes())
+            .propose(timestamp, command.to_bytes(), Priority::Reserved)
             .expect("renewals are added only on a leader that is not transferring leadership");
         self.proposed.push_back((index, raft.term(), std::mem::take(&mut self.next)));
     }
 
-    /// Takes the renewals in the entry with this index and term. There are none if another node
-    /// proposed it.
-    pub(super) fn take_applied(&mut self, index: LogIndex, term: Term) -> Batch {
+    /// Responds to the renewals in the entry that was just applied, if this node proposed it.
+    /// `ttls_ms` has the TTL of each lease in the entry, or `None` for one that does not exist.
+    pub(crate) fn on_applied(
+        &mut self,
+        index: LogIndex,
+        term: Term,
+        ttls_ms: Vec<Option<u64>>,
+        responder: &mut Responder<'_>,
+    ) {
         let at = self.proposed.iter().position(|entry| (entry.0, entry.1) == (index, term));
-        let batch =
-            at.and_then(|at| self.proposed.remove(at)).map(|entry| entry.2).unwrap_or_default();
-        batch.iter().for_each(|(waiter, _)| self.usage.remove(waiter.account, 1));
-        batch
+        let Some((_, _, batch)) = at.and_then(|at| self.proposed.remove(at)) else { return };
+        for (waiter, _) in &batch {
+            self.usage.remove(waiter.account, 1);
+        }
+        for ((waiter, id), ttl_ms) in batch.into_iter().zip(ttls_ms) {
+            match ttl_ms {
+                Some(ttl_ms) => responder.respond(waiter, ResponseBody::LeaseRenewed { ttl_ms }),
+                None => {
+                    responder.reject(waiter, RequestError::Store(StoreError::LeaseNotFound(id)))
+                }
+            }
+        }
     }
 
     /// Takes the clients of the entries whose index and term satisfy `is_lost`. Lost entries are
@@ -76,9 +90,19 @@ impl Renewals {
         while let Some((_, _, batch)) =
             self.proposed.pop_front_if(is_lost).or_else(|| self.proposed.pop_back_if(is_lost))
         {
-            waiters.extend(batch.into_iter().map(|(waiter, _)| waiter));
+            for (waiter, _) in batch {
+                self.usage.remove(waiter.account, 1);
+                waiters.push(waiter);
+            }
         }
-        waiters.iter().for_each(|waiter| self.usage.remove(waiter.account, 1));
         waiters
+    }
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl Renewals {
+    /// Counts the renewals whose entries are in the log.
+    pub(crate) fn count_proposed(&self) -> usize {
+        self.proposed.iter().map(|(_, _, batch)| batch.len()).sum()
     }
 }

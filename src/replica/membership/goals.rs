@@ -91,7 +91,8 @@ pub(super) fn plan(
                         record.next_address = address
                     }
                     Some(address) => {
-                        (record.address, record.next_address) = (address, String::new())
+                        record.address = address;
+                        record.next_address.clear();
                     }
                     None => {}
                 }
@@ -191,9 +192,8 @@ pub(super) fn is_finished_replacement(
     facts: &ClusterFacts,
     change: &MemberChange,
 ) -> bool {
-    let (MemberChange::Replace { old, new }, Some(now)) = (change, log.configuration()) else {
-        return false;
-    };
+    let MemberChange::Replace { old, new } = change else { return false };
+    let Some(now) = log.configuration() else { return false };
     let Some(successor) = now.record(new.unwrap_or(*old)).filter(|record| record.goal.is_none())
     else {
         return false;
@@ -220,9 +220,10 @@ fn invited(id: NodeId, read_only: bool) -> MemberRecord {
 
 /// Returns the member other than `id` that is expected at `address`.
 fn other_at(now: &Configuration, id: NodeId, address: &str) -> Option<NodeId> {
-    let there =
-        now.records().iter().filter(|record| record.addresses().any(|known| known == address));
-    there.map(|record| record.id).find(|other| *other != id)
+    let is_there = |record: &&MemberRecord| {
+        record.id != id && record.addresses().any(|known| known == address)
+    };
+    Some(now.records().iter().find(is_there)?.id)
 }
 
 /// Returns the id of the node that is replacing member `id`, if it is a different id.
@@ -274,8 +275,7 @@ fn replace(
     let is_taken = |record: &&MemberRecord| {
         new != old && record.id != old && successor(now, record.id) == Some(new)
     };
-    let taken = now.records().iter().find(is_taken);
-    if let Some(taken) = taken {
+    if let Some(taken) = now.records().iter().find(is_taken) {
         let other = taken.id;
         let free = free_id(now);
         return Err(format!(
@@ -284,7 +284,9 @@ fn replace(
         ));
     }
     // The proposed successor is itself being replaced, so it would never become a voter.
-    if let Some(other) = successor(now, new).filter(|_| new != old) {
+    if new != old
+        && let Some(other) = successor(now, new)
+    {
         let free = free_id(now);
         return Err(format!(
             "node {new} is itself being replaced by node {other}. Use a free id: member replace \
@@ -302,10 +304,11 @@ fn replace(
     let next = with_records(now, |records| {
         // If the old node was itself replacing another member, the new node takes over that
         // replacement too.
-        let goes = |record: &&mut MemberRecord| {
-            record.id == old || record.goal == Some(Goal::ReplacedBy(old))
-        };
-        records.iter_mut().filter(goes).for_each(|record| record.goal = goal);
+        for record in records.iter_mut() {
+            if record.id == old || record.goal == Some(Goal::ReplacedBy(old)) {
+                record.goal = goal;
+            }
+        }
         match records.iter_mut().find(|record| record.id == new) {
             Some(record) if new != old && !is_reader => record.role = MemberRole::Joining,
             Some(_) => {}
@@ -374,16 +377,17 @@ fn check_removal(
         Some(Goal::ReplacedBy(new)) => new == record.id || !is_voter(next, new),
         None => true,
     };
-    let comes = |record: &&mut MemberRecord| {
-        record.role == MemberRole::Joining && facts.is_responsive(record.member())
-    };
     // Compute the voters that remain after the removal. A joining node may still fail, so count it
     // only if no voter would be left otherwise. The last voter then stays until that node is
     // promoted.
     let left = with_records(next, |records| records.retain(stays)).or_else(|| {
         with_records(next, |records| {
             records.retain(stays);
-            records.iter_mut().filter(comes).for_each(|record| record.role = MemberRole::Voter);
+            for record in records {
+                if record.role == MemberRole::Joining && facts.is_responsive(record.member()) {
+                    record.role = MemberRole::Voter;
+                }
+            }
         })
     });
     let Some(left) = left else {

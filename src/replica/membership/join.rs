@@ -75,7 +75,10 @@ impl JoinState {
     /// Returns the join record (which cluster this node belongs to) if it is not on disk yet. It is
     /// stored together with the node's first log entries.
     pub(crate) fn unstored(&self) -> Option<JoinRecord> {
-        let (join_record, ..) = self.joined.as_ref().filter(|_| self.join_record.is_none())?;
+        if self.join_record.is_some() {
+            return None;
+        }
+        let (join_record, ..) = self.joined.as_ref()?;
         Some(JoinRecord { index: self.member_at, ..*join_record })
     }
 
@@ -109,7 +112,7 @@ impl JoinState {
     /// Handles a member's confirmation that this node belongs to its cluster. If the local log is
     /// not committed up to the confirmation's index yet, keeps its configuration to learn the
     /// current members and their addresses.
-    pub(super) fn on_join_accept(
+    pub(crate) fn on_join_accept(
         &mut self,
         from: Member,
         JoinAccept { index, configuration }: JoinAccept,
@@ -155,19 +158,24 @@ impl JoinState {
         self.member_at = self.member_at.max(leader_commit);
     }
 
-    /// Returns whether to handle messages from `from`. While its log is empty, a node listens only
-    /// to members of the cluster that accepted it last.
-    pub(super) fn is_heard(&self, from: Member, raft: &Raft) -> bool {
-        let is_new = raft.log().last_index() == LogIndex::ZERO;
-        let joined = self.joined.as_ref().filter(|_| is_new);
-        joined.is_none_or(|(_, configuration, _)| configuration.member(from.id) == Some(from))
+    /// Returns whether to handle messages from `from`. A node that is not in a cluster ignores all
+    /// peers. While its log is empty, a node listens only to members of the cluster that accepted
+    /// it last.
+    pub(crate) fn accepts_messages_from(&self, from: Member, raft: &Raft) -> bool {
+        match &self.joined {
+            Some((_, configuration, _)) => {
+                raft.log().last_index() > LogIndex::ZERO
+                    || configuration.member(from.id) == Some(from)
+            }
+            None => self.join_record.is_some(),
+        }
     }
 
     /// Returns the log's latest configuration or, if there is none yet, the one received when
     /// joining.
     pub(super) fn known_members<'a>(&'a self, raft: &'a Raft) -> Option<&'a Configuration> {
         let joined = self.joined.as_ref().map(|(_, configuration, _)| configuration);
-        raft.configuration().or(joined)
+        raft.log().configuration().or(joined)
     }
 
     /// Returns the configurations whose members this node stays connected to: the last committed

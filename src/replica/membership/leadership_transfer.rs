@@ -56,18 +56,19 @@ impl LeadershipTransfers {
     ) {
         // The last writes may need five syncs: two for the entries, two for the successor's votes,
         // and one for its no-op.
-        let followers = raft.log().voters().iter().filter_map(|voter| raft.progress_of(voter));
+        let followers =
+            raft.log().voters().iter().filter_map(|voter| raft.followers().progress_of(voter));
         let sync = followers
             .map(|progress| progress.latency.typical())
-            .fold(raft.write_latency().latest(now), Ord::max);
-        self.exit_at = Some(now + raft.election_max() + sync.min(Config::SLOWEST_SYNC) * 5);
+            .fold(raft.status().write_latency.latest(now), Ord::max);
+        self.exit_at = Some(now + raft.status().election_max + sync.min(Config::SLOWEST_SYNC) * 5);
         self.resign(now, raft, membership);
     }
 
     /// Retries the leadership transfer during shutdown, after it failed or no follower was
     /// connected.
     pub(crate) fn resign_again(&mut self, now: Instant, raft: &mut Raft, membership: &Membership) {
-        if self.exit_at.is_some() && raft.transferring_to().is_none() {
+        if self.exit_at.is_some() && raft.status().transferring_to.is_none() {
             self.resign(now, raft, membership);
         }
     }
@@ -106,7 +107,7 @@ impl LeadershipTransfers {
         raft: &mut Raft,
         membership: &Membership,
     ) -> Result<(), RequestError> {
-        let record = raft.configuration().and_then(|members| members.record(to));
+        let record = raft.log().configuration().and_then(|members| members.record(to));
         let hint = match record {
             Some(record) if record.role == MemberRole::Reader => {
                 format!("to make it a voter, run: member promote {to}")
@@ -134,14 +135,17 @@ impl LeadershipTransfers {
     /// still become leader or may have led briefly, so the client gets `LeadershipLost`.
     pub(crate) fn respond_to_transfers(&mut self, raft: &Raft, responder: &mut Responder<'_>) {
         let leader = raft.leader();
-        let in_flight = raft.transferring_to();
+        let in_flight = raft.status().transferring_to;
         let is_open = |asked: &TransferRequest| leader.is_none() || in_flight == Some(asked.to);
         for TransferRequest { waiter, to, term } in
             self.asked.extract_if(.., |asked| !is_open(asked))
         {
             if leader == Some(to) {
                 responder.respond(waiter, ResponseBody::Transferred);
-            } else if !raft.is_leader() || term != raft.term() || raft.has_confirmed_transfer(to) {
+            } else if !raft.is_leader()
+                || term != raft.term()
+                || raft.followers().has_confirmed_transfer(to)
+            {
                 responder.reject(waiter, RequestError::LeadershipLost);
             } else {
                 let message = format!("node {to} did not become leader in time; check its status");

@@ -25,16 +25,20 @@ pub(super) fn member_list(
     space: &Space,
     snapshot_progress: impl Fn(Member) -> Option<(u64, u64, Instant)>,
 ) -> Option<MemberList> {
-    let configuration = raft.configuration()?;
+    let configuration = raft.log().configuration()?;
     let info = |record: &MemberRecord| {
         let member = record.member();
         let is_responsive = facts.is_responsive(member);
         let matched = match member {
             Some(member) if member == raft.member() => Some(raft.log().committed()),
-            _ => member.and_then(|member| raft.progress_of(member)).map(|known| known.match_index),
+            _ => member
+                .and_then(|member| raft.followers().progress_of(member))
+                .map(|known| known.match_index),
         };
-        let lag =
-            matched.filter(|_| is_responsive).map(|at| raft.log().committed().distance_from(at));
+        let lag = match matched {
+            Some(at) if is_responsive => Some(raft.log().committed().distance_from(at)),
+            _ => None,
+        };
         let place = lag.map(|lag| match member.and_then(&snapshot_progress) {
             Some((received, size, began)) => progress(received, size, now.since(began)),
             None => format!("lag {lag}"),
@@ -99,11 +103,11 @@ fn state_of(
 /// Returns the summary line of `member list`: how many voters may fail, and what the cluster is
 /// waiting for.
 fn summary(now: &Configuration, facts: &ClusterFacts, space: &Space) -> String {
-    let learners = now
+    let mut learners = now
         .records()
         .iter()
         .filter(|record| record.role != MemberRole::Voter && record.goal.is_none());
-    let lacking = learners.filter_map(|record| describe_lag(now, facts, record, space)).next();
+    let lacking = learners.find_map(|record| describe_lag(now, facts, record, space));
     let remarks = [
         Some(may_fail(now, facts)),
         unresponsive_voters(now, facts),
@@ -261,10 +265,9 @@ fn unresponsive_voters(now: &Configuration, facts: &ClusterFacts) -> Option<Stri
 /// Returns a message that lists the non-voters that have yet to join, or to rejoin with a new data
 /// directory. Voters are listed by `unresponsive_voters` instead.
 fn awaited(now: &Configuration) -> Option<String> {
-    let may_come = |record: &&MemberRecord| record.is_awaited() && record.goal != Some(Goal::Leave);
-    let awaited =
-        now.records().iter().filter(|record| record.role != MemberRole::Voter).filter(may_come);
-    let ids = ids_of(awaited);
+    let ids = ids_of(now.records().iter().filter(|record| {
+        record.role != MemberRole::Voter && record.is_awaited() && record.goal != Some(Goal::Leave)
+    }));
     let is = if ids.len() == 1 { "is" } else { "are" };
     (!ids.is_empty()).then(|| format!("{} {is} expected to join", nodes_in_words(&ids)))
 }

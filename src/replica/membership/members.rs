@@ -2,6 +2,7 @@
 //! the highest boot number and log index that it is known to have reached.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::vec::Drain;
 
 use kvstore_core::raft::Raft;
 use kvstore_core::time::Instant;
@@ -24,10 +25,11 @@ pub(crate) struct Members {
     pub(super) contact_of: Option<ContactOf>,
     /// The high-water mark (furthest known progress) of each other member.
     seen: BTreeMap<Member, HighWaterMark>,
-    /// The marks that have risen since they were last passed to storage.
-    unstored: BTreeMap<Member, HighWaterMark>,
+    /// The marks that have risen since they were last passed to storage, ordered by member. Marks
+    /// rise in most turns, so this list and the next keep their allocations.
+    unstored: Vec<(Member, HighWaterMark)>,
     /// The marks that have risen since they were last passed to the link layer.
-    unpublished: BTreeMap<Member, HighWaterMark>,
+    unpublished: Vec<(Member, HighWaterMark)>,
     /// For each member, the peers that it is connected to and its program version, from its last
     /// status message.
     notices: BTreeMap<Member, (Vec<Member>, String)>,
@@ -80,8 +82,8 @@ impl Members {
     /// a later log entry may add the member again.
     pub(super) fn forget(&mut self, member: Member) {
         self.seen.remove(&member);
-        self.unstored.remove(&member);
-        self.unpublished.remove(&member);
+        self.unstored.retain(|(other, _)| *other != member);
+        self.unpublished.retain(|(other, _)| *other != member);
         self.notices.remove(&member);
     }
 
@@ -95,12 +97,13 @@ impl Members {
     /// Returns the nodes to which other members report having a connection. Only reports from
     /// current members and connected peers count.
     pub(crate) fn vouched(&self, raft: &Raft) -> BTreeSet<Member> {
-        let members = raft.configuration().into_iter().flat_map(Configuration::members);
+        let members = raft.log().configuration().into_iter().flat_map(Configuration::members);
         members.chain(self.linked()).flat_map(|member| self.links_of(member)).collect()
     }
 
     /// Returns the high-water mark of `member`: the highest boot number and log index that it is
     /// known to have reached.
+    #[cfg(any(test, feature = "test-util"))]
     pub(crate) fn seen(&self, member: Member) -> HighWaterMark {
         self.seen.get(&member).copied().unwrap_or_default()
     }
@@ -141,8 +144,12 @@ impl Members {
     pub(super) fn on_high_water_mark(&mut self, member: Member, high_water_mark: HighWaterMark) {
         let seen = self.seen.entry(member).or_default();
         if seen.raise_to(high_water_mark) {
-            self.unstored.insert(member, *seen);
-            self.unpublished.insert(member, *seen);
+            for marks in [&mut self.unstored, &mut self.unpublished] {
+                match marks.binary_search_by_key(&member, |(other, _)| *other) {
+                    Ok(at) => marks[at] = (member, *seen),
+                    Err(at) => marks.insert(at, (member, *seen)),
+                }
+            }
             self.progress_version += 1;
         }
     }
@@ -166,14 +173,14 @@ impl Members {
 
     /// Returns the members' high-water marks that have risen since the last call. The caller must
     /// store them with the next log write.
-    pub(crate) fn take_unstored(&mut self) -> Vec<(Member, HighWaterMark)> {
-        Vec::from_iter(std::mem::take(&mut self.unstored))
+    pub(crate) fn take_unstored(&mut self) -> Drain<'_, (Member, HighWaterMark)> {
+        self.unstored.drain(..)
     }
 
     /// Returns the members' high-water marks that have risen since the last call. The link layer
     /// uses them to reject a peer that reconnects with outdated data.
-    pub(crate) fn take_unpublished(&mut self) -> Vec<(Member, HighWaterMark)> {
-        Vec::from_iter(std::mem::take(&mut self.unpublished))
+    pub(crate) fn take_unpublished(&mut self) -> Drain<'_, (Member, HighWaterMark)> {
+        self.unpublished.drain(..)
     }
 
     /// Returns a member's name and client address, or `None` if clients use the same addresses as
@@ -194,7 +201,7 @@ impl Members {
 
     /// Returns a member's port for log lines, or `?` if it is unknown.
     pub(crate) fn port<'a>(&'a self, member: Member, raft: &'a Raft) -> &'a str {
-        let noted = || Some(&raft.configuration()?.record(member.id)?.address);
+        let noted = || Some(&raft.log().configuration()?.record(member.id)?.address);
         let address = self.found_address(member).or_else(noted);
         address.and_then(|address| Some(address.rsplit_once(':')?.1)).unwrap_or("?")
     }
@@ -203,7 +210,7 @@ impl Members {
     /// Before bootstrap, returns this node and its connected peers, unless clients use other
     /// addresses.
     pub(crate) fn all_addresses(&self, raft: &Raft) -> Vec<MemberAddress> {
-        let Some(configuration) = raft.configuration() else {
+        let Some(configuration) = raft.log().configuration() else {
             if self.contact_of.is_some() {
                 return Vec::new();
             }
@@ -241,13 +248,20 @@ mod tests {
         );
         members.on_high_water_mark(member(2), high_water_mark(2, 0, 80));
         members.on_high_water_mark(member(2), high_water_mark(3, 0, 60));
-        assert_eq!(members.take_unstored(), [(member(2), high_water_mark(3, 80, 80))]);
-        assert_eq!(members.take_unpublished(), [(member(2), high_water_mark(3, 80, 80))]);
+        assert_eq!(members.take_unstored().as_slice(), [(member(2), high_water_mark(3, 80, 80))]);
+        assert_eq!(
+            members.take_unpublished().as_slice(),
+            [(member(2), high_water_mark(3, 80, 80))]
+        );
         members.on_link_up(Instant::ZERO, member(2), BootNumber(4), "b:2", VersionRange::SUPPORTED);
         members.on_acknowledged(member(2), LogIndex(90));
-        assert_eq!(members.take_unpublished(), [(member(2), high_water_mark(4, 80, 90))]);
-        assert_eq!(members.take_unstored(), [(member(2), high_water_mark(4, 80, 90))]);
-        assert_eq!((members.take_unstored(), members.take_unpublished()), (vec![], vec![]));
+        assert_eq!(
+            members.take_unpublished().as_slice(),
+            [(member(2), high_water_mark(4, 80, 90))]
+        );
+        assert_eq!(members.take_unstored().as_slice(), [(member(2), high_water_mark(4, 80, 90))]);
+        assert_eq!(members.take_unstored().len(), 0);
+        assert_eq!(members.take_unpublished().len(), 0);
     }
 
     #[test]

@@ -30,8 +30,8 @@ use kvstore_core::raft::Raft;
 use kvstore_core::time::Instant;
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::entry::{Configuration, Member, MemberRole};
-use kvstore_protocol::client::{MemberChange, MemberList, RequestError, Roster, SeenMembers};
-use kvstore_protocol::peer::{JoinAccept, PeerStatus};
+use kvstore_protocol::client::{MemberList, RequestError, Roster, SeenMembers};
+use kvstore_protocol::peer::PeerStatus;
 use kvstore_storage::{Disk, Recovered, Storage};
 pub(super) use leadership_transfer::LeadershipTransfers;
 use member_list::member_list;
@@ -42,7 +42,6 @@ use reconfiguration::Reconfiguration;
 
 use super::ReplicaOptions;
 use super::space::Space;
-use super::transport::{Transport, Waiter};
 
 /// This node's view of the cluster's members. Its methods are those that involve several of its
 /// parts.
@@ -91,16 +90,6 @@ impl Membership {
         self.join.join(raft.member(), LogIndex(1), configuration.clone());
         raft.bootstrap(now, configuration);
     }
-
-    pub(super) fn on_join_accept(&mut self, from: Member, join_accept: JoinAccept, raft: &Raft) {
-        self.join.on_join_accept(from, join_accept, raft, &self.members);
-    }
-
-    /// Returns whether this node handles messages from `peer`. A node that is not in a cluster
-    /// ignores all peers.
-    pub(super) fn accepts_messages_from(&self, peer: Member, raft: &Raft) -> bool {
-        self.join.join_record().is_some() && self.join.is_heard(peer, raft)
-    }
 }
 
 // Tracking the connections, status and progress of the other members.
@@ -114,7 +103,7 @@ impl Membership {
         raft: &Raft,
         space: &mut Space,
     ) {
-        let Some(configuration) = raft.configuration() else { return };
+        let Some(configuration) = raft.log().configuration() else { return };
         let is_known = configuration.member(from.id) == Some(from);
         // Also accept the status of a connected peer that is not a known member. If this node's log
         // is far behind, its configuration may list none of the current members.
@@ -135,39 +124,9 @@ impl Membership {
     /// Raises each follower's high-water mark (furthest known progress) to the index that it has
     /// acknowledged to this leader.
     pub(super) fn note_acknowledged(&mut self, raft: &Raft) {
-        for (id, index) in raft.acknowledged() {
+        for (id, index) in raft.followers().acknowledged() {
             self.members.on_acknowledged(id, index);
         }
-    }
-
-    /// Sends this node's status, including its free disk space, to the peers that are due to
-    /// receive it.
-    pub(super) fn send_status(
-        &mut self,
-        now: Instant,
-        space: &Space,
-        is_lagging: bool,
-        raft: &Raft,
-        transport: &mut impl Transport,
-    ) {
-        if let Some(configuration) = self.join.known_members(raft) {
-            self.announcements.send(
-                now,
-                (space, is_lagging),
-                configuration,
-                raft,
-                &self.members,
-                transport,
-            );
-        }
-    }
-
-    /// Returns when this node must next send its status to its peers, or `None` while it knows no
-    /// members.
-    pub(super) fn status_deadline(&self, space: &Space, raft: &Raft) -> Option<Instant> {
-        self.join
-            .known_members(raft)
-            .map(|_| self.announcements.deadline(space, raft, &self.members))
     }
 
     /// Returns a number that increases whenever the configurations, the peers' reported connections
@@ -198,24 +157,6 @@ impl Membership {
 
 // Membership changes.
 impl Membership {
-    /// Proposes the change that a client has asked for, and returns the index of the entry to wait
-    /// for.
-    pub(super) fn begin_change(
-        &mut self,
-        now: Instant,
-        waiter: Waiter,
-        seen: SeenMembers,
-        change: &MemberChange,
-        raft: &mut Raft,
-        space: &Space,
-    ) -> Result<LogIndex, RequestError> {
-        if seen != seen_members(raft) {
-            return Err(RequestError::MembersMoved);
-        }
-        let facts = self.reconfiguration.facts(now, raft, &self.members, space);
-        self.reconfiguration.begin_change(now, waiter, change, &facts, raft)
-    }
-
     /// Takes the next step of any pending membership change, if this node is the leader and a step
     /// is due.
     pub(super) fn step(&mut self, now: Instant, raft: &mut Raft, space: &Space) {
@@ -292,7 +233,7 @@ impl Membership {
 /// Returns whether this node is still joining, according to its log. A joining node may be far
 /// behind, so it redirects reads to the leader.
 pub(super) fn is_joining(raft: &Raft) -> bool {
-    let record = raft.configuration().and_then(|all| all.record(raft.member().id));
+    let record = raft.log().configuration().and_then(|all| all.record(raft.member().id));
     record.is_none_or(|record| {
         record.member() != Some(raft.member()) || record.role == MemberRole::Joining
     })

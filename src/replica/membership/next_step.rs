@@ -21,7 +21,7 @@ use super::upgrade::{Program, Upgrade, note_versions, raise_cluster_version};
 
 /// The leader's view of the cluster, apart from the configuration.
 #[derive(Clone)]
-pub(super) struct ClusterFacts {
+pub(crate) struct ClusterFacts {
     pub(super) local: Member,
     /// This node's advertised address. It is `None` if there are responsive peers, but none of them
     /// has confirmed that the address reaches this node.
@@ -136,8 +136,11 @@ pub(super) fn with_record(
 fn without(now: &Configuration, id: NodeId) -> Option<Configuration> {
     with_records(now, |records| {
         records.retain(|record| record.id != id);
-        let names_it = |record: &&mut MemberRecord| record.goal == Some(Goal::ReplacedBy(id));
-        records.iter_mut().filter(names_it).for_each(|record| record.goal = None);
+        for record in records {
+            if record.goal == Some(Goal::ReplacedBy(id)) {
+                record.goal = None;
+            }
+        }
     })
 }
 
@@ -222,12 +225,11 @@ fn leader_leaves(now: &Configuration, facts: &ClusterFacts) -> Option<Membership
 /// joining nodes have become voters, and a replaced voter stays until its replacement has become
 /// one.
 fn may_leave(now: &Configuration, facts: &ClusterFacts, record: &MemberRecord) -> bool {
-    let is_joining =
-        |record: &MemberRecord| record.role == MemberRole::Joining && record.goal.is_none();
-    let is_any_joining = now
-        .records()
-        .iter()
-        .any(|record| is_joining(record) && facts.is_responsive(record.member()));
+    let is_any_joining = now.records().iter().any(|record| {
+        record.role == MemberRole::Joining
+            && record.goal.is_none()
+            && facts.is_responsive(record.member())
+    });
     match record.goal {
         Some(Goal::Leave) => record.role != MemberRole::Voter || !is_any_joining,
         Some(Goal::ReplacedBy(id)) if id != record.id => {
@@ -278,12 +280,19 @@ fn newcomers_are_filled_in(
 /// A removal that kept waiting would surprise the operator when some later event, such as the
 /// return of a dead voter, lets it proceed.
 pub(super) fn cancel_removals(now: &Configuration) -> Option<MembershipStep> {
-    with_records(now, |records| records.iter_mut().for_each(stay)).map(MembershipStep::Change)
+    with_records(now, |records| {
+        for record in records {
+            stay(record);
+        }
+    })
+    .map(MembershipStep::Change)
 }
 
 /// Cancels a member's pending removal.
 pub(super) fn stay(record: &mut MemberRecord) {
-    record.goal = record.goal.filter(|goal| *goal != Goal::Leave);
+    if record.goal == Some(Goal::Leave) {
+        record.goal = None;
+    }
 }
 
 /// Returns the configuration `now` with the members' `keys`, and with `secret` unless it has one.

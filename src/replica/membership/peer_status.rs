@@ -16,11 +16,12 @@ use std::collections::BTreeSet;
 use kvstore_core::raft::Raft;
 use kvstore_core::time::Instant;
 use kvstore_core::types::BootNumber;
-use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member};
+use kvstore_core::wire::entry::{HighWaterMark, Member};
 use kvstore_protocol::peer::{
     Capacity, DiskSpace, JoinRequest, PeerMessage, PeerStatus, SpaceLevel,
 };
 
+use super::Membership;
 use super::members::Members;
 use crate::replica::space::Space;
 use crate::replica::transport::Transport;
@@ -63,52 +64,60 @@ impl Announcements {
         let index = log.committed().min(log.stable());
         HighWaterMark { boot: self.boot, index, ..HighWaterMark::default() }
     }
+}
 
+impl Membership {
     /// Returns when the status must next be sent to all members: one heartbeat interval after the
     /// last broadcast if the status has changed, and otherwise after [`REPEATED_AFTER_HEARTBEATS`]
-    /// intervals.
-    pub(super) fn deadline(&self, space: &Space, raft: &Raft, members: &Members) -> Instant {
-        let Some((sent_mark, sent_space, sent_capacity)) = self.last_sent else {
-            return Instant::ZERO;
+    /// intervals. Returns `None` while this node knows no members.
+    pub(crate) fn status_deadline(&self, space: &Space, raft: &Raft) -> Option<Instant> {
+        self.join.known_members(raft)?;
+        let Some((sent_mark, sent_space, sent_capacity)) = self.announcements.last_sent else {
+            return Some(Instant::ZERO);
         };
-        let has_update = members.progress_version != self.sent_progress_version
-            || self.high_water_mark(raft) != sent_mark
+        let has_update = self.members.progress_version != self.announcements.sent_progress_version
+            || self.announcements.high_water_mark(raft) != sent_mark
             || sent_capacity.is_low_on_memory != space.capacity().is_low_on_memory
             || is_worth_reporting(sent_space, space.disk_space);
         let heartbeats = if has_update { 1 } else { REPEATED_AFTER_HEARTBEATS };
-        self.sent_at + raft.config().heartbeat * heartbeats
+        Some(self.announcements.sent_at + raft.config().heartbeat * heartbeats)
     }
 
-    /// Sends this node's status to all members of `configuration` if the deadline has passed, and
-    /// otherwise only to newly connected peers.
-    pub(super) fn send(
+    /// Sends this node's status to all members if the deadline has passed, and otherwise only to
+    /// newly connected peers.
+    pub(crate) fn send_status(
         &mut self,
         now: Instant,
-        (space, is_lagging): (&Space, bool),
-        configuration: &Configuration,
+        space: &Space,
+        is_lagging: bool,
         raft: &Raft,
-        members: &Members,
         transport: &mut impl Transport,
     ) {
-        if self.deadline(space, raft, members) <= now {
-            self.newcomers
+        let Some(configuration) = self.join.known_members(raft) else { return };
+        if self.status_deadline(space, raft).is_some_and(|deadline| deadline <= now) {
+            self.announcements
+                .newcomers
                 .extend(configuration.members().filter(|member| *member != raft.member()));
-            self.last_sent = Some((self.high_water_mark(raft), space.disk_space, space.capacity()));
-            self.sent_at = now;
-            self.sent_progress_version = members.progress_version;
-            report_address_to_leader(raft, members, transport);
+            self.announcements.last_sent = Some((
+                self.announcements.high_water_mark(raft),
+                space.disk_space,
+                space.capacity(),
+            ));
+            self.announcements.sent_at = now;
+            self.announcements.sent_progress_version = self.members.progress_version;
+            report_address_to_leader(raft, &self.members, transport);
         }
-        if self.newcomers.is_empty() {
+        if self.announcements.newcomers.is_empty() {
             return;
         }
-        let local = (raft.member(), self.high_water_mark(raft));
+        let local = (raft.member(), self.announcements.high_water_mark(raft));
         let is_member = |member: &Member| configuration.member(member.id) == Some(*member);
-        let others = members.high_water_mark().filter(|(member, _)| is_member(member));
+        let others = self.members.high_water_mark().filter(|(member, _)| is_member(member));
         let mut high_water_mark: Vec<(Member, HighWaterMark)> = others.chain([local]).collect();
         high_water_mark.sort_unstable_by_key(|(member, _)| *member);
         // Report only connections to members of this node's configuration, because the receiver
         // trusts the nodes in this list.
-        let links = members.linked().into_iter().filter(is_member).collect();
+        let links = self.members.linked().into_iter().filter(is_member).collect();
         let version = env!("CARGO_PKG_VERSION").to_owned();
         let message = PeerMessage::PeerStatus(PeerStatus {
             disk_space: space.disk_space,
@@ -118,7 +127,7 @@ impl Announcements {
             is_lagging,
             capacity: space.capacity(),
         });
-        for to in std::mem::take(&mut self.newcomers) {
+        for to in std::mem::take(&mut self.announcements.newcomers) {
             transport.send(to, &message);
         }
     }
@@ -135,7 +144,8 @@ fn is_worth_reporting(before: DiskSpace, now: DiskSpace) -> bool {
 /// different address. The leader cannot test its address itself, so it relies on this report.
 fn report_address_to_leader(raft: &Raft, members: &Members, transport: &mut impl Transport) {
     let Some(leader) = raft.leader().filter(|leader| *leader != raft.member()) else { return };
-    let noted = raft.configuration().and_then(|configuration| configuration.record(leader.id));
+    let noted =
+        raft.log().configuration().and_then(|configuration| configuration.record(leader.id));
     if let Some(address) = members.found_address(leader)
         && noted.is_some_and(|record| record.address != *address)
     {

@@ -82,7 +82,7 @@ impl Reconfiguration {
 
     /// Proposes a configuration that records the client's requested `change`, and returns the index
     /// of that log entry.
-    pub(super) fn begin_change(
+    pub(crate) fn begin_change(
         &mut self,
         now: Instant,
         waiter: Waiter,
@@ -90,10 +90,11 @@ impl Reconfiguration {
         facts: &ClusterFacts,
         raft: &mut Raft,
     ) -> Result<LogIndex, RequestError> {
-        let configuration = raft.configuration().ok_or(RequestError::MembersMoved)?;
-        let planned = match is_finished_replacement(raft.log(), facts, change) {
-            true => ChangePlan::Nothing,
-            false => plan(configuration, facts, change).map_err(RequestError::Members)?,
+        let configuration = raft.log().configuration().ok_or(RequestError::MembersMoved)?;
+        let planned = if is_finished_replacement(raft.log(), facts, change) {
+            ChangePlan::Nothing
+        } else {
+            plan(configuration, facts, change).map_err(RequestError::Members)?
         };
         let (next, reported) = match planned {
             // Propose the configuration even though it is unchanged. Committing it proves that no
@@ -164,7 +165,9 @@ impl Reconfiguration {
     /// a step once per heartbeat interval, and immediately after each step.
     pub(super) fn step(&mut self, now: Instant, raft: &mut Raft, members: &Members, space: &Space) {
         if !raft.is_leader() {
-            (self.leads_since, self.removing_since, self.leadership_transfer) = (None, None, None);
+            self.leads_since = None;
+            self.removing_since = None;
+            self.leadership_transfer = None;
             self.commits.clear();
             return;
         }
@@ -178,7 +181,7 @@ impl Reconfiguration {
             self.commits.pop_front();
         }
         self.join_requests.retain(|_, (_, at)| now.since(*at) < JOIN_REQUEST_TTL);
-        let Some(configuration) = raft.configuration() else { return };
+        let Some(configuration) = raft.log().configuration() else { return };
         // A member cannot move until its key is recorded, so this comes first, and needs no facts
         // about the members.
         if let Some((keys, secret)) = &self.unrecorded_keys
@@ -200,7 +203,7 @@ impl Reconfiguration {
         // goes on once all members have responded.
         let can_finish_removal =
             is_removing && configuration.members().all(|member| facts.is_in_sync(member));
-        let is_too_early = now.since(since) < raft.election_min() && !can_finish_removal;
+        let is_too_early = now.since(since) < raft.status().election_min && !can_finish_removal;
         if raft.log().has_uncommitted_configuration() || is_too_early {
             return;
         }
@@ -235,17 +238,17 @@ impl Reconfiguration {
     /// removal in its log and completes it.
     fn transfer_before_leaving(&mut self, now: Instant, raft: &mut Raft, members: &Members) {
         let (not_before, pause) = self.leadership_transfer.unwrap_or((now, TRANSFER_PAUSE));
-        if now < not_before || raft.transferring_to().is_some() {
+        if now < not_before || raft.status().transferring_to.is_some() {
             return;
         }
-        let configuration = raft.configuration();
+        let configuration = raft.log().configuration();
         // Do not transfer to a member that is leaving. A member that is being replaced is
         // acceptable, because its replacement may take a long time to join.
         let may_lead = |member: Member| {
             let record = configuration.and_then(|all| all.record(member.id));
             record.is_some_and(|record| record.goal != Some(Goal::Leave))
         };
-        if let Some(to) = raft.successor(may_lead)
+        if let Some(to) = raft.followers().successor(may_lead)
             && raft.transfer_leadership(now, to).is_ok()
         {
             log::info!(
@@ -256,7 +259,7 @@ impl Reconfiguration {
         }
     }
 
-    pub(super) fn facts(
+    pub(crate) fn facts(
         &self,
         now: Instant,
         raft: &Raft,
@@ -267,15 +270,15 @@ impl Reconfiguration {
         let program = |since, versions| Program { versions, runs_for: now.since(since) };
         let upgrade = Upgrade {
             local: program(self.started, self.versions),
-            next: raft.configuration().and_then(|known| after(known.cluster_version)),
+            next: raft.log().configuration().and_then(|known| after(known.cluster_version)),
             after: self.upgrade_after,
         };
         let second_ago = self.commits.front().map_or(LogIndex::ZERO, |(_, length)| *length);
         let fact = |member: Member| {
-            let progress = raft.progress_of(member)?;
+            let progress = raft.followers().progress_of(member)?;
             let has_space = space.peers.disk_space(member).level == SpaceLevel::Enough
                 && space.insufficient_quota(member).is_none();
-            let was_heard = now.since(progress.heard_at) < raft.election_min();
+            let was_heard = now.since(progress.heard_at) < raft.status().election_min;
             let fact = MemberFacts {
                 is_responsive: was_heard && members.is_linked(member),
                 is_current: progress.match_index >= second_ago.max(log.configured_at()),
@@ -290,9 +293,8 @@ impl Reconfiguration {
         };
         let others: BTreeMap<Member, MemberFacts> =
             log.members().into_iter().filter_map(fact).collect();
-        let join_requests =
-            self.join_requests.iter().map(|(id, (join_request, _))| (*id, join_request.clone()));
-        let join_requests: BTreeMap<NodeId, JoinRequest> = join_requests.collect();
+        let join_requests: BTreeMap<NodeId, JoinRequest> =
+            self.join_requests.iter().map(|(id, (request, _))| (*id, request.clone())).collect();
         // Trust this node's advertised address if a peer has reached this node there. Also trust it
         // if no peer is responsive, because a wrong address then misleads no running peer. Metadata
         // can name the recorded address, so a member that has any does not replace that address on
@@ -303,10 +305,11 @@ impl Reconfiguration {
         let is_found = join_requests
             .get(&local.id)
             .is_some_and(|join_request| Some(&join_request.address) == address);
-        let record = raft.configuration().and_then(|configuration| configuration.record(local.id));
+        let record =
+            raft.log().configuration().and_then(|configuration| configuration.record(local.id));
         let is_alone = others.values().all(|fact| !fact.is_responsive)
             && record.is_some_and(|record| record.metadata.is_empty());
-        let local_address = address.filter(|_| is_found || is_alone).cloned();
+        let local_address = if is_found || is_alone { address.cloned() } else { None };
         ClusterFacts { local, local_address, members: others, join_requests, upgrade }
     }
 }

@@ -33,9 +33,10 @@ pub(super) struct Upgrade {
 
 impl ClusterFacts {
     fn program(&self, member: Member) -> Option<Program> {
-        match member == self.local {
-            true => Some(self.upgrade.local),
-            false => self.members.get(&member)?.program,
+        if member == self.local {
+            Some(self.upgrade.local)
+        } else {
+            self.members.get(&member)?.program
         }
     }
 

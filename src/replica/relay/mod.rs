@@ -122,41 +122,32 @@ impl Relay {
     /// Stops awaiting the leaders for which `is_lost` holds, and returns the clients of their
     /// requests.
     pub(super) fn take_lost(&mut self, is_lost: impl Fn(Member) -> bool) -> Vec<Waiter> {
-        self.abandon(
-            self.sent.iter().filter(|(_, sent)| is_lost(sent.leader)).map(|(id, _)| *id).collect(),
-        )
+        self.abandon(|sent| is_lost(sent.leader))
     }
 
     /// Stops awaiting the responses that are overdue, and returns their clients. This needs no
     /// timer, because the leader's heartbeats keep the event loop turning.
     pub(super) fn take_expired(&mut self, now: Instant) -> Vec<Waiter> {
-        self.abandon(
-            self.sent
-                .iter()
-                .take_while(|(_, sent)| sent.expires_at <= now)
-                .map(|(id, _)| *id)
-                .collect(),
-        )
+        let is_expired = |sent: &Sent| sent.expires_at <= now;
+        if self.sent.values().next().is_some_and(is_expired) {
+            self.abandon(is_expired)
+        } else {
+            Vec::new()
+        }
     }
 
     pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
         self.confined.remove(&client);
-        self.abandon(
-            self.sent
-                .iter()
-                .filter(|(_, sent)| sent.waiter.client == client)
-                .map(|(id, _)| *id)
-                .collect(),
-        );
+        self.abandon(|sent| sent.waiter.client == client);
     }
 
-    /// Stops awaiting the requests with these ascending `ids`, and returns their clients. Discards
-    /// those that are still queued, because they would delay their own retries.
-    fn abandon(&mut self, ids: Vec<u64>) -> Vec<Waiter> {
+    /// Stops awaiting the requests for which `is_abandoned` holds, and returns their clients.
+    /// Discards those that are still queued, because they would delay their own retries.
+    fn abandon(&mut self, is_abandoned: impl Fn(&Sent) -> bool) -> Vec<Waiter> {
+        let abandoned = self.sent.iter().filter(|(_, sent)| is_abandoned(sent));
+        let ids: Vec<u64> = abandoned.map(|(id, _)| *id).collect();
         if !ids.is_empty() {
-            self.outbox.discard(|message| {
-                matches!(message, PeerMessage::RelayRequest(relayed) if ids.binary_search(&relayed.request.id).is_ok())
-            });
+            self.outbox.discard(&ids);
         }
         ids.into_iter().map(|id| self.finish(id)).collect()
     }
@@ -218,9 +209,9 @@ impl Relay {
     /// capacity for.
     pub(super) fn send(&mut self, responses: &mut Responses, transport: &mut impl Transport) {
         if self.owes_responses() {
-            responses
-                .take_of(ClientConnection::RELAY)
-                .for_each(|response| self.send_response(response));
+            for response in responses.take_of(ClientConnection::RELAY) {
+                self.send_response(response);
+            }
         }
         self.outbox.send(transport);
     }
@@ -241,5 +232,14 @@ impl Relay {
     fn take_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
+    }
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl Relay {
+    /// Asserts the invariants that are cheap to check.
+    pub(super) fn check_invariants(&self) {
+        assert_eq!(self.usage.total(), self.sent.len(), "the relayed requests are miscounted");
+        self.outbox.check_invariants();
     }
 }

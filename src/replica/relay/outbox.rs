@@ -64,11 +64,12 @@ impl Outbox {
         true
     }
 
-    /// Removes the large messages for which `is_obsolete` holds.
-    pub(super) fn discard(&mut self, is_obsolete: impl Fn(&PeerMessage) -> bool) {
+    /// Removes the large requests with these ascending `ids`.
+    pub(super) fn discard(&mut self, ids: &[u64]) {
         self.large.retain(|_, queue| {
             queue.retain(|queued| {
-                let is_obsolete = is_obsolete(&queued.message);
+                let PeerMessage::RelayRequest(relayed) = &queued.message else { return true };
+                let is_obsolete = ids.binary_search(&relayed.request.id).is_ok();
                 if is_obsolete {
                     self.bytes.remove(queued.account, queued.bytes);
                 }
@@ -85,7 +86,10 @@ impl Outbox {
             transport.send(to, &message);
         }
         self.large.retain(|to, queue| {
-            while let Some(next) = queue.pop_front_if(|_| has_capacity(transport, *to)) {
+            while !queue.is_empty()
+                && has_capacity(transport, *to)
+                && let Some(next) = queue.pop_front()
+            {
                 self.bytes.remove(next.account, next.bytes);
                 transport.send(*to, &next.message);
             }
@@ -101,4 +105,14 @@ fn has_capacity(transport: &mut impl Transport, member: Member) -> bool {
         transport.flush();
     }
     transport.unsent(member) < LINK_BACKLOG_BYTES
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl Outbox {
+    /// Asserts the invariants that are cheap to check.
+    pub(super) fn check_invariants(&self) {
+        let bytes: usize = self.large.values().flatten().map(|queued| queued.bytes).sum();
+        assert_eq!(self.bytes(), bytes, "the relayed bytes are miscounted");
+        assert!(!self.large.values().any(VecDeque::is_empty), "an empty queue must be removed");
+    }
 }

@@ -110,3 +110,11 @@ impl FairQueue {
 fn class_of(request: &PendingRequest) -> usize {
     CLASS_BOUNDARIES.partition_point(|boundary| *boundary <= request.work_bytes)
 }
+
+#[cfg(any(test, feature = "test-util"))]
+impl FairQueue {
+    /// Counts the queued requests.
+    pub(super) fn count(&self) -> usize {
+        self.classes.iter().flat_map(|class| class.queues.values()).map(VecDeque::len).sum()
+    }
+}

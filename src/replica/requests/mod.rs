@@ -9,7 +9,6 @@
 //!
 //! The replica's `dispatch.rs` decides where each request goes.
 
-mod back_pressure;
 mod fair_queue;
 mod pacing;
 mod parking;
@@ -19,13 +18,12 @@ mod writes;
 
 use std::collections::BTreeMap;
 
-use back_pressure::BackPressure;
-use kvstore_core::raft::{ProposeError, Raft};
-use kvstore_core::time::Instant;
+use kvstore_core::raft::{Priority, ProposeError, Raft};
+use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Account;
-use kvstore_core::types::{ClusterTime, LogIndex, Revision, Term};
+use kvstore_core::types::{ClusterTime, LogIndex, Term};
 use kvstore_core::wire::entry::Member;
-use kvstore_protocol::client::{Command, Request, RequestBody, RequestError, ResponseBody};
+use kvstore_protocol::client::{Command, Request, RequestBody, RequestError};
 pub(super) use pacing::{MAX_UNAPPLIED_BYTES, Pacer};
 use parking::Parking;
 pub(super) use pending::{PendingRequest, digest_of};
@@ -35,11 +33,11 @@ pub(super) use writes::command_of;
 
 use super::Budget;
 use super::time::Timers;
-use super::transport::{ClientConnection, Header, Responses, Waiter, busy};
-use kvstore_store::Applied;
+use super::transport::{ClientConnection, Waiter, busy};
 
-/// The largest result that is copied for every attempt of a write that waits for the same entry.
-const MAX_COPIED_BYTES: usize = 1 << 10;
+/// How long requests stay unread while the uncommitted log is full and nothing commits. This is
+/// well below client timeouts and well above the sync time of a healthy disk.
+const LOG_FULL_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// The waiting requests of all clients.
 #[derive(Default)]
@@ -51,7 +49,9 @@ pub(super) struct Requests {
     pub(super) parking: Parking,
     pub(super) reads: Reads,
     pub(super) writes: Writes,
-    pub(super) back_pressure: BackPressure,
+    /// When this leader's uncommitted entries reached their size limit, and the commit index at
+    /// that time.
+    full_since: Option<(Instant, LogIndex)>,
     /// The leader and term at the last call to `observe_leader`.
     leader_seen: (Option<Member>, Term),
 }
@@ -126,14 +126,26 @@ impl Requests {
         !self.has_reads_or_writes() && self.parking.len() == 0
     }
 
-    /// Records whether the uncommitted log is full at the end of a turn.
+    /// Records whether the uncommitted log is full at the end of a turn. If the commit index has
+    /// advanced, [`LOG_FULL_TIMEOUT`] starts counting again.
     pub(super) fn update_back_pressure(&mut self, now: Instant, raft: &Raft) {
         let free_bytes = free_uncommitted_bytes(raft);
         // A client identity uses up its share of the uncommitted log before the whole log is full.
         // Treat that as a full log too, so that reading pauses instead of its writes being
         // rejected.
         let is_full = free_bytes == 0 || self.writes.is_still_throttled(free_bytes);
-        self.back_pressure.update(now, is_full && raft.is_leader(), raft.log().committed());
+        let committed = raft.log().committed();
+        if !is_full || !raft.is_leader() {
+            self.full_since = None;
+        } else if self.full_since.is_none_or(|(_, then)| then != committed) {
+            self.full_since = Some((now, committed));
+        }
+    }
+
+    /// Returns whether the server should read requests from its clients. It stops reading when the
+    /// uncommitted log is full. After [`LOG_FULL_TIMEOUT`], it reads again and replies `Busy`.
+    pub(super) fn takes_requests(&self, now: Instant) -> bool {
+        self.full_since.is_none_or(|(since, _)| now.since(since) >= LOG_FULL_TIMEOUT)
     }
 
     /// Returns the name, current usage and maximum of each limit on waiting requests.
@@ -174,38 +186,10 @@ impl Requests {
         timestamp: ClusterTime,
         raft: &mut Raft,
     ) -> Result<LogIndex, ProposeError> {
-        let index = raft.propose(timestamp, command.to_bytes())?;
+        let index = raft.propose(timestamp, command.to_bytes(), Priority::Normal)?;
         self.writes.on_proposed(index, command);
         self.writes.wait_for_entry(waiter, index, raft.log());
         Ok(index)
-    }
-
-    /// Responds to the clients that wait for the command that was just applied: the entry of `term`
-    /// at `header.index`.
-    pub(super) fn on_command_applied(
-        &mut self,
-        header: Header,
-        term: Term,
-        applied: Applied,
-        responses: &mut Responses,
-    ) {
-        let mut waiters = self.writes.on_applied(header.index, term);
-        let Some(newest) = waiters.pop() else { return };
-        let (revision, body) = response_of(applied, header.revision);
-        let mut responder = responses.at(Header { revision, ..header });
-        // Only the newest attempt gets a large result, because no limit counts the copies until
-        // they are sent. A client that still awaits an earlier attempt retries, and gets the
-        // recorded result.
-        let is_large = !waiters.is_empty() && body.payload_bytes() > MAX_COPIED_BYTES;
-        for waiter in waiters {
-            let copy = if is_large {
-                ResponseBody::Error(RequestError::LeadershipLost)
-            } else {
-                body.clone()
-            };
-            responder.respond(waiter, copy);
-        }
-        responder.respond(newest, body);
     }
 }
 
@@ -214,20 +198,10 @@ fn free_uncommitted_bytes(raft: &Raft) -> usize {
     raft.config().max_uncommitted_bytes.saturating_sub(raft.log().pending_bytes())
 }
 
-/// Converts the result of a command into a response and its revision. A write carries the revision
-/// at which it was first applied, and a rejection carries `revision`.
-fn response_of(applied: Applied, revision: Revision) -> (Revision, ResponseBody) {
-    match applied {
-        Applied::Written { revision, outcome, cached } => {
-            (revision, ResponseBody::Written { outcome, cached })
-        }
-        Applied::Rejected(error) => (revision, ResponseBody::Error(error)),
-        Applied::InProgress => unreachable!("a response needs a completed entry"),
-        Applied::Expired { .. }
-        | Applied::LeaseExpired(_)
-        | Applied::Renewed { .. }
-        | Applied::LimitsSet => {
-            unreachable!("only writes wait here for their entry")
-        }
+#[cfg(any(test, feature = "test-util"))]
+impl Requests {
+    /// Returns the leader that the last turn has observed.
+    pub(super) fn observed_leader(&self) -> Option<Member> {
+        self.leader_seen.0
     }
 }

@@ -123,7 +123,10 @@ impl Pacer {
 
     /// Removes and returns the next queued write, if it may be proposed now.
     pub(crate) fn pop(&mut self, now: Instant) -> Option<PendingRequest> {
-        let write = self.has_work(now).then(|| self.queue.pop())??;
+        if !self.has_work(now) {
+            return None;
+        }
+        let write = self.queue.pop()?;
         self.backlog.remove(write.waiter());
         Some(write)
     }
@@ -140,7 +143,9 @@ impl Pacer {
             }
             timeout <= now
         });
-        writes.iter().for_each(|write| self.backlog.remove(write.waiter()));
+        for write in &writes {
+            self.backlog.remove(write.waiter());
+        }
         writes
     }
 
@@ -153,13 +158,18 @@ impl Pacer {
     }
 
     pub(crate) fn on_client_gone(&mut self, client: ClientConnection) {
-        self.queue.take_of(client).for_each(|write| self.backlog.remove(write.waiter()));
+        for write in self.queue.take_of(client) {
+            self.backlog.remove(write.waiter());
+        }
     }
 
     /// Returns when a pause ends or a queued write times out, or `None` if no write is queued.
     pub(crate) fn deadline(&self, now: Instant) -> Option<Instant> {
+        if self.is_empty() {
+            return None;
+        }
         let pause = self.paused_until.filter(|until| now < *until);
-        pause.into_iter().chain(self.next_timeout).min().filter(|_| !self.is_empty())
+        pause.into_iter().chain(self.next_timeout).min()
     }
 
     /// Returns the name, current usage and maximum of each limit.
@@ -244,5 +254,20 @@ impl Pacer {
     /// Slows paced writes down, because a member has reported that it is lagging.
     pub(crate) fn on_member_lagging(&mut self, now: Instant, raft: &Raft) {
         self.slow_until = Some(now + raft.config().heartbeat * LAG_REPORT_HEARTBEATS);
+    }
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl Pacer {
+    /// Asserts the invariants that are cheap to check.
+    pub(crate) fn check_invariants(&self, is_leader: bool) {
+        self.backlog.check("paced writes", self.queue.count());
+        assert!(self.is_empty() || self.next_timeout.is_some(), "a paced write needs a timeout");
+        let bytes: u64 = self.unapplied.iter().map(|entry| entry.work_bytes).sum();
+        assert_eq!(self.unapplied_bytes, bytes, "the unapplied work is miscounted");
+        let keys: u64 = self.unapplied.iter().map(|entry| entry.new_keys).sum();
+        assert_eq!(self.unapplied_keys, keys, "the unapplied keys are miscounted");
+        let is_idle = self.is_empty() && self.unapplied.is_empty();
+        assert!(is_leader || is_idle, "only a leader paces writes");
     }
 }

@@ -71,8 +71,12 @@ impl Parking {
     pub(crate) fn take_all(&mut self, timers: &mut Timers) -> Vec<PendingRequest> {
         self.backlog = Backlog::default();
         self.of_clients.clear();
-        self.parked.iter().for_each(|(_, (_, timer))| timers.cancel_parked(*timer));
-        self.parked.drain().map(|(pending, _)| pending).collect()
+        let mut requests = Vec::with_capacity(self.len());
+        for (pending, timer) in self.parked.drain() {
+            timers.cancel_parked(timer);
+            requests.push(pending);
+        }
+        requests
     }
 
     /// Removes the requests of a closed connection, and cancels their timers.
@@ -89,5 +93,15 @@ impl Parking {
         self.of_clients.remove(&(pending.client, slot));
         self.backlog.remove(pending.waiter());
         (pending, timer)
+    }
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl Parking {
+    /// Asserts the invariants that are cheap to check.
+    pub(crate) fn check_invariants(&self) {
+        self.backlog.check("parked requests", self.len());
+        assert_eq!(self.of_clients.len(), self.len(), "each parked request must be indexed");
+        assert!(self.len() <= self.limit.requests, "too many requests are parked");
     }
 }

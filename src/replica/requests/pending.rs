@@ -187,3 +187,12 @@ impl Backlog {
         self.bytes.remove(waiter.account, waiter.bytes);
     }
 }
+
+#[cfg(any(test, feature = "test-util"))]
+impl Backlog {
+    /// Asserts that this backlog counts the `count` requests in the queue with this `name`.
+    pub(super) fn check(&self, name: &str, count: usize) {
+        assert_eq!(self.requests.total(), count, "the {name} are miscounted");
+        assert!(count > 0 || self.bytes.total() == 0, "bytes of {name} have leaked");
+    }
+}

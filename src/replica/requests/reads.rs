@@ -12,6 +12,9 @@ use super::pending::{Backlog, PendingRequest};
 use crate::replica::QueueLimit;
 use crate::replica::transport::{ClientConnection, Progress, busy};
 
+/// Reads, keyed by their read index. No queue is empty.
+type ByReadIndex = BTreeMap<LogIndex, VecDeque<PendingRequest>>;
+
 /// The pending reads. Retried transactions, and all retried writes of named sessions, also wait
 /// here before their recorded result is returned.
 ///
@@ -25,15 +28,16 @@ use crate::replica::transport::{ClientConnection, Progress, busy};
 /// A scan then waits in `scans`, so that a flood of expensive scans delays a cheaper scan, or
 /// another connection's, by only one of them.
 ///
-/// Invariant: `backlog` counts all four queues, and only the newest read may take it past
+/// Invariant: `backlog` counts all queues, and only the newest read may take it past
 /// `limit.bytes`.
 #[derive(Default)]
 pub(crate) struct Reads {
     turn: Vec<PendingRequest>,
     asked: BTreeMap<u64, Vec<PendingRequest>>,
-    /// The reads that have a read index, keyed by that index. Element 1 of the array holds scans,
-    /// and element 0 all other reads.
-    confirmed: [BTreeMap<LogIndex, VecDeque<PendingRequest>>; 2],
+    /// The reads that have a read index, except for scans.
+    confirmed: ByReadIndex,
+    /// The scans that have a read index.
+    confirmed_scans: ByReadIndex,
     /// The scans whose read index is applied.
     scans: FairQueue,
     /// The connections that closed in this turn of the event loop, whose reads still have to be
@@ -74,7 +78,8 @@ impl Reads {
     }
 
     fn confirm(&mut self, index: LogIndex, read: PendingRequest) {
-        self.confirmed[usize::from(read.is_scan())].entry(index).or_default().push_back(read);
+        let reads = if read.is_scan() { &mut self.confirmed_scans } else { &mut self.confirmed };
+        reads.entry(index).or_default().push_back(read);
     }
 
     /// Asks Raft for one read index that covers all reads queued in this turn of the event loop.
@@ -99,7 +104,9 @@ impl Reads {
                 Vec::new()
             }
             None => {
-                batch.iter().for_each(|read| self.count_out(read));
+                for read in &batch {
+                    self.backlog.remove(read.waiter());
+                }
                 batch
             }
         }
@@ -127,21 +134,25 @@ impl Reads {
         for batch in self.asked.values_mut().chain([&mut self.turn]) {
             batch.retain(&mut stays);
         }
-        for confirmed in &mut self.confirmed {
+        for confirmed in [&mut self.confirmed, &mut self.confirmed_scans] {
             confirmed.retain(|_, reads| {
                 reads.retain(&mut stays);
                 !reads.is_empty()
             });
         }
         for client in clients {
-            self.scans.take_of(client).for_each(|read| self.backlog.remove(read.waiter()));
+            for read in self.scans.take_of(client) {
+                self.backlog.remove(read.waiter());
+            }
         }
     }
 
     /// Returns whether any read needs a read index to be requested, or can be served with the log
     /// applied up to `applied`.
     pub(crate) fn has_work(&self, applied: LogIndex) -> bool {
-        let mut first = self.confirmed.iter().filter_map(BTreeMap::first_key_value);
+        let mut first = [&self.confirmed, &self.confirmed_scans]
+            .into_iter()
+            .filter_map(BTreeMap::first_key_value);
         !self.turn.is_empty() || !self.scans.is_empty() || first.any(|(index, _)| *index <= applied)
     }
 
@@ -152,37 +163,29 @@ impl Reads {
         applied: LogIndex,
         may_scan: bool,
     ) -> Option<PendingRequest> {
-        let read = self.next_of(0, applied).inspect(|read| self.count_out(read));
+        let read = pop_applied(&mut self.confirmed, applied)
+            .inspect(|read| self.backlog.remove(read.waiter()));
         if read.is_none() && may_scan { self.next_scan(applied) } else { read }
     }
 
     /// Removes and returns the next scan whose read index is at most `applied`.
     pub(crate) fn next_scan(&mut self, applied: LogIndex) -> Option<PendingRequest> {
-        while let Some(scan) = self.next_of(1, applied) {
+        while let Some(scan) = pop_applied(&mut self.confirmed_scans, applied) {
             self.scans.push(scan);
         }
-        self.scans.pop().inspect(|scan| self.count_out(scan))
-    }
-
-    fn next_of(&mut self, kind: usize, applied: LogIndex) -> Option<PendingRequest> {
-        let mut first =
-            self.confirmed[kind].first_entry().filter(|first| *first.key() <= applied)?;
-        let read = first.get_mut().pop_front();
-        if first.get().is_empty() {
-            first.remove();
-        }
-        read
+        self.scans.pop().inspect(|scan| self.backlog.remove(scan.waiter()))
     }
 
     /// Takes the reads from all queues.
     pub(crate) fn take_all(&mut self) -> Vec<PendingRequest> {
         // Batch numbers must not repeat, because Raft may still confirm an earlier batch.
         let empty = Self { last_batch: self.last_batch, ..Self::new(self.limit) };
-        let Self { turn, asked, confirmed, mut scans, .. } = std::mem::replace(self, empty);
+        let Self { turn, asked, confirmed, confirmed_scans, mut scans, .. } =
+            std::mem::replace(self, empty);
         let asked = asked.into_values().flatten();
         turn.into_iter()
             .chain(asked)
-            .chain(confirmed.into_iter().flat_map(BTreeMap::into_values).flatten())
+            .chain(confirmed.into_values().chain(confirmed_scans.into_values()).flatten())
             .chain(scans.take_if(|_| true))
             .collect()
     }
@@ -201,8 +204,28 @@ impl Reads {
         self.backlog.add(read.waiter());
         Ok(())
     }
+}
 
-    fn count_out(&mut self, read: &PendingRequest) {
-        self.backlog.remove(read.waiter());
+/// Removes and returns the first of `reads` whose read index is at most `applied`.
+fn pop_applied(reads: &mut ByReadIndex, applied: LogIndex) -> Option<PendingRequest> {
+    let mut first = reads.first_entry().filter(|first| *first.key() <= applied)?;
+    let read = first.get_mut().pop_front();
+    if first.get().is_empty() {
+        first.remove();
+    }
+    read
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl Reads {
+    /// Asserts the invariants that are cheap to check.
+    pub(crate) fn check_invariants(&self) {
+        let mut count = self.turn.len() + self.scans.count();
+        count += self.asked.values().map(Vec::len).sum::<usize>();
+        for reads in self.confirmed.values().chain(self.confirmed_scans.values()) {
+            assert!(!reads.is_empty(), "a read index must have a read");
+            count += reads.len();
+        }
+        self.backlog.check("waiting reads", count);
     }
 }

@@ -6,11 +6,14 @@ use kvstore_core::raft::Log;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClientId, LogIndex, Term};
 use kvstore_core::wire::entry::{Entry, Payload};
-use kvstore_protocol::client::{Command, RequestError, Write};
+use kvstore_protocol::client::{Command, RequestError, ResponseBody, Write};
 use smallvec::{SmallVec, smallvec};
 
 use super::pending::Backlog;
-use crate::replica::transport::{Waiter, busy};
+use crate::replica::transport::{Responder, Waiter, busy};
+
+/// The largest result that is copied for every attempt of a write that waits for the same entry.
+const MAX_COPIED_BYTES: usize = 1 << 10;
 
 /// The clients that wait for one entry. Usually there is exactly one.
 pub(crate) type Waiters = SmallVec<[Waiter; 1]>;
@@ -110,11 +113,7 @@ impl Writes {
 
     /// Makes `waiter` wait until the entry at `index` is applied.
     pub(crate) fn wait_for_entry(&mut self, waiter: Waiter, index: LogIndex, log: &Log) {
-        self.wait_for(index, log.term_at(index).expect("the entry is in the log"), waiter);
-    }
-
-    /// Makes `waiter` wait for the entry with this `index` and `term`.
-    fn wait_for(&mut self, index: LogIndex, term: Term, waiter: Waiter) {
+        let term = log.term_at(index).expect("the entry is in the log");
         self.backlog.add(waiter);
         let at = match self.awaited.back() {
             Some(last) if last.entry() >= (index, term) => self.find(index, term),
@@ -153,8 +152,34 @@ impl Writes {
     pub(crate) fn on_applied(&mut self, index: LogIndex, term: Term) -> Waiters {
         let awaited = self.find(index, term).ok().and_then(|at| self.awaited.remove(at));
         let waiters = awaited.map(|awaited| awaited.waiters).unwrap_or_default();
-        waiters.iter().for_each(|waiter| self.backlog.remove(*waiter));
+        for waiter in &waiters {
+            self.backlog.remove(*waiter);
+        }
         waiters
+    }
+
+    /// Sends `body` to the clients that wait for an entry that was just applied.
+    pub(crate) fn respond(
+        &mut self,
+        index: LogIndex,
+        term: Term,
+        body: ResponseBody,
+        responder: &mut Responder<'_>,
+    ) {
+        let mut waiters = self.on_applied(index, term);
+        let Some(newest) = waiters.pop() else { return };
+        // Only the newest attempt gets a large result, because no limit counts the copies until
+        // they are sent. A client that still awaits an earlier attempt retries, and gets the
+        // recorded result.
+        let is_large = !waiters.is_empty() && body.payload_bytes() > MAX_COPIED_BYTES;
+        for waiter in waiters {
+            if is_large {
+                responder.reject(waiter, RequestError::LeadershipLost);
+            } else {
+                responder.respond(waiter, body.clone());
+            }
+        }
+        responder.respond(newest, body);
     }
 
     /// Returns an entry's position in `awaited` (`Ok`), or its insertion point (`Err`).
@@ -169,7 +194,9 @@ impl Writes {
         while let Some(first) = self.awaited.pop_front_if(|first| first.index <= index) {
             waiters.extend(first.waiters);
         }
-        waiters.iter().for_each(|waiter| self.backlog.remove(*waiter));
+        for waiter in &waiters {
+            self.backlog.remove(*waiter);
+        }
         waiters
     }
 
@@ -183,7 +210,9 @@ impl Writes {
         {
             waiters.extend(last.waiters);
         }
-        waiters.iter().for_each(|waiter| self.backlog.remove(*waiter));
+        for waiter in &waiters {
+            self.backlog.remove(*waiter);
+        }
         waiters
     }
 
@@ -218,6 +247,18 @@ impl Writes {
 pub(crate) fn command_of(entry: &Entry) -> Option<Command> {
     let Payload::Command(command) = &entry.payload else { return None };
     Command::decode(command.clone()).ok()
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl Writes {
+    /// Asserts the invariants that are cheap to check.
+    pub(crate) fn check_invariants(&self, is_leader: bool) {
+        let entries = self.awaited.iter().map(AwaitedEntry::entry);
+        assert!(entries.is_sorted_by(|a, b| a < b), "awaited entries must ascend");
+        let count = self.awaited.iter().map(|entry| entry.waiters.len()).sum();
+        self.backlog.check("waiting writes", count);
+        assert!(is_leader || self.in_flight.is_empty(), "only a leader indexes writes in flight");
+    }
 }
 
 #[cfg(test)]

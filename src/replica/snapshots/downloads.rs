@@ -142,11 +142,14 @@ impl Downloads {
         let job = match authorize {
             Some(authorize) => storage.replay_entries(clone.index().next(), move |batches| {
                 for batch in batches {
-                    batch?.iter().for_each(|entry| clone.replay(entry));
+                    for entry in &batch? {
+                        clone.replay(entry);
+                    }
                 }
-                Ok(match clone.has_unfinished_move() {
-                    true => Err(RequestError::Store(StoreError::Following)),
-                    false => authorize(&clone).map(|()| encode(clone)).map_err(RequestError::from),
+                Ok(if clone.has_unfinished_move() {
+                    Err(RequestError::Store(StoreError::Following))
+                } else {
+                    authorize(&clone).map(|()| encode(clone)).map_err(RequestError::from)
                 })
             }),
             None => storage.run_in_background(move || Ok(encode(clone))),
@@ -221,7 +224,9 @@ impl Downloads {
 
     /// Ends all downloads. Their clones are released by the next calls to [`Self::serve`].
     pub(crate) fn end_all(&mut self) {
-        self.running.iter_mut().for_each(|download| download.is_ended = true);
+        for download in &mut self.running {
+            download.is_ended = true;
+        }
     }
 
     pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
@@ -258,7 +263,9 @@ impl Downloads {
             if held_bytes <= state.quota_bytes() && !is_low_on_memory {
                 return;
             }
-            self.running.iter_mut().for_each(|download| download.is_short_of_memory = true);
+            for download in &mut self.running {
+                download.is_short_of_memory = true;
+            }
             if self.open().count() <= 1 {
                 return;
             }
@@ -310,9 +317,10 @@ impl Download {
 
     /// Returns how long the node has been waiting for the client's next request.
     fn pause(&self, now: Instant) -> Duration {
-        self.used_at
-            .filter(|_| self.request.is_none())
-            .map_or(Duration::ZERO, |used_at| now.since(used_at))
+        match self.used_at {
+            Some(used_at) if self.request.is_none() => now.since(used_at),
+            _ => Duration::ZERO,
+        }
     }
 
     /// Serves the pending request as far as possible. Returns `None` if the download has ended.
@@ -325,7 +333,9 @@ impl Download {
     ) -> Option<Self> {
         self.used_at.get_or_insert(now);
         self.is_ended |= self.pause(now) >= MAX_PAUSE;
-        if let Some((waiter, _)) = self.request.take_if(|_| self.is_ended) {
+        if self.is_ended
+            && let Some((waiter, _)) = self.request.take()
+        {
             responder.reject(
                 waiter,
                 busy(
@@ -358,7 +368,9 @@ impl Download {
         }
         if !verification.allows(self.index) {
             self.is_ended = self.used_at.is_some_and(|began| now.since(began) >= MAX_UNCONFIRMED);
-            if let Some((waiter, _)) = self.request.take_if(|_| self.is_ended) {
+            if self.is_ended
+                && let Some((waiter, _)) = self.request.take()
+            {
                 responder.reject(
                     waiter,
                     busy("no majority confirms this node's data: check the status of the nodes"),
@@ -370,7 +382,8 @@ impl Download {
         match self.request {
             Some((waiter, offset)) if offset == encoder.offset => {
                 responder.respond(waiter, encoder.response());
-                (self.request, self.used_at) = (None, Some(now));
+                self.request = None;
+                self.used_at = Some(now);
             }
             Some(_) => {
                 // The job replaces the latest chunk, so only the next one can be requested from now

@@ -34,7 +34,8 @@ impl Encoder {
         verification: &Verification,
     ) -> Self {
         let check = || verification.slices(state.without_history(), MAX_SNAPSHOT_CHUNK_BYTES);
-        check().for_each(drop);
+        // Encoding the slices is what checks the state, so their bytes are discarded.
+        for _slice in check() {}
         let last_check = check();
         let writer = Box::new(EtcdSnapshotWriter::new(state));
         let verification = verification.clone();
@@ -48,7 +49,7 @@ impl Encoder {
         self.chunk = self.writer.next_slice(self.chunk_bytes).unwrap_or_default();
         self.verification.report(self.writer.is_corrupt());
         if self.remaining_bytes() == 0 {
-            self.last_check.by_ref().for_each(drop);
+            for _slice in &mut self.last_check {}
         }
         self
     }

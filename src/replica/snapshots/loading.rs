@@ -61,7 +61,7 @@ impl<D: Disk> Snapshots<D> {
         self.downloads.end_all();
         storage.drop_in_background(state.take_data(self.limits));
         self.verification = Verification::default();
-        let applied = (!raft.is_quarantined()).then(|| state.index());
+        let applied = (!raft.status().is_quarantined).then(|| state.index());
         let stage = Stage::EndingDownloads;
         self.work = SnapshotWork::Loading(Loading { received, applied, stage });
     }
@@ -83,9 +83,10 @@ impl<D: Disk> Snapshots<D> {
                 "returned to the state before the unusable snapshot index={}",
                 restored.index()
             );
-            (*state, self.work) = (restored, SnapshotWork::None);
+            *state = restored;
+            self.work = SnapshotWork::None;
         }
-        if raft.is_quarantined() && raft.is_leader() {
+        if raft.status().is_quarantined && raft.is_leader() {
             return Ok(()); // This node is about to resign.
         }
         let Some((ReceivedSnapshot { id, from }, decoded)) = self.poll_decoded(storage) else {
@@ -94,24 +95,28 @@ impl<D: Disk> Snapshots<D> {
         match decoded {
             Err(why) => self.reject_snapshot(now, from, id, &why, storage),
             // No correct peer can cause this.
-            Ok(loaded) if raft.is_leader() || !raft.needs_snapshot(&id) => {
+            Ok(loaded) if raft.is_leader() || !raft.status().needs_snapshot(&id) => {
                 storage.drop_in_background(loaded);
                 self.reject_snapshot(now, from, id, &"it contradicts the committed log", storage);
             }
             Ok(loaded) => {
                 before_install(storage)?;
-                let (_, snapshot) = match raft.log().term_at(id.index) == Some(id.term) {
-                    true => storage.install_snapshot_keeping_log()?,
-                    false => storage.install_snapshot()?,
+                let (_, snapshot) = if raft.log().term_at(id.index) == Some(id.term) {
+                    storage.install_snapshot_keeping_log()?
+                } else {
+                    storage.install_snapshot()?
                 };
-                if raft.is_quarantined() {
+                if raft.status().is_quarantined {
                     log::warn!("this node is repaired with a snapshot from node {from}");
                 }
-                raft.on_snapshot_installed(snapshot);
-                (*state, self.work) = (loaded, SnapshotWork::None);
-                (self.last_bytes, self.log_bytes, self.work_bytes, self.no_space_until) =
-                    (id.bytes, 0, 0, None);
-                raft.respond_to_chunk(from, id, InstallResult::Installed);
+                raft.snapshot_transfers().on_installed(snapshot);
+                *state = loaded;
+                self.work = SnapshotWork::None;
+                self.last_bytes = id.bytes;
+                self.log_bytes = 0;
+                self.work_bytes = 0;
+                self.no_space_until = None;
+                raft.snapshot_transfers().respond_to_chunk(from, id, InstallResult::Installed);
                 log::info!(
                     "snapshot installed index={} term={} bytes={}",
                     id.index,
@@ -166,9 +171,10 @@ impl<D: Disk> Snapshots<D> {
             let whole =
                 whole_state(snapshot, entries, limits).map_err(|error| error.to_string())?;
             let state = whole.map_or_else(|| StateMachine::new(limits), |(_, state)| state);
-            match state.index() == applied {
-                true => Ok(state),
-                false => Err(format!("the log ends before entry {applied}")),
+            if state.index() == applied {
+                Ok(state)
+            } else {
+                Err(format!("the log ends before entry {applied}"))
             }
         }));
     }

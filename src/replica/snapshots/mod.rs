@@ -238,7 +238,7 @@ impl<D: Disk> Snapshots<D> {
         transport: &mut impl Transport,
         responder: &mut Responder<'_>,
     ) -> Result<(), WriteError> {
-        for input in raft.take_snapshot_inputs() {
+        for input in raft.snapshot_transfers().take_inputs() {
             self.mark_busy(&mut clock);
             match input {
                 SnapshotInput::Chunk(from, chunk) => self.push_waiting(from, chunk),
@@ -248,7 +248,7 @@ impl<D: Disk> Snapshots<D> {
             }
         }
         if let SnapshotWork::Receiving { id, .. } = &self.work
-            && !raft.needs_snapshot(id)
+            && !raft.status().needs_snapshot(id)
         {
             self.stop(storage); // The log has caught up without the snapshot.
         }
@@ -289,16 +289,19 @@ impl<D: Disk> Snapshots<D> {
     ) {
         let SnapshotOptions { floor_bytes, kept_log_percent, .. } = self.options;
         let disk = space.disk_space;
-        let latest_bytes = match disk.free_bytes / 2 >= disk.reserve_bytes {
-            true => self.last_bytes.max(floor_bytes / 4).saturating_mul(kept_log_percent) / 100,
-            false => 0,
+        let latest_bytes = if disk.free_bytes / 2 >= disk.reserve_bytes {
+            self.last_bytes.max(floor_bytes / 4).saturating_mul(kept_log_percent) / 100
+        } else {
+            0
         };
-        let needed_bytes = match disk.free_bytes / 5 * 4 >= disk.reserve_bytes {
-            true => self.last_bytes.max(floor_bytes).saturating_mul(2),
-            false => 0,
+        let needed_bytes = if disk.free_bytes / 5 * 4 >= disk.reserve_bytes {
+            self.last_bytes.max(floor_bytes).saturating_mul(2)
+        } else {
+            0
         };
-        let needed_after = raft.wanted_after(now).max(storage.index_before_last(needed_bytes));
-        raft.compact(needed_after.min(storage.index_before_last(latest_bytes)));
+        let needed_after =
+            raft.followers().wanted_after(now).max(storage.index_before_last(needed_bytes));
+        raft.log_mut().compact(needed_after.min(storage.index_before_last(latest_bytes)));
         storage.release_log(raft.log().base().index);
     }
 
@@ -332,21 +335,21 @@ impl<D: Disk> Snapshots<D> {
         let is_wanted = log_bytes.max(self.work_bytes / WORK_PER_LOG_BYTE)
             >= self.threshold(raft.member().id)
             || self.has_shrunk(state)
-            || raft.is_leader() && raft.quarantined().values().any(needs_repair)
+            || raft.is_leader() && raft.status().quarantined.values().any(needs_repair)
             || space.would_free_space(log_bytes, storage, state)
             || self.waiters.iter().any(|(_, index)| !covers(storage.snapshot_id(), *index));
         matches!(self.work, SnapshotWork::None)
             && self.recording.is_none()
             && is_wanted
-            && !raft.is_quarantined()
+            && !raft.status().is_quarantined
             && !state.is_busy()
             && !self.is_waiting_for_space(now)
-            && raft.next_snapshot().is_some()
+            && raft.log().next_snapshot().is_some()
     }
 
     /// Starts writing a snapshot of `state` in the background.
     pub(super) fn begin(&mut self, raft: &Raft, storage: &mut Storage<D>, state: &StateMachine) {
-        let Some(snapshot) = raft.next_snapshot() else { return };
+        let Some(snapshot) = raft.log().next_snapshot() else { return };
         assert_eq!(
             state.index(),
             snapshot.index,
@@ -396,7 +399,10 @@ impl<D: Disk> Snapshots<D> {
             self.recording = Some(storage.save_snapshot()?);
             self.work = SnapshotWork::None;
         }
-        let Some((id, snapshot)) = self.recording.take_if(|_| !storage.is_writing()) else {
+        if storage.is_writing() {
+            return Ok(());
+        }
+        let Some((id, snapshot)) = self.recording.take() else {
             return Ok(());
         };
         let longest_ms = std::mem::take(&mut self.longest_turn).as_secs_f64() * 1e3;
@@ -406,7 +412,7 @@ impl<D: Disk> Snapshots<D> {
             id.term,
             id.bytes
         );
-        raft.on_snapshot_saved(snapshot);
+        raft.log_mut().on_snapshot_saved(snapshot);
         self.last_bytes = id.bytes;
         self.no_space_until = None;
         Ok(())

@@ -68,7 +68,7 @@ impl<D: Disk> Snapshots<D> {
     /// with the expected offset.
     pub(super) fn on_chunk(&mut self, from: Member, message: InstallSnapshot, turn: &mut Turn<D>) {
         let InstallSnapshot { snapshot: id, offset, chunk, .. } = message;
-        if !turn.raft.needs_snapshot(&id) {
+        if !turn.raft.status().needs_snapshot(&id) {
             return; // The leader's next probe shows that the snapshot is no longer needed.
         }
         if let SnapshotWork::Received(received) | SnapshotWork::Loading(Loading { received, .. }) =
@@ -78,7 +78,7 @@ impl<D: Disk> Snapshots<D> {
             // The snapshot has arrived but is still being written or loaded, so acknowledge only
             // the bytes.
             let received = InstallResult::Received { chunk: offset, offset: id.bytes };
-            return turn.raft.respond_to_chunk(from, id, received);
+            return turn.raft.snapshot_transfers().respond_to_chunk(from, id, received);
         }
         if !self.is_receiving(&id) {
             if self.would_reject(turn.now, &id) {
@@ -95,7 +95,7 @@ impl<D: Disk> Snapshots<D> {
         if offset == expected && self.is_receiving(&id) && !chunk.is_empty() {
             self.receive(from, id, chunk, turn);
         } else {
-            turn.raft.respond_to_chunk(
+            turn.raft.snapshot_transfers().respond_to_chunk(
                 from,
                 id,
                 InstallResult::Received { chunk: offset, offset: expected },
@@ -173,7 +173,11 @@ impl<D: Disk> Snapshots<D> {
         if offset >= id.bytes {
             self.work = SnapshotWork::Received(ReceivedSnapshot { id, from });
         }
-        turn.raft.respond_to_chunk(from, id, InstallResult::Received { chunk: start, offset });
+        turn.raft.snapshot_transfers().respond_to_chunk(
+            from,
+            id,
+            InstallResult::Received { chunk: start, offset },
+        );
     }
 
     /// Logs why the incoming snapshot is unusable, and cancels it.
@@ -208,7 +212,7 @@ impl<D: Disk> Snapshots<D> {
         else {
             unreachable!("only a fully received snapshot can finish writing")
         };
-        if !raft.needs_snapshot(&received.id) {
+        if !raft.status().needs_snapshot(&received.id) {
             storage.abandon_snapshot();
             return None;
         }

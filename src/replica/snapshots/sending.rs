@@ -60,7 +60,8 @@ impl<F> OutgoingSnapshot<F> {
             self.received = self.received.max(offset);
             self.sent = self.sent.max(offset);
         } else if chunk <= self.sent {
-            (self.received, self.sent) = (offset, offset);
+            self.received = offset;
+            self.sent = offset;
         }
         // If neither branch ran, the rejected chunk was sent before `sent` was last moved back, so
         // the response is outdated.
@@ -90,7 +91,7 @@ impl<F> Sender<F> {
     /// reduced, if necessary, so that at most `window_messages` chunks are in flight.
     fn receivers(&self, raft: &Raft) -> impl Iterator<Item = SnapshotReceiver> {
         let most_bytes = raft.config().window_messages.saturating_mul(self.chunk_bytes);
-        raft.snapshot_receivers().map(move |receiver| SnapshotReceiver {
+        raft.followers().snapshot_receivers().map(move |receiver| SnapshotReceiver {
             window_bytes: receiver.window_bytes.min(most_bytes),
             ..receiver
         })
@@ -105,14 +106,14 @@ impl<F> Sender<F> {
 
     /// Returns whether a chunk can be sent to any follower immediately.
     pub(super) fn has_chunk_to_send(&self, raft: &Raft) -> bool {
-        let transfers = &self.transfers;
         let may_send = |receiver: SnapshotReceiver| {
-            let transfer = transfers.get(&receiver.id).filter(|_| receiver.is_linked);
-            let transfer = transfer.filter(|transfer| !transfer.snapshot.is_awaited());
-            transfer
-                .is_some_and(|transfer| transfer.may_send(self.chunk_bytes, receiver.window_bytes))
+            self.transfers.get(&receiver.id).is_some_and(|transfer| {
+                receiver.is_linked
+                    && !transfer.snapshot.is_awaited()
+                    && transfer.may_send(self.chunk_bytes, receiver.window_bytes)
+            })
         };
-        !transfers.is_empty() && self.receivers(raft).any(may_send)
+        !self.transfers.is_empty() && self.receivers(raft).any(may_send)
     }
 
     /// Sends at most one chunk to each follower that needs a snapshot and does not have too many
@@ -132,7 +133,7 @@ impl<F> Sender<F> {
             let is_needed =
                 receivers.iter().any(|receiver| receiver.id == *id && receiver.at_least <= reaches);
             if !is_needed {
-                raft.on_chunks(*id, 0);
+                raft.snapshot_transfers().on_chunks(*id, 0);
             }
             is_needed
         });
@@ -171,10 +172,12 @@ impl<F> Sender<F> {
                 })
             }
         };
-        let max_bytes = match transfer.may_send(self.chunk_bytes, receiver.window_bytes) {
-            true => self.chunk_bytes,
-            false if now >= transfer.ask_at => 0,
-            false => return Ok(()),
+        let max_bytes = if transfer.may_send(self.chunk_bytes, receiver.window_bytes) {
+            self.chunk_bytes
+        } else if now >= transfer.ask_at {
+            0
+        } else {
+            return Ok(());
         };
         let offset = transfer.sent;
         let read = storage.read_snapshot(&mut transfer.snapshot, offset, max_bytes)?;
@@ -182,8 +185,8 @@ impl<F> Sender<F> {
         // it finishes.
         let Some(chunk) = read else { return Ok(()) };
         transfer.sent += chunk.len() as u64;
-        transfer.ask_at = now + raft.election_max();
-        raft.on_chunks(to, transfer.in_flight());
+        transfer.ask_at = now + raft.status().election_max;
+        raft.snapshot_transfers().on_chunks(to, transfer.in_flight());
         let term = raft.term();
         let snapshot = transfer.snapshot.id();
         let message = Message::InstallSnapshot(InstallSnapshot { term, snapshot, offset, chunk });
@@ -203,8 +206,19 @@ impl<F> Sender<F> {
         let InstallResult::Received { chunk, offset } = response.result else { return };
         if response.snapshot == transfer.snapshot.id() && offset <= response.snapshot.bytes {
             transfer.on_response(chunk, offset);
-            transfer.ask_at = now + raft.election_max();
-            raft.on_chunks(from, transfer.in_flight());
+            transfer.ask_at = now + raft.status().election_max;
+            raft.snapshot_transfers().on_chunks(from, transfer.in_flight());
+        }
+    }
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl<F> Sender<F> {
+    /// Asserts the invariant of each transfer.
+    pub(crate) fn check_invariants(&self) {
+        for transfer in self.transfers.values() {
+            let offsets = [transfer.received, transfer.sent, transfer.snapshot.id().bytes];
+            assert!(offsets.is_sorted(), "received, sent and total bytes are {offsets:?}");
         }
     }
 }

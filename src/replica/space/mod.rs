@@ -331,7 +331,7 @@ impl Space {
         }
         let quorum = voters.majority();
         let (with_space, without) = self.count_by_space(raft, has_space);
-        let is_local = !has_space(self.disk_space) && raft.transferring_to().is_none();
+        let is_local = !has_space(self.disk_space) && raft.status().transferring_to.is_none();
         let is_majority = with_space < quorum && with_space + without >= quorum;
         if !is_local && !is_majority {
             return None;
@@ -339,15 +339,15 @@ impl Space {
         // Consider only disks that cause the rejection: never a non-voter's, and a follower's only
         // if a majority lacks space.
         let others =
-            self.peers.rooms().filter(|(member, _)| is_majority && voters.contains(*member));
-        let rooms = [(raft.member(), self.disk_space)].into_iter().chain(others);
-        rooms.filter(|(_, space)| !has_space(*space)).min_by_key(|(_, space)| space.free_bytes)
+            self.peers.disks().filter(|(member, _)| is_majority && voters.contains(*member));
+        let disks = [(raft.member(), self.disk_space)].into_iter().chain(others);
+        disks.filter(|(_, space)| !has_space(*space)).min_by_key(|(_, space)| space.free_bytes)
     }
 
     /// Returns whether `peer` has reported enough disk space for all writes.
     pub(super) fn peer_has_space(&self, peer: Member) -> bool {
         self.peers
-            .rooms()
+            .disks()
             .any(|(member, space)| member == peer && space.level == SpaceLevel::Enough)
     }
 
@@ -360,7 +360,7 @@ impl Space {
         let is_low = self.disk_space.level != SpaceLevel::Enough;
         let pause = raft.config().election_max * TRANSFER_TIMEOUTS;
         let is_early = self.last_transfer.is_some_and(|(then, _)| now.since(then) < pause);
-        if !is_low || is_early || raft.transferring_to().is_some() {
+        if !is_low || is_early || raft.status().transferring_to.is_some() {
             return;
         }
         if self.count_by_space(raft, |space| space.level == SpaceLevel::Enough).0
@@ -372,8 +372,8 @@ impl Space {
         // Prefer a different target after a failed attempt, since the last one may be unreachable
         // or frozen.
         let tried = self.last_transfer.map(|(_, to)| to);
-        let another = raft.successor(|id| has_space(id) && Some(id) != tried);
-        if let Some(to) = another.or_else(|| raft.successor(has_space))
+        let another = raft.followers().successor(|id| has_space(id) && Some(id) != tried);
+        if let Some(to) = another.or_else(|| raft.followers().successor(has_space))
             && raft.transfer_leadership(now, to).is_ok()
         {
             self.last_transfer = Some((now, to));
@@ -386,12 +386,17 @@ impl Space {
     /// counted.
     fn count_by_space(&self, raft: &Raft, has_space: impl Fn(DiskSpace) -> bool) -> (usize, usize) {
         let voters = raft.log().voters();
-        let others = self.peers.rooms().filter(|(member, _)| voters.contains(*member));
-        let rooms = others.map(|(_, space)| space).chain([self.disk_space]);
-        rooms.fold((0, 0), |(with_space, without), space| match has_space(space) {
-            true => (with_space + 1, without),
-            false => (with_space, without + 1),
-        })
+        let others = self.peers.disks().filter(|(member, _)| voters.contains(*member));
+        let mut with_space = 0;
+        let mut without = 0;
+        for space in others.map(|(_, space)| space).chain([self.disk_space]) {
+            if has_space(space) {
+                with_space += 1;
+            } else {
+                without += 1;
+            }
+        }
+        (with_space, without)
     }
 }
 

@@ -12,7 +12,7 @@ pub(crate) struct PeerReports {
     /// The disk space of each peer, assumed sufficient until the peer reports. A report is kept
     /// briefly after a disconnect, because the disk is unlikely to have changed if the peer
     /// reconnects soon.
-    rooms: BTreeMap<Member, DiskSpace>,
+    disks: BTreeMap<Member, DiskSpace>,
     /// The capacity of each of those peers that has reported.
     capacities: BTreeMap<Member, Capacity>,
     /// The peers that are currently disconnected, and since when.
@@ -22,7 +22,7 @@ pub(crate) struct PeerReports {
 impl PeerReports {
     pub(crate) fn on_link_up(&mut self, peer: Member) {
         self.unlinked.remove(&peer);
-        self.rooms.entry(peer).or_default();
+        self.disks.entry(peer).or_default();
     }
 
     pub(crate) fn on_link_down(&mut self, now: Instant, peer: Member) {
@@ -30,7 +30,7 @@ impl PeerReports {
     }
 
     pub(super) fn on_report(&mut self, peer: Member, space: DiskSpace, capacity: Capacity) {
-        self.rooms.insert(peer, space);
+        self.disks.insert(peer, space);
         self.capacities.insert(peer, capacity);
     }
 
@@ -38,7 +38,7 @@ impl PeerReports {
     pub(super) fn forget_disconnected(&mut self, now: Instant, unlinked_for: Duration) {
         for (peer, _) in self.unlinked.extract_if(.., |_, since| now.since(*since) >= unlinked_for)
         {
-            self.rooms.remove(&peer);
+            self.disks.remove(&peer);
             self.capacities.remove(&peer);
         }
     }
@@ -46,7 +46,7 @@ impl PeerReports {
     /// Returns the disk space that `member` last reported. A member that has not reported counts as
     /// having enough space.
     pub(crate) fn disk_space(&self, member: Member) -> DiskSpace {
-        self.rooms.get(&member).copied().unwrap_or_default()
+        self.disks.get(&member).copied().unwrap_or_default()
     }
 
     /// Returns the capacity that `member` last reported, if any.
@@ -55,8 +55,8 @@ impl PeerReports {
     }
 
     /// Returns the disk space of each peer that is connected or was connected recently.
-    pub(super) fn rooms(&self) -> impl Iterator<Item = (Member, DiskSpace)> {
-        self.rooms.iter().map(|(id, space)| (*id, *space))
+    pub(super) fn disks(&self) -> impl Iterator<Item = (Member, DiskSpace)> {
+        self.disks.iter().map(|(id, space)| (*id, *space))
     }
 }
 
@@ -74,11 +74,11 @@ mod tests {
         disks.on_link_down(Instant::from_millis(10), peer);
         disks.on_link_up(peer);
         disks.forget_disconnected(Instant::from_millis(500), Duration::from_millis(250));
-        assert_eq!(disks.rooms().count(), 1, "a connected peer is not forgotten");
+        assert_eq!(disks.disks().count(), 1, "a connected peer is not forgotten");
         disks.on_link_down(Instant::from_millis(500), peer);
         disks.forget_disconnected(Instant::from_millis(749), Duration::from_millis(250));
-        assert_eq!(disks.rooms().count(), 1);
+        assert_eq!(disks.disks().count(), 1);
         disks.forget_disconnected(Instant::from_millis(750), Duration::from_millis(250));
-        assert_eq!(disks.rooms().count(), 0);
+        assert_eq!(disks.disks().count(), 0);
     }
 }

@@ -1,7 +1,7 @@
 //! Fits the stored data to the smallest voter.
 //!
 //! Every member reports its [`Capacity`]. From the voters' reports, the leader derives the
-//! [`StorageLimits`], which the state machine enforces (see `kv/quota.rs`):
+//! [`StorageLimits`], which the state machine enforces (see `quota.rs` in `kvstore-store`):
 //!
 //! - The quota is the smallest `--max-data-bytes`. It rises only once every voter has reported,
 //!   because a voter that is down may be the reason for the current value.
@@ -11,7 +11,7 @@
 //! So a node also reports when it is **low on memory**, and the leader then rejects writes that
 //! carry data.
 
-use kvstore_core::raft::Raft;
+use kvstore_core::raft::{Priority, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, Term, mebibytes};
 use kvstore_core::wire::entry::{Configuration, Member};
@@ -81,12 +81,13 @@ impl Space {
         }
         let used = mebibytes(used_bytes);
         let limit = mebibytes(*memory_bytes);
-        match is_low {
-            true => log::warn!(
+        if is_low {
+            log::warn!(
                 "the memory is nearly full: {used} of {limit} used. The cluster shortens its \
                  history and rejects puts: delete keys, or add memory"
-            ),
-            false => log::info!("there is enough free memory again: {used} of {limit} used"),
+            );
+        } else {
+            log::info!("there is enough free memory again: {used} of {limit} used");
         }
     }
 
@@ -105,10 +106,12 @@ impl Space {
         quota.needed_bytes = state.live_bytes().min(state.quota_bytes());
         quota.is_check_due = true;
         if state.is_full() != quota.was_full && now >= quota.next_log_at {
-            (quota.was_full, quota.next_log_at) = (state.is_full(), now + LOG_PAUSE);
-            match state.is_full() {
-                true => log::warn!("{}", describe_full(state)),
-                false => log::info!("the data is below the quota again: {}", describe_usage(state)),
+            quota.was_full = state.is_full();
+            quota.next_log_at = now + LOG_PAUSE;
+            if state.is_full() {
+                log::warn!("{}", describe_full(state));
+            } else {
+                log::info!("the data is below the quota again: {}", describe_usage(state));
             }
         }
     }
@@ -147,9 +150,11 @@ impl Space {
         }
         // A writer that keeps the log full must not delay this entry. At most one is uncommitted.
         let timestamp = clock.read(now, state.cluster_time());
-        if let Ok(index) =
-            raft.propose_reserved(timestamp, Command::SetStorageLimits(limits).to_bytes())
-        {
+        if let Ok(index) = raft.propose(
+            timestamp,
+            Command::SetStorageLimits(limits).to_bytes(),
+            Priority::Reserved,
+        ) {
             self.quota.proposed = (raft.term(), index);
             announce_limits(state.storage_limits(), limits);
         }
@@ -180,10 +185,13 @@ impl Space {
     /// Returns each voter with its capacity, or with `None` if it has not reported or has been
     /// disconnected for long.
     fn voter_capacities(&self, raft: &Raft) -> impl Iterator<Item = (Member, Option<Capacity>)> {
-        let voters = raft.configuration().into_iter().flat_map(Configuration::voters);
-        voters.map(|voter| match voter == raft.member() {
-            true => (voter, Some(self.capacity())),
-            false => (voter, self.peers.capacity(voter)),
+        let voters = raft.log().configuration().into_iter().flat_map(Configuration::voters);
+        voters.map(|voter| {
+            if voter == raft.member() {
+                (voter, Some(self.capacity()))
+            } else {
+                (voter, self.peers.capacity(voter))
+            }
         })
     }
 
@@ -201,8 +209,9 @@ impl Space {
         let now = self.looked_at?;
         // A frozen follower keeps its link, but never withdraws its report.
         let is_responsive = |voter| {
-            raft.progress_of(voter)
-                .is_none_or(|progress| now.since(progress.heard_at) < raft.election_max())
+            raft.followers()
+                .progress_of(voter)
+                .is_none_or(|progress| now.since(progress.heard_at) < raft.status().election_max)
         };
         let (id, _) = self.voter_capacities(raft).find(|(voter, capacity)| {
             capacity.is_some_and(|capacity| capacity.is_low_on_memory) && is_responsive(*voter)

@@ -75,8 +75,11 @@ impl ClusterClock {
     pub(crate) fn extend(&mut self, now: Instant, raft: &Raft, leases: LeaseState) {
         let oldest = oldest_unapplied(raft);
         let slack = raft.config().election_min;
-        let commit_time =
-            if allows_grace(raft) && raft.is_sticky(now) { Config::SLOWEST_COMMIT } else { slack };
+        let commit_time = if allows_grace(raft) && raft.status().is_sticky(now) {
+            Config::SLOWEST_COMMIT
+        } else {
+            slack
+        };
         let longest = match leases {
             LeaseState::None if oldest.is_none() => Duration::MAX,
             LeaseState::None | LeaseState::Renewable => slack,
@@ -92,11 +95,12 @@ impl ClusterClock {
         if !allows_grace(raft) {
             self.peak_grace = Default::default();
         }
-        let Some(oldest) =
-            oldest_unapplied(raft).filter(|_| raft.leader().is_some() && allows_grace(raft))
-        else {
-            self.caught_up_at = now;
-            return;
+        let oldest = match oldest_unapplied(raft) {
+            Some(oldest) if raft.leader().is_some() && allows_grace(raft) => oldest,
+            _ => {
+                self.caught_up_at = now;
+                return;
+            }
         };
         let time = self.read(now, raft.log().last_timestamp());
         // Entries that a node replays after a restart are old, but have not waited for a commit.
@@ -153,7 +157,8 @@ fn oldest_unapplied(raft: &Raft) -> Option<ClusterTime> {
 
 /// Returns whether all members understand the command that carries a grace period.
 fn allows_grace(raft: &Raft) -> bool {
-    raft.configuration()
+    raft.log()
+        .configuration()
         .is_some_and(|configuration| configuration.cluster_version >= cluster_version::LEASE_GRACE)
 }
 

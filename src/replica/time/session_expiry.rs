@@ -1,6 +1,6 @@
 //! Decides when the leader proposes to expire sessions.
 
-use kvstore_core::raft::Raft;
+use kvstore_core::raft::{Priority, Raft};
 use kvstore_core::time::Instant;
 use kvstore_protocol::client::Command;
 use kvstore_store::StateMachine;
@@ -34,7 +34,7 @@ impl SessionExpiry {
         let time = clock.read(now, state.cluster_time());
         if raft.is_leader() && time >= state.next_expiry() {
             // If the proposal fails, the timer fires again and retries it.
-            let _ = raft.propose(time, Command::ExpireSessions.to_bytes());
+            let _ = raft.propose(time, Command::ExpireSessions.to_bytes(), Priority::Normal);
         }
     }
 

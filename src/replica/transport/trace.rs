@@ -40,7 +40,8 @@ impl Trace {
     /// Records that the request was proposed, relayed or started as a read at `now`, which ends its
     /// time in the queue.
     pub(crate) fn start(&mut self, now: Instant, progress: Progress) {
-        (self.started_at, self.progress) = (now, progress);
+        self.started_at = now;
+        self.progress = progress;
     }
 }
 

@@ -80,7 +80,9 @@ impl Check {
             (_, Some(salt)) => return Ok(hash_password(password, cost, salt)?),
             (Ok(false), None) => {}
             // The duration of a failure must not reveal whether the user exists.
-            (Err(_), None) => _ = black_box(hash_password(b"", cost, 0)),
+            (Err(_), None) => {
+                let _ = black_box(hash_password(b"", cost, 0));
+            }
         }
         Err(AuthError::WrongPassword.into())
     }
@@ -218,4 +220,15 @@ fn caller_of(pending: &PendingRequest) -> Caller {
 /// lookup reveals nothing.
 fn fingerprint(hash: &Secret, password: &Secret) -> u128 {
     digest_of(&to_bytes(&(hash.clone(), password.clone())))
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl Passwords {
+    /// Asserts the invariants that are cheap to check.
+    pub(crate) fn check_invariants(&self) {
+        let count: usize = self.waiting.values().map(VecDeque::len).sum();
+        assert_eq!(self.count, count, "the waiting logins are miscounted");
+        let hosts = self.ready.len() + usize::from(self.running.is_some()) + self.paused.len();
+        assert_eq!(self.waiting.len(), hosts, "each host must be ready, running or paused");
+    }
 }

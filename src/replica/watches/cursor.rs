@@ -87,10 +87,6 @@ pub(super) struct Read {
 }
 
 impl Cursor {
-    pub(super) fn add_credit(&mut self, bytes: u32) {
-        self.credit = self.credit.saturating_add(bytes.into());
-    }
-
     /// Advances towards `end` by at most one frame. `history` must include the watch's next
     /// revision, and `end` must be the start of a revision.
     pub(super) fn read(&mut self, history: &History, end: Position, size: FrameSize) -> Read {
@@ -106,7 +102,7 @@ impl Cursor {
             let is_watched = self.keys.contains(change.key());
             needs_credit = is_watched && self.credit <= 0 && position.revision != self.last_sent;
             let sizes =
-                || change.previous().into_iter().chain(change.pair()).map(|pair| pair.len());
+                || change.previous().into_iter().chain(change.pair()).map(|pair| pair.data_bytes());
             let is_too_large = is_watched
                 && size == FrameSize::Small
                 && bytes + sizes().sum::<usize>() > SMALL_FRAME_BYTES;

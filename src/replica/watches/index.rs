@@ -35,11 +35,15 @@ struct Node {
 
 impl RangeIndex {
     pub(super) fn insert(&mut self, interval: &Span, id: WatchId) {
-        edit(&mut self.root, interval, |ids| _ = ids.insert(id));
+        edit(&mut self.root, interval, |ids| {
+            ids.insert(id);
+        });
     }
 
     pub(super) fn remove(&mut self, interval: &Span, id: &WatchId) {
-        edit(&mut self.root, interval, |ids| _ = ids.remove(id));
+        edit(&mut self.root, interval, |ids| {
+            ids.remove(id);
+        });
     }
 
     /// Removes one interval that contains `key` and returns its ids, or `None` if no interval
@@ -67,7 +71,8 @@ fn edit(tree: &mut Tree, interval: &Span, change: impl FnOnce(&mut BTreeSet<Watc
         let mut ids = BTreeSet::new();
         change(&mut ids);
         if !ids.is_empty() {
-            let (interval, furthest) = (interval.clone(), interval.end.clone());
+            let furthest = interval.end.clone();
+            let interval = interval.clone();
             *tree =
                 Some(Box::new(Node { interval, ids, children: [None, None], height: 1, furthest }));
         }
@@ -82,7 +87,10 @@ fn edit(tree: &mut Tree, interval: &Span, change: impl FnOnce(&mut BTreeSet<Watc
                 return false;
             }
             match take_first(&mut node.children[RIGHT]) {
-                Some(next) => (node.interval, node.ids) = (next.interval, next.ids),
+                Some(next) => {
+                    node.interval = next.interval;
+                    node.ids = next.ids;
+                }
                 None => *tree = node.children[LEFT].take(),
             }
             true

@@ -57,6 +57,7 @@ impl LeaderCheck {
             self.stage = Stage::Requested;
             raft.read_index(BATCH);
         }
-        now.since(*self.trying_since.get_or_insert(now)) >= raft.election_max() * ELECTION_TIMEOUTS
+        now.since(*self.trying_since.get_or_insert(now))
+            >= raft.status().election_max * ELECTION_TIMEOUTS
     }
 }

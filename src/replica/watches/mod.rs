@@ -187,11 +187,10 @@ impl Watches {
             || !self.key_bytes.allows(account, keys.bytes(), self.max_key_bytes())
         {
             // A watch that has been created must survive a failover, so its client keeps trying.
-            return Err(match resumed {
-                true => busy("this node has too many watches"),
-                false => RequestError::Store(StoreError::TooManyWatches {
-                    limit: self.max_watches as u64,
-                }),
+            return Err(if resumed {
+                busy("this node has too many watches")
+            } else {
+                RequestError::Store(StoreError::TooManyWatches { limit: self.max_watches as u64 })
             });
         }
         self.count.add(account, 1);
@@ -309,8 +308,8 @@ impl Watches {
         if self.deadline(history).is_none_or(|deadline| now < deadline) {
             return;
         }
-        (self.next_tick, self.next_early_tick) =
-            (now + NOTICE_INTERVAL, now + EARLY_NOTICE_INTERVAL);
+        self.next_tick = now + NOTICE_INTERVAL;
+        self.next_early_tick = now + EARLY_NOTICE_INTERVAL;
         self.horizon = history.horizon();
         if !self.is_empty() && self.leader_check.has_failed(now, raft) {
             self.end_all(&RequestError::NoLeader);
@@ -348,12 +347,9 @@ impl Watches {
             return;
         }
         let forbidden = Vec::from_iter(self.cursors().filter_map(|(id, cursor)| {
-            Some((
-                id,
-                state
-                    .require(&cursor.author, |user| user.may_read(&cursor.keys.to_range()))
-                    .err()?,
-            ))
+            let verdict =
+                state.require(&cursor.author, |user| user.may_read(&cursor.keys.to_range()));
+            Some((id, verdict.err()?))
         }));
         let mut out = Output::new(transport, header);
         for ((client, id), error) in forbidden {
@@ -454,7 +450,9 @@ impl Watches {
         match (subscriber.next_runnable(), ending) {
             (None, _) => {}
             (Some((id, size)), None) => self.serve_watch(client, id, size, history, out),
-            (Some((id, _)), Some(Ending::Closed)) => _ = self.cancel(client, id),
+            (Some((id, _)), Some(Ending::Closed)) => {
+                self.cancel(client, id);
+            }
             (Some((id, _)), Some(Ending::Failed(error))) => self.fail(client, id, error, out),
         }
         let subscriber = subscriber_of(&mut self.subscribers, client);
@@ -537,4 +535,12 @@ fn subscriber_of(
 
 fn compacted(history: &History) -> RequestError {
     RequestError::Store(StoreError::Compacted { oldest: history.watchable() })
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl Watches {
+    /// Counts the watches of all connections.
+    pub(super) fn count_open(&self) -> usize {
+        self.subscribers.values().map(Subscriber::len).sum()
+    }
 }

@@ -109,7 +109,7 @@ impl Subscriber {
 
     pub(super) fn add_credit(&mut self, id: u64, bytes: u32) {
         let Some(cursor) = self.cursors.get_mut(&id) else { return };
-        cursor.add_credit(bytes);
+        cursor.credit = cursor.credit.saturating_add(bytes.into());
         if self.behind.contains(&(cursor.next, id)) && !self.fresh.contains(id) {
             self.runnable.insert(id);
         }
@@ -203,7 +203,8 @@ impl Subscriber {
                 if complete < matched.complete() { self.late_notices + 1 } else { 0 };
             if self.late_notices == NOTICES_PER_SWEEP || complete.max(self.swept_at) < horizon {
                 self.swept_at = matched.complete();
-                (self.late_notices, self.sweep_from) = (0, self.sweep_from.or(Some(0)));
+                self.late_notices = 0;
+                self.sweep_from.get_or_insert(0);
             }
         }
         let Some(from) = self.sweep_from else { return };
@@ -215,5 +216,13 @@ impl Subscriber {
             }
         }
         self.sweep_from = cursors.next().map(|(id, _)| *id);
+    }
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl Subscriber {
+    /// Returns the number of watches.
+    pub(super) fn len(&self) -> usize {
+        self.cursors.len()
     }
 }

@@ -159,7 +159,7 @@ fn open_with(
         contact_of: None,
         snapshots,
     };
-    Replica::new(options, storage, recovered, || now).unwrap()
+    Replica::new(options, storage, recovered, None, || now).unwrap()
 }
 
 fn member(id: u64) -> Member {
@@ -290,6 +290,7 @@ impl World {
         let replica = self.nodes[node].as_mut().unwrap();
         replica.tick(now);
         replica.process_ready(now, || now, &mut self.network).unwrap();
+        replica.check_invariants();
     }
 
     /// Returns the queued messages from `node`.
@@ -312,9 +313,9 @@ impl World {
     /// Advances the time by `millis` in one step.
     fn step(&mut self, millis: u64) {
         self.now += Duration::from_millis(millis);
-        self.free
-            .iter()
-            .for_each(|disk| disk.sync_left_ms.update(|left| left.saturating_sub(millis)));
+        for disk in &self.free {
+            disk.sync_left_ms.update(|left| left.saturating_sub(millis));
+        }
         self.settle();
     }
 
@@ -462,7 +463,9 @@ fn only_the_newest_attempt_of_a_write_gets_a_large_result() {
     let txn =
         Txn::default().then(Range::new(KeyRange::key("large"))).then(Put::new("key", "value"));
     let write = Write { operation: Operation::Txn(txn), ..write };
-    (2..5).for_each(|id| world.ask(0, id, RequestBody::Write(write.clone())));
+    for id in 2..5 {
+        world.ask(0, id, RequestBody::Write(write.clone()));
+    }
     world.settle();
     assert!((2..4).all(|id| world.is_rejected(id, &RequestError::LeadershipLost)));
     assert!(matches!(
@@ -477,8 +480,12 @@ fn acknowledged_write_survives_killing_all_nodes() {
     world.ask(0, 1, put(1, "key", "value"));
     world.settle();
     assert_eq!(world.response(1).unwrap().1.body, written(false));
-    (0..3).for_each(|node| world.kill(node));
-    (0..3).for_each(|node| world.restart(node));
+    for node in 0..3 {
+        world.kill(node);
+    }
+    for node in 0..3 {
+        world.restart(node);
+    }
     world.pass(600);
     world.ask(2, 2, get("key"));
     world.settle();
@@ -610,7 +617,9 @@ fn disks_that_stall_together_cause_no_election() {
     }
     // Every node checks its timers before it hears from another.
     world.now = end;
-    (0..3).for_each(|node| world.turn(node));
+    for node in 0..3 {
+        world.turn(node);
+    }
     world.pass(500);
     assert_eq!((world.leader(), world.node(0).raft().term()), (Some(0), term));
     assert_eq!(world.response(1).unwrap().1.body, written(false));
