@@ -15,10 +15,10 @@ use crate::Failure;
 /// The interval between two polls of the member list. Nodes do not notify the client when a
 /// membership change completes, because the change can outlive both the leader and the client's
 /// connection.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for one poll of the member list. When it expires, the error is printed so that the
 /// user sees why the wait continues.
-const LONGEST_LOOK: Duration = Duration::from_secs(5);
+const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Polls the member list until `change`, which was committed at log index `committed`, is complete.
 /// A failed poll is not fatal, because the next one may succeed.
@@ -32,8 +32,8 @@ pub(crate) fn wait_for(
     let began = Instant::now();
     let mut reported = String::new();
     loop {
-        let left = deadline.map_or(LONGEST_LOOK, |at| at.saturating_duration_since(Instant::now()));
-        client.set_timeout(left.min(LONGEST_LOOK));
+        let left = deadline.map_or(POLL_TIMEOUT, |at| at.saturating_duration_since(Instant::now()));
+        client.set_timeout(left.min(POLL_TIMEOUT));
         let now = match client.members() {
             Ok(reply) => match watched.look(&reply) {
                 GoalStatus::Reached => return Ok(()),
@@ -42,7 +42,7 @@ pub(crate) fn wait_for(
             },
             Err(error) => with_hint(&error),
         };
-        if deadline.is_some_and(|deadline| Instant::now() + LOOK >= deadline) {
+        if deadline.is_some_and(|deadline| Instant::now() + POLL_INTERVAL >= deadline) {
             return Err(Failure::GoalNotReached(now));
         }
         if reported != now && began.elapsed() >= ProgressReporter::TIMEOUT {
@@ -50,7 +50,7 @@ pub(crate) fn wait_for(
             reported = now;
         }
         // There is no notification when the change completes, so poll.
-        thread::sleep(LOOK);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -88,7 +88,7 @@ impl TrackedChange<'_> {
             return GoalStatus::InProgress;
         }
         self.seen = reply.index;
-        let (comes, leaving, goal) = match self.change {
+        let (arriving, leaving, goal) = match self.change {
             MemberChange::Add { id, .. }
             | MemberChange::Promote { id }
             | MemberChange::Move { id, .. }
@@ -100,18 +100,16 @@ impl TrackedChange<'_> {
             }
             MemberChange::Remove { ids, .. } => (None, &ids[..], Goal::Leave),
         };
-        let departures =
-            reply.value.members.iter().filter(|member| leaving.contains(&member.record.id)).map(
-                |member| {
-                    if member.record.goal == Some(goal) {
-                        GoalStatus::InProgress
-                    } else {
-                        GoalStatus::GivenUp
-                    }
-                },
-            );
-        let arrival = comes.map(|id| self.arrival(reply, id));
-        departures.chain(arrival).max().unwrap_or(GoalStatus::Reached)
+        let mut status = arriving.map_or(GoalStatus::Reached, |id| self.arrival(reply, id));
+        for member in &reply.value.members {
+            if leaving.contains(&member.record.id) {
+                if member.record.goal != Some(goal) {
+                    return GoalStatus::GivenUp;
+                }
+                status = status.max(GoalStatus::InProgress);
+            }
+        }
+        status
     }
 
     /// Returns the progress of member `id`, which the change adds, promotes, moves or replaces.

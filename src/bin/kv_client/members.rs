@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use kvstore::client::unstable::{Admin, NodeView};
+use kvstore::client::unstable::Admin;
 use kvstore::client::{Bytes, Client, Error, Reply};
 use kvstore::status_json;
 use kvstore_cli::write_table;
@@ -26,12 +26,11 @@ impl MemberCommand {
             id => Ok(id),
         };
         let reachable = |text: &str| {
-            let wrong = || {
+            address::parse_reachable(text).ok_or_else(|| {
                 Failure::Usage(format!(
                     "{text:?} is not a HOST:PORT at which a node can be reached"
                 ))
-            };
-            address::parse_reachable(text).ok_or_else(wrong)
+            })
         };
         let (change, Wait { wait }) = match *self {
             Self::List => return Ok(None),
@@ -78,37 +77,41 @@ pub(crate) fn explained(client: &mut Client, failure: Failure, limit: Duration) 
         _ => return failure,
     }
     let nodes = client.cluster_status().unwrap_or_default();
-    let is_well =
-        |node: &&NodeView| node.status.as_ref().is_ok_and(|status| status.cluster.is_ok());
     // Count only members towards the majority, because the endpoints may include nodes that are not
     // members.
-    let known = nodes
-        .iter()
-        .filter(is_well)
-        .flat_map(|node| &node.status)
-        .flat_map(|status| &status.members);
+    let statuses = nodes.iter().flat_map(|node| &node.status);
+    let known = statuses.filter(|status| status.cluster.is_ok()).flat_map(|status| &status.members);
     let members: BTreeSet<NodeId> = known.map(|member| member.id).collect();
-    let members = nodes.iter().filter(|node| node.id.is_some_and(|id| members.contains(&id)));
-    let (answering, missing): (Vec<&NodeView>, Vec<&NodeView>) = members.partition(is_well);
-    if answering.len() > missing.len() {
+    let mut responding = Vec::new();
+    let mut empty = Vec::new();
+    let mut unresponsive = Vec::new();
+    for node in nodes {
+        if let Some(id) = node.id
+            && members.contains(&id)
+        {
+            let group = match node.status {
+                Ok(status) if status.cluster.is_ok() => &mut responding,
+                Ok(_) => &mut empty,
+                Err(_) => &mut unresponsive,
+            };
+            group.push(id.to_string());
+        }
+    }
+    if responding.is_empty() || responding.len() > empty.len() + unresponsive.len() {
         return failure;
     }
-    let list = |nodes: &[&NodeView]| {
-        let ids: Vec<String> =
-            nodes.iter().filter_map(|node| node.id).map(|id| id.to_string()).collect();
-        let more = if ids.len() == 1 { "node " } else { "nodes " };
-        (!ids.is_empty()).then(|| more.to_owned() + &ids.join(" and "))
+    let list = |ids: &[String]| match ids {
+        [id] => format!("node {id}"),
+        _ => format!("nodes {}", ids.join(" and ")),
     };
-    let (empty, unresponsive): (Vec<&NodeView>, Vec<&NodeView>) =
-        missing.into_iter().partition(|node| node.status.is_ok());
-    let unresponsive =
-        list(&unresponsive).map(|unresponsive| format!("{unresponsive} cannot be reached"));
-    let empty = list(&empty).map(|empty| format!("{empty} started with an empty data directory"));
-    let missing: Vec<String> = unresponsive.into_iter().chain(empty).collect();
-    match list(&answering).filter(|_| !missing.is_empty()) {
-        Some(answering) => Failure::NoMajority { answering, missing: missing.join(", and ") },
-        None => failure,
+    let mut missing = Vec::new();
+    if !unresponsive.is_empty() {
+        missing.push(list(&unresponsive) + " cannot be reached");
     }
+    if !empty.is_empty() {
+        missing.push(list(&empty) + " started with an empty data directory");
+    }
+    Failure::NoMajority { answering: list(&responding), missing: missing.join(", and ") }
 }
 
 /// Prints the members as a table, followed by the leader's summary and the upgrade status.

@@ -41,15 +41,16 @@ impl Newcomer {
             Err(error) => return Err(error.into()),
         };
         let runs_kv_etcd = configuration.records().iter().any(|record| !record.metadata.is_empty());
+        let is_new_to_kv_etcd = runs_kv_etcd && configuration.record(id).is_none();
         // An id that is copied from one program to the other could otherwise name another member.
-        if runs_kv_etcd && id > NodeId(9) && id.is_decimal() && configuration.record(id).is_none() {
+        if is_new_to_kv_etcd && id > NodeId(9) && id.is_decimal() {
             return Err(Failure::Usage(format!(
                 "etcdctl would show the id {id} as {:x}: choose one digit, or 11 to 16 hexadecimal \
                  digits",
                 id.0
             )));
         }
-        if runs_kv_etcd && needs_address && configuration.record(id).is_none() {
+        if is_new_to_kv_etcd && needs_address {
             let then = match change {
                 MemberChange::Replace { .. } => " --read-only, and then repeat this command",
                 _ => "",

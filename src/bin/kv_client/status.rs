@@ -7,7 +7,7 @@ use kvstore::client::Client;
 use kvstore::client::unstable::{Admin, NodeView};
 use kvstore::status_json;
 use kvstore_cli::{print_error, write_table};
-use kvstore_core::types::{ClusterId, LogIndex, NodeId, Term, in_words};
+use kvstore_core::types::{ClusterId, LogIndex, NodeId, in_words};
 use kvstore_protocol::client::{NodeStatus, RoleName};
 use kvstore_tls::{NOTICE_SECONDS, day, unix_now};
 use prost::Message;
@@ -32,7 +32,9 @@ const FIELDS: [&str; 9] = [
     "version",
 ];
 
-/// The first field of the metadata that `kv_etcd` stores for a member.
+/// The first field of the metadata that `kv_etcd` stores for a member. The gateway owns the format,
+/// but this program does not depend on it. A test in `crates/etcd/tests/launch/native.rs` checks
+/// that the two agree.
 #[derive(Message)]
 struct Attributes {
     #[prost(string, tag = 1)]
@@ -46,7 +48,6 @@ pub(crate) struct ClusterStatus<'a> {
     /// The leader of the newest term. `None` if no node knows it, if the nodes belong to several
     /// clusters, or if two nodes both act as leader and neither will step down.
     leader: Option<NodeId>,
-    term: Term,
     /// The names of the members that have one.
     names: BTreeMap<NodeId, String>,
 }
@@ -56,10 +57,12 @@ impl<'a> ClusterStatus<'a> {
         let statuses = || nodes.iter().flat_map(|node| &node.status);
         let clusters: BTreeSet<ClusterId> =
             statuses().filter_map(|status| status.cluster.clone().ok()).collect();
-        let term = statuses().map(|status| status.term).max().unwrap_or(Term::ZERO);
-        let leader =
-            newest_leader(statuses()).filter(|_| clusters.len() == 1 && rivals(nodes).is_none());
-        Self { nodes, clusters, leader, term, names: BTreeMap::new() }
+        let leader = if clusters.len() == 1 && rivals(nodes).is_none() {
+            newest_leader(statuses())
+        } else {
+            None
+        };
+        Self { nodes, clusters, leader, names: BTreeMap::new() }
     }
 
     /// Asks for the members' names, which are omitted if the request fails.
@@ -89,60 +92,44 @@ impl<'a> ClusterStatus<'a> {
     /// Prints a summary line, a table of the nodes, and any warnings. Without a leader, the summary
     /// is an error and goes to stderr.
     pub(crate) fn print(&self, out: &mut impl Write) -> io::Result<()> {
-        match self.has_leader() {
-            true => writeln!(out, "{}", self.sentence())?,
-            false => print_error(format_args!("kv_client: {}", self.sentence())),
+        if self.has_leader() {
+            writeln!(out, "{}", self.sentence())?;
+        } else {
+            print_error(format_args!("kv_client: {}", self.sentence()));
         }
         let mut head = HEAD.to_vec();
         if !self.names.is_empty() {
             head.push("NAME");
         }
         write_table(out, &head, self.nodes.iter().map(|node| self.row(node)))?;
-        warning_lines(self.nodes).iter().try_for_each(|line| writeln!(out, "{line}"))?;
+        for line in warning_lines(self.nodes) {
+            writeln!(out, "{line}")?;
+        }
         // The node that has applied the most has the most recent view.
         if let Some(status) =
             self.statuses().max_by_key(|status| (status.applied, status.role == RoleName::Leader))
             && !status.quota.alarm.is_empty()
         {
-            writeln!(out, "WARNING: {}", status.quota.alarm.replace(char::is_control, " "))?;
+            writeln!(out, "{}", warning_line(&status.quota.alarm))?;
         }
-        for NodeStatus { id, disk, security, .. } in self.statuses() {
-            if !disk.fsync {
-                let risk = "a power failure can lose its writes";
-                writeln!(out, "WARNING: node {id} runs with --unsafe-no-fsync: {risk}")?;
-            }
-            if security.insecure {
-                let risk = "any client that can reach it may read and write everything";
-                writeln!(out, "WARNING: node {id} runs with --insecure: {risk}")?;
-            }
-            if !security.last_error.is_empty() {
-                let last_error = security.last_error.replace(char::is_control, " ");
-                writeln!(out, "WARNING: node {id}: {last_error}")?;
-            }
-            if let Some(Ok(expires)) = security.certificate_expires.map(i64::try_from)
-                && expires < unix_now() + NOTICE_SECONDS
-            {
-                let ends = if expires > unix_now() { "expires on" } else { "expired on" };
-                let certificate = match security.expiring_ca.replace(char::is_control, " ").as_str()
-                {
-                    "" => format!("the certificate of node {id}"),
-                    ca => format!("{ca} in the chain of node {id}"),
-                };
-                writeln!(
-                    out,
-                    "WARNING: {certificate} {ends} {}: replace it with a renewed one",
-                    day(expires)
-                )?;
-            }
+        for risk in self.statuses().flat_map(risks) {
+            writeln!(out, "{}", warning_line(&risk))?;
         }
         Ok(())
     }
 
     pub(crate) fn json(&self) -> Value {
-        let nodes: Vec<Value> = self.nodes.iter().map(|node| self.node_json(node)).collect();
+        let nodes: Value = self.nodes.iter().map(|node| self.node_json(node)).collect();
         let leader = self.leader.map(status_json::id);
+        let term = self.statuses().map(|status| status.term.0).max().unwrap_or(0);
         let message = self.sentence();
-        let object = json!({ "ok": true, "leader": leader, "term": self.term.0, "message": message, "nodes": nodes });
+        let object = json!({
+            "ok": true,
+            "leader": leader,
+            "term": term,
+            "message": message,
+            "nodes": nodes,
+        });
         if self.has_leader() { object } else { no_fields(object, "no_leader", &message) }
     }
 
@@ -150,7 +137,8 @@ impl<'a> ClusterStatus<'a> {
     fn sentence(&self) -> String {
         let remarks = self.nodes.iter().filter_map(|node| self.remark(node));
         let sentence = [self.headline()].into_iter().chain(remarks).collect::<Vec<_>>().join("; ");
-        sentence.replace(char::is_control, " ") // Nodes supply part of the text, so remove terminal escapes.
+        // Nodes supply part of the text, so remove terminal escapes.
+        sentence.replace(char::is_control, " ")
     }
 
     fn headline(&self) -> String {
@@ -209,32 +197,29 @@ impl<'a> ClusterStatus<'a> {
                 first.address
             ));
         }
-        match (id, status) {
-            (_, Ok(status)) if status.cluster.is_err() && !self.clusters.is_empty() => {
-                let is_member =
-                    |other: &NodeStatus| other.members.iter().any(|member| member.id == status.id);
-                Some(match self.statuses().any(is_member) {
-                    true => format!(
-                        "node {} has an empty data directory and cannot rejoin until it is \
-                         replaced",
-                        status.id
-                    ),
-                    false => format!("node {} is not a member", status.id),
-                })
+        let status = match (id, status) {
+            (_, Ok(status)) => status,
+            (Some(id), Err(why)) => return Some(format!("node {id} is unreachable ({why})")),
+            (None, Err(why)) => return Some(format!("{address} is unreachable ({why})")),
+        };
+        let problem = if status.cluster.is_err() && !self.clusters.is_empty() {
+            let mut members = self.statuses().flat_map(|other| &other.members);
+            if members.any(|member| member.id == status.id) {
+                "has an empty data directory and cannot rejoin until it is replaced"
+            } else {
+                "is not a member"
             }
-            (_, Ok(status)) if misdirected.is_none() => (self.leader.is_some()
-                && status.leader.is_none())
-            .then(|| format!("node {} has no leader: see its log for the reason", status.id)),
-            (_, Ok(status)) => misdirected.as_ref().map(|(reported, why)| {
-                format!(
-                    "node {} responds at {address}, but cannot be reached at its advertised \
-                     address {reported} ({why}): correct that address",
-                    status.id
-                )
-            }),
-            (Some(id), Err(why)) => Some(format!("node {id} is unreachable ({why})")),
-            (None, Err(why)) => Some(format!("{address} is unreachable ({why})")),
-        }
+        } else if let Some((advertised, why)) = misdirected {
+            &format!(
+                "responds at {address}, but cannot be reached at its advertised address \
+                 {advertised} ({why}): correct that address"
+            )
+        } else if self.has_leader() && status.leader.is_none() {
+            "has no leader: see its log for the reason"
+        } else {
+            return None;
+        };
+        Some(format!("node {} {problem}", status.id))
     }
 
     /// Returns the leader's commit index in the cluster that node `of` belongs to. If the leader
@@ -296,9 +281,42 @@ impl<'a> ClusterStatus<'a> {
 /// Returns one line for each different warning of `nodes`, without terminal escapes.
 pub(crate) fn warning_lines(nodes: &[NodeView]) -> BTreeSet<String> {
     let warnings = nodes.iter().flat_map(|node| &node.warnings);
-    warnings
-        .map(|warning| format!("WARNING: {}", warning.message.replace(char::is_control, " ")))
-        .collect()
+    warnings.map(|warning| warning_line(&warning.message)).collect()
+}
+
+/// Formats a warning. Nodes supply part of the text, so terminal escapes are removed.
+fn warning_line(message: &str) -> String {
+    format!("WARNING: {}", message.replace(char::is_control, " "))
+}
+
+/// Describes a node's unsafe settings, and the problems with its certificates.
+fn risks(NodeStatus { id, disk, security, .. }: &NodeStatus) -> Vec<String> {
+    let mut risks = Vec::new();
+    if !disk.fsync {
+        risks.push(format!(
+            "node {id} runs with --unsafe-no-fsync: a power failure can lose its writes"
+        ));
+    }
+    if security.insecure {
+        risks.push(format!(
+            "node {id} runs with --insecure: any client that can reach it may read and write \
+             everything"
+        ));
+    }
+    if !security.last_error.is_empty() {
+        risks.push(format!("node {id}: {}", security.last_error));
+    }
+    if let Some(Ok(expires)) = security.certificate_expires.map(i64::try_from)
+        && expires < unix_now() + NOTICE_SECONDS
+    {
+        let ends = if expires > unix_now() { "expires on" } else { "expired on" };
+        let certificate = match security.expiring_ca.as_str() {
+            "" => format!("the certificate of node {id}"),
+            ca => format!("{ca} in the chain of node {id}"),
+        };
+        risks.push(format!("{certificate} {ends} {}: replace it with a renewed one", day(expires)));
+    }
+    risks
 }
 
 /// Returns the leader of the newest term, if any of these nodes knows it.
@@ -312,7 +330,8 @@ fn rivals(nodes: &[NodeView]) -> Option<[&str; 2]> {
     let responses =
         nodes.iter().filter_map(|node| Some((node.address.as_str(), node.status.as_ref().ok()?)));
     let mut leaders = responses.filter(|(_, status)| status.role == RoleName::Leader);
-    let ((here, one), (there, other)) = (leaders.next()?, leaders.next()?);
+    let (here, one) = leaders.next()?;
+    let (there, other) = leaders.next()?;
     (one.term == other.term || one.members.len() == 1 || other.members.len() == 1)
         .then_some([here, there])
 }

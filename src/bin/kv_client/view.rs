@@ -39,7 +39,7 @@ struct ViewProxy {
     /// read the event streams.
     origin: String,
     /// The local address that serves each node's event stream.
-    news: Mutex<HashMap<String, SocketAddr>>,
+    streams: Mutex<HashMap<String, SocketAddr>>,
 }
 
 /// Starts the proxy, prints its URL, and serves browsers until a signal kills the process.
@@ -60,8 +60,8 @@ pub(crate) fn open(
     );
     ignore_broken_pipe(reported.and_then(|()| stdout().flush()))?;
     let origin = format!("http://{address}");
-    let proxy = Arc::new(ViewProxy { credential, nodes, origin, news: Mutex::default() });
-    accept_browsers(&listener, move |browser| proxy.serve(browser)).map_err(listen_error)
+    let proxy = Arc::new(ViewProxy { credential, nodes, origin, streams: Mutex::default() });
+    proxy.accept_browsers(&listener, None).map_err(listen_error)
 }
 
 fn listen() -> io::Result<(TcpListener, SocketAddr)> {
@@ -70,63 +70,59 @@ fn listen() -> io::Result<(TcpListener, SocketAddr)> {
     Ok((listener, address))
 }
 
-/// Accepts connections forever, and serves each one on a new thread.
-fn accept_browsers(
-    listener: &TcpListener,
-    serve: impl Fn(&mut TcpStream) -> io::Result<()> + Send + Sync + 'static,
-) -> io::Result<Infallible> {
-    let serve = Arc::new(serve);
-    loop {
-        let (mut browser, _) = listener.accept()?;
-        let serve = Arc::clone(&serve);
-        thread::spawn(move || {
-            browser.set_read_timeout(Some(TIMEOUT))?;
-            browser.set_write_timeout(Some(TIMEOUT))?;
-            serve(&mut browser) // Errors are ignored: a browser may disconnect at any time.
-        });
-    }
-}
-
 impl ViewProxy {
-    fn serve(self: &Arc<Self>, browser: &mut TcpStream) -> io::Result<()> {
-        match read_request(browser)? {
-            Ok((request, Some(node))) => match self.news_of(node) {
-                Ok(news) => {
-                    let target = request.split(' ').nth(1).expect("the request line has a target");
-                    respond(
-                        browser,
-                        &Response::plain(307),
-                        &[("Location", &format!("http://{news}{target}"))],
-                    )
+    /// Accepts connections forever, and serves each one on a new thread. `node` is the node whose
+    /// event stream `listener` serves, or `None` for the listener of the page.
+    fn accept_browsers(
+        self: Arc<Self>,
+        listener: &TcpListener,
+        node: Option<String>,
+    ) -> io::Result<Infallible> {
+        loop {
+            let (mut browser, _) = listener.accept()?;
+            let proxy = Arc::clone(&self);
+            let node = node.clone();
+            // Errors are ignored, because a browser may disconnect at any time.
+            thread::spawn(move || proxy.serve(&mut browser, node));
+        }
+    }
+
+    fn serve(self: &Arc<Self>, browser: &mut TcpStream, node: Option<String>) -> io::Result<()> {
+        browser.set_read_timeout(Some(TIMEOUT))?;
+        browser.set_write_timeout(Some(TIMEOUT))?;
+        let request = match read_request(browser)? {
+            Ok(request) => request,
+            Err(rejection) => return respond(browser, &rejection, &[]),
+        };
+        match (node, request.node) {
+            (Some(node), _) => self.pass_on(&[node], &request.text, browser),
+            (None, None) => self.pass_on(&self.nodes, &request.text, browser),
+            (None, Some(node)) => match self.stream_address(node) {
+                Ok(address) => {
+                    let location = format!("http://{address}{}", request.target);
+                    respond(browser, &Response::plain(307), &[("Location", &location)])
                 }
                 Err(error) => respond(browser, &Response::line(503, &error.to_string()), &[]),
             },
-            Ok((request, None)) => self.pass_on(&self.nodes, &request, browser),
-            Err(rejection) => respond(browser, &rejection, &[]),
         }
     }
 
     /// Returns the local address that serves `node`'s event stream, and starts a listener for it on
     /// first use.
-    fn news_of(self: &Arc<Self>, node: String) -> io::Result<SocketAddr> {
-        let mut news = self.news.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(address) = news.get(&node) {
+    fn stream_address(self: &Arc<Self>, node: String) -> io::Result<SocketAddr> {
+        let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(address) = streams.get(&node) {
             return Ok(*address);
         }
-        if news.len() == MAX_ADDRESSES {
+        if streams.len() == MAX_ADDRESSES {
             return Err(io::Error::other(
                 "too many node addresses were requested: restart `kv_client view`",
             ));
         }
         let (listener, address) = listen()?;
-        news.insert(node.clone(), address);
+        streams.insert(node.clone(), address);
         let proxy = Arc::clone(self);
-        let nodes = [node];
-        let serve = move |browser: &mut TcpStream| match read_request(browser)? {
-            Ok((request, _)) => proxy.pass_on(&nodes, &request, browser),
-            Err(rejection) => respond(browser, &rejection, &[]),
-        };
-        thread::spawn(move || accept_browsers(&listener, serve));
+        thread::spawn(move || proxy.accept_browsers(&listener, Some(node)));
         Ok(address)
     }
 
@@ -169,9 +165,18 @@ fn respond(
     browser.write_all(&bytes)
 }
 
-/// Reads a browser's request. Returns the request to forward and the node it is for, if the page
-/// named one, or else the response that rejects the request.
-fn read_request(browser: &mut impl Read) -> io::Result<Result<(String, Option<String>), Response>> {
+/// A request that the proxy has built from a browser's.
+struct Request {
+    /// The path and the query.
+    target: String,
+    /// The whole request, as it is sent to a node.
+    text: String,
+    /// The node that the page has named, if any.
+    node: Option<String>,
+}
+
+/// Reads a browser's request. Returns the request to forward, or the response that rejects it.
+fn read_request(browser: &mut impl Read) -> io::Result<Result<Request, Response>> {
     let mut input = BytesMut::new();
     let mut buffer = [0; kvstore_http::MAX_HEAD_BYTES];
     loop {
@@ -185,7 +190,7 @@ fn read_request(browser: &mut impl Read) -> io::Result<Result<(String, Option<St
     }
 }
 
-fn request(head: &Head) -> Result<(String, Option<String>), Response> {
+fn request(head: &Head) -> Result<Request, Response> {
     head.check_host(&[])?;
     // The event streams allow only the printed origin, so under another name the nodes would look
     // unresponsive.
@@ -200,17 +205,17 @@ fn request(head: &Head) -> Result<(String, Option<String>), Response> {
     }
     // Without this check, any website could use the proxy to probe the addresses that this machine
     // can reach.
-    let field = |name| head.query.split('&').find(|field| field.starts_with(name));
-    let node = field("of=").map(|field| field["of=".len()..].to_owned());
+    let field = |name| head.query.split('&').find_map(|field| field.strip_prefix(name));
+    let node = field("of=").map(str::to_owned);
     if node.is_some() && head.header("sec-fetch-site").is_some_and(|site| site != "same-origin") {
         return Err(Response::line(403, "only the page that this proxy serves may choose a node"));
     }
     // If the certificate names no user, the browser logs in itself.
     let target = field("ticket=")
-        .map_or_else(|| head.path.clone(), |ticket| format!("{}?{ticket}", head.path));
+        .map_or_else(|| head.path.clone(), |ticket| format!("{}?ticket={ticket}", head.path));
     let headers = ["last-event-id", "authorization"].into_iter();
     let headers: Vec<_> = headers.filter_map(|name| Some((name, head.header(name)?))).collect();
-    Ok((kvstore_http::get("localhost", &target, &headers), node))
+    Ok(Request { text: kvstore_http::get("localhost", &target, &headers), target, node })
 }
 
 /// The status line of a node's HTTP response, and the stream with the rest.
@@ -242,7 +247,10 @@ mod tests {
             let head = format!(
                 "{line} HTTP/1.1\r\nHost: {host}\r\nLast-Event-ID: 7-1\r\nCookie: x\r\n\r\n"
             );
-            read_request(&mut head.as_bytes()).unwrap().ok()
+            read_request(&mut head.as_bytes())
+                .unwrap()
+                .ok()
+                .map(|request| (request.text, request.node))
         };
         let here = "127.0.0.1:4000";
         let (text, node) = asked("GET /events?of=[::1]:9001&ticket=a.b", here).unwrap();

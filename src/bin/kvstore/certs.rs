@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use kvstore_cli::{Part, part_of_list, print_error};
+use kvstore_cli::{Part, part_of_list};
 use kvstore_process::stdout;
 use kvstore_protocol::address;
 use kvstore_protocol::client::users::is_valid_name;
@@ -20,7 +20,7 @@ use rcgen::{
 };
 use tempfile::NamedTempFile;
 
-use crate::after_printing;
+use crate::{after_printing, fail};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The default lifetime of a server's certificate. Expired ones are a common cause of outages.
@@ -50,7 +50,8 @@ pub(crate) struct CertsFlags {
     hosts: Vec<Part<String>>,
     /// The number of days for which the certificate is valid, 1 to 3650 [default: 3650 with hosts,
     /// otherwise 365]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(SERVER_DAYS)))]
+    #[arg(long, value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=i64::from(SERVER_DAYS)))]
     days: Option<u16>,
 }
 
@@ -85,15 +86,10 @@ pub(crate) fn run(flags: &CertsFlags) -> ExitCode {
     let mut written = Vec::new();
     let status = match flags.create(&mut written) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            print_error(format_args!("kvstore: {error:#}"));
-            ExitCode::FAILURE
-        }
+        Err(error) => fail(format_args!("{error:#}")),
     };
-    after_printing(
-        written.iter().try_for_each(|path| writeln!(stdout(), "wrote {}", path.display())),
-        status,
-    )
+    let lines: String = written.iter().map(|path| format!("wrote {}\n", path.display())).collect();
+    after_printing(write!(stdout(), "{lines}"), status)
 }
 
 impl CertsFlags {

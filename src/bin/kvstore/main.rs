@@ -11,6 +11,7 @@ mod inspect;
 mod probe;
 mod restore;
 
+use std::fmt::Display;
 use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
@@ -117,11 +118,14 @@ fn main() -> ExitCode {
 fn after_printing(printed: io::Result<()>, status: ExitCode) -> ExitCode {
     match ignore_broken_pipe(printed.and_then(|()| stdout().flush())) {
         Ok(()) => status,
-        Err(error) => {
-            print_error(format_args!("kvstore: cannot write to standard output: {error}"));
-            ExitCode::FAILURE
-        }
+        Err(error) => fail(format_args!("cannot write to standard output: {error}")),
     }
+}
+
+/// Prints why a subcommand failed, and returns its exit status.
+fn fail(reason: impl Display) -> ExitCode {
+    print_error(format_args!("kvstore: {reason}"));
+    ExitCode::FAILURE
 }
 
 fn wrong_usage(line: &str) -> ExitCode {
@@ -134,7 +138,9 @@ fn run_node(flags: Flags, ends_with: Option<i32>, invocation: &Invocation) -> Ex
         Ok(config) => config,
         Err(error) => return wrong_usage(&invocation.explain(&error.to_string())),
     };
-    if let Some(error) = config.outdated.as_ref().filter(|_| !has_cluster(&config.data_dir)) {
+    if let Some(error) = &config.outdated
+        && !has_cluster(&config.data_dir)
+    {
         return wrong_usage(&invocation.explain(error));
     }
     // Prepare the process before spawning the log thread, because growing the file descriptor table
@@ -168,13 +174,13 @@ fn has_cluster(directory: &Path) -> bool {
 
 /// Binds the node's ports, and retries for as long as the error may be temporary.
 fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
-    let mut said: Option<Instant> = None;
+    let mut warned_at: Option<Instant> = None;
     loop {
         match server::take_ports(config) {
             Err(error) if error.may_pass() => {
-                if said.is_none_or(|said| said.elapsed() >= WAITING_LINE_PERIOD) {
+                if warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WAITING_LINE_PERIOD) {
                     log::warn!("waiting: {}", with_advice(&error));
-                    said = Some(Instant::now());
+                    warned_at = Some(Instant::now());
                 }
                 thread::sleep(WAITING_PAUSE);
             }
@@ -183,9 +189,8 @@ fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
     }
 }
 
-fn serve(config: &ServerConfig) -> anyhow::Result<()> {
-    allocator::prefer_low_addresses();
-    allocator::start_purging(Some(config.memory_bytes)).context("cannot start a thread")?;
+/// Logs the settings that are unsafe or ignored.
+fn log_warnings(config: &ServerConfig) {
     if !config.fsync {
         log::warn!("--unsafe-no-fsync: a crash of the machine may lose acknowledged writes");
     }
@@ -207,6 +212,12 @@ fn serve(config: &ServerConfig) -> anyhow::Result<()> {
              plain text"
         );
     }
+}
+
+fn serve(config: &ServerConfig) -> anyhow::Result<()> {
+    allocator::prefer_low_addresses();
+    allocator::start_purging(Some(config.memory_bytes)).context("cannot start a thread")?;
+    log_warnings(config);
     anyhow::ensure!(
         !config.data_dir.join("member").is_dir(),
         "{} is a data directory of kv_etcd or etcd, on which this node would start empty. Start \

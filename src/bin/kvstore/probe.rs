@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use kvstore_cli::{DialFlags, Scheme, print_error};
+use kvstore_cli::{DialFlags, Scheme};
 use kvstore_net as net;
 use kvstore_process::stdout;
 use kvstore_tls::{BlockingTls, Credential};
 
-use crate::after_printing;
+use crate::{after_printing, fail};
 
 /// The most bytes that are read. The response to a health check has a few hundred.
 const MAX_RESPONSE_BYTES: u64 = 4096;
@@ -57,13 +57,7 @@ fn parse_page(text: &str) -> Result<Page, &'static str> {
 pub(crate) fn run(flags: &ProbeFlags) -> ExitCode {
     match check(flags) {
         Ok(()) => after_printing(writeln!(stdout(), "ok"), ExitCode::SUCCESS),
-        Err(error) => {
-            print_error(format_args!(
-                "kvstore: {}/{}: {error:#}",
-                flags.page.address, flags.page.path
-            ));
-            ExitCode::FAILURE
-        }
+        Err(error) => fail(format_args!("{}/{}: {error:#}", flags.page.address, flags.page.path)),
     }
 }
 

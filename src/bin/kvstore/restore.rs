@@ -10,7 +10,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context, ensure};
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Args, Command, CommandFactory};
+use clap::{ArgMatches, Args, Command, CommandFactory};
 use kvstore::replica::whole_state;
 use kvstore::server::config::{Flags, ServerConfig};
 use kvstore::server::{revision_at, write_restored};
@@ -25,7 +25,7 @@ use kvstore_storage::{
 use kvstore_store::{SessionLimits, StateMachine};
 
 use crate::inspect::{BackupFile, STDIN_PATH, rejection, watch_reading};
-use crate::{Cli, wrong_usage};
+use crate::{Cli, fail, wrong_usage};
 
 /// The arguments of `kvstore restore`: the source, and the options of the new node.
 #[derive(Debug, Args)]
@@ -83,12 +83,13 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
         Ok(config) => config,
         Err(error) => return wrong_usage(&error.to_string()),
     };
-    let found = match file != Path::new(STDIN_PATH) && file.is_dir() {
-        true => read_directory(&file, up_to_damage),
-        false => BackupFile::read(&file, skip_hash_check).map(|backup| {
+    let found = if file != Path::new(STDIN_PATH) && file.is_dir() {
+        read_directory(&file, up_to_damage)
+    } else {
+        BackupFile::read(&file, skip_hash_check).map(|backup| {
             let notes = backup.notes();
             (backup.cluster, backup.term, backup.state, notes)
-        }),
+        })
     };
     let typed = Cli::command().get_matches();
     let typed = typed.subcommand_matches("restore").expect("the subcommand is `restore`");
@@ -119,15 +120,8 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
             }
             ExitCode::SUCCESS
         }
-        Err(error) => {
-            let why = if error.is::<SourceError>() {
-                error.to_string()
-            } else {
-                rejection(&file, &error)
-            };
-            print_error(format_args!("kvstore: {why}"));
-            ExitCode::FAILURE
-        }
+        Err(error) if error.is::<SourceError>() => fail(error),
+        Err(error) => fail(rejection(&file, &error)),
     }
 }
 
@@ -183,14 +177,13 @@ fn read_directory(
 }
 
 fn describe_loss(Loss { damage: Damage { path, offset }, last_kept, last_known }: &Loss) -> String {
-    let lost = match last_known > last_kept {
-        true => format!(
+    let lost = if last_known > last_kept {
+        format!(
             "all writes after log index {last_kept} are lost (the log reached at least index \
              {last_known})"
-        ),
-        false => {
-            format!("any writes after log index {last_kept} are lost (their number is unknown)")
-        }
+        )
+    } else {
+        format!("any writes after log index {last_kept} are lost (their number is unknown)")
     };
     format!("{path} is damaged at offset {offset}, so {lost}")
 }
@@ -213,8 +206,9 @@ fn make(
     let disk = FileDisk::open(&config.data_dir)?;
     let restored =
         write_restored(disk, config.storage_options(), member, configuration, term, state);
-    let is_anothers = matches!(restored, Err(RestoreError::Place(BackupError::NotEmpty { .. })));
-    if restored.is_err() && is_new && !is_anothers {
+    let was_filled_concurrently =
+        matches!(restored, Err(RestoreError::Place(BackupError::NotEmpty { .. })));
+    if restored.is_err() && is_new && !was_filled_concurrently {
         _ = fs::remove_dir_all(&config.data_dir);
     }
     Ok(restored.map(drop)?)
@@ -224,16 +218,13 @@ fn make(
 /// ignore the subdirectory, but it suggests that the user mistyped the path.
 fn reject_directories_in(place: &Path) -> Result<(), BackupError> {
     // If the directory cannot be read, opening it reports the error later.
-    let mut found = fs::read_dir(place).into_iter().flatten().flatten();
-    let is_foreign =
-        |entry: &fs::DirEntry| entry.path().is_dir() && entry.file_name() != "lost+found";
-    match found.find(is_foreign) {
-        Some(entry) => Err(BackupError::NotEmpty {
-            path: place.display().to_string(),
-            holds: entry.file_name().display().to_string(),
-        }),
-        None => Ok(()),
+    for entry in fs::read_dir(place).into_iter().flatten().flatten() {
+        let name = entry.file_name().display().to_string();
+        if entry.path().is_dir() && name != "lost+found" {
+            return Err(BackupError::NotEmpty { path: place.display().to_string(), holds: name });
+        }
     }
+    Ok(())
 }
 
 fn summary(state: &StateMachine, notes: &str, config: &ServerConfig, start: &str) -> String {
@@ -255,23 +246,24 @@ fn summary(state: &StateMachine, notes: &str, config: &ServerConfig, start: &str
 /// Returns the shell command that starts the restored node, with the options that `restore` was
 /// given. The command always includes `--join`, because the cluster now exists and must not be
 /// bootstrapped again.
-fn start_command(reported: &ArgMatches, data_dir: &Path) -> String {
+fn start_command(typed: &ArgMatches, data_dir: &Path) -> String {
     let flags = Flags::augment_args(Command::new("kvstore"));
-    let is_wanted = |option: &&Arg| {
+    let mut command = "kvstore".to_owned();
+    for option in flags.get_arguments() {
         let id = option.get_id().as_str();
-        id == "join"
-            || id != "data_dir" && reported.value_source(id) == Some(ValueSource::CommandLine)
-    };
-    let words = flags.get_arguments().filter(is_wanted).map(|option| {
-        let name = format!(" --{}", option.get_long().unwrap_or_default());
-        let values = reported.get_raw(option.get_id().as_str()).into_iter().flatten();
-        let values =
-            values.filter(|_| option.get_action().takes_values()).map(|value| value.as_bytes());
-        let separator = if option.is_require_equals_set() { '=' } else { ' ' };
-        name + &values.map(|value| format!("{separator}{}", shell_word(value))).collect::<String>()
-    });
-    let data_dir = shell_word(data_dir.as_os_str().as_bytes());
-    format!("kvstore{} --data-dir {data_dir}", words.collect::<String>())
+        let was_typed = typed.value_source(id) == Some(ValueSource::CommandLine);
+        if id == "data_dir" || (id != "join" && !was_typed) {
+            continue;
+        }
+        command += &format!(" --{}", option.get_long().unwrap_or_default());
+        if option.get_action().takes_values() {
+            for value in typed.get_raw(id).unwrap_or_default() {
+                command.push(if option.is_require_equals_set() { '=' } else { ' ' });
+                command += &shell_word(value.as_bytes());
+            }
+        }
+    }
+    format!("{command} --data-dir {}", shell_word(data_dir.as_os_str().as_bytes()))
 }
 
 #[cfg(test)]

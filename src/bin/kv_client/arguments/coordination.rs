@@ -127,29 +127,28 @@ pub(crate) struct ElectArguments {
 
 /// Parses a duration such as `500ms`, `10s`, `5m` or `2h`. A number that is too large saturates, so
 /// that the cluster reports it like any other TTL that is out of range.
-pub(super) fn duration(text: &str) -> Result<Duration, String> {
+pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {
     let (number, unit) =
         text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let invalid = "a duration is a whole number and a unit, such as 500ms, 10s, 5m or 2h";
+    if number.is_empty() {
+        return Err(invalid);
+    }
     let unit_ms = match unit {
-        "ms" => Some(1),
-        "s" => Some(1_000),
-        "m" => Some(60_000),
-        "h" => Some(3_600_000),
-        _ => None,
-    };
-    let Some(unit_ms) = unit_ms.filter(|_| !number.is_empty()) else {
-        return Err("a duration is a whole number and a unit, such as 500ms, 10s, 5m or 2h".into());
+        "ms" => 1,
+        "s" => 1_000,
+        "m" => 60_000,
+        "h" => 3_600_000,
+        _ => return Err(invalid),
     };
     Ok(Duration::from_millis(number.parse().unwrap_or(u64::MAX).saturating_mul(unit_ms)))
 }
 
 /// Parses a lease id. Rejects zero, which means "no lease" in the protocol: `put --lease` would
 /// then write a key that never expires.
-fn lease_id(text: &str) -> Result<LeaseId, String> {
+fn lease_id(text: &str) -> Result<LeaseId, &'static str> {
     let id = text.parse().ok().filter(|id| *id != LeaseId::NONE);
-    id.ok_or_else(|| {
-        "a lease id is 16 hexadecimal digits, not all zero, as `lease grant` prints it".into()
-    })
+    id.ok_or("a lease id is 16 hexadecimal digits, not all zero, as `lease grant` prints it")
 }
 
 #[cfg(test)]

@@ -36,7 +36,8 @@ const EPHEMERAL_PREFIX: &str = "library:";
 const AFTER_HELP: &str = "\
 Exit status:
   0  success
-  1  negative result: key or lease not found, mismatch, `txn` ran --else, the lock is held (--no-wait),
+  1  negative result: key or lease not found, mismatch, `txn` ran --else, the lock is held \
+     (--no-wait),
      or `status` found no leader or no node
   2  usage error
   3  outcome unknown: the write may have been applied or may still be (or the result could not be
@@ -45,9 +46,11 @@ Exit status:
      and --seq may have been applied (failed reads also exit with 4)
 `lock` and `elect` exit with the status of their command, or with 3 if the lock was lost.
 
-If the outcome of a write is unknown, repeat the command with the --client-id and --seq from the error
+If the outcome of a write is unknown, repeat the command with the --client-id and --seq from the \
+error
 message. The write is applied only once, and the retry prints the original result.
-An id of the form library:<32 hex digits> belongs to an ephemeral session, which the cluster keeps for
+An id of the form library:<32 hex digits> belongs to an ephemeral session, which the cluster keeps \
+for
 ten minutes after its last write. Any other id names a session that is kept until `session close`.
 
 Arguments after `--` are taken literally: kv_client --port 9001 put -- -k - stores a dash.
@@ -198,7 +201,8 @@ pub(crate) enum ClientCommand {
     /// Print the oldest revision that can be read or watched, and the size and age of the history
     History {
         /// First set how long a revision is kept after the next one, such as 1h [initially 10m]
-        #[arg(long, value_name = "D", value_parser = coordination::duration, conflicts_with = "max_bytes")]
+        #[arg(long, value_name = "D")]
+        #[arg(value_parser = coordination::duration, conflicts_with = "max_bytes")]
         max_age: Option<Duration>,
         /// First limit the history to N bytes [initially only the quota limits it]
         #[arg(long, value_name = "N")]
@@ -246,14 +250,6 @@ pub(crate) enum ClientCommand {
 }
 
 impl ClientCommand {
-    fn default_timeout(&self) -> Duration {
-        match self {
-            // A snapshot of a large store takes a while.
-            ClientCommand::Snapshot | ClientCommand::Backup { .. } => Duration::from_secs(60),
-            _ => DEFAULT_TIMEOUT,
-        }
-    }
-
     /// Returns whether the command is one write, which `--client-id` and `--seq` can identify.
     fn is_write(&self) -> bool {
         matches!(
@@ -320,13 +316,13 @@ pub(crate) struct Cas {
     pub(crate) absent: bool,
     /// The key to set
     #[arg(allow_negative_numbers = true)]
-    key: OsString,
+    pub(crate) key: OsString,
     /// The expected current value; omit it with --absent
     #[arg(value_name = "OLD", allow_negative_numbers = true)]
-    second: OsString,
+    pub(crate) second: OsString,
     /// The new value; `-` reads it from standard input
     #[arg(value_name = "NEW", allow_negative_numbers = true)]
-    third: Option<OsString>,
+    pub(crate) third: Option<OsString>,
 }
 
 /// The subcommands of `kv_client session`.
@@ -458,7 +454,11 @@ impl Arguments {
 
     /// Returns the client options: endpoints, timeout and credential.
     pub(crate) fn options(&self) -> Options {
-        let timeout = self.limit().unwrap_or(self.command.default_timeout());
+        let timeout = self.limit().unwrap_or(match self.command {
+            // A snapshot of a large store takes a while.
+            ClientCommand::Snapshot | ClientCommand::Backup { .. } => Duration::from_secs(60),
+            _ => DEFAULT_TIMEOUT,
+        });
         let mut options = Options::new(&self.nodes.addresses)
             .with_timeout(timeout)
             .with_tls(self.credential.clone());
@@ -540,16 +540,6 @@ impl Arguments {
             ),
             ClientCommand::Bench(load) => load.conflict(),
             _ => None,
-        }
-    }
-}
-
-impl Cas {
-    /// Returns the key, the expected value (`None` with `--absent`) and the new value.
-    pub(crate) fn operands(&self) -> (&OsString, Option<&OsString>, &OsString) {
-        match &self.third {
-            None => (&self.key, None, &self.second),
-            Some(new) => (&self.key, Some(&self.second), new),
         }
     }
 }

@@ -106,7 +106,9 @@ impl<'a> Scanner<'a> {
 
     /// Consumes `byte` if it comes next, and returns whether it did.
     fn skip(&mut self, byte: u8) -> bool {
-        self.0.trim_ascii_start().strip_prefix(&[byte]).map(|rest| self.0 = rest).is_some()
+        let Some(rest) = self.0.trim_ascii_start().strip_prefix(&[byte]) else { return false };
+        self.0 = rest;
+        true
     }
 
     fn take_while(&mut self, is_wanted: impl Fn(&u8) -> bool) -> &'a [u8] {

@@ -121,7 +121,8 @@ fn download(
         {
             return Err(Failure::Damaged(export.node));
         }
-        ExportChunk { remaining_bytes, chunk, .. } = next;
+        remaining_bytes = next.remaining_bytes;
+        chunk = next.chunk;
     }
     if checksum.finish().as_ref() != chunk {
         return Err(Failure::Damaged(export.node));
@@ -168,8 +169,7 @@ impl Target<'_> {
             });
         };
         let (disk, name) = place_of(path)?;
-        let begin = || BackupWriter::begin(disk, &name, may_replace);
-        let mut writer = leftover.begin(begin, |writer| writer.path().into())?;
+        let mut writer = leftover.begin(disk, &name, may_replace)?;
         match fill(&mut |chunk| writer.write(chunk)) {
             Ok(()) => Ok(writer.finish()?),
             Err(failure) => {

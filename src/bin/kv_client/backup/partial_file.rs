@@ -6,6 +6,7 @@ use std::{fs, io, thread};
 
 use kvstore_process::pid_one;
 use kvstore_process::resources::ignores_signal;
+use kvstore_storage::{BackupError, BackupWriter, FileDisk};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::iterator::Signals;
 
@@ -31,25 +32,28 @@ impl PartialFile {
                 let path = path.lock().unwrap_or_else(PoisonError::into_inner);
                 // If the file has already been renamed to its final name, there is nothing to
                 // remove.
-                _ = path.as_ref().map(fs::remove_file);
+                if let Some(path) = &*path {
+                    _ = fs::remove_file(path);
+                }
                 pid_one::terminate(signal);
             }
         })?;
         Ok(leftover)
     }
 
-    /// Creates a file by calling `begin`, and records its path for removal on a signal. A signal
-    /// that arrives meanwhile is handled only after the path is recorded, so the file cannot be
-    /// left behind.
-    pub(super) fn begin<T, E>(
+    /// Creates the unfinished file of the backup `name`, and records its path for removal on a
+    /// signal. A signal that arrives meanwhile is handled only after the path is recorded, so the
+    /// file cannot be left behind.
+    pub(super) fn begin(
         &self,
-        begin: impl FnOnce() -> Result<T, E>,
-        path_of: impl FnOnce(&T) -> PathBuf,
-    ) -> Result<T, E> {
+        disk: FileDisk,
+        name: &str,
+        may_replace: bool,
+    ) -> Result<BackupWriter<FileDisk>, BackupError> {
         let mut path = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         *path = None;
-        let begun = begin()?;
-        *path = Some(path_of(&begun));
-        Ok(begun)
+        let writer = BackupWriter::begin(disk, name, may_replace)?;
+        *path = Some(writer.path().into());
+        Ok(writer)
     }
 }

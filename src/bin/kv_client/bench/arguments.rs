@@ -1,6 +1,7 @@
 //! The command-line options of `kv_client bench`.
 
 use clap::{Args, ValueEnum};
+use kvstore::client::MAX_VALUE_BYTES;
 
 use super::watchers::TIMESTAMP_BYTES;
 
@@ -78,7 +79,7 @@ pub(crate) struct DataArguments {
     pub(crate) keys: u64,
     /// Size of each value in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 64)]
-    #[arg(value_parser = clap::value_parser!(u32).range(..=kvstore::client::MAX_VALUE_BYTES as i64))]
+    #[arg(value_parser = clap::value_parser!(u32).range(..=MAX_VALUE_BYTES as i64))]
     pub(crate) value_bytes: u32,
     /// How keys are chosen, using the distributions of the YCSB benchmark
     #[arg(long, value_enum, default_value_t = DistributionName::Uniform)]

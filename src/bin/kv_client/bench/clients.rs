@@ -13,14 +13,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use kvstore::client::nonblocking::{CallId, Completion, Driver, Registration, TOKENS_PER_DRIVER};
 use kvstore::client::unstable::dispatcher::Dispatcher;
 use kvstore::client::{Error, Options};
+use kvstore_cli::print_error;
 use kvstore_core::time::{Clock, Duration, Instant};
 use kvstore_core::types::NodeId;
 use mio::{Registry, Token};
 
-use super::measurements::{Interval, Measurements};
-use super::pace::Pace;
+use super::arguments::BenchArguments;
+use super::measurements::Measurements;
+use super::pace::{Pace, StopCondition};
 use super::poll::SocketPoll;
 use super::workload::{Task, TaskKind, Workload};
+use super::{MAX_FAILED_TIMEOUTS, report};
 
 /// The maximum number of concurrent dials for idle connections, because a listener's accept queue
 /// is short.
@@ -45,29 +48,30 @@ struct InFlightRequest {
     intended: Instant,
 }
 
-/// The source of one run's requests, and the destination of its results.
-pub(super) struct Load<'a> {
-    pub(super) workload: &'a mut Workload,
-    /// Generates the next request.
-    pub(super) next: &'a mut dyn FnMut(&mut Workload) -> Task,
-    pub(super) pace: &'a mut Pace,
-    pub(super) measurements: &'a mut Measurements,
-    /// Set to `true` to stop sending new requests.
-    pub(super) is_over: &'a AtomicBool,
-    pub(super) interval: Duration,
-    /// Called after each progress interval, with its measurements and the current leader if known.
-    pub(super) on_interval: &'a mut dyn FnMut(&Interval, Option<NodeId>),
+/// A phase of the benchmark.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Phase {
+    /// Sends the workload's requests, and prints no progress.
+    WarmUp,
+    /// Puts the keys in order.
+    Fill,
+    /// Sends the workload's requests, at the `--rate` if there is one.
+    Measure,
 }
 
 /// The benchmark's clients, and the event loop that drives them.
 ///
 /// Invariants: `free` names each working client once for every further request that it may have in
 /// flight. `next_due` is no later than any client's `due`.
-pub(super) struct Clients {
+pub(super) struct Clients<'a> {
+    arguments: &'a BenchArguments,
+    workload: Workload,
+    /// Set to `true` to stop sending new requests.
+    is_over: &'a AtomicBool,
     socket_poll: SocketPoll,
     registry: Arc<Registry>,
     clock: Clock,
-    options: Options,
+    options: &'a Options,
     /// The number of clients that send requests.
     working: usize,
     /// The number of requests in flight per working client.
@@ -84,16 +88,25 @@ pub(super) struct Clients {
     leader: Option<NodeId>,
 }
 
-impl Clients {
+impl<'a> Clients<'a> {
     /// Creates the clients. Each starts at a different endpoint, which spreads reads over all of
     /// the given nodes.
-    pub(super) fn new(options: &Options, working: usize, pipeline: usize) -> io::Result<Self> {
+    pub(super) fn new(
+        arguments: &'a BenchArguments,
+        options: &'a Options,
+        is_over: &'a AtomicBool,
+    ) -> io::Result<Self> {
+        let working = arguments.clients as usize;
+        let pipeline = arguments.pipeline as usize;
         let socket_poll = SocketPoll::new()?;
         let mut this = Self {
             registry: Arc::new(socket_poll.registry().try_clone()?),
             socket_poll,
             clock: Clock::start(),
-            options: options.clone(),
+            options,
+            arguments,
+            workload: Workload::new(arguments.op, &arguments.data, rand::random()),
+            is_over,
             working,
             pipeline,
             clients: Vec::new(),
@@ -136,42 +149,60 @@ impl Clients {
         }
     }
 
-    pub(super) fn now(&mut self) -> Instant {
-        self.clock.now()
-    }
-
-    /// Runs `load` until its last request has finished.
-    pub(super) fn run(&mut self, load: &mut Load<'_>) -> io::Result<()> {
-        let mut next_interval = self.clock.now() + load.interval;
+    /// Runs one phase until its last request has finished.
+    pub(super) fn run(&mut self, phase: Phase, until: StopCondition) -> io::Result<Measurements> {
+        let began = self.clock.now();
+        let rate = if phase == Phase::Measure { self.arguments.rate } else { None };
+        let mut pace = Pace::new(began, rate, until);
+        let mut measurements = Measurements::new(began);
+        let interval = Duration::from_millis(self.arguments.interval_ms);
+        let mut next_interval = began + interval;
         loop {
             let now = self.clock.now();
-            self.report_finished(now, load);
-            let next_request = self.send_what_is_due(now, load);
+            self.report_finished(now, &mut measurements);
+            let next_request = self.send_what_is_due(now, phase, &mut pace);
             self.drive_ready(now);
             // Extend the final interval a little, so that it includes the responses to the last
             // requests.
-            let grace = if next_request.is_none() { load.interval / 10 } else { Duration::ZERO };
+            let grace = if next_request.is_none() { interval / 10 } else { Duration::ZERO };
             if next_interval + grace <= now {
-                (load.on_interval)(load.measurements.end_interval(now), self.leader);
-                next_interval += load.interval;
+                self.end_interval(now, phase, &mut measurements);
+                next_interval += interval;
             }
             let all_are_free = self.free.len() == self.working * self.pipeline;
             if next_request.is_none() && all_are_free && self.finished.is_empty() {
-                load.measurements.on_end(now);
-                if load.measurements.interval_has_responses() {
-                    (load.on_interval)(load.measurements.end_interval(now), self.leader);
+                measurements.on_end(now);
+                measurements.unsent = pace.unsent();
+                if measurements.interval_has_responses() {
+                    self.end_interval(now, phase, &mut measurements);
                 }
-                return Ok(());
+                return Ok(measurements);
             }
-            let next_request = next_request.filter(|_| !self.free.is_empty());
+            let next_request = if self.free.is_empty() { None } else { next_request };
             self.turn(next_interval + grace, next_request)?;
+        }
+    }
+
+    /// Prints a progress line, and stops the benchmark if the cluster seems to be down.
+    fn end_interval(&self, now: Instant, phase: Phase, measurements: &mut Measurements) {
+        let interval = measurements.end_interval(now);
+        if phase != Phase::WarmUp {
+            report::progress(interval, self.leader);
+        }
+        let outage = measurements.outage;
+        if outage >= self.options.timeout * MAX_FAILED_TIMEOUTS
+            && !self.is_over.swap(true, Ordering::Relaxed)
+        {
+            print_error(format_args!(
+                "no request has succeeded for {outage:.0?}: stopping the benchmark"
+            ));
         }
     }
 
     /// Opens `count` idle connections, spread over the endpoints, and returns how many the nodes
     /// accepted.
     pub(super) fn open_idle(&mut self, count: usize) -> io::Result<usize> {
-        let endpoints = self.options.endpoints.clone();
+        let endpoints = &self.options.endpoints;
         let deadline = self.clock.now() + self.options.timeout;
         for first in (0..count).step_by(MAX_CONCURRENT_DIALS) {
             let begun = self.clients.len();
@@ -204,7 +235,9 @@ impl Clients {
     /// Closes every session that is safe to close, and waits up to one second for the responses.
     pub(super) fn close_sessions(&mut self) -> io::Result<()> {
         let now = self.clock.now();
-        self.clients.iter_mut().for_each(|client| client.driver.close_sessions(now));
+        for client in &mut self.clients {
+            client.driver.close_sessions(now);
+        }
         let until = now + CLOSE_TIMEOUT;
         while self.clock.now() < until
             && self.dispatchers(0).any(Dispatcher::has_unanswered_requests)
@@ -229,9 +262,10 @@ impl Clients {
         if self.next_due <= now {
             self.next_due = Instant::MAX;
             for (index, client) in self.clients.iter_mut().enumerate() {
-                match client.due <= now {
-                    true => client.mark_ready(index, &mut self.ready),
-                    false => self.next_due = self.next_due.min(client.due),
+                if client.due <= now {
+                    client.mark_ready(index, &mut self.ready);
+                } else {
+                    self.next_due = self.next_due.min(client.due);
                 }
             }
         }
@@ -241,18 +275,19 @@ impl Clients {
 
     /// Starts the requests that are due, as far as the clients have capacity. Returns when the next
     /// request is due, or `None` if the run has no more requests.
-    fn send_what_is_due(&mut self, now: Instant, load: &mut Load<'_>) -> Option<Instant> {
-        if load.is_over.load(Ordering::Relaxed) {
-            load.pace.stop(now);
+    fn send_what_is_due(&mut self, now: Instant, phase: Phase, pace: &mut Pace) -> Option<Instant> {
+        if self.is_over.load(Ordering::Relaxed) {
+            pace.stop(now);
         }
         loop {
-            let due = load.pace.due(now)?;
+            let due = pace.due(now)?;
             if now < due || self.free.is_empty() {
                 return Some(due);
             }
             let index = self.free.pop_front().expect("a client has capacity");
-            load.pace.take();
-            let task = (load.next)(load.workload);
+            let number = pace.take();
+            let task =
+                if phase == Phase::Fill { self.workload.put(number) } else { self.workload.next() };
             let client = &mut self.clients[index];
             let dispatcher = &mut client.driver.dispatcher;
             let deadline = now + self.options.timeout;
@@ -267,19 +302,14 @@ impl Clients {
         }
     }
 
-    fn report_finished(&mut self, now: Instant, load: &mut Load<'_>) {
+    fn report_finished(&mut self, now: Instant, measurements: &mut Measurements) {
         for (InFlightRequest { task, intended }, result) in self.finished.drain(..) {
             match result {
                 Ok(response) => {
-                    let outcome = load.workload.on_response(task, response.value);
-                    load.measurements.on_response(
-                        now,
-                        now.since(intended),
-                        outcome,
-                        response.attempts,
-                    );
+                    let outcome = self.workload.on_response(task, response.value);
+                    measurements.on_response(now, now.since(intended), outcome, response.attempts);
                 }
-                Err(error) => load.measurements.on_error(error),
+                Err(error) => measurements.on_error(error),
             }
         }
     }

@@ -92,7 +92,8 @@ pub(super) fn measure(
 fn contend(client: &Client, turns: &Mutex<Turns>, results: &Sender<Result<Duration, Error>>) {
     let take_turn = || {
         let Turns { clock, pace } = &mut *turns.lock().expect("no client panics");
-        pace.due(clock.now()).map(|_| pace.take())
+        pace.due(clock.now())?;
+        Some(pace.take())
     };
     while take_turn().is_some() {
         let asked = std::time::Instant::now();

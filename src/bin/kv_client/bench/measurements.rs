@@ -77,6 +77,10 @@ pub(super) struct Measurements {
     pub(super) unknown: u64,
     /// The number of retries of requests that eventually succeeded.
     pub(super) resent: u64,
+    /// The number of requests that `--rate` scheduled, but that were not sent before the run ended.
+    pub(super) unsent: u64,
+    /// The total length of the intervals since the last one that had a response.
+    pub(super) outage: Duration,
     pub(super) intervals: Vec<Interval>,
     recent: Latencies,
     began: Instant,
@@ -144,6 +148,8 @@ impl Measurements {
             max_us: self.recent.max(),
             failures: failures - self.failures_before,
         };
+        self.outage =
+            if interval.responses > 0 { Duration::ZERO } else { self.outage + interval.length };
         self.recent.0.reset();
         self.interval_began = now;
         self.failures_before = failures;

@@ -20,22 +20,20 @@ mod report;
 mod watchers;
 mod workload;
 
-use std::io::{self, Write};
+use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 
 use arguments::{BenchArguments, Op};
-use clients::{Clients, Load};
+use clients::{Clients, Phase};
 use kvstore::client::{Client, Error, Options};
-use kvstore_cli::{ignore_broken_pipe, print_error};
 use kvstore_core::time::Duration;
 use kvstore_net as net;
-use kvstore_process::{pid_one, stdout};
-use measurements::{Interval, Measurements};
-use pace::{Pace, StopCondition};
+use kvstore_process::pid_one;
+use pace::StopCondition;
+use report::Summary;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use watchers::Watchers;
-use workload::{Task, Workload};
 
 use crate::Failure;
 
@@ -53,49 +51,29 @@ pub(crate) fn run(
     options: &Options,
     json: bool,
 ) -> Result<bool, Failure> {
-    net::raise_descriptor_limit(); // If the limit stays too low, connecting fails later with an error.
+    // If the limit stays too low, connecting fails later with an error.
+    net::raise_descriptor_limit();
     let is_over = end_early_on_signal().map_err(cannot_run)?;
     let seconds = StopCondition::Elapsed(Duration::from_secs(arguments.seconds));
     let until = arguments.count.map_or(seconds, StopCondition::Count);
     if arguments.op == Op::Lock {
         let measurements = &locks::measure(arguments, until, options, &is_over)?;
-        print(
-            report::Result { arguments, measurements, deliveries: None, unsent: 0, idle: 0 },
-            json,
-        )?;
+        Summary { arguments, measurements, deliveries: None, idle: 0 }.print(json)?;
         return Ok(measurements.failures() == 0);
     }
-    let clients = Clients::new(options, arguments.clients as usize, arguments.pipeline as usize)
-        .map_err(cannot_run)?;
-    let workload = Workload::new(arguments.op, &arguments.data, rand::random());
-    let timeout = options.timeout * MAX_FAILED_TIMEOUTS;
-    let mut bench = Bench { arguments, clients, workload, is_over, timeout };
-    bench.connect((arguments.clients * arguments.pipeline).into())?;
-    bench.open_idle()?;
-    if arguments.data.fill {
-        bench.fill()?;
-    }
-    let watchers = (arguments.op == Op::Watch)
-        .then(|| Watchers::start(options, arguments.watchers.unwrap_or(1)));
-    let watchers = watchers.transpose()?;
+    let mut clients = Clients::new(arguments, options, &is_over).map_err(cannot_run)?;
+    prepare(&mut clients, arguments)?;
+    let watchers = match arguments.op {
+        Op::Watch => Some(Watchers::start(options, arguments.watchers.unwrap_or(1))?),
+        _ => None,
+    };
     report::heading(&report::describe(arguments));
-    let (mut measurements, unsent) =
-        bench.load(arguments.rate, until, &mut Workload::next, &mut report::progress)?;
+    let mut measurements = clients.run(Phase::Measure, until).map_err(cannot_run)?;
     let deliveries = watchers.map(|watchers| watchers.finish(|error| measurements.on_error(error)));
-    let deliveries = deliveries.as_ref();
-    let idle = bench.clients.idle();
-    print(
-        report::Result { arguments, measurements: &measurements, deliveries, unsent, idle },
-        json,
-    )?;
-    bench.clients.close_sessions().map_err(cannot_run)?;
+    let idle = clients.idle();
+    Summary { arguments, measurements: &measurements, deliveries, idle }.print(json)?;
+    clients.close_sessions().map_err(cannot_run)?;
     Ok(measurements.failures() == 0)
-}
-
-fn print(result: report::Result<'_>, json: bool) -> io::Result<()> {
-    let mut out = stdout();
-    let printed = if json { result.write_json(&mut out) } else { result.write_text(&mut out) };
-    ignore_broken_pipe(printed.and_then(|()| out.flush()))
 }
 
 /// Creates `count` blocking clients. Each starts at a different endpoint, which spreads them over
@@ -110,100 +88,34 @@ fn connect_blocking(options: &Options, count: u32) -> Result<Vec<Client>, Error>
     (0..count as usize).map(connect).collect()
 }
 
-/// The state shared by the benchmark's three phases.
-struct Bench<'a> {
-    arguments: &'a BenchArguments,
-    clients: Clients,
-    workload: Workload,
-    is_over: Arc<AtomicBool>,
-    /// How long a benchmark phase may go without a successful request before it is stopped.
-    timeout: Duration,
-}
-
-impl Bench<'_> {
-    /// Warms up by sending as many requests as can be in flight. Capacity is used in FIFO order, so
-    /// every client opens its connections. The first request goes alone, and decides which cluster
-    /// is measured.
-    fn connect(&mut self, requests: u64) -> Result<(), Failure> {
-        self.warm_up(1)?;
-        self.clients.use_one_cluster();
-        for begun in (1..requests).step_by(MAX_CONCURRENT_CONNECTS as usize) {
-            self.warm_up(MAX_CONCURRENT_CONNECTS.min(requests - begun))?;
-        }
-        Ok(())
+/// Opens the connections, and writes every key once if `--fill` is given.
+fn prepare(clients: &mut Clients<'_>, arguments: &BenchArguments) -> Result<(), Failure> {
+    // The first request goes alone, and decides which cluster is measured.
+    run_unmeasured(clients, Phase::WarmUp, 1)?;
+    clients.use_one_cluster();
+    // Send as many requests as can be in flight. Capacity is used in FIFO order, so every client
+    // opens its connections.
+    let requests = u64::from(arguments.clients * arguments.pipeline);
+    for begun in (1..requests).step_by(MAX_CONCURRENT_CONNECTS as usize) {
+        run_unmeasured(clients, Phase::WarmUp, MAX_CONCURRENT_CONNECTS.min(requests - begun))?;
     }
-
-    fn warm_up(&mut self, requests: u64) -> Result<(), Failure> {
-        let (measurements, _) =
-            self.load(None, StopCondition::Count(requests), &mut Workload::next, &mut |_, _| {})?;
-        all_answered(measurements)
+    let count = arguments.idle as usize;
+    let open = clients.open_idle(count).map_err(cannot_run)?;
+    if open < count {
+        return Err(Failure::IdleConnections { open, count });
     }
-
-    fn open_idle(&mut self) -> Result<(), Failure> {
-        let count = self.arguments.idle as usize;
-        let open = self.clients.open_idle(count).map_err(cannot_run)?;
-        if open < count {
-            return Err(Failure::IdleConnections { open, count });
-        }
-        Ok(())
-    }
-
-    /// Writes every key once.
-    fn fill(&mut self) -> Result<(), Failure> {
-        let keys = self.arguments.data.keys;
+    if arguments.data.fill {
+        let keys = arguments.data.keys;
         report::heading(&format!("putting {keys} keys"));
-        let mut next_key = 0;
-        let mut put_next = |workload: &mut Workload| -> Task {
-            next_key += 1;
-            workload.put(next_key - 1)
-        };
-        let (measurements, _) =
-            self.load(None, StopCondition::Count(keys), &mut put_next, &mut report::progress)?;
-        all_answered(measurements)
+        run_unmeasured(clients, Phase::Fill, keys)?;
     }
-
-    /// Runs one phase. Returns its measurements, and the number of requests that were due but never
-    /// sent.
-    fn load(
-        &mut self,
-        rate: Option<u64>,
-        until: StopCondition,
-        next: &mut dyn FnMut(&mut Workload) -> Task,
-        on_interval: &mut dyn FnMut(&Interval, Option<kvstore_core::types::NodeId>),
-    ) -> Result<(Measurements, u64), Failure> {
-        let now = self.clients.now();
-        let mut pace = Pace::new(now, rate, until);
-        let mut measurements = Measurements::new(now);
-        let mut responded_at = Duration::ZERO;
-        let mut on_interval = |interval: &Interval, leader| {
-            on_interval(interval, leader);
-            if interval.responses > 0 {
-                responded_at = interval.at;
-            }
-            let in_vain = interval.at.saturating_sub(responded_at);
-            if in_vain >= self.timeout && !self.is_over.swap(true, Ordering::Relaxed) {
-                print_error(format_args!(
-                    "no request has succeeded for {in_vain:.0?}: stopping the benchmark"
-                ));
-            }
-        };
-        let mut load = Load {
-            workload: &mut self.workload,
-            next,
-            pace: &mut pace,
-            measurements: &mut measurements,
-            is_over: &self.is_over,
-            interval: Duration::from_millis(self.arguments.interval_ms),
-            on_interval: &mut on_interval,
-        };
-        self.clients.run(&mut load).map_err(cannot_run)?;
-        Ok((measurements, pace.unsent()))
-    }
+    Ok(())
 }
 
-/// Returns an error if any request of the warm-up or fill phase failed, since the measurement would
-/// then be misleading.
-fn all_answered(measurements: Measurements) -> Result<(), Failure> {
+/// Sends `count` requests of the warm-up or fill phase. Returns an error if any of them fails,
+/// since the measurement would then be misleading.
+fn run_unmeasured(clients: &mut Clients<'_>, phase: Phase, count: u64) -> Result<(), Failure> {
+    let measurements = clients.run(phase, StopCondition::Count(count)).map_err(cannot_run)?;
     measurements.first_error.map_or(Ok(()), |error| Err(error.into()))
 }
 

@@ -43,10 +43,11 @@ impl Pace {
         (goes_on && now < self.stopped_at).then_some(due)
     }
 
-    /// Counts the next request as sent. Call this only once the time that `due` returned has been
-    /// reached.
-    pub(super) fn take(&mut self) {
+    /// Counts the next request as sent, and returns its number, from 0. Call this only once the
+    /// time that `due` returned has been reached.
+    pub(super) fn take(&mut self) -> u64 {
         self.taken += 1;
+        self.taken - 1
     }
 
     /// Stops the run early: no requests are due from `now` on.
@@ -102,7 +103,9 @@ mod tests {
         let at = Instant::from_millis(2_000);
         let after_70 = |until| {
             let mut pace = Pace::new(BEGIN, Some(100), until);
-            (0..70).for_each(|_| pace.take());
+            for _ in 0..70 {
+                pace.take();
+            }
             pace.stop(at);
             pace.stop(Instant::from_millis(3_000));
             assert_eq!(pace.due(at), None);

@@ -4,8 +4,9 @@
 
 use std::io::{self, Write};
 
-use kvstore_cli::print_error;
+use kvstore_cli::{ignore_broken_pipe, print_error};
 use kvstore_core::types::NodeId;
+use kvstore_process::stdout;
 use serde_json::{Value, json};
 
 use super::arguments::{BenchArguments, Op, name_of};
@@ -13,13 +14,11 @@ use super::measurements::{Interval, Measurements};
 use super::watchers::Deliveries;
 
 /// Everything that the benchmark's summary reports.
-pub(super) struct Result<'a> {
+pub(super) struct Summary<'a> {
     pub(super) arguments: &'a BenchArguments,
     pub(super) measurements: &'a Measurements,
     /// The events that the watchers of `--op watch` received.
-    pub(super) deliveries: Option<&'a Deliveries>,
-    /// The number of requests that `--rate` scheduled, but that were not sent before the run ended.
-    pub(super) unsent: u64,
+    pub(super) deliveries: Option<Deliveries>,
     /// The number of idle connections still open at the end.
     pub(super) idle: usize,
 }
@@ -45,9 +44,17 @@ pub(super) fn progress(interval: &Interval, leader: Option<NodeId>) {
     ));
 }
 
-impl Result<'_> {
+impl Summary<'_> {
+    /// Prints the summary to standard output.
+    pub(super) fn print(&self, json: bool) -> io::Result<()> {
+        let mut out = stdout();
+        let printed =
+            if json { writeln!(out, "{}", self.json()) } else { self.write_text(&mut out) };
+        ignore_broken_pipe(printed.and_then(|()| out.flush()))
+    }
+
     /// Writes the summary as text.
-    pub(super) fn write_text(&self, out: &mut impl Write) -> io::Result<()> {
+    fn write_text(&self, out: &mut impl Write) -> io::Result<()> {
         let measurements = self.measurements;
         let seconds = measurements.duration().as_secs_f64();
         let responses = measurements.responses;
@@ -62,7 +69,7 @@ impl Result<'_> {
             "  latency in us: p50 {p50:.0}, p90 {p90:.0}, p99 {p99:.0}, p99.9 {p999:.0}, max \
              {max:.0}"
         )?;
-        if let Some(deliveries @ Deliveries { latencies, .. }) = self.deliveries {
+        if let Some(deliveries @ Deliveries { latencies, .. }) = &self.deliveries {
             let events = latencies.count();
             let rate = deliveries.per_second();
             let p50 = latencies.at(0.5);
@@ -84,14 +91,16 @@ impl Result<'_> {
             "  errors: {count}{}{errors}; unknown outcomes: {unknown}",
             if count > 0 { ":" } else { "" }
         )?;
-        for (what, count) in self.remarks().into_iter().filter(|(_, count)| *count > 0) {
-            writeln!(out, "  {what}: {count}")?;
+        for (what, count) in self.remarks() {
+            if count > 0 {
+                writeln!(out, "  {what}: {count}")?;
+            }
         }
         Ok(())
     }
 
-    /// Writes the summary as one line of JSON.
-    pub(super) fn write_json(&self, out: &mut impl Write) -> io::Result<()> {
+    /// Returns the summary as JSON.
+    fn json(&self) -> Value {
         let BenchArguments { op, clients, pipeline, rate, data, .. } = self.arguments;
         let measurements = self.measurements;
         let latencies = &measurements.latencies;
@@ -131,7 +140,7 @@ impl Result<'_> {
             "curve_us": curve,
             "intervals": intervals.collect::<Value>(),
         });
-        if let Some(deliveries) = self.deliveries {
+        if let Some(deliveries) = &self.deliveries {
             object["watchers"] = json!(self.arguments.watchers.unwrap_or(1));
             object["events"] = json!(deliveries.latencies.count());
             object["events_per_s"] = json!(deliveries.per_second());
@@ -141,7 +150,7 @@ impl Result<'_> {
         for (what, count) in self.remarks() {
             object[what.replace(' ', "_")] = json!(count);
         }
-        writeln!(out, "{object}")
+        object
     }
 
     /// Returns additional counters with their labels. The labels also become JSON keys, with
@@ -151,7 +160,7 @@ impl Result<'_> {
             ("not found", self.measurements.not_found),
             ("mismatches", self.measurements.mismatches),
             ("sent again", self.measurements.resent),
-            ("due and never sent", self.unsent),
+            ("due and never sent", self.measurements.unsent),
             ("idle connections", self.idle as u64),
         ]
     }

@@ -73,9 +73,12 @@ impl Watchers {
         let watch =
             |client: &Client| client.watch(KeyRange::prefix("bench/"), WatchOptions::default());
         let watchers: Vec<Watcher> = clients.iter().map(watch).collect::<Result<_, _>>()?;
-        let (deliveries, last) = Default::default();
-        let shared =
-            Arc::new(Shared { began: Instant::now(), deliveries, last, timeout: options.timeout });
+        let shared = Arc::new(Shared {
+            began: Instant::now(),
+            deliveries: Mutex::default(),
+            last: OnceLock::new(),
+            timeout: options.timeout,
+        });
         let start = |watcher| {
             let shared = Arc::clone(&shared);
             thread::Builder::new().spawn(move || shared.receive(watcher)).map_err(cannot_run)

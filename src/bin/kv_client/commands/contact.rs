@@ -25,11 +25,10 @@ impl Contact {
         }
         let is_lost = self.lost_at.is_some_and(|at| REPORT_AFTER <= at.elapsed());
         if is_lost != std::mem::replace(&mut self.is_reported, is_lost) {
-            print_error(match is_lost {
-                true => {
-                    "kv_client: no contact with the cluster; still trying (see `kv_client status`)"
-                }
-                false => "kv_client: contact with the cluster is back",
+            print_error(if is_lost {
+                "kv_client: no contact with the cluster; still trying (see `kv_client status`)"
+            } else {
+                "kv_client: contact with the cluster is back"
             });
         }
     }

@@ -6,10 +6,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kvstore::client::unstable::Admin;
-use kvstore::client::{Error, Reply, WatchOptions, WriteId};
+use kvstore::client::{Error, WatchOptions, WriteId};
 use kvstore_cli::ignore_broken_pipe;
 use kvstore_core::types::{LeaseId, Revision};
-use kvstore_protocol::client::{KeyRange, Operation, Put, StoreError, Txn, TxnResult};
+use kvstore_protocol::client::{HistoryInfo, KeyRange, LeaseInfo, Operation, Outcome, StoreError};
+use serde_json::json;
 
 use super::contact::{Contact, REPORT_AFTER};
 use super::{DONE, NO, Runner, done, ended};
@@ -31,17 +32,8 @@ const CONTACT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 impl Runner<'_> {
     pub(super) fn txn(&mut self, arguments: &TxnArguments) -> Result<u8, Failure> {
         let txn = self.arguments.transaction(arguments).map_err(Failure::Usage)?;
-        let reply = self.transact(txn)?;
+        let reply = self.writer()?.txn(txn)?;
         ended(if reply.value.succeeded { DONE } else { NO }, self.output.txn(&reply))
-    }
-
-    /// Runs a transaction under `--client-id` and `--seq` if they were given, and otherwise in an
-    /// ephemeral session.
-    pub(super) fn transact(&self, txn: Txn) -> Result<Reply<TxnResult>, Error> {
-        match self.arguments.identity()? {
-            Some(identity) => self.client.with_write_id(identity).txn(txn),
-            None => self.client.txn(txn),
-        }
     }
 
     /// Grants a lease and attaches one key to it. The two are separate writes, and only the put has
@@ -58,7 +50,7 @@ impl Runner<'_> {
             None => self.client.grant_lease(ttl).map(|reply| reply.value),
         };
         let lease = granted.map_err(|error| Failure::before("the key was not written", error))?;
-        let result = self.transact(Txn::default().then(Put::new(key, value).with_lease(lease)));
+        let result = self.writer()?.put_with_lease(key, value, lease);
         // All runs with the same write id share one lease. Whichever of them granted it, another
         // may have attached the key, so that lease is left to expire.
         if identity.is_none()
@@ -81,7 +73,7 @@ impl Runner<'_> {
         key: &[u8],
         ttl: Duration,
     ) -> Result<LeaseId, Error> {
-        let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+        let ttl_ms = millis(ttl);
         let prefix = format!("{} {} {ttl_ms} ", write.client, write.sequence);
         // FNV-1a, which unlike the standard library's hash is the same in every release.
         let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
@@ -134,22 +126,33 @@ impl Runner<'_> {
     fn lease_request(&mut self, command: &LeaseCommand) -> Result<u8, Failure> {
         match *command {
             LeaseCommand::Grant { ttl } => {
-                let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-                let reply = self.write(Operation::grant_lease(LeaseId::NONE, ttl_ms))?;
-                done(self.output.lease_granted(&reply))
+                let ttl_ms = millis(ttl);
+                let reply = self.writer()?.write(Operation::grant_lease(LeaseId::NONE, ttl_ms))?;
+                let Outcome::LeaseGranted { id, ttl_ms } = reply.value else {
+                    let message = "the node's response does not contain a lease id";
+                    return Err(io::Error::other(message).into());
+                };
+                let more = json!({ "lease": id.to_string(), "ttl_ms": ttl_ms });
+                done(self.output.print_result(&reply, more, id))
             }
             LeaseCommand::KeepAlive { id, once } => self.keep_alive(id, once),
             LeaseCommand::Ttl { id } => {
                 let reply = self.client.lease_info(id, false)?;
-                let info =
+                let LeaseInfo { ttl_ms, remaining_ms, .. } =
                     reply.value.as_ref().ok_or(Error::Store(StoreError::LeaseNotFound(id)))?;
-                done(self.output.lease_info(info, &reply))
+                let more = json!({
+                    "lease": id.to_string(),
+                    "ttl_ms": ttl_ms,
+                    "remaining_ms": remaining_ms,
+                });
+                let words = format!("ttl_ms={ttl_ms} remaining_ms={remaining_ms}");
+                done(self.output.print_result(&reply, more, words))
             }
             LeaseCommand::Revoke { id } => {
-                done(self.output.done(&self.write(Operation::RevokeLease { id })?))
+                done(self.output.done(&self.writer()?.revoke_lease(id)?))
             }
             LeaseCommand::Limit { max_leases } => {
-                let reply = self.write(Operation::SetLeaseLimit { max_leases })?;
+                let reply = self.writer()?.write(Operation::SetLeaseLimit { max_leases })?;
                 done(self.output.done(&reply))
             }
             LeaseCommand::List => done(self.output.leases(&self.client.leases()?)),
@@ -161,9 +164,10 @@ impl Runner<'_> {
     fn keep_alive(&mut self, id: LeaseId, once: bool) -> Result<u8, Failure> {
         let mut sent = Instant::now();
         let reply = self.client.renew_lease(id)?;
-        ignore_broken_pipe(
-            self.output.lease_renewed(id, &reply).and_then(|()| self.output.flush()),
-        )?;
+        let ttl_ms = millis(reply.value);
+        let more = json!({ "lease": id.to_string(), "ttl_ms": ttl_ms });
+        let printed = self.output.print_result(&reply, more, format!("OK ttl_ms={ttl_ms}"));
+        ignore_broken_pipe(printed.and_then(|()| self.output.flush()))?;
         if once {
             return Ok(DONE);
         }
@@ -225,14 +229,31 @@ impl Runner<'_> {
         max_bytes: Option<u64>,
     ) -> Result<u8, Failure> {
         if let Some(max_age) = max_age {
-            let max_age_ms = max_age.as_millis().try_into().unwrap_or(u64::MAX);
-            self.write(Operation::SetHistoryAge { max_age_ms })?;
+            self.writer()?.set_history_age(max_age)?;
         }
         if let Some(max_bytes) = max_bytes {
-            self.write(Operation::SetHistoryLimit { max_bytes })?;
+            self.writer()?.set_history_limit(max_bytes)?;
         }
-        done(self.output.history(&self.client.history()?))
+        let reply = self.client.history()?;
+        let HistoryInfo { oldest, bytes, max_bytes, age_ms, max_age_ms, .. } = reply.value;
+        let more = json!({
+            "oldest_revision": oldest.0,
+            "bytes": bytes,
+            "max_bytes": max_bytes,
+            "age_ms": age_ms,
+            "max_age_ms": max_age_ms,
+        });
+        let words = format!(
+            "oldest_revision={oldest} revision={} bytes={bytes} max_bytes={max_bytes} \
+             age_ms={age_ms} max_age_ms={max_age_ms}",
+            reply.revision
+        );
+        done(self.output.print_result(&reply, more, words))
     }
+}
+
+fn millis(duration: Duration) -> u64 {
+    duration.as_millis().try_into().unwrap_or(u64::MAX)
 }
 
 /// Returns whether a write failed because the program that reads the output has closed the pipe.

@@ -14,15 +14,16 @@ use clap::CommandFactory;
 use coordination::is_closed;
 use kvstore::client::unstable::Admin;
 use kvstore::client::unstable::dispatcher::ENDPOINT_CHECK_TIMEOUT;
-use kvstore::client::{Client, Consistency, Error, Options, Rejection, Reply};
+use kvstore::client::{Client, Consistency, Error, Options, Rejection};
 use kvstore_cli::{ProgressReporter, ignore_broken_pipe, print_error, with_hint};
 use kvstore_core::types::Revision;
 use kvstore_core::wire::MAX_VALUE_BYTES;
 use kvstore_process::stdin;
 use kvstore_protocol::client::{
-    DeleteRange, KeyRange, MemberChange, OpResult, Operation, Outcome, Put, Range, Txn,
+    DeleteRange, KeyRange, MemberChange, OpResult, Operation, Outcome, Range, Txn,
 };
 use kvstore_storage::BackupError;
+use serde_json::json;
 
 use crate::arguments::coordination::PutLease;
 use crate::arguments::{
@@ -76,9 +77,9 @@ pub(crate) fn run(arguments: &Arguments, output: &mut Output) -> Result<u8, Fail
     {
         // A slow member looks like a stopped one from here. Only the nodes know the difference.
         runner.client.set_timeout((arguments.options().timeout / 10).min(MAX_DIAGNOSIS_TIME));
-        warning_lines(&runner.client.cluster_status().unwrap_or_default())
-            .iter()
-            .for_each(print_error);
+        for line in warning_lines(&runner.client.cluster_status().unwrap_or_default()) {
+            print_error(line);
+        }
     }
     result
 }
@@ -106,40 +107,33 @@ impl Runner<'_> {
             ClientCommand::Lease(command) => self.lease(command),
             ClientCommand::Lock(lock) => self.lock(lock),
             ClientCommand::Elect(elect) => self.elect(elect),
-            ClientCommand::Compact { revision } => done(
-                self.output
-                    .done(&self.write(Operation::Compact { revision: Revision(*revision) })?),
-            ),
+            ClientCommand::Compact { revision } => {
+                let reply = self.writer()?.compact(Revision(*revision))?;
+                done(self.output.done(&reply))
+            }
             ClientCommand::History { max_age, max_bytes } => self.history(*max_age, *max_bytes),
             ClientCommand::Status => self.status(),
             ClientCommand::Snapshot => self.snapshots(),
             ClientCommand::View | ClientCommand::Generate(_) => {
                 unreachable!("these need no runner")
             }
-            ClientCommand::Backup { file, force, .. } => {
-                let target = match self.arguments.is_stream(file) {
-                    true => Target::Stdout,
-                    false => Target::File { path: Path::new(file), may_replace: *force },
-                };
-                match backup::make(&self.client, &target) {
-                    // The program that reads the backup closed the pipe, and is expected to print
-                    // its reason. Print nothing here, but exit with a failure status.
-                    Err(Failure::Backup(BackupError::File { cause, .. }))
-                        if cause.kind() == ErrorKind::BrokenPipe =>
-                    {
-                        Ok(NOT_DONE)
-                    }
-                    backup => done(self.output.snapshot(&backup?)),
-                }
-            }
+            ClientCommand::Backup { file, force, .. } => self.backup(file, *force),
             ClientCommand::Transfer { id } => done(self.output.done(&self.client.transfer(*id)?)),
             ClientCommand::Session(SessionCommand::List) => {
                 done(self.output.sessions(&self.client.sessions()?))
             }
             ClientCommand::Session(SessionCommand::Close { id }) => {
                 let client = parse_client_id(&self.arguments.name(id)?)?;
-                let reply = self.write(Operation::CloseSession { client })?;
-                done(self.output.session_closed(&reply))
+                let reply = self.writer()?.write(Operation::CloseSession { client })?;
+                let existed = reply.value == Outcome::Done;
+                let words = if !existed {
+                    "OK (no such session)"
+                } else if reply.cached {
+                    "OK (cached)"
+                } else {
+                    "OK"
+                };
+                done(self.output.print_result(&reply, json!({ "existed": existed }), words))
             }
             ClientCommand::Member(command) => self.member(command),
             ClientCommand::Bench(load) => {
@@ -148,6 +142,24 @@ impl Runner<'_> {
                     bench::run(load, &self.arguments.options(), self.arguments.json)?;
                 Ok(if all_answered { DONE } else { NO })
             }
+        }
+    }
+
+    fn backup(&mut self, file: &OsString, may_replace: bool) -> Result<u8, Failure> {
+        let target = if self.arguments.is_stream(file) {
+            Target::Stdout
+        } else {
+            Target::File { path: Path::new(file), may_replace }
+        };
+        match backup::make(&self.client, &target) {
+            // The program that reads the backup closed the pipe, and is expected to print
+            // its reason. Print nothing here, but exit with a failure status.
+            Err(Failure::Backup(BackupError::File { cause, .. }))
+                if cause.kind() == ErrorKind::BrokenPipe =>
+            {
+                Ok(NOT_DONE)
+            }
+            backup => done(self.output.snapshot(&backup?)),
         }
     }
 
@@ -239,18 +251,15 @@ impl Runner<'_> {
     fn put(&mut self, key: &OsString, value: &OsString, lease: &PutLease) -> Result<u8, Failure> {
         let key = self.arguments.name(key)?;
         let value = self.value(value)?;
-        match *lease {
-            PutLease { ttl: Some(ttl), .. } => self.put_with_ttl(key, value, ttl),
-            PutLease { lease: Some(lease), .. } => {
-                let reply =
-                    self.transact(Txn::default().then(Put::new(key, value).with_lease(lease)))?;
-                done(self.output.put(&reply, Some(lease)))
-            }
-            PutLease { .. } => {
-                let reply = self.write(Operation::Put { key: key.into(), value: value.into() })?;
-                done(self.output.put(&reply, None))
-            }
+        if let Some(ttl) = lease.ttl {
+            return self.put_with_ttl(key, value, ttl);
         }
+        let writer = self.writer()?;
+        let reply = match lease.lease {
+            Some(lease) => writer.put_with_lease(key, value, lease)?,
+            None => writer.put(key, value)?,
+        };
+        done(self.output.put(&reply, lease.lease))
     }
 
     /// Returns the value to write: the argument itself, or standard input if it is `-`.
@@ -276,38 +285,45 @@ impl Runner<'_> {
         };
         match &reply.value {
             Some(pair) => done(self.output.value(pair, raw, &reply)),
-            None => no(self.output.not_found(&reply)),
+            None => ended(NO, self.output.not_found(&reply)),
         }
     }
 
     fn delete_prefix(&mut self, prefix: &OsString) -> Result<u8, Failure> {
         let keys = KeyRange::prefix(self.arguments.name(prefix)?);
-        let reply = self.transact(Txn::default().then(DeleteRange::new(keys)))?;
+        let reply = self.writer()?.txn(Txn::default().then(DeleteRange::new(keys)))?;
         let [OpResult::Delete { deleted, .. }] = reply.value.results[..] else {
             return Err(Error::unexpected_result().into());
         };
-        done(self.output.deleted(deleted, &reply))
+        let words = format!("OK deleted={deleted}");
+        done(self.output.print_result(&reply, json!({ "deleted": deleted }), words))
     }
 
     fn delete(&mut self, key: &OsString) -> Result<u8, Failure> {
-        let reply = self.write(Operation::Delete { key: self.arguments.name(key)?.into() })?;
-        match reply.value {
-            Outcome::Done => done(self.output.done(&reply)),
-            _ => no(self.output.not_found(&reply)),
+        let key = self.arguments.name(key)?;
+        let reply = self.writer()?.delete(key)?;
+        if reply.value {
+            done(self.output.done(&reply))
+        } else {
+            ended(NO, self.output.not_found(&reply))
         }
     }
 
     fn compare_and_set(&mut self, cas: &Cas) -> Result<u8, Failure> {
-        let (key, expected, new) = cas.operands();
-        let reply = self.write(Operation::CompareAndSet {
-            key: self.arguments.name(key)?.into(),
-            expected: expected.map(|expected| bytes(expected).into()),
+        let (expected, new) = match &cas.third {
+            Some(new) => (Some(bytes(&cas.second).into()), new),
+            None => (None, &cas.second),
+        };
+        let operation = Operation::CompareAndSet {
+            key: self.arguments.name(&cas.key)?.into(),
+            expected,
             new: self.value(new)?.into(),
-        })?;
+        };
+        let reply = self.writer()?.write(operation)?;
         match &reply.value {
             Outcome::Done => done(self.output.done(&reply)),
             Outcome::Mismatch { current, truncated } => {
-                no(self.output.mismatch(current.as_deref(), *truncated, &reply))
+                ended(NO, self.output.mismatch(current.as_deref(), *truncated, &reply))
             }
             _ => Err(Error::unexpected_result().into()),
         }
@@ -346,12 +362,15 @@ impl Runner<'_> {
                         // prefix it again.
                         let names_it =
                             matches!(error, Error::Unreachable { .. } | Error::Unauthenticated(_));
-                        let failed =
-                            self.output.failure(&match names_it || options.endpoints.len() == 1 {
-                                true => Failure::Client(error),
-                                false => Failure::Node { endpoint: endpoint.clone(), error },
-                            });
-                        status = if status == DONE { failed } else { status };
+                        let failure = if names_it || options.endpoints.len() == 1 {
+                            Failure::Client(error)
+                        } else {
+                            Failure::Node { endpoint: endpoint.clone(), error }
+                        };
+                        let failed = self.output.failure(&failure);
+                        if status == DONE {
+                            status = failed;
+                        }
                     }
                 }
             }
@@ -368,7 +387,9 @@ impl Runner<'_> {
             .with_keys_only(scan.keys_only)
             .with_count_only(scan.count);
         if scan.count {
-            return done(self.output.count(&self.client.range(range)?));
+            let reply = self.client.range(range)?;
+            let count = reply.value.count;
+            return done(self.output.print_result(&reply, json!({ "count": count }), count));
         }
         for page in self.client.scan(range) {
             if is_closed(self.output.pairs(&page?, !scan.keys_only))? {
@@ -378,12 +399,12 @@ impl Runner<'_> {
         Ok(DONE)
     }
 
-    /// Performs a write under `--client-id` and `--seq` if they were given, and otherwise in an
-    /// ephemeral session.
-    fn write(&self, operation: Operation) -> Result<Reply<Outcome>, Failure> {
+    /// Returns a client that writes under `--client-id` and `--seq` if they were given, and
+    /// otherwise in an ephemeral session.
+    fn writer(&self) -> Result<Client, Error> {
         Ok(match self.arguments.identity()? {
-            Some(identity) => self.client.with_write_id(identity).write(operation)?,
-            None => self.client.write(operation)?,
+            Some(identity) => self.client.with_write_id(identity),
+            None => self.client.clone(),
         })
     }
 }
@@ -416,10 +437,7 @@ fn done(printed: io::Result<()>) -> Result<u8, Failure> {
     ended(DONE, printed)
 }
 
-fn no(printed: io::Result<()>) -> Result<u8, Failure> {
-    ended(NO, printed)
-}
-
+/// Returns `status`, unless printing failed for a reason other than a closed pipe.
 fn ended(status: u8, printed: io::Result<()>) -> Result<u8, Failure> {
     ignore_broken_pipe(printed)?;
     Ok(status)

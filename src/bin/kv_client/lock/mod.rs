@@ -65,15 +65,10 @@ pub(crate) struct Claim {
 /// Something that the main thread waits for.
 enum Event {
     Signal(Signal),
-    /// The thread that waited in the lock's queue has finished.
-    Acquired(Box<Result<Lock, Error>>),
-}
-
-/// How an attempt to acquire the lock ended, other than with an error.
-enum Acquisition {
+    /// The thread that waited in the lock's queue has acquired the lock.
     Acquired(Box<Lock>),
-    HeldByAnother,
-    Interrupted(Signal),
+    /// The thread that waited in the lock's queue has failed.
+    Failed(Error),
 }
 
 /// Runs the watchdog or the command's launcher if this process was started as one of them. They are
@@ -91,21 +86,23 @@ pub(crate) fn run_helper() -> Option<ExitCode> {
 pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Result<u8, Failure> {
     let (sender, events) = mpsc::channel();
     receive_signals(sender.clone()).map_err(Failure::Supervision)?;
-    let acquisition = loop {
-        match acquire(client, claim, &sender, &events) {
-            // A standby that was cut off for a while should remain a standby.
-            Err(Error::LockLost) if claim.waits => {
-                print_error(
+    let lock = if claim.waits {
+        loop {
+            match wait_in_queue(client, claim.clone(), sender.clone(), &events) {
+                Event::Acquired(lock) => break *lock,
+                // A standby that was cut off for a while should remain a standby.
+                Event::Failed(Error::LockLost) => print_error(
                     "kv_client: note: the lease ended while waiting; joining the queue again",
-                );
+                ),
+                Event::Failed(error) => return Err(Failure::before(NOT_RUN, error)),
+                Event::Signal(signal) => return Ok(group::status_for_signal(signal.as_raw())),
             }
-            result => break result.map_err(|error| Failure::before(NOT_RUN, error))?,
         }
-    };
-    let lock = match acquisition {
-        Acquisition::Acquired(lock) => *lock,
-        Acquisition::HeldByAnother => return Err(Failure::LockHeld(shell_word(&claim.name))),
-        Acquisition::Interrupted(signal) => return Ok(group::status_for_signal(signal.as_raw())),
+    } else {
+        client
+            .try_lock(&claim.name, claim.ttl)
+            .map_err(|error| Failure::before(NOT_RUN, error))?
+            .ok_or_else(|| Failure::LockHeld(shell_word(&claim.name)))?
     };
     // Dropping the lock would not wait for the release, and this process is about to exit.
     match supervisor::run(&lock, claim.ttl, program, &events) {
@@ -135,45 +132,36 @@ pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Resul
 
 /// Waits for the lock or for a signal. After a signal or an error, leaves the queue, so that later
 /// waiters do not have to wait for the lease to expire.
-fn acquire(
+fn wait_in_queue(
     client: &Client,
-    claim: &Claim,
-    sender: &Sender<Event>,
+    claim: Claim,
+    sender: Sender<Event>,
     events: &Receiver<Event>,
-) -> Result<Acquisition, Error> {
-    if !claim.waits {
-        let lock = client.try_lock(&claim.name, claim.ttl)?;
-        return Ok(
-            lock.map_or(Acquisition::HeldByAnother, |lock| Acquisition::Acquired(Box::new(lock)))
-        );
-    }
+) -> Event {
     let lease_id = Arc::new(OnceLock::new());
     let waiter = client.clone();
-    let claim = claim.clone();
     let granted = Arc::clone(&lease_id);
-    let sender = sender.clone();
     thread::spawn(move || {
         let lease = waiter.lease(claim.ttl).inspect(|lease| _ = granted.set(lease.id()));
         let result = lease.and_then(|lease| {
             waiter.campaign_with(lease, claim.name, claim.value, &Deadline::never())
         });
-        _ = sender.send(Event::Acquired(Box::new(result)));
+        _ = sender.send(result.map(Box::new).map_or_else(Event::Failed, Event::Acquired));
     });
-    let result = loop {
+    let event = loop {
         match events.recv().expect("the caller keeps a sender") {
-            Event::Acquired(result) => match *result {
-                Ok(lock) => return Ok(Acquisition::Acquired(Box::new(lock))),
-                Err(error) => break Err(error),
-            },
+            event @ Event::Acquired(_) => return event,
             // This process can have children before it starts the command: it inherits them through
             // `exec`, or as PID 1.
             Event::Signal(Signal::CHILD | Signal::CONT | Signal::WINCH) => {}
             Event::Signal(Signal::TSTP) => _ = kill_process(getpid(), terminal::SUSPEND),
-            Event::Signal(signal) => break Ok(Acquisition::Interrupted(signal)),
+            event => break event,
         }
     };
-    _ = lease_id.get().map(|id| client.revoke_lease(*id));
-    result
+    if let Some(id) = lease_id.get() {
+        _ = client.revoke_lease(*id);
+    }
+    event
 }
 
 /// Starts a thread that turns SIGCHLD and the forwarded signals into events.
@@ -185,8 +173,11 @@ fn receive_signals(events: Sender<Event>) -> io::Result<()> {
     let mut signals = Signals::new(forwarded.chain([Signal::CHILD]).map(Signal::as_raw))?;
     pid_one::stop_exiting_on_signal();
     thread::Builder::new().name("signals".into()).spawn(move || {
-        let mut signals = signals.forever().filter_map(Signal::from_named_raw);
-        _ = signals.try_for_each(|signal| events.send(Event::Signal(signal)));
+        for signal in signals.forever().filter_map(Signal::from_named_raw) {
+            if events.send(Event::Signal(signal)).is_err() {
+                break;
+            }
+        }
     })?;
     Ok(())
 }

@@ -96,8 +96,10 @@ impl Supervisor<'_> {
                 .recv_timeout(CHECK_INTERVAL.min(self.schedule.terminate_at.saturating_sub(now())))
             {
                 Ok(Event::Signal(Signal::CONT)) => should_continue = true,
-                Ok(Event::Signal(Signal::CHILD) | Event::Acquired(_)) | Err(_) => {}
-                Ok(Event::Signal(signal)) => self.leader.group().signal(signal),
+                Ok(Event::Signal(signal)) if signal != Signal::CHILD => {
+                    self.leader.group().signal(signal);
+                }
+                _ => {}
             }
         }
     }

@@ -17,9 +17,7 @@ use kvstore::status_json;
 use kvstore_cli::{print_error, shell_word, write_table};
 use kvstore_core::types::{ClientId, LeaseId};
 use kvstore_process::{stderr, stdout};
-use kvstore_protocol::client::{
-    KeyValue, MemberList, Outcome, RangeResult, SessionInfo, StoreError,
-};
+use kvstore_protocol::client::{KeyValue, MemberList, RangeResult, SessionInfo, StoreError};
 use serde_json::{Value, json};
 
 use crate::backup::Summary;
@@ -47,7 +45,7 @@ impl Output {
 
     /// Prints a successful result. Text output is `words`; JSON output is the common fields of
     /// `reply` plus the fields in `more`.
-    fn print_result<T>(
+    pub(crate) fn print_result<T>(
         &mut self,
         reply: &Reply<T>,
         more: Value,
@@ -66,33 +64,9 @@ impl Output {
         self.print_result(reply, more, if reply.cached { "OK (cached)" } else { "OK" })
     }
 
-    /// Prints how many keys `delete --prefix` deleted.
-    pub(crate) fn deleted<T>(&mut self, deleted: u64, reply: &Reply<T>) -> io::Result<()> {
-        self.print_result(
-            reply,
-            json!({ "deleted": deleted }),
-            format_args!("OK deleted={deleted}"),
-        )
-    }
-
-    /// Prints the number of keys in a range.
-    pub(crate) fn count(&mut self, reply: &Reply<RangeResult>) -> io::Result<()> {
-        self.print_result(reply, json!({ "count": reply.value.count }), reply.value.count)
-    }
-
     /// Prints `OK` for a command that has no other result.
     pub(crate) fn done<T>(&mut self, reply: &Reply<T>) -> io::Result<()> {
         self.print_result(reply, json!({}), "OK")
-    }
-
-    /// Prints the result of `session close`, including whether the session existed.
-    pub(crate) fn session_closed(&mut self, reply: &Reply<Outcome>) -> io::Result<()> {
-        let words = match reply.value == Outcome::Done {
-            true if reply.cached => "OK (cached)",
-            true => "OK",
-            false => "OK (no such session)",
-        };
-        self.print_result(reply, json!({ "existed": reply.value == Outcome::Done }), words)
     }
 
     /// Prints a key's value. With `raw`, omits the trailing newline.
@@ -111,12 +85,11 @@ impl Output {
 
     /// Reports that the key of a get or delete does not exist.
     pub(crate) fn not_found<T>(&mut self, reply: &Reply<T>) -> io::Result<()> {
-        match self.json {
-            true => self.object(no_fields(fields(reply), "not_found", "key not found")),
-            false => {
-                print_error("kv_client: key not found");
-                Ok(())
-            }
+        if self.json {
+            self.object(no_fields(fields(reply), "not_found", "key not found"))
+        } else {
+            print_error("kv_client: key not found");
+            Ok(())
         }
     }
 
@@ -156,10 +129,8 @@ impl Output {
         for pair in &page.value.pairs {
             if self.json {
                 self.object(with_pair(fields(page), pair, with_values))?;
-            } else if with_values {
-                writeln!(self.out, "{}\t{}", scan_field(&pair.key), scan_field(&pair.value))?;
             } else {
-                writeln!(self.out, "{}", scan_field(&pair.key))?;
+                self.pair_line("", pair, with_values)?;
             }
         }
         Ok(())
@@ -167,9 +138,15 @@ impl Output {
 
     /// Prints the status of all nodes.
     pub(crate) fn status(&mut self, cluster: &ClusterStatus<'_>) -> io::Result<()> {
-        match self.json {
-            true => self.object(cluster.json()),
-            false => cluster.print(&mut self.out),
+        if self.json { self.object(cluster.json()) } else { cluster.print(&mut self.out) }
+    }
+
+    /// Prints the member list.
+    pub(crate) fn members(&mut self, reply: &Reply<MemberList>) -> io::Result<()> {
+        if self.json {
+            self.object(members::json(reply))
+        } else {
+            members::print(&reply.value, &mut self.out)
         }
     }
 
@@ -188,14 +165,6 @@ impl Output {
             self.object(object)?;
         }
         Ok(())
-    }
-
-    /// Prints the member list.
-    pub(crate) fn members(&mut self, reply: &Reply<MemberList>) -> io::Result<()> {
-        match self.json {
-            true => self.object(members::json(reply)),
-            false => members::print(&reply.value, &mut self.out),
-        }
     }
 
     /// Prints the result of a membership change that was committed or was not needed.
@@ -217,38 +186,17 @@ impl Output {
 
     /// Prints an error, and returns the exit status for it.
     pub(crate) fn failure(&mut self, failure: &Failure) -> u8 {
-        let (status, word) = match failure {
-            Failure::Client(error)
-            | Failure::Node { error, .. }
-            | Failure::ChangeUnknown(error)
-            | Failure::LeasedPutUnknown { error, .. } => (exit_status(error), error.code()),
-            Failure::Preparation { error, .. } => {
-                (4, if error.is_definite() { error.code() } else { "timed_out" })
-            }
-            Failure::LockHeld(_) => (1, "lock_held"),
-            Failure::LockLost(_) => (3, "lock_lost"),
-            Failure::Supervision(_) => (4, "process"),
-            Failure::NoMajority { .. } => (4, "no_leader"),
-            Failure::GoalNotReached(_) => (1, "timed_out"),
-            Failure::GoalGivenUp(_) => (1, "given_up"),
-            Failure::IdleConnections { .. } => (4, "unreachable"),
-            Failure::Usage(_) => (2, "usage"),
-            Failure::Output(_) => (3, "output"),
-            Failure::Input(_) => (2, "input"),
-            Failure::Place(_) => (2, "invalid"),
-            Failure::Backup(_)
-            | Failure::Damaged(_)
-            | Failure::Overtaken
-            | Failure::Torn
-            | Failure::Signals(_) => (4, "backup"),
-        };
+        let (status, word) = status_and_code(failure);
         let mut message = failure.to_string();
         let mut object = details(failure);
         if let Failure::Client(error) | Failure::LeasedPutUnknown { error, .. } = failure
             && let Error::Unknown { reason, identity: Some(WriteId { client, sequence }), .. } =
                 error
         {
-            let client = client_id_bytes(client);
+            let client = match client {
+                ClientId::Named(name) => name.as_bytes().to_vec(),
+                _ => client.to_string().into_bytes(),
+            };
             put_bytes(&mut object, "client_id", &client);
             object["seq"] = json!(sequence.0);
             message = format!(
@@ -270,6 +218,15 @@ impl Output {
             _ = self.object(no_fields(object, word, &message)).and_then(|()| self.flush());
         }
         status
+    }
+
+    /// Prints a line with `prefix`, the key of `pair`, and optionally a tab and its value.
+    fn pair_line(&mut self, prefix: &str, pair: &KeyValue, with_value: bool) -> io::Result<()> {
+        write!(self.out, "{prefix}{}", scan_field(&pair.key))?;
+        if with_value {
+            write!(self.out, "\t{}", scan_field(&pair.value))?;
+        }
+        writeln!(self.out)
     }
 
     fn object(&mut self, object: Value) -> io::Result<()> {
@@ -298,6 +255,35 @@ fn session_row(session: &SessionInfo) -> Vec<String> {
         session.kept_results.to_string(),
         session.last_write.to_string(),
     ]
+}
+
+/// Returns the exit status for `failure`, and its name in JSON.
+fn status_and_code(failure: &Failure) -> (u8, &'static str) {
+    match failure {
+        Failure::Client(error)
+        | Failure::Node { error, .. }
+        | Failure::ChangeUnknown(error)
+        | Failure::LeasedPutUnknown { error, .. } => (exit_status(error), error.code()),
+        Failure::Preparation { error, .. } => {
+            (4, if error.is_definite() { error.code() } else { "timed_out" })
+        }
+        Failure::LockHeld(_) => (1, "lock_held"),
+        Failure::LockLost(_) => (3, "lock_lost"),
+        Failure::Supervision(_) => (4, "process"),
+        Failure::NoMajority { .. } => (4, "no_leader"),
+        Failure::GoalNotReached(_) => (1, "timed_out"),
+        Failure::GoalGivenUp(_) => (1, "given_up"),
+        Failure::IdleConnections { .. } => (4, "unreachable"),
+        Failure::Usage(_) => (2, "usage"),
+        Failure::Output(_) => (3, "output"),
+        Failure::Input(_) => (2, "input"),
+        Failure::Place(_) => (2, "invalid"),
+        Failure::Backup(_)
+        | Failure::Damaged(_)
+        | Failure::Overtaken
+        | Failure::Torn
+        | Failure::Signals(_) => (4, "backup"),
+    }
 }
 
 /// Returns 2 for invalid arguments, 3 for an unknown outcome or lost results, and 4 for a request
@@ -329,14 +315,7 @@ fn details(failure: &Failure) -> Value {
     }
 }
 
-/// Returns a client id in the form that `--client-id` accepts.
-fn client_id_bytes(client: &ClientId) -> Vec<u8> {
-    match client {
-        ClientId::Named(name) => name.as_bytes().to_vec(),
-        _ => client.to_string().into_bytes(),
-    }
-}
-
+/// Returns the JSON fields that all results share.
 fn fields<T>(reply: &Reply<T>) -> Value {
     json!({
         "ok": true,
@@ -348,6 +327,7 @@ fn fields<T>(reply: &Reply<T>) -> Value {
     })
 }
 
+/// Marks `object` as a negative result, with the error code `word`.
 pub(crate) fn no_fields(object: Value, word: &str, message: &str) -> Value {
     with_fields(object, json!({ "ok": false, "error": word, "message": message }))
 }

@@ -96,14 +96,21 @@ impl Quest {
     /// Returns the longest stall of the whole machine between `since` and `until`, or zero if none
     /// exceeded `PAUSE`.
     fn pause_between(&mut self, since: Instant, until: Instant) -> Duration {
-        Some(self.stalls.longest(since, until)).filter(|gap| *gap > PAUSE).unwrap_or_default()
+        let pause = self.stalls.longest(since, until);
+        if pause > PAUSE { pause } else { Duration::ZERO }
+    }
+
+    /// Writes the keys with these `numbers` through `node`.
+    fn put_keys(&self, node: usize, numbers: &[u32]) -> Result<()> {
+        let client = self.cluster.client_of(node)?;
+        for number in numbers {
+            client.put(format!("key{number}"), format!("value{number}"))?;
+        }
+        Ok(())
     }
 
     fn write_three(&mut self, leader: usize) -> Result<()> {
-        let client = self.cluster.client_of(leader)?;
-        for number in 1..=3 {
-            client.put(format!("key{number}"), format!("value{number}"))?;
-        }
+        self.put_keys(leader, &[1, 2, 3])?;
         seen(2, "three pairs written through the leader", "key1, key2, key3 acknowledged")
     }
 
@@ -125,10 +132,7 @@ impl Quest {
         }
         let what = "within 500 ms a follower becomes a candidate and wins";
         seen(4, what, format_args!("node {} elected after {:.1} ms", next + 1, millis(elected)))?;
-        let client = self.cluster.client_of(next)?;
-        for number in 4..=5 {
-            client.put(format!("key{number}"), format!("value{number}"))?;
-        }
+        self.put_keys(next, &[4, 5])?;
         seen(5, "the new leader takes two more writes", "key4, key5 acknowledged")?;
         Ok(next)
     }

@@ -54,7 +54,9 @@ pub(super) fn play(slow: u32) -> Result<()> {
         stage.start(node)?;
     }
     say!("three nodes; open one of these in a browser:\n")?;
-    endpoints.iter().try_for_each(|endpoint| say!("  http://{endpoint}/"))?;
+    for endpoint in &endpoints {
+        say!("  http://{endpoint}/")?;
+    }
     say!("\nthen type commands here:\n\n{HELP}\n")?;
     thread::spawn(move || write_all_the_time(&endpoints, slow));
     for line in BufReader::new(stdin()).lines() {

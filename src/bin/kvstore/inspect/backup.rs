@@ -53,8 +53,9 @@ impl BackupFile {
         // etcd's format cannot be read from front to back.
         let file =
             if path == Path::new(STDIN_PATH) { temporary_copy(input)? } else { File::open(path)? };
-        let EtcdSnapshot { cluster, state, file_bytes, has_checksum, warnings, .. } =
-            EtcdSnapshot::read(file)?;
+        let snapshot = EtcdSnapshot::read(file)?;
+        let warnings = snapshot.warnings();
+        let EtcdSnapshot { cluster, state, file_bytes, has_checksum, .. } = snapshot;
         anyhow::ensure!(has_checksum || skip_hash_check, EtcdSnapshotError::NoChecksum);
         Ok(Self { cluster, term: Term(1), state, format: ETCD, file_bytes, warnings })
     }
@@ -64,7 +65,9 @@ impl BackupFile {
         let mut reader = SnapshotReader::new(SessionLimits::STANDARD);
         let mut buffer = vec![0; READ_BYTES];
         while let count @ 1.. = input.read(&mut buffer)? {
-            check.feed(&buffer[..count])?.iter().try_for_each(|part| reader.feed(part))?;
+            for part in check.feed(&buffer[..count])?.iter() {
+                reader.feed(part)?;
+            }
         }
         let (snapshot, id) = check.finish()?;
         Ok(Self {

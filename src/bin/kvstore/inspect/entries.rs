@@ -50,7 +50,8 @@ pub(super) fn describe(entry: &Entry) -> Value {
                 | Command::RestrictedWrite(_, _, write)
                 | Command::UserWrite(.., write),
             ) => {
-                (client, sequence) = (Some(write.client.to_string()), Some(write.sequence.0));
+                client = Some(write.client.to_string());
+                sequence = Some(write.sequence.0);
                 operation(&write)
             }
             Ok(Command::Users(command)) => ("users", format!("{command:?}")),
@@ -59,20 +60,24 @@ pub(super) fn describe(entry: &Entry) -> Value {
             Ok(Command::ExpireLeases | Command::ExpireLeasesBefore(_)) => {
                 ("expire leases", String::new())
             }
-            Ok(Command::SetStorageLimits(limits)) => ("set limits", storage_limits(limits)),
+            Ok(Command::SetStorageLimits(StorageLimits { quota_bytes, history_bytes })) => {
+                let mut limits = format!("quota {quota_bytes} bytes");
+                if history_bytes != u64::MAX {
+                    limits += &format!(", history {history_bytes} bytes");
+                }
+                ("set limits", limits)
+            }
             Err(error) => ("unknown", format!("a command of another version: {error}")),
         },
     };
-    let index = entry.index.0;
-    let term = entry.term.0;
-    json!({ "index": index, "term": term, "kind": kind, "client": client, "seq": sequence, "content": content })
-}
-
-fn storage_limits(StorageLimits { quota_bytes, history_bytes }: StorageLimits) -> String {
-    match history_bytes {
-        u64::MAX => format!("quota {quota_bytes} bytes"),
-        _ => format!("quota {quota_bytes} bytes, history {history_bytes} bytes"),
-    }
+    json!({
+        "index": entry.index.0,
+        "term": entry.term.0,
+        "kind": kind,
+        "client": client,
+        "seq": sequence,
+        "content": content,
+    })
 }
 
 fn operation(write: &Write) -> (&'static str, String) {
@@ -80,8 +85,7 @@ fn operation(write: &Write) -> (&'static str, String) {
         Operation::Put { key, value } => ("put", format!("{} = {}", shown(key), shown(value))),
         Operation::Delete { key } => ("delete", shown(key)),
         Operation::CompareAndSet { key, expected, new } => {
-            let expected =
-                expected.as_ref().map_or_else(|| "absent".to_owned(), |value| shown(value));
+            let expected = expected.as_deref().map_or("absent".to_owned(), shown);
             ("cas", format!("{}: {expected} -> {}", shown(key), shown(new)))
         }
         Operation::CloseSession { client } => ("close session", client.to_string()),
@@ -143,8 +147,7 @@ fn op(op: &Op) -> String {
     match op {
         Op::Range(range) => format!("get {}", key_range(&range.keys)),
         Op::Put(put) => {
-            let value =
-                put.value.as_ref().map_or_else(|| "its value".to_owned(), |value| shown(value));
+            let value = put.value.as_deref().map_or("its value".to_owned(), shown);
             let lease = match put.lease {
                 Some(LeaseId::NONE) => String::new(),
                 Some(lease) => format!(" with lease {lease}"),
@@ -167,13 +170,11 @@ fn key_range(keys: &KeyRange) -> String {
 
 /// Formats bytes as escaped, quoted text. Long input is truncated and followed by its size.
 fn shown(bytes: &[u8]) -> String {
-    let cut = &bytes[..bytes.len().min(SHOWN_BYTES)];
-    let more = if cut.len() < bytes.len() {
-        format!("... ({} bytes)", bytes.len())
+    if bytes.len() > SHOWN_BYTES {
+        format!("{}... ({} bytes)", shown(&bytes[..SHOWN_BYTES]), bytes.len())
     } else {
-        String::new()
-    };
-    format!("\"{}\"{more}", cut.escape_ascii())
+        format!("\"{}\"", bytes.escape_ascii())
+    }
 }
 
 #[cfg(test)]
@@ -191,7 +192,10 @@ mod tests {
             .otherwise(nested);
         assert_eq!(
             transaction(&txn),
-            r#"if version("k") = 0 then put "k" = "v" with lease 0000000000000007 else (then delete "a/".."a0")"#
+            concat!(
+                r#"if version("k") = 0 then put "k" = "v" with lease 0000000000000007 "#,
+                r#"else (then delete "a/".."a0")"#
+            )
         );
         let long = (0..9).fold(Txn::default(), |txn, _| txn.then(Range::new(KeyRange::key("k"))));
         assert_eq!(

@@ -15,16 +15,14 @@ use clap::Args;
 use entries::Span;
 use kvstore::replica::{check_commands, state_of};
 use kvstore::server::StartError;
-use kvstore_cli::print_error;
 use kvstore_process::stdout;
 use kvstore_storage::{FileDisk, FileUse, Inspection, OpenError, RecoveredSnapshot, inspect};
 use kvstore_store::{SessionLimits, StateMachine};
 pub(crate) use progress::watch_reading;
-use report::Report;
 use serde_json::json;
 
 use crate::advice::with_advice;
-use crate::after_printing;
+use crate::{after_printing, fail};
 
 /// The arguments of `kvstore inspect`.
 #[derive(Debug, Args)]
@@ -51,34 +49,34 @@ pub(crate) fn run(flags: &InspectFlags) -> ExitCode {
         return run_on_backup(flags);
     }
     if flags.path.exists() && !flags.path.is_dir() {
-        print_error(format_args!(
-            "kvstore: {} is neither a directory nor a file: give a node's data directory or a \
-             backup",
+        return fail(format_args!(
+            "{} is neither a directory nor a file: give a node's data directory or a backup",
             flags.path.display()
         ));
-        return ExitCode::FAILURE;
     }
     let findings = match Findings::of_directory(&flags.path) {
         Ok(findings) => findings,
         Err(error) => {
-            print_error(format_args!("kvstore: {error}"));
+            let status = fail(&error);
             if !flags.json {
-                return ExitCode::FAILURE;
+                return status;
             }
             let directory = flags.path.to_string_lossy();
-            let object = json!({ "directory": directory, "would_start": null, "message": error.to_string() });
-            return after_printing(writeln!(stdout(), "{object}"), ExitCode::FAILURE);
+            let object = json!({
+                "directory": directory,
+                "would_start": null,
+                "message": error.to_string(),
+            });
+            return after_printing(writeln!(stdout(), "{object}"), status);
         }
     };
-    let report = Report { path: &flags.path, findings: &findings, span: flags.entries.clone() };
-    let printed = match flags.json {
-        true => writeln!(stdout(), "{}", report.json()),
-        false => report.print(&mut stdout()),
+    let printed = if flags.json {
+        writeln!(stdout(), "{}", findings.json(flags))
+    } else {
+        findings.print(flags, &mut stdout())
     };
-    after_printing(
-        printed,
-        if findings.rejection.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE },
-    )
+    let status = if findings.rejection.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+    after_printing(printed, status)
 }
 
 /// Inspects a backup and prints the report. Succeeds only if the backup is complete and intact.

@@ -2,26 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
-use std::path::Path;
 
 use kvstore::status_json;
 use kvstore_cli::write_table;
 use kvstore_core::types::{ClientId, ClusterId, Incarnation};
 use kvstore_core::wire::entry::{Configuration, Entry, Member, Payload};
 use kvstore_protocol::client::Command;
-use kvstore_storage::{FileReport, FileUse, Inspection, Recovered, SegmentReport, TornTail};
+use kvstore_storage::{FileReport, FileUse, Recovered, SegmentReport, TornTail};
 use kvstore_store::StateMachine;
 use serde_json::{Value, json};
 
-use super::Findings;
-use super::entries::{FIELDS, Span, describe};
-
-/// The report on one data directory.
-pub(super) struct Report<'a> {
-    pub(super) path: &'a Path,
-    pub(super) findings: &'a Findings,
-    pub(super) span: Option<Span>,
-}
+use super::entries::{FIELDS, describe};
+use super::{Findings, InspectFlags};
 
 /// A named session's last sequence number in the snapshot, and its writes in the log after the
 /// snapshot.
@@ -32,18 +24,14 @@ struct Named {
     in_log: Option<u64>,
 }
 
-impl<'a> Report<'a> {
-    fn inspection(&self) -> &'a Inspection {
-        &self.findings.inspection
-    }
-
-    fn recovered(&self) -> Option<&'a Recovered> {
-        self.inspection().recovered.as_ref()
+impl Findings {
+    fn recovered(&self) -> Option<&Recovered> {
+        self.inspection.recovered.as_ref()
     }
 
     /// Returns the latest cluster configuration (member list) in the node's log or snapshot,
     /// whether or not it is committed.
-    fn configuration(&self) -> Option<&'a Configuration> {
+    fn configuration(&self) -> Option<&Configuration> {
         let recovered = self.recovered()?;
         let in_log = recovered.entries.iter().rev().find_map(|entry| match &entry.payload {
             Payload::Configuration(configuration) => Some(configuration),
@@ -54,7 +42,7 @@ impl<'a> Report<'a> {
 
     /// Returns a sentence that says what a node would do if it started from this directory.
     fn verdict(&self) -> String {
-        if let Some(rejection) = &self.findings.rejection {
+        if let Some(rejection) = &self.rejection {
             return format!("would refuse: {rejection}");
         }
         let Some(recovered) = self.recovered() else {
@@ -77,14 +65,13 @@ impl<'a> Report<'a> {
             "would start as node {node}, with a boot number above {boot}, at index {last}: \
              {begins}"
         );
-        if let Ok(Some(TornTail { path, offset, bytes })) = &self.inspection().verdict {
+        if let Ok(Some(TornTail { path, offset, bytes })) = &self.inspection.verdict {
             words += &format!(
                 "; dropping a torn tail of {bytes} bytes at {path}:{offset}, which was never \
                      acknowledged"
             );
         }
-        let removed =
-            self.inspection().files.iter().filter(|file| file.used_as == FileUse::Removed);
+        let removed = self.inspection.files.iter().filter(|file| file.used_as == FileUse::Removed);
         let removed: Vec<&str> = removed.map(|file| file.name.as_str()).collect();
         if !removed.is_empty() {
             words += &format!("; removing {}", removed.join(", "));
@@ -92,14 +79,14 @@ impl<'a> Report<'a> {
         words
     }
 
-    fn entries(&self) -> &'a [Entry] {
+    fn entries(&self) -> &[Entry] {
         self.recovered().map_or(&[], |recovered| &recovered.entries)
     }
 
     /// Returns the named sessions found in the snapshot and in the log, sorted by name.
     fn named_sessions(&self) -> Vec<Value> {
         let mut named: BTreeMap<String, Named> = BTreeMap::new();
-        if let Some(Ok(state)) = &self.findings.state {
+        if let Some(Ok(state)) = &self.state {
             for session in state.sessions() {
                 named.entry(session.name.to_string()).or_default().in_snapshot =
                     Some(session.last_sequence.0);
@@ -116,26 +103,36 @@ impl<'a> Report<'a> {
                 session.in_log = session.in_log.max(Some(write.sequence.0));
             }
         }
-        let session = |(name, Named { in_snapshot, writes, in_log })| json!({ "name": name, "last_seq": in_snapshot, "writes_in_log": writes, "last_seq_in_log": in_log });
+        let session = |(name, Named { in_snapshot, writes, in_log })| {
+            json!({
+                "name": name,
+                "last_seq": in_snapshot,
+                "writes_in_log": writes,
+                "last_seq_in_log": in_log,
+            })
+        };
         named.into_iter().map(session).collect()
     }
 
     fn cluster(&self) -> Option<ClusterId> {
         let of_header =
-            self.inspection().segments.iter().flatten().find_map(|segment| segment.cluster);
+            self.inspection.segments.iter().flatten().find_map(|segment| segment.cluster);
         self.configuration().map(|configuration| configuration.cluster).or(of_header)
     }
 
     fn peers_json(&self) -> Value {
         let peers = self.recovered().into_iter().flat_map(|recovered| &recovered.peers);
-        peers.map(|(member, seen)| {
-json!({ "id": status_json::id(member.id), "boot": seen.boot.0, "index": seen.index.0 })
-}).collect()
+        peers
+            .map(|(member, seen)| {
+                let id = status_json::id(member.id);
+                json!({ "id": id, "boot": seen.boot.0, "index": seen.index.0 })
+            })
+            .collect()
     }
 
     fn snapshot_json(&self) -> Value {
-        let Some(id) = self.inspection().snapshot else { return Value::Null };
-        let state = self.findings.state.as_ref();
+        let Some(id) = self.inspection.snapshot else { return Value::Null };
+        let state = self.state.as_ref();
         let content = state.and_then(|state| state.as_ref().ok());
         json!({
             "index": id.index.0,
@@ -152,33 +149,40 @@ json!({ "id": status_json::id(member.id), "boot": seen.boot.0, "index": seen.ind
 
     /// Returns the report as JSON. Random ids of 64 bits or more are strings, because many JSON
     /// parsers round large numbers.
-    pub(super) fn json(&self) -> Value {
-        let header = self.inspection().segments.iter().flatten().next();
+    pub(super) fn json(&self, flags: &InspectFlags) -> Value {
+        let header = self.inspection.segments.iter().flatten().next();
         let recovered = self.recovered();
         let member =
             |m: Member| json!({ "id": status_json::id(m.id), "incarnation": hex(m.incarnation) });
         let members = self.configuration().map(|all| all.members().map(member).collect::<Value>());
-        let file = |file: &FileReport| json!({ "name": file.name, "size_bytes": file.size_bytes, "state": word(file.used_as) });
+        let file = |file: &FileReport| {
+            json!({
+                "name": file.name,
+                "size_bytes": file.size_bytes,
+                "state": word(file.used_as),
+            })
+        };
+        let vote = recovered.and_then(|recovered| recovered.hard_state.voted_for);
         let mut object = json!({
-            "directory": self.path.display().to_string(),
+            "directory": flags.path.display().to_string(),
             "node": header.map(|header| status_json::id(header.node)),
             "incarnation": header.map(|header| hex(header.incarnation)),
             "boot": recovered.map(|recovered| recovered.boot.0),
             "term": recovered.map(|recovered| recovered.hard_state.term.0),
-            "vote": recovered.and_then(|recovered| Some(status_json::id(recovered.hard_state.voted_for?.id))),
+            "vote": vote.map(|member| status_json::id(member.id)),
             "cluster": self.cluster().map(|cluster| cluster.to_string()),
             "members": members,
             "peers_reached": self.peers_json(),
             "snapshot": self.snapshot_json(),
             "log_entries": recovered.map(|recovered| recovered.entries.len()),
             "last_index": recovered.map(last_index),
-            "would_start": self.findings.rejection.is_none(),
+            "would_start": self.rejection.is_none(),
             "verdict": self.verdict(),
-            "segments": self.inspection().segments.iter().map(segment_json).collect::<Value>(),
-            "files": self.inspection().files.iter().map(file).collect::<Value>(),
+            "segments": self.inspection.segments.iter().map(segment_json).collect::<Value>(),
+            "files": self.inspection.files.iter().map(file).collect::<Value>(),
             "named_sessions": self.named_sessions(),
         });
-        if let Some(span) = &self.span {
+        if let Some(span) = &flags.entries {
             object["entries"] = self
                 .entries()
                 .iter()
@@ -190,8 +194,8 @@ json!({ "id": status_json::id(member.id), "boot": seen.boot.0, "index": seen.ind
     }
 
     /// Prints the report as tables.
-    pub(super) fn print(&self, out: &mut impl Write) -> io::Result<()> {
-        let reported = self.json();
+    pub(super) fn print(&self, flags: &InspectFlags, out: &mut impl Write) -> io::Result<()> {
+        let reported = self.json(flags);
         write_table(out, &[], facts(&reported))?;
         writeln!(out)?;
         let segments = each(&reported["segments"]).map(|segment| match segment.get("error") {
@@ -223,7 +227,7 @@ json!({ "id": status_json::id(member.id), "boot": seen.boot.0, "index": seen.ind
                 each(&reported["named_sessions"]).map(|session| row(session, &fields)),
             )?;
         }
-        if self.span.is_some() {
+        if flags.entries.is_some() {
             writeln!(out)?;
             self.write_entries(&reported["entries"], out)?;
         }
