@@ -7,6 +7,7 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, bail, ensure};
 use kv_gateway::api::{Code, PutRequest, Rpc, Status, StatusRequest};
+use kvstore::client::Client;
 use kvstore::client::unstable::Admin;
 use kvstore_local_cluster::TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};
@@ -127,6 +128,14 @@ impl Deployment {
             Processes::Etcd(etcd) => etcd.port(node),
         };
         GrpcClient::connect(&format!("http://127.0.0.1:{port}"), None)
+    }
+
+    /// Connects to kvstore's nodes without the gateway. Returns `None` for etcd.
+    pub(super) fn native_client(&self) -> Result<Option<Client>> {
+        match &self.processes {
+            Processes::Kvstore(kvstore) => Ok(Some(kvstore.cluster.client()?)),
+            Processes::Etcd(_) => Ok(None),
+        }
     }
 
     fn state(&self, node: usize) -> Result<NodeState> {

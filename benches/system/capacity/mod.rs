@@ -52,11 +52,15 @@ struct Options {
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1_000..))]
     keys: Option<u32>,
     /// The size of each value
-    #[arg(long, value_name = "BYTES", default_value_t = 2_048, value_parser = value_parser!(u32).range(1..=1 << 20))]
+    #[arg(long, value_name = "BYTES", default_value_t = 2_048)]
+    #[arg(value_parser = value_parser!(u32).range(1..=1 << 20))]
     value_bytes: u32,
-    /// How often the leader is killed [default: 10, or 1 in a quick run]
+    /// How often the leader is killed [default: 10; 5 with a full history; 1 in a quick run]
     #[arg(long, value_name = "N", value_parser = value_parser!(u8).range(1..))]
     kills: Option<u8>,
+    /// The limit of the full history [default: the size of the data]
+    #[arg(long, value_name = "MIB", value_parser = value_parser!(u32).range(1..))]
+    history_mib: Option<u32>,
     /// The time after which a step counts as failed
     #[arg(long, value_name = "S", default_value_t = 300)]
     step_seconds: u32,

@@ -19,27 +19,35 @@ pub(super) struct Metric {
 /// Defines a constant for each row, and `METRICS`, which lists them in order.
 macro_rules! metrics {
     ($($name:ident: $step:ident, $what:literal, $target:expr, $unit:literal;)*) => {
-        $(pub(super) const $name: Metric = Metric { what: $what, step: Step::$step, target: $target, unit: $unit };)*
+        $(
+            pub(super) const $name: Metric =
+                Metric { what: $what, step: Step::$step, target: $target, unit: $unit };
+        )*
         const METRICS: &[Metric] = &[$($name),*];
     };
 }
 
 metrics! {
     STEADY_MEMORY: Updates, "node memory / stored, under steady updates", AtMost(1.3), "times";
-    CATCH_UP_MEMORY: SnapshotCatchUp, "node memory / stored, peak during catch-up", AtMost(1.5), "times";
+    CATCH_UP_MEMORY:
+        SnapshotCatchUp, "node memory / stored, peak during catch-up", AtMost(1.5), "times";
     EMPTY_MEMORY: Deletes, "node memory a minute after deleting 99%", AtMost(200.0), "MiB";
     FAILOVER_PAUSE: Failover, "pause in writes, leader killed (median)", AtMost(30.0), "ms";
+    FULL_HISTORY_PAUSE:
+        FullHistory, "pause in writes, leader killed, full history (median)", AtMost(30.0), "ms";
     OLD_PAGE_CPU: Updates, "CPU time, old page / current page", AtMost(2.0), "times";
     FAILED_PAGES: Updates, "old pages that failed", AtMost(0.0), "pages";
     DELETE_PAUSE: Deletes, "pause in writes, large delete", AtMost(100.0), "ms";
     REVOKE_PAUSE: Deletes, "pause in writes, large revocation", AtMost(100.0), "ms";
-    COMPLETE_WATCHERS: Watchers, "prev_kv watchers that got the whole delete", AtLeast(10.0), "watchers";
+    COMPLETE_WATCHERS:
+        Watchers, "prev_kv watchers that got the whole delete", AtLeast(10.0), "watchers";
     WATCH_MEMORY: Watchers, "peak gateway memory for those watchers", AtMost(600.0), "MiB";
     LIST_MEMORY: List, "peak gateway memory for a streamed list", AtMost(64.0), "MiB";
     CATCH_UP_BYTES: LogCatchUp, "sent to a node that missed a snapshot", AtMost(80.0), "MiB";
     LOAD_ELECTIONS: Load, "elections during the bulk load", AtMost(0.0), "elections";
     PAGE_ELECTIONS: Updates, "elections during updates and old pages", AtMost(0.0), "elections";
-    RESTART_ELECTIONS: ManyKeys, "elections during restarts with many keys", AtMost(0.0), "elections";
+    RESTART_ELECTIONS:
+        ManyKeys, "elections during restarts with many keys", AtMost(0.0), "elections";
     RESTART_TIME: Deletes, "restart time, after / before large deletes", AtMost(1.0), "times";
 }
 

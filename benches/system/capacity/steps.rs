@@ -20,9 +20,11 @@ use crate::rounds::{millis, quantile};
 
 const PAGE_KEYS: i64 = 500;
 const WATCHERS: usize = 10;
+const GRANT: LeaseGrantRequest = LeaseGrantRequest { id: LEASE, ttl: 24 * 3_600 };
 
 /// A part of the benchmark. The order matters: a restart hides the fragmentation of a node's
-/// memory, so the steady memory is measured before the first one. The deletes come last.
+/// memory, so the steady memory is measured before the first one. The deletes follow the steps
+/// that need all data. The full history comes last, because it would slow down later restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Step {
     /// Elections during the bulk load. This step always runs
@@ -44,6 +46,8 @@ pub(super) enum Step {
     Deletes,
     /// Ten watchers of a large delete
     Watchers,
+    /// The pause in writes when the leader is killed while the history is at its size limit
+    FullHistory,
 }
 
 /// Everything that a step uses.
@@ -71,13 +75,14 @@ impl Run<'_> {
             Step::SnapshotCatchUp => self.snapshot_catch_up(),
             Step::Deletes => self.deletes(),
             Step::Watchers => self.watchers(),
+            Step::FullHistory => self.full_history(),
         }?;
         self.deployment.ensure_running()
     }
 
     fn load(&mut self) -> Result<()> {
         let term = self.deployment.leader.1.term;
-        self.deployment.connect()?.call(&LeaseGrantRequest { id: LEASE, ttl: 24 * 3_600 })?;
+        self.deployment.connect()?.call(&GRANT)?;
         self.data.load(self.deployment, 0..self.data.keys)?;
         ensure!(self.count(REGISTRY)?.0 == self.data.keys, "keys are missing after the load");
         self.record_elections(&report::LOAD_ELECTIONS, term, "")
@@ -159,7 +164,8 @@ impl Run<'_> {
                 revision,
                 ..data::range(REGISTRY)
             }) {
-                (pages.failed, pages.last_error) = (pages.failed + 1, Some(status));
+                pages.failed += 1;
+                pages.last_error = Some(status);
             }
             if Instant::now() >= end {
                 pages.cpu_seconds += self.deployment.cpu_seconds()? - cpu_before;
@@ -169,8 +175,47 @@ impl Run<'_> {
     }
 
     fn failover(&mut self) -> Result<()> {
+        let (median, note) = self.kill_leaders(10)?;
+        self.record(&report::FAILOVER_PAUSE, median, &note);
+        Ok(())
+    }
+
+    fn full_history(&mut self) -> Result<()> {
+        let Some(client) = self.deployment.native_client()? else {
+            self.report.omit(self.system, &report::FULL_HISTORY_PAUSE, "has no history limit");
+            return Ok(());
+        };
+        let data = self.data;
+        if self.count(REGISTRY)?.0 < data.keys {
+            // Earlier steps have deleted keys, and may have revoked the lease.
+            allow(Code::FAILED_PRECONDITION, self.deployment.connect()?.call(&GRANT))?;
+            data.load(self.deployment, 0..data.keys)?;
+        }
+        // By default, the history may fill the quota. That is 30% of the machine's memory, which
+        // three nodes on one machine cannot all use.
+        let limit_mib = self.options.history_mib.map_or(data.mib(data.keys), f64::from).max(1.0);
+        client.set_history_limit((limit_mib * MIB) as u64)?;
+        // The history is full once it drops revisions.
+        let oldest = client.history()?.value.oldest;
+        while client.history()?.value.oldest == oldest {
+            let count = data.keys / 20;
+            data.change_randomly(self.deployment, count, data.txn_puts, |key| data.put(key))?;
+        }
+        let (median, note) = self.kill_leaders(5)?;
+        // A full history drops a batch of revisions at a time, so it stays a little below its
+        // limit. It is much smaller only if revisions have expired or memory has run low.
+        let mib = client.history()?.value.bytes as f64 / MIB;
+        ensure!(mib >= 0.9 * limit_mib, "the history has only {mib:.1} of {limit_mib:.1} MiB");
+        let note = format!("{note}; history of {mib:.0} MiB");
+        self.record(&report::FULL_HISTORY_PAUSE, median, &note);
+        Ok(())
+    }
+
+    /// Kills the leader repeatedly. Returns the median pause in writes in milliseconds, and a note
+    /// with the longest.
+    fn kill_leaders(&mut self, default_kills: u8) -> Result<(f64, String)> {
         let mut pauses = Vec::new();
-        for _ in 0..self.options.kills.unwrap_or(self.options.size(10, 1)) {
+        for _ in 0..self.options.kills.unwrap_or(self.options.size(default_kills, 1)) {
             self.wait_until_idle()?;
             self.deployment.settle()?;
             let pause = self.longest_pause(self.deployment.follower(), || {
@@ -180,8 +225,7 @@ impl Run<'_> {
             println!("  pause {pause:.0} ms, restart {:.1?}", self.deployment.revive()?);
         }
         let note = format!("longest of {}: {:.0}", pauses.len(), quantile(&pauses, 1.0));
-        self.record(&report::FAILOVER_PAUSE, quantile(&pauses, 0.5), &note);
-        Ok(())
+        Ok((quantile(&pauses, 0.5), note))
     }
 
     fn log_catch_up(&mut self) -> Result<()> {
@@ -210,7 +254,9 @@ impl Run<'_> {
         let count = self.data.many_keys.saturating_sub(self.count(REGISTRY)?.0);
         data::write(self.deployment, count, MAX_TXN_OPS, |numbers| numbers.map(put).collect())?;
         self.restart_follower()?;
-        (0..NODES).try_for_each(|node| self.deployment.kill(node))?;
+        for node in 0..NODES {
+            self.deployment.kill(node)?;
+        }
         println!("  all nodes restarted in {:.1?}", self.deployment.revive()?);
         self.wait_until_idle()?;
         // A restart of all nodes needs one election.
@@ -287,7 +333,9 @@ impl Run<'_> {
     /// writes.
     fn watchers(&mut self) -> Result<()> {
         // Each watcher holds the whole revision in this process, so the other keys must make space.
-        [PODS, SECRETS].into_iter().try_for_each(|prefix| self.delete(prefix))?;
+        for prefix in [PODS, SECRETS] {
+            self.delete(prefix)?;
+        }
         self.compact()?;
         self.data.load(self.deployment, self.data.pods())?;
         self.wait_until_idle()?;
