@@ -15,7 +15,9 @@ pub(crate) fn run(client: &Client, out: &mut impl Write) -> Result<(), Box<dyn E
     let keys = KeyRange::prefix("config/");
 
     let settings = client.range(Range::new(keys.clone()))?;
-    settings.value.pairs.iter().try_for_each(|pair| print(out, pair))?;
+    for pair in &settings.value.pairs {
+        print(out, pair)?;
+    }
 
     // Starting right after the revision that was read means that no change is missed or seen twice.
     let options = WatchOptions::default().with_from(settings.revision.next());

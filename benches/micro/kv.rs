@@ -37,7 +37,9 @@ impl Fed {
     fn new() -> Self {
         let mut fed =
             Self { state: StateMachine::new(SessionLimits::STANDARD), sequence: Sequence(0) };
-        (0..KEYS).for_each(|number| fed.put(key(number)));
+        for number in 0..KEYS {
+            fed.put(key(number));
+        }
         fed
     }
 
@@ -111,7 +113,9 @@ fn snapshot(criterion: &mut Criterion) {
             // Skip the last slice, which is shorter.
             let mut endless = std::iter::repeat_with(|| slices().take(whole.len() - 1)).flatten();
             let begin = Instant::now();
-            (0..count).for_each(|_| drop(black_box(endless.next())));
+            for _ in 0..count {
+                black_box(endless.next());
+            }
             begin.elapsed()
         });
     });

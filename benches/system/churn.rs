@@ -40,10 +40,12 @@ const LEASE_SECONDS: i64 = 10;
 #[derive(Debug, Parser)]
 struct Options {
     /// The length of the run. The history alone grows for the first ten minutes
-    #[arg(long, value_name = "N", default_value_t = 120, value_parser = value_parser!(u32).range(4..=10_000))]
+    #[arg(long, value_name = "N", default_value_t = 120)]
+    #[arg(value_parser = value_parser!(u32).range(4..=10_000))]
     minutes: u32,
     /// The number of clients per second
-    #[arg(long, value_name = "N", default_value_t = 10, value_parser = value_parser!(u32).range(1..=1_000))]
+    #[arg(long, value_name = "N", default_value_t = 10)]
+    #[arg(value_parser = value_parser!(u32).range(1..=1_000))]
     rate: u32,
     /// Runs for four seconds and gives no verdict, which only checks that the benchmark works
     #[arg(long, alias = "test")]

@@ -148,7 +148,9 @@ fn start(cluster: &mut Etcd, program: Program, keys: usize) -> Result<f64> {
     cluster.program = program;
     let began = Instant::now();
     cluster.spawn_all()?;
-    (0..NODES).try_for_each(|node| cluster.wait_for_put(node))?;
+    for node in 0..NODES {
+        cluster.wait_for_put(node)?;
+    }
     let seconds = began.elapsed().as_secs_f64();
     let all = RangeRequest {
         key: "/".into(),

@@ -81,7 +81,9 @@ impl Etcd {
         if let Some(mesh) = &mesh {
             mesh.connect(|node| format!("127.0.0.1:{}", ports[nodes + node].number()))?;
             // The proxies recognise only kvstore's nodes, and treat etcd's as clients.
-            (0..nodes).for_each(|node| mesh.set_for_clients(node, hosts.link(), hosts.link()));
+            for node in 0..nodes {
+                mesh.set_for_clients(node, hosts.link(), hosts.link());
+            }
         }
         Ok(Self {
             program,
@@ -123,10 +125,12 @@ impl Etcd {
         self.processes.swap(0, self.leader);
         let (leader, followers) = self.processes.split_at_mut(1);
         for group in [followers, leader] {
-            group
-                .iter()
-                .try_for_each(|process| kill_process(Pid::from_child(process), Signal::TERM))?;
-            group.iter_mut().try_for_each(|process| process.wait().map(drop))?;
+            for process in group.iter() {
+                kill_process(Pid::from_child(process), Signal::TERM)?;
+            }
+            for process in group.iter_mut() {
+                process.wait()?;
+            }
         }
         self.processes.clear();
         Ok(())

@@ -173,9 +173,9 @@ fn try_once(cluster: &mut Cluster, mesh: Option<&Mesh>, strike: LeaderFault) -> 
 
 /// Drops all traffic from the other nodes to `node`.
 fn deafen(mesh: &Mesh, node: usize) {
-    (0..NODES)
-        .filter(|other| *other != node)
-        .for_each(|other| mesh.set(other, node, LinkConditions::cut()));
+    for other in (0..NODES).filter(|other| *other != node) {
+        mesh.set(other, node, LinkConditions::cut());
+    }
 }
 
 fn show_progress(number: u32, count: u32, last: Duration) -> io::Result<()> {

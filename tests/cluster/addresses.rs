@@ -73,7 +73,9 @@ fn nodes_that_come_back_with_their_addresses_rotated_find_each_other() -> Result
     let mut cluster = bootstrapped_with(3, &SOON)?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
     for shift in [1, 2] {
-        (0..3).try_for_each(|node| kill(&mut cluster, node))?;
+        for node in 0..3 {
+            kill(&mut cluster, node)?;
+        }
         for node in 0..3 {
             let command = at_place(&cluster, node, (node + shift) % 3, 3);
             cluster.start_as(node, command)?;
@@ -90,7 +92,9 @@ fn nodes_that_come_back_with_their_addresses_rotated_find_each_other() -> Result
 fn nodes_that_switch_to_host_names_are_listed_by_name() -> Result<()> {
     let mut cluster = bootstrapped_with(3, &SOON)?;
     let names = [0, 1, 2].map(|node| format!("localhost:{}", cluster.port(node)));
-    (0..3).try_for_each(|node| kill(&mut cluster, node))?;
+    for node in 0..3 {
+        kill(&mut cluster, node)?;
+    }
     for node in 0..3 {
         let mut command = Command::new(program());
         command.args(["--id", &(node + 1).to_string(), "--port", &cluster.port(node).to_string()]);
@@ -108,7 +112,9 @@ fn nodes_that_switch_to_host_names_are_listed_by_name() -> Result<()> {
 #[test]
 fn two_nodes_that_swap_their_addresses_are_found_by_the_one_that_stays() -> Result<()> {
     let mut cluster = bootstrapped_with(3, &SOON)?;
-    [0, 1].into_iter().try_for_each(|node| kill(&mut cluster, node))?;
+    for node in [0, 1] {
+        kill(&mut cluster, node)?;
+    }
     for (node, place) in [(0, 1), (1, 0)] {
         let command = at_place(&cluster, node, place, 3);
         cluster.start_as(node, command)?;
@@ -187,7 +193,9 @@ fn node_that_was_away_while_the_leader_moved_learns_its_address_from_another_mem
         cluster.start_as(node, command)?;
     }
     cluster.wait_until_whole()?;
-    [0, 1].into_iter().try_for_each(|node| kill(&mut cluster, node))?;
+    for node in [0, 1] {
+        kill(&mut cluster, node)?;
+    }
     let command = at_place(&cluster, 1, 3, 3);
     cluster.start_as(1, command)?;
     wait_until_listed(&cluster, 2, &[(1, 3)])?;

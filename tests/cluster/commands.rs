@@ -290,7 +290,8 @@ fn outcome_is_unknown_only_if_a_log_may_have_taken_the_write() -> Result<()> {
     let asked_again = kv(&cluster, 0, "--client-id shop --seq 9 put k v")?;
     ensure!(asked_again.status == 0, "{asked_again:?}");
 
-    let free = free_ports(1)?; // keep the port reserved, so that another test's node cannot listen on it
+    // Keep the port reserved, so that another test's node cannot listen on it.
+    let free = free_ports(1)?;
     let unused = free[0].number().to_string();
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
     command.args(["--port", &unused, "--timeout-ms", "200", "put", "k", "v"]);

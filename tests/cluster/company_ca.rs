@@ -14,10 +14,9 @@ use testkit::certificates::{credential, dial_options, listen_options, revoke};
 use testkit::require_program;
 use testkit::setup::{CALM, ProcessOutput, eventually, program, run};
 
-/// Creates the CAs and one directory per identity. The keys are SEC 1 after `EC PARAMETERS`, PKCS
-/// #1 and PKCS
-/// #8, and each certificate follows openssl's description of it. Only `ours` is in the node's `ca.crt`,
-/// without a final newline.
+/// Creates the CAs and one directory per identity. The keys are SEC 1 after `EC PARAMETERS`,
+/// PKCS #1 and PKCS #8, and each certificate follows openssl's description of it. Only `ours` is in
+/// the node's `ca.crt`, without a final newline.
 const SCRIPT: &str = r#"
 sec1() { openssl ecparam -name prime256v1 -genkey -out $1; }
 pkcs1() { openssl genrsa -traditional -out $1 2048; }
@@ -26,7 +25,8 @@ issue() { # name, key format, issuer, days, extensions
     $2 $1.key
     printf "$5" >extensions
     openssl req -new -key $1.key -subj /CN=$1 |
-        openssl x509 -req -CA $3.crt -CAkey $3.key -CAcreateserial -days $4 -extfile extensions -text -out $1.crt
+        openssl x509 -req -CA $3.crt -CAkey $3.key -CAcreateserial -days $4 \
+            -extfile extensions -text -out $1.crt
 }
 identity() { # name, key format, issuer, names, trusted CA
     issue $1 $2 $3 365 "subjectAltName=$4\nextendedKeyUsage=serverAuth,clientAuth"

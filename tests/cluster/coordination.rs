@@ -199,9 +199,11 @@ fn transaction_retried_at_a_new_leader_returns_its_original_results_until_they_a
     client.compact(client.put("later", "")?.revision)?;
     wait_until_compacted_changes_are_freed(&cluster, &[1, 2])?;
     let lost = client.with_write_id(id).txn(sell);
-    assert!(
-        matches!(lost, Err(Error::ResultsLost { succeeded: true, revision, .. }) if revision == first.revision)
-    );
+    assert!(matches!(
+        lost,
+        Err(Error::ResultsLost { succeeded: true, revision, .. })
+            if revision == first.revision
+    ));
 
     let twice = Txn::default().then(Put::new("failed", "1")).then(Put::new("failed", "2"));
     assert_eq!(client.txn(twice), Err(Error::Store(StoreError::DuplicateKey)));
@@ -307,9 +309,13 @@ fn watch_survives_a_restart_of_all_nodes_and_the_removal_of_its_node() -> Result
     cluster.wait_for_exit(2)?;
     assert_eq!(client.put("k", "1")?.revision, next(&mut watcher)?.revision);
 
-    (0..2).try_for_each(|node| kill(&mut cluster, node))?;
+    for node in 0..2 {
+        kill(&mut cluster, node)?;
+    }
     assert_eq!(watcher.next_timeout(Duration::from_secs(1))?, None);
-    (0..2).try_for_each(|node| cluster.start(node))?;
+    for node in 0..2 {
+        cluster.start(node)?;
+    }
     assert_eq!(client.put("k", "2")?.revision, next(&mut watcher)?.revision);
     Ok(())
 }
@@ -346,7 +352,9 @@ fn slow_watcher_delays_no_other_and_fails_only_once_it_is_behind_the_history() -
 fn bank_transfers_never_change_the_total_through_kills_and_freezes() -> Result<()> {
     let (mut cluster, _) = running(3)?;
     let client = cluster.client()?;
-    (0..5).try_for_each(|account| client.put(format!("bank/{account}"), "100").map(drop))?;
+    for account in 0..5 {
+        client.put(format!("bank/{account}"), "100")?;
+    }
     let transfers = AtomicU64::new(0);
     let transfer = |_| {
         let accounts = client.range(all("bank/"))?.value.pairs;
@@ -493,7 +501,9 @@ fn observer_sees_the_candidates_lead_in_the_order_in_which_they_asked() -> Resul
         queue_of(&client, candidate + 1)?;
     }
     first.release()?;
-    candidates.into_iter().try_for_each(|candidate| candidate.join().unwrap())?;
+    for candidate in candidates {
+        candidate.join().unwrap()?;
+    }
     let leaders = observer.take(4).collect::<Result<Vec<_>, _>>()?;
     assert_eq!(leaders.iter().map(number).collect::<Vec<_>>(), [0, 1, 2, 3]);
     Ok(())

@@ -60,7 +60,13 @@ fn get_and_scan_read_past_revisions_until_they_are_compacted() -> Result<()> {
         compact 4 => 0 OK$
         ",
     )?;
-    let pair = json!({ "key": "a/1", "value": "new", "create_revision": 2, "mod_revision": 4, "version": 2 });
+    let pair = json!({
+        "key": "a/1",
+        "value": "new",
+        "create_revision": 2,
+        "mod_revision": 4,
+        "version": 2,
+    });
     let get = expect(&cluster, "get|a/1|--revision|4", 0, &pair)?;
     has_fields(&get, &json!({ "revision": 6, "lease": null }))?;
     ensure!(get["index"].as_u64() > Some(6), "{get}");
@@ -103,7 +109,11 @@ fn txn_runs_one_branch_at_one_revision_and_only_once() -> Result<()> {
     let claim = "txn|--if|version('a b') = 0|--then|put 'a b' \"x y\"|--then|put c 1|--else|get 'a \
          b'|--else|get z";
     let once = format!("--client-id|shop|--seq|1|{claim}");
-    let puts = json!({ "succeeded": true, "revision": 2, "results": [{ "type": "put" }, { "type": "put" }] });
+    let puts = json!({
+        "succeeded": true,
+        "revision": 2,
+        "results": [{ "type": "put" }, { "type": "put" }],
+    });
     has_fields(&expect(&cluster, &once, 0, &puts)?, &json!({ "cached": false }))?;
     has_fields(&expect(&cluster, &once, 0, &puts)?, &json!({ "cached": true }))?;
     let failed = expect(&cluster, claim, 1, &json!({ "succeeded": false, "revision": 2 }))?;
@@ -313,7 +323,9 @@ fn watch_misses_nothing_while_its_node_and_then_all_nodes_are_killed() -> Result
             watch.expect("3\tput\tk\tafter one")?;
         }
     }
-    (0..3).try_for_each(|node| cluster.start(node))?;
+    for node in 0..3 {
+        cluster.start(node)?;
+    }
     eventually("a leader", || client.get("k").ok())?;
     client.put("k", "after all")?;
     watch.expect("4\tput\tk\tafter all")?;

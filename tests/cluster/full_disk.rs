@@ -123,7 +123,9 @@ fn with_small_disks(nodes: &[usize]) -> Result<(Cluster, Vec<SmallDisk>)> {
         let disk = SmallDisk::mount(&cluster.data(*node), SIZE)?;
         disks.push(disk);
     }
-    (0..3).try_for_each(|node| cluster.start(node))?;
+    for node in 0..3 {
+        cluster.start(node)?;
+    }
     cluster.wait_until_whole()?;
     // Grow the log until the node preallocates its next segment, which uses disk space.
     cluster.client()?.put("ballast", vec![7; 200 << 10])?;
@@ -138,7 +140,9 @@ fn nodes_with_full_disks_reject_writes_and_recover_automatically() -> Result<()>
     let (mut cluster, disks) = with_small_disks(&[0, 1])?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
     let since = Instant::now();
-    disks.iter().try_for_each(|disk| disk.fill(4 << 20))?;
+    for disk in disks.iter() {
+        disk.fill(4 << 20)?;
+    }
     for node in [0, 1] {
         cluster.wait_for_line(node, since, |line| line.contains("the disk is nearly full"))?;
     }
@@ -209,7 +213,9 @@ fn nodes_sharing_a_full_disk_survive_and_accept_writes_again() -> Result<()> {
     let mut cluster = prepared_with(3, &CALM)?;
     let directory = cluster.directory().to_owned();
     let disk = SmallDisk::mount(&directory, SIZE_FOR_ALL)?;
-    (0..3).try_for_each(|node| cluster.start(node))?;
+    for node in 0..3 {
+        cluster.start(node)?;
+    }
     cluster.wait_until_whole()?;
     let client = &mut cluster.client()?;
     // Overwritten values stay in snapshots for as long as they are in the history.

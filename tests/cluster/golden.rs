@@ -35,7 +35,10 @@ fn for_each_release(check: impl Fn(&Path) -> Result<()>) -> Result<()> {
         fs::read_dir(root)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<PathBuf>>>()?;
     ensure!(paths.iter().any(|path| path.ends_with("0.1.0")), "the first release is missing");
     let mut releases = paths.iter().filter(|path| path.is_dir() && **path != live_move());
-    releases.try_for_each(|release| check(release).with_context(|| release.display().to_string()))
+    for release in releases {
+        check(release).with_context(|| release.display().to_string())?;
+    }
+    Ok(())
 }
 
 /// Returns the folder with the data directories that a live move from etcd has filled.

@@ -67,7 +67,9 @@ fn node_is_ready_while_it_has_a_leader_and_alive_all_the_time() -> Result<()> {
     wait_for(&cluster, 0, "/readyz?leader", (503, "not leader"))?;
     cluster.start(1)?;
     cluster.start(2)?;
-    (0..3).try_for_each(|node| wait_for(&cluster, node, "/readyz", (200, "ok")))?;
+    for node in 0..3 {
+        wait_for(&cluster, node, "/readyz", (200, "ok"))?;
+    }
     eventually("one node says that it leads", || {
         let leads = (0..3).map(|node| page(cluster.port(node), "/readyz?leader").ok());
         let leads: Vec<u16> =

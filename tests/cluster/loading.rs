@@ -55,12 +55,16 @@ fn replace_leader_with_loading_node(
     cluster: &mut Cluster,
     options: &[&str],
 ) -> Result<LoadingNode> {
-    (1..3).try_for_each(|node| stop(cluster, node))?;
+    for node in 1..3 {
+        stop(cluster, node)?;
+    }
     cluster.signal(0, Signal::KILL)?;
     cluster.wait_for_exit(0)?;
     let loading = LoadingNode::start(cluster, 0, options)?;
     let since = Instant::now();
-    (1..3).try_for_each(|node| cluster.signal(node, Signal::CONT))?;
+    for node in 1..3 {
+        cluster.signal(node, Signal::CONT)?;
+    }
     let elected = cluster.wait_for(since, |line| line.text.contains("elected leader"))?;
     ensure!(elected.text.contains("lost connection"), "{}", elected.text);
     Ok(loading)

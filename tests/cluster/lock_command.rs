@@ -153,7 +153,8 @@ fn signals_reach_the_locked_command() -> Result<()> {
     let signals = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::USR1, Signal::USR2];
     for (signal, name) in signals.into_iter().zip(["HUP", "INT", "QUIT", "USR1", "USR2"]) {
         holder.signal(signal)?;
-        holder.write("\n")?; // a shell that gets the signal just before `read` runs its trap only afterwards
+        // A shell that gets the signal just before `read` runs its trap only afterwards.
+        holder.write("\n")?;
         holder.expect(name)?;
     }
     holder.signal(Signal::TERM)?;

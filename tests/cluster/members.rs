@@ -35,7 +35,9 @@ fn bootstrapped_with(initial_members: usize, places: usize, options: &[&str]) ->
         };
         with_options(listed, &options)
     })?;
-    (0..initial_members).try_for_each(|node| cluster.start(node))?;
+    for node in 0..initial_members {
+        cluster.start(node)?;
+    }
     ensure!(cluster.wait_until_whole()? == 0);
     Ok(cluster)
 }
@@ -473,12 +475,16 @@ fn removal_fails_and_stays_undone_if_another_voter_has_just_frozen() -> Result<(
 fn uncommitted_membership_change_is_never_reported_as_done() -> Result<()> {
     let cluster = bootstrapped_of(3, 3)?;
     ensure!(cluster.status(0)?.role == RoleName::Leader);
-    [1, 2].into_iter().try_for_each(|node| testkit::setup::stop(&cluster, node))?;
+    for node in [1, 2] {
+        testkit::setup::stop(&cluster, node)?;
+    }
     for _ in 0..2 {
         let ended = kv(&cluster, 0, "--timeout-ms 300 member add 4")?;
         ensure!(ended.status != 0, "{ended:?}");
     }
-    [1, 2].into_iter().try_for_each(|node| cluster.signal(node, Signal::CONT))?;
+    for node in [1, 2] {
+        cluster.signal(node, Signal::CONT)?;
+    }
     change(&cluster, 0, "add 4")?;
     Ok(())
 }

@@ -39,7 +39,9 @@ pub(crate) fn secured(nodes: usize) -> Result<(Cluster, TempDir)> {
         [list_of_others(node, ports), tls, CALM.map(str::to_owned).to_vec()].concat()
     })?;
     let since = Instant::now();
-    (0..nodes).try_for_each(|node| cluster.start(node))?;
+    for node in 0..nodes {
+        cluster.start(node)?;
+    }
     cluster.wait_for(since, |line| line.text.contains("elected leader"))?;
     Ok((cluster, files))
 }

@@ -32,18 +32,24 @@ fn power_cut_on_all_nodes_loses_no_acknowledged_write() -> Result<()> {
         let disk = SmallDisk::mount_file(&image(&cluster, node), DISK_BYTES, &cluster.data(node))?;
         disks.push(disk);
     }
-    (0..3).try_for_each(|node| cluster.start(node))?;
+    for node in 0..3 {
+        cluster.start(node)?;
+    }
     let mut all = Vec::new();
     for round in 0..4 {
         let writers = Writers::start(&cluster, 3, 4, &format!("round{round}"), TIMEOUT);
         writers.wait_for(200 + round * 37)?;
         cut_power(&mut cluster, &disks)?;
-        (0..3).try_for_each(|node| cluster.start(node))?;
+        for node in 0..3 {
+            cluster.start(node)?;
+        }
         writers.wait_for(1)?;
         all.push(writers.stop());
         cluster.wait_until_whole()?;
         for written in &all {
-            (0..3).try_for_each(|node| check_nothing_is_lost(&cluster, node, written))?;
+            for node in 0..3 {
+                check_nothing_is_lost(&cluster, node, written)?;
+            }
         }
     }
     Ok(())
@@ -51,7 +57,9 @@ fn power_cut_on_all_nodes_loses_no_acknowledged_write() -> Result<()> {
 
 /// Kills all nodes, and resets each disk to its state at the moment when all nodes had stopped.
 fn cut_power(cluster: &mut Cluster, disks: &[SmallDisk]) -> Result<()> {
-    (0..disks.len()).try_for_each(|node| stop(cluster, node))?;
+    for node in 0..disks.len() {
+        stop(cluster, node)?;
+    }
     let kept = cluster.directory().join("kept");
     for (node, disk) in disks.iter().enumerate() {
         fs::copy(image(cluster, node), &kept)?;

@@ -132,7 +132,9 @@ fn directory_of_a_survivor_is_restored_with_its_whole_log() -> Result<()> {
     cluster.wait_until_whole()?;
     // The survivor dies first, because a failover between two kills would add another term to its
     // log.
-    (0..3).rev().try_for_each(|node| kill(&mut cluster, node))?;
+    for node in (0..3).rev() {
+        kill(&mut cluster, node)?;
+    }
     let mut fresh = prepared(1)?;
     let restored = restore(&fresh, 0, &cluster.data(2))?;
     ensure!(restored.status == 0 && restored.text().contains("term 1"), "{restored:?}");
@@ -477,13 +479,13 @@ fn watch_and_keep_alive_report_an_outage_and_fail_once_the_cluster_is_replaced()
 
     cluster.signal(0, Signal::KILL)?;
     cluster.wait_for_exit(0)?;
-    commands
-        .iter_mut()
-        .try_for_each(|command| command.expect_on_stderr("no contact with the cluster"))?;
+    for command in commands.iter_mut() {
+        command.expect_on_stderr("no contact with the cluster")?;
+    }
     cluster.start(0)?;
-    commands
-        .iter_mut()
-        .try_for_each(|command| command.expect_on_stderr("contact with the cluster is back"))?;
+    for command in commands.iter_mut() {
+        command.expect_on_stderr("contact with the cluster is back")?;
+    }
 
     cluster.signal(0, Signal::KILL)?;
     cluster.wait_for_exit(0)?;

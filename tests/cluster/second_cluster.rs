@@ -17,7 +17,9 @@ fn grown(initial: usize, nodes: usize) -> Result<Cluster> {
         let join = if node < initial { &[][..] } else { &["--join"] };
         with_options(list_of_others(node, &ports[..initial]), &[&CALM, join].concat())
     })?;
-    (0..nodes).try_for_each(|node| cluster.start(node))?;
+    for node in 0..nodes {
+        cluster.start(node)?;
+    }
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
     for id in initial + 1..=nodes {
         let added = kv(&cluster, 0, &format!("member add {id} --wait"))?;
@@ -77,9 +79,13 @@ fn first_node_of_a_grown_cluster_does_not_bootstrap_while_its_disk_is_missing() 
 fn two_emptied_nodes_that_list_only_each_other_do_not_bootstrap_beside_their_cluster() -> Result<()>
 {
     let mut cluster = grown(2, 5)?;
-    (0..2).try_for_each(|node| unmount(&mut cluster, node))?;
+    for node in 0..2 {
+        unmount(&mut cluster, node)?;
+    }
     let since = Instant::now();
-    (0..2).try_for_each(|node| cluster.start(node))?;
+    for node in 0..2 {
+        cluster.start(node)?;
+    }
     for node in 0..2 {
         cluster.wait_for_line(node, since, |line| line.contains("has dialled it"))?;
         ensure!(cluster.status(node)?.cluster.is_err());
@@ -108,12 +114,16 @@ fn kv_with_all_endpoints(cluster: &Cluster, words: &str) -> Result<ProcessOutput
 fn client_names_both_clusters_after_a_node_has_bootstrapped_during_a_partition() -> Result<()> {
     let mut cluster = grown(1, 3)?;
     unmount(&mut cluster, 0)?;
-    (1..3).try_for_each(|node| stop(&cluster, node))?;
+    for node in 1..3 {
+        stop(&cluster, node)?;
+    }
     cluster.start(0)?;
     // The stopped nodes accept connections and never respond, which must not use up the timeout.
     let put = kv_with_all_endpoints(&cluster, "put key second")?;
     ensure!(put.status == 0, "{put:?}");
-    (1..3).try_for_each(|node| cluster.signal(node, Signal::CONT))?;
+    for node in 1..3 {
+        cluster.signal(node, Signal::CONT)?;
+    }
 
     let id_at =
         |node| anyhow::Ok(cluster.status(node)?.cluster.map_err(anyhow::Error::msg)?.to_string());
@@ -150,7 +160,9 @@ fn node_does_not_bootstrap_without_a_listed_node_whose_name_leads_back_to_it() -
         vec!["--peers".to_owned(), peers]
     })?;
     let since = Instant::now();
-    (0..2).try_for_each(|node| cluster.start(node))?;
+    for node in 0..2 {
+        cluster.start(node)?;
+    }
     let is_outcome =
         |line: &str| line.contains("no cluster yet: rejected") || line.contains("cluster=");
     let line = cluster.wait_for_line(0, since, is_outcome)?;

@@ -39,7 +39,10 @@ fn rolling_restart_under_load_loses_no_write_and_shows_clients_no_error() -> Res
     }
     let written = writers.stop();
     ensure!(written.errors.is_empty(), "{:?}", written.errors);
-    (0..3).try_for_each(|node| check_nothing_is_lost(&cluster, node, &written))
+    for node in 0..3 {
+        check_nothing_is_lost(&cluster, node, &written)?;
+    }
+    Ok(())
 }
 
 /// Waits until `node` has applied all writes that were acknowledged before this call.
@@ -67,7 +70,10 @@ fn sigterm_under_load_transfers_leadership_without_client_errors() -> Result<()>
     writers.wait_for(20)?;
     let written = writers.stop();
     ensure!(written.errors.is_empty(), "{:?}", written.errors);
-    [1, 2].into_iter().try_for_each(|node| check_nothing_is_lost(&cluster, node, &written))
+    for node in [1, 2] {
+        check_nothing_is_lost(&cluster, node, &written)?;
+    }
+    Ok(())
 }
 
 /// Peers detect a dead node by a refused redial. If a dying node accepted or dropped the redial, it
@@ -103,7 +109,10 @@ fn stopped_leader_is_replaced_and_follows_when_it_resumes() -> Result<()> {
     let written = writers.stop();
     ensure!(written.errors.is_empty(), "{:?}", written.errors);
     cluster.wait_until_whole()?;
-    (0..3).try_for_each(|node| check_nothing_is_lost(&cluster, node, &written))
+    for node in 0..3 {
+        check_nothing_is_lost(&cluster, node, &written)?;
+    }
+    Ok(())
 }
 
 /// Timeouts short enough to detect a stopped node soon, and long enough to tolerate a slow machine.
@@ -227,7 +236,10 @@ fn five_nodes_tolerate_two_failures_but_not_three() -> Result<()> {
         cluster.start(node)?;
     }
     cluster.wait_until_whole()?;
-    (0..5).try_for_each(|node| check_nothing_is_lost(&cluster, node, &written))
+    for node in 0..5 {
+        check_nothing_is_lost(&cluster, node, &written)?;
+    }
+    Ok(())
 }
 
 /// Checks that two of five nodes serve stale reads and status, but no writes or linearizable reads.

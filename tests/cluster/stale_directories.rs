@@ -68,7 +68,8 @@ fn wait_until_rejected(cluster: &Cluster, gone: usize) -> Result<()> {
     let until = Instant::now() + 2 * HEARTBEAT;
     let mut is_over = false;
     while !is_over {
-        is_over = Instant::now() >= until; // one last write ensures that earlier messages have arrived
+        // One last write ensures that earlier messages have arrived.
+        is_over = Instant::now() >= until;
         ensure!(kv(cluster, (gone + 1) % 3, "put while it-is-gone")?.status == 0);
         cluster.wait_until_whole()?;
     }
@@ -126,8 +127,12 @@ fn restarted_nodes_are_never_mistaken_for_clones() -> Result<()> {
         cluster.start(node)?;
     }
     cluster.wait_until_whole()?;
-    (0..3).try_for_each(|node| kill(&mut cluster, node))?;
-    (0..3).try_for_each(|node| cluster.start(node))?;
+    for node in 0..3 {
+        kill(&mut cluster, node)?;
+    }
+    for node in 0..3 {
+        cluster.start(node)?;
+    }
     cluster.wait_until_whole()?;
     let is_rejection =
         |line: &str| line.contains("rejected a connection") || line.contains("rejected this node");
@@ -231,7 +236,9 @@ fn old_single_voter_copy_is_blocked_by_its_peers_or_reported() -> Result<()> {
     kill(&mut cluster, 0)?;
     let old = cluster.directory().join("old");
     copy(&cluster.data(0), &old)?;
-    (0..3).try_for_each(|node| cluster.start(node))?;
+    for node in 0..3 {
+        cluster.start(node)?;
+    }
     for words in ["member add 2 --wait", "member add 3 --wait"] {
         ensure!(kv(&cluster, 0, words)?.status == 0);
     }
@@ -284,12 +291,16 @@ fn diverged_copy_of_the_only_voter_neither_overwrites_nor_removes_its_former_lea
         for words in ["member promote 2 --wait", "member add 3 --wait", "put key real"] {
             succeed(&cluster, words)?;
         }
-        (0..3).try_for_each(|node| kill(&mut cluster, node))?;
+        for node in 0..3 {
+            kill(&mut cluster, node)?;
+        }
         exchange(&cluster, 0, &old)?;
         // The copy overtakes the original in term, boot number and log length.
         for _ in 0..3 {
             cluster.start(0)?;
-            (0..8).try_for_each(|_| succeed(&cluster, "put key lost"))?;
+            for _ in 0..8 {
+                succeed(&cluster, "put key lost")?;
+            }
             kill(&mut cluster, 0)?;
         }
         cluster.start(0)?;

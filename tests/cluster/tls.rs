@@ -39,7 +39,9 @@ impl Secured {
 
     pub(crate) fn bootstrapped() -> Result<Self> {
         let mut this = Self::prepared()?;
-        (0..3).try_for_each(|node| this.cluster.start(node))?;
+        for node in 0..3 {
+            this.cluster.start(node)?;
+        }
         let put = this.kv(0, "put key before")?;
         ensure!(put.status == 0, "{put:?}");
         Ok(this)

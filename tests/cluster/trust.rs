@@ -30,12 +30,16 @@ fn rolled_back_node_with_a_diverged_log_cannot_remove_the_other_members() -> Res
     kill(&mut cluster, 0)?;
     let old = cluster.directory().join("old");
     copy(&cluster.data(0), &old)?;
-    (0..3).try_for_each(|node| cluster.start(node))?;
+    for node in 0..3 {
+        cluster.start(node)?;
+    }
     for words in ["member add 2 --wait", "member add 3 --wait", "put key acknowledged"] {
         ensure!(kv(&cluster, 0, words)?.status == 0);
     }
     cluster.wait_until_whole()?;
-    (0..3).try_for_each(|node| kill(&mut cluster, node))?;
+    for node in 0..3 {
+        kill(&mut cluster, node)?;
+    }
 
     exchange(&cluster, 0, &old)?;
     let mut rolled_back = cluster.command(0);
@@ -172,7 +176,9 @@ fn key_of_a_removed_node_cannot_stop_members_and_is_no_client_once_it_is_revoked
     // Nodes dial a stale entry of `--peers` only while a member is missing, so run one at a time.
     let listener = TcpListener::bind(this.cluster.endpoint(2))?;
     listener.set_nonblocking(true)?;
-    (0..2).try_for_each(|node| kill(&mut this.cluster, node))?;
+    for node in 0..2 {
+        kill(&mut this.cluster, node)?;
+    }
     for node in 0..2 {
         let since = Instant::now();
         this.cluster.start(node)?;
@@ -190,7 +196,9 @@ fn key_of_a_removed_node_cannot_stop_members_and_is_no_client_once_it_is_revoked
         kill(&mut this.cluster, node)?;
     }
     revoke(this.files(), &["node-3"])?;
-    (0..2).try_for_each(|node| this.cluster.start(node))?;
+    for node in 0..2 {
+        this.cluster.start(node)?;
+    }
     ensure!(this.kv(0, "get key")?.text() == "before\n");
     let error = this.rejected(&dial_options(this.files(), "node-3"))?;
     ensure!(error.contains("this certificate was revoked"), "{error}");

@@ -52,7 +52,9 @@ impl State {
         let mut next = self.clone();
         match step {
             Step::Bootstrap(group) => {
-                group.iter().for_each(|member| next.stored[*member] = Some(self.clusters));
+                for member in group.iter() {
+                    next.stored[*member] = Some(self.clusters);
+                }
                 next.clusters += 1;
             }
             Step::Join { member, cluster } => next.stored[*member] = Some(*cluster),

@@ -28,7 +28,9 @@ fn pair(number: u64, count: u64) -> KeyValue {
 
 fn filled(count: u64) -> StateMachine {
     let mut builder = StateBuilder::new(Revision(10 + count));
-    (0..count).for_each(|number| builder.add_pair(&pair(number, count)).unwrap());
+    for number in 0..count {
+        builder.add_pair(&pair(number, count)).unwrap();
+    }
     builder.finish()
 }
 
@@ -264,8 +266,9 @@ fn any_failure_after_a_write_says_that_it_was_applied() {
             panic!()
         };
         let lost = pager.on_result(Err(error));
-        assert!(
-            matches!(lost, Err(Error::ResultsLost { succeeded: true, revision: at, .. }) if at == revision)
-        );
+        assert!(matches!(
+            lost,
+            Err(Error::ResultsLost { succeeded: true, revision: at, .. }) if at == revision
+        ));
     }
 }

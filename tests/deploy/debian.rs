@@ -206,7 +206,10 @@ fn installed_alone() -> Result<Machines> {
 /// Waits until all three members are ready.
 fn wait_until_ready(machines: &Machines) -> Result<()> {
     let probe = "systemctl is-active kvstore; kvstore probe 127.0.0.1:2381/readyz";
-    (1..=3).try_for_each(|machine| machines.wait_until(machine, probe))
+    for machine in 1..=3 {
+        machines.wait_until(machine, probe)?;
+    }
+    Ok(())
 }
 
 /// Checks the greeting through each member.
@@ -459,7 +462,8 @@ fn settings_or_data_of_release_0_1_never_lead_to_a_new_or_open_cluster() -> Resu
     machines.run(
         1,
         "rm /etc/kvstore/node.env
-         systemd-run --unit old --uid kvstore kvstore --id 1 --port 9001 --data-dir /var/lib/kvstore/data
+         systemd-run --unit old --uid kvstore \
+             kvstore --id 1 --port 9001 --data-dir /var/lib/kvstore/data
          kv_client --port 9001 --timeout-ms 60000 put key old
          systemctl stop old",
     )?;

@@ -311,7 +311,10 @@ fn lose_the_majority(site: &mut Site) -> Result<()> {
     site.await_data(r#"ALERTS{alertname="KvstoreNoLeader", alertstate="firing"}"#)?;
     // This takes a minute to fire, but the dashboard selects the alerts of both jobs.
     site.await_data(r#"ALERTS{alertname="KvstoreGatewayNoLeader"}"#)?;
-    [0, 1].into_iter().try_for_each(|node| site.cluster.start(node))
+    for node in [0, 1] {
+        site.cluster.start(node)?;
+    }
+    Ok(())
 }
 
 /// Causes events for a watch, a lease renewal, an expiry and the report of a backup.
@@ -371,7 +374,10 @@ fn check_queries(site: &Site) -> Result<()> {
         ensure!(rule["health"] == "ok", "{rule}");
         all_selectors.extend(selectors(text(&rule["query"])));
     }
-    all_selectors.into_iter().try_for_each(|selector| site.check_selector(selector))
+    for selector in all_selectors {
+        site.check_selector(selector)?;
+    }
+    Ok(())
 }
 
 #[test]
@@ -401,9 +407,9 @@ fn dashboard_and_alerts_find_their_data_through_an_outage_and_a_failover() -> Re
 
     // The gateway's job alone must report that every node is dead.
     site.await_data("etcd_server_has_leader == 1")?;
-    (0..3)
-        .filter(|node| *node != leader)
-        .try_for_each(|node| site.cluster.signal(node, Signal::KILL))?;
+    for node in (0..3).filter(|node| *node != leader) {
+        site.cluster.signal(node, Signal::KILL)?;
+    }
     site.await_data(r#"etcd_server_has_leader == 0 and on (job) up{job="kvstore-gateway"} == 1"#)?;
     Ok(())
 }

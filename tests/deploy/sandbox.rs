@@ -230,7 +230,8 @@ impl Network {
         // All traffic passes through the router, whose permanent neighbour entry outlives the host.
         // Without it, a failed ARP request would report the host as unreachable.
         self.router.shell(&format!(
-            "ip link add name {link} up master switch type veth peer name eth0 address {mac} netns {pid}
+            "ip link add name {link} up master switch type veth \
+                 peer name eth0 address {mac} netns {pid}
              ip neighbour replace {address} lladdr {mac} dev switch nud permanent"
         ))?;
         namespaces.shell(&format!(

@@ -83,7 +83,9 @@ impl NetworkLab {
 impl Drop for NetworkLab {
     fn drop(&mut self) {
         // Ignore errors: some namespaces may never have been created.
-        (0..self.nodes).for_each(|node| _ = ip(&format!("netns delete {}", self.machine(node))));
+        for node in 0..self.nodes {
+            _ = ip(&format!("netns delete {}", self.machine(node)));
+        }
         ip(&format!("netns delete {}", self.switch()));
     }
 }

@@ -70,7 +70,9 @@ fn play_shape(
     let (name, pairs) = shapes(scenario)?.swap_remove(number);
     let before = scenario.mesh().disturbed();
     scenario.note(&format!("{name}: {conditions:?} for {pairs:?}"));
-    pairs.iter().for_each(|(from, to)| scenario.mesh().set(*from, *to, conditions));
+    for (from, to) in pairs.iter() {
+        scenario.mesh().set(*from, *to, conditions);
+    }
     scenario.pause(200..700);
     scenario.mend();
     scenario.note("mended");
@@ -188,7 +190,9 @@ fn links_with_delays_and_stalls_cause_no_election() -> Result<()> {
         let began = Instant::now();
         let before = scenario.mesh().disturbed();
         scenario.note(&format!("{slow:?} everywhere"));
-        (0..scenario.nodes()).for_each(|node| scenario.mesh().set_around(node, slow));
+        for node in 0..scenario.nodes() {
+            scenario.mesh().set_around(node, slow);
+        }
         while scenario.goes_on() {
             scenario.load.wait_for(20)?;
         }
@@ -220,7 +224,9 @@ fn follower_sent_a_snapshot_over_long_links_under_load_catches_up() -> Result<()
             client.put(format!("row/{}", number % PAIRS), vec![b'x'; PAIR_BYTES])?;
         }
         let long = LinkConditions { delay: Duration::from_millis(30), ..LinkConditions::default() };
-        (0..scenario.nodes()).for_each(|node| scenario.mesh().set_around(node, long));
+        for node in 0..scenario.nodes() {
+            scenario.mesh().set_around(node, long);
+        }
         let fillers = (0..4).map(|_| Ok(Filler::start(scenario.cluster.client()?, 8, 64 << 10)));
         let fillers = fillers.collect::<Result<Vec<_>>>()?;
         let started = Instant::now();

@@ -202,7 +202,9 @@ impl Scenario {
 
     /// Removes all network faults.
     pub(crate) fn mend(&self) {
-        (0..self.nodes()).for_each(|node| self.mesh().set_around(node, LinkConditions::default()));
+        for node in 0..self.nodes() {
+            self.mesh().set_around(node, LinkConditions::default());
+        }
     }
 
     /// Kills a node and waits for it to exit.

@@ -11,8 +11,8 @@ use crate::docs::{documents, files_below, prose, root};
 const EXCEPTIONS: &str = "
     AnonHugePages SSL_CERT_DIR epoll_wait REFUSED_STREAM Unavailable AuthEnable TestAlarms
     BOOKMARK ContainerCreating CrashLoopBackOff due_and_never_sent
-    TypeError watch_once test_get_key_serializable test_get_prefix_serializable test_member_list test_snapshot
-    test_user_pwd_auth TestCtlV3RoleAddTimeout TestCtlV3UserAddTimeout";
+    TypeError watch_once test_get_key_serializable test_get_prefix_serializable test_member_list
+    test_snapshot test_user_pwd_auth TestCtlV3RoleAddTimeout TestCtlV3UserAddTimeout";
 
 /// The names in the repository's files, apart from those in comments.
 #[derive(Default)]
@@ -236,7 +236,9 @@ impl<'a> Code<'a> {
 /// Returns the path to which `link` in the file `document` leads.
 fn resolve(document: &Path, link: &str) -> PathBuf {
     let mut path = document.with_file_name("");
-    link.split('/').for_each(|part| if part == ".." { _ = path.pop() } else { path.push(part) });
+    for part in link.split('/') {
+        if part == ".." { _ = path.pop() } else { path.push(part) }
+    }
     path
 }
 

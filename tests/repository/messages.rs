@@ -91,7 +91,10 @@ fn advice_is_found_in_messages_but_not_in_comments_tests_or_metric_names() {
     let source = r#"
         /// Set by `--id`.
         #[error("correct --peers")]
-        fn a() { warn!("kv_gateway: full"); ["run `kvstore restore`", "set KVSTORE_TLS", "kv_gateway_watches"] }
+        fn a() {
+            warn!("kv_gateway: full");
+            ["run `kvstore restore`", "set KVSTORE_TLS", "kv_gateway_watches"]
+        }
         const B: &str = "kvstore: check --data-dir";
         #[cfg(test)]
         mod tests { const C: &str = "--id"; }"#;

@@ -108,7 +108,9 @@ impl Membership {
             .is_none_or(|(known, configuration)| (*known, configuration) != (at, last))
         {
             let all: Vec<&Configuration> = log.configurations().collect();
-            all.windows(2).for_each(|pair| check_step(pair[0], pair[1]));
+            for pair in all.windows(2) {
+                check_step(pair[0], pair[1]);
+            }
             self.cluster_version = self.cluster_version.max(last.cluster_version);
             self.last.insert(node, (at, last.clone()));
         }

@@ -27,7 +27,9 @@ fn run_until(
         }
         ensure!(clock.now() < deadline, "not done within {TIMEOUT:?}");
         poll.poll(&mut events, Some(due.min(deadline).since(clock.now())))?;
-        events.iter().for_each(|event| driver.on_event(event));
+        for event in events.iter() {
+            driver.on_event(event);
+        }
     }
 }
 

@@ -20,7 +20,9 @@ fn reads_avoid_the_first_endpoint_while_it_is_cut_off_and_then_return() -> Resul
     let mesh = Mesh::new(3)?;
     let mut cluster = Cluster::new(program(), 3, |node, _| mesh.options(node))?;
     mesh.connect(|node| cluster.endpoint(node))?;
-    (0..3).try_for_each(|node| cluster.start(node))?;
+    for node in 0..3 {
+        cluster.start(node)?;
+    }
     cluster.wait_until_whole()?;
     let client = client_of(&cluster, &[2, 1], TIMEOUT)?;
     let served_directly =

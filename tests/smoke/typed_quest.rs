@@ -52,12 +52,18 @@ const EXPECTED: &str = "OK\nOK\nOK\nOK\nOK\nvalue1\nvalue5\n";
 
 #[test]
 fn typed_quest_passes_ten_times_with_sigterm() -> Result<()> {
-    (0..10).try_for_each(|_| type_it("TERM"))
+    for _ in 0..10 {
+        type_it("TERM")?;
+    }
+    Ok(())
 }
 
 #[test]
 fn typed_quest_passes_ten_times_with_sigkill() -> Result<()> {
-    (0..10).try_for_each(|_| type_it("KILL"))
+    for _ in 0..10 {
+        type_it("KILL")?;
+    }
+    Ok(())
 }
 
 fn type_it(signal: &str) -> Result<()> {

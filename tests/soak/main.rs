@@ -46,7 +46,9 @@ fn cluster_under_long_load_fails_no_request_and_holds_no_needless_election() -> 
 }
 
 fn play(mut cluster: Cluster, mesh: &Mesh, length: Duration) -> Result<()> {
-    (0..NODES).try_for_each(|node| cluster.start(node))?;
+    for node in 0..NODES {
+        cluster.start(node)?;
+    }
     cluster.wait_until_whole()?;
     let mut stall_detector = StallDetector::start();
     let seconds = length.as_secs();

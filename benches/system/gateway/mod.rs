@@ -87,11 +87,13 @@ struct Options {
     shared_connections: bool,
     /// The number of rounds of each load in the part `throughput`. The part `users` has four times
     /// as many
-    #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..))]
+    #[arg(long, value_name = "N", default_value_t = 2)]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
     /// How often etcd's leader is killed. Each kill takes seconds, so the default is less than
     /// kvstore's 100
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=100))]
+    #[arg(long, value_name = "N", default_value_t = 3)]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=100))]
     etcd_kills: u8,
     /// Uses sizes that only check that the benchmark works
     #[arg(long)]

@@ -118,7 +118,9 @@ impl Kvstore {
         })?;
         if let Some(mesh) = mesh {
             mesh.connect(|node| cluster.endpoint(node))?;
-            (0..hosts.nodes).for_each(|node| mesh.set_around(node, hosts.link()));
+            for node in 0..hosts.nodes {
+                mesh.set_around(node, hosts.link());
+            }
         }
         for node in 0..hosts.nodes {
             cluster.start_as(node, hosts.command(node, cluster.command(node)))?;

@@ -63,7 +63,9 @@ impl Total {
 /// client's.
 pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     let sides = plan.start_all_sides()?;
-    sides.iter().try_for_each(|side| fill(side.endpoints()[0]))?;
+    for side in sides.iter() {
+        fill(side.endpoints()[0])?;
+    }
     let mut rows = Vec::new();
     for (operation, callers, target) in LOADS {
         let load = format!(

@@ -95,8 +95,10 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
                 Err(error) => broken.push(format!("{}, {system}: {error:#}", row.name)),
             }
         }
-        if matches!(&results[..], [Ok(kvstore), Ok(etcd)] if kvstore.calls.errors.len() > etcd.calls.errors.len())
-        {
+        if matches!(
+            &results[..],
+            [Ok(kvstore), Ok(etcd)] if kvstore.calls.errors.len() > etcd.calls.errors.len()
+        ) {
             notes.push(format!(
                 "{}: MISSED the target, because kvstore failed more calls than etcd",
                 row.name

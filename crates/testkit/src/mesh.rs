@@ -105,7 +105,9 @@ impl ProxyLink {
         if conditions.resets {
             let connections = std::mem::take(&mut state.connections);
             self.disturbed.fetch_add(connections.len() as u64, Ordering::Relaxed);
-            connections.iter().flatten().for_each(|stream| reset(stream));
+            for stream in connections.iter().flatten() {
+                reset(stream);
+            }
         }
         self.changed.notify_all();
     }
@@ -252,7 +254,9 @@ fn join(inbound: TcpStream, first: Vec<u8>, target: &str, link: &Arc<ProxyLink>)
     let mut state = link.lock();
     if state.forth.resets || state.back.resets {
         link.disturb();
-        ends.iter().for_each(|end| reset(end));
+        for end in ends.iter() {
+            reset(end);
+        }
         return Ok(());
     }
     state.connections.push(ends.clone());
@@ -319,6 +323,8 @@ fn write_chunks(mut to: &TcpStream, pieces: &Receiver<Chunk>, way: Direction, li
     if let Some(at) = state.connections.iter().position(is_this) {
         let ends = state.connections.swap_remove(at);
         // Ignore errors: either socket may be closed already.
-        ends.iter().for_each(|end| drop(end.shutdown(Shutdown::Both)));
+        for end in ends.iter() {
+            _ = end.shutdown(Shutdown::Both);
+        }
     }
 }

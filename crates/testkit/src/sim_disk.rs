@@ -194,7 +194,9 @@ impl SimDisk {
         let named = machine.named();
         let nameless =
             machine.inodes.iter_mut().enumerate().filter(|(inode, _)| !named.contains(inode));
-        nameless.for_each(|(_, inode)| *inode = Inode::default());
+        for (_, inode) in nameless {
+            *inode = Inode::default();
+        }
         if end == End::PowerCut {
             machine.cut_power();
         }

@@ -169,7 +169,9 @@ fn valid_frames_are_served_however_they_are_split() -> Result<()> {
             raw.rest()?;
         }
         let mut raw = Raw::connect(target.port())?;
-        bytes.iter().try_for_each(|byte| raw.send(&[*byte]))?;
+        for byte in bytes.iter() {
+            raw.send(&[*byte])?;
+        }
         check_conversation(&mut raw).context("byte by byte")
     })
 }

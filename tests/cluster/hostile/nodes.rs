@@ -147,7 +147,9 @@ fn forged_peer_hellos_are_rejected() -> Result<()> {
             let mut raw =
                 introduce(target.port(), &hello(cluster, node, 99, 1), &NodeKey::new([6; 32]))?;
             // The node must ignore everything after the rejected hello.
-            absurd().iter().try_for_each(|absurd| raw.send(&message(absurd)))?;
+            for absurd in absurd().iter() {
+                raw.send(&message(absurd))?;
+            }
             sent.push((raw, node, cluster, reason));
         }
         for (mut raw, node, cluster, reason) in sent {
@@ -197,7 +199,9 @@ fn forge(target: &Target, who: &Confirmation, boot: u64) -> Result<Raw> {
     let (_, server_hello) = Raw::client(target.port())?;
     let forged = hello(server_hello.cluster, who.node.0, who.incarnation.0, boot);
     let mut raw = introduce(target.port(), &forged, &stolen_key(&target.cluster, who)?)?;
-    absurd().iter().try_for_each(|absurd| raw.send(&message(absurd)))?;
+    for absurd in absurd().iter() {
+        raw.send(&message(absurd))?;
+    }
     Ok(raw)
 }
 
@@ -291,7 +295,9 @@ fn dial_relayed_from_a_dead_members_port_is_not_trusted() -> Result<()> {
         let (dial, kept_open) = next_dial(&listener, 3)?;
         let forged = PeerHello { dial, ..hello(cluster, 3, who.incarnation.0, boot) };
         let mut raw = introduce(target.port(), &forged, &stolen_key(&target.cluster, &who)?)?;
-        absurd().iter().try_for_each(|absurd| raw.send(&message(absurd)))?;
+        for absurd in absurd().iter() {
+            raw.send(&message(absurd))?;
+        }
         is_not_trusted(raw).with_context(|| format!("boot {boot}"))?;
         drop(kept_open);
     }

@@ -24,7 +24,9 @@ const MADE_BYTES: usize = 600;
 fn try_target(name: &str, target: fn(&[u8]), made: usize) {
     let corpus = corpus(name);
     assert!(corpus.len() >= 5, "only {} kept inputs", corpus.len());
-    corpus.iter().for_each(|input| try_input(name, target, input));
+    for input in corpus.iter() {
+        try_input(name, target, input);
+    }
     let mut rng = StdRng::seed_from_u64(1);
     for _ in 0..made {
         try_input(name, target, &made_of(&corpus, &mut rng));

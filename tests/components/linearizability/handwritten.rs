@@ -162,7 +162,7 @@ fn attempt_round_trips_through_json() {
 #[test]
 fn malformed_line_is_reported_with_its_number_and_cause() {
     let noise = "{\"about\":\"a fault was set\"}\n\n";
-    let good = "{\"op_id\":1,\"client\":1,\"kind\":\"get\",\"key\":\"k\",\"call_ns\":5,\"ret_ns\":9,\"out\":\"ok\"}";
+    let good = r#"{"op_id":1,"client":1,"kind":"get","key":"k","call_ns":5,"ret_ns":9,"out":"ok"}"#;
     assert_eq!(parse_attempts(&format!("{noise}{good}\n")).unwrap().len(), 1);
     let cases = [
         ("\"ret_ns\":9", "\"ret_ns\":4", "ret_ns is before call_ns"),

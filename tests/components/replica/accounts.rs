@@ -37,7 +37,9 @@ fn assert_shared(
 ) -> World {
     world.node(node).on_client_hello(CLIENT, Account::of_user("mallory"));
     world.node(node).on_client_hello(OTHER, Account::of_user("alice"));
-    (1..=count).for_each(|id| world.ask(node, id, body(id)));
+    for id in 1..=count {
+        world.ask(node, id, body(id));
+    }
     let request = Request {
         id: OTHER_REQUEST,
         time_left_ms: 5_000,

@@ -37,19 +37,27 @@ impl World {
 fn one_missed_a_snapshot() -> (World, LogIndex) {
     let mut world = World::bootstrapped_with(3, TINY);
     world.put_values(1..41, 10_000);
-    (0..3).for_each(|node| world.snapshot_now(node));
+    for node in 0..3 {
+        world.snapshot_now(node);
+    }
     let missed = world.node(2).raft().log().last_index().next();
     world.kill(2);
     world.put_values(41..51, 10_000);
-    (0..2).for_each(|node| world.snapshot_now(node));
+    for node in 0..2 {
+        world.snapshot_now(node);
+    }
     (world, missed)
 }
 
 #[test]
 fn follower_that_missed_a_snapshot_is_sent_entries_even_by_a_restarted_leader() {
     let (mut world, missed) = one_missed_a_snapshot();
-    (0..2).for_each(|node| world.kill(node));
-    (0..3).for_each(|node| world.restart(node));
+    for node in 0..2 {
+        world.kill(node);
+    }
+    for node in 0..3 {
+        world.restart(node);
+    }
     world.pass(600);
     assert_eq!(world.node(2).state().digest(), world.node(0).state().digest());
     assert!(world.snapshot_index(2) < missed, "node 3 installed no snapshot");
@@ -74,8 +82,12 @@ fn long_log_stays_out_of_memory_under_writes_during_catch_up_and_after_a_restart
     world.put_values(1..41, 200_000);
     let held_bytes = |world: &mut World, node| world.node(node).raft().log().held_bytes();
     assert!((0..2).all(|node| held_bytes(&mut world, node) < LIMIT_BYTES));
-    (0..2).for_each(|node| world.kill(node));
-    (0..3).for_each(|node| world.restart(node));
+    for node in 0..2 {
+        world.kill(node);
+    }
+    for node in 0..3 {
+        world.restart(node);
+    }
     assert!((0..2).all(|node| held_bytes(&mut world, node) < LIMIT_BYTES));
     world.pass(600);
     for node in 0..3 {
@@ -105,7 +117,9 @@ fn restarted_node_serves_stale_reads_only_once_it_has_caught_up() {
     };
     let mut world = World::bootstrapped(3);
     world.put_values(1..2, 1);
-    (0..3).for_each(|node| world.kill(node));
+    for node in 0..3 {
+        world.kill(node);
+    }
     world.restart(0);
     assert_eq!(revisions(&mut world), [None; 4]);
     // No client reads while there is a leader.
@@ -121,7 +135,9 @@ fn local_export_has_the_snapshot_and_the_whole_log_and_leaves_the_state_unchange
     world.put_values(1..4, 10_000);
     world.snapshot_now(1);
     world.put_values(4..31, 10_000);
-    (0..3).for_each(|node| world.kill(node));
+    for node in 0..3 {
+        world.kill(node);
+    }
     world.restart(1);
     let mut step = Some(ExportStep::BeginLocal);
     let mut file = Vec::new();
@@ -180,7 +196,9 @@ fn local_export_fails_if_the_log_has_an_unfinished_live_move() {
         }
     }
     world.settle();
-    (0..3).for_each(|node| world.kill(node));
+    for node in 0..3 {
+        world.kill(node);
+    }
     world.restart(1);
     assert!(!world.node(1).state().has_unfinished_move(), "the entry is not applied yet");
     world.ask(1, 99, RequestBody::Export(ExportStep::BeginLocal));

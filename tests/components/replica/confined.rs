@@ -4,7 +4,9 @@ use super::*;
 
 fn cluster() -> World {
     let disks: Vec<Free> = (0..3).map(|_| Free::default()).collect();
-    disks.iter().for_each(|disk| disk.resumes_leadership.set(true));
+    for disk in disks.iter() {
+        disk.resumes_leadership.set(true);
+    }
     let mut world = World::bootstrapped_on(disks, SnapshotOptions::default());
     world.node(1).confine(CLIENT);
     world
@@ -80,17 +82,25 @@ fn leader_flushes_a_relayed_response_together_with_the_next_entries() {
 #[test]
 fn relayed_write_outlasts_syncs_of_five_seconds() {
     let mut world = cluster();
-    world.free.iter().for_each(|disk| disk.sync_ms.set(5_000));
+    for disk in &world.free {
+        disk.sync_ms.set(5_000);
+    }
     assert_eq!(call(&mut world, put(1, "key", "value")), None);
-    (0..1_100).for_each(|_| world.step(10));
+    for _ in 0..1_100 {
+        world.step(10);
+    }
     assert_eq!(result(&mut world), Some(written(false)));
 }
 
 #[test]
 fn restarted_leader_campaigns_early_once_all_members_are_back() {
     let mut world = cluster();
-    (0..3).for_each(|node| world.kill(node));
-    (0..2).for_each(|node| world.restart(node));
+    for node in 0..3 {
+        world.kill(node);
+    }
+    for node in 0..2 {
+        world.restart(node);
+    }
     world.pass(50);
     assert_eq!(world.leader(), None, "the third member may know of a rollback");
     world.restart(2);

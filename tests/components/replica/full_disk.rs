@@ -177,8 +177,10 @@ fn full_disk_with_unknown_free_space_is_retried_without_exiting() {
 fn local_snapshot_continues_if_the_leaders_does_not_fit() {
     let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.put_numbers(1..10);
-    world.pass(300); // let the state be confirmed, and the spare segment be prepared so that disk usage is stable
-    let space = world.status(2).disk.reserve_bytes - HEADROOM_BYTES - (64 << 10); // as with one segment in reserve
+    // Let the state be confirmed, and the spare segment be prepared so that disk usage is stable.
+    world.pass(300);
+    // As with one segment in reserve.
+    let space = world.status(2).disk.reserve_bytes - HEADROOM_BYTES - (64 << 10);
     world.cut_off.insert(2);
     world.put_numbers(10..200);
     world.ask(2, 1, RequestBody::Snapshot);

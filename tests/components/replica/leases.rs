@@ -114,7 +114,9 @@ fn lease_expires_right_after_its_ttl_since_the_last_renewal() {
 fn renewals_of_one_turn_share_an_entry() {
     let mut world = World::leased(3, 500);
     let before = world.node(0).raft().log().last_index();
-    (1..=100).for_each(|id| world.ask(0, id, renew(LeaseId(id.cast_signed()))));
+    for id in 1..=100 {
+        world.ask(0, id, renew(LeaseId(id.cast_signed())));
+    }
     world.settle();
     assert_eq!(world.node(0).raft().log().last_index(), before.next());
     for id in (1..=100).map(LeaseId) {
@@ -127,7 +129,9 @@ fn renewals_of_one_turn_share_an_entry() {
 #[test]
 fn leases_with_the_same_deadline_expire_together() {
     let mut world = World::bootstrapped(3);
-    (0..300).for_each(|_| drop(world.commit(Operation::grant_lease(LeaseId::NONE, 500))));
+    for _ in 0..300 {
+        world.commit(Operation::grant_lease(LeaseId::NONE, 500));
+    }
     world.pass(500);
     assert_eq!(world.node(0).state().leases().len(), 300);
     world.pass(2);
@@ -158,7 +162,9 @@ fn renewal_that_waited_for_an_election_gets_the_full_ttl() {
     let mut world = World::leased(3, 500);
     world.pass(390);
     world.kill(0);
-    (1..3).for_each(|node| world.ask(node, node as u64, renew(LEASE)));
+    for node in 1..3 {
+        world.ask(node, node as u64, renew(LEASE));
+    }
     let lived_ms = world.time_to_expiry(600);
     assert!(lived_ms > 500, "{lived_ms} ms");
     let leader = world.leader().unwrap();
@@ -216,7 +222,9 @@ fn leader_that_cannot_commit_expires_no_lease() {
     // The followers respond to heartbeats, so the leader stays, but they receive no entries.
     for _ in 0..5_000 {
         world.now += Duration::from_millis(1);
-        (0..3).for_each(|node| world.turn(node));
+        for node in 0..3 {
+            world.turn(node);
+        }
         world.network.queue.retain(|(.., message)| {
             !matches!(message, PeerMessage::Raft(Message::AppendEntries(_)))
         });
@@ -231,9 +239,13 @@ fn leader_that_cannot_commit_expires_no_lease() {
 fn lease_keeps_its_remaining_time_through_a_restart_of_all_nodes() {
     let mut world = World::leased(3, 2_000);
     world.pass(1_000);
-    (0..3).for_each(|node| world.kill(node));
+    for node in 0..3 {
+        world.kill(node);
+    }
     world.now += Duration::from_secs(3_600);
-    (0..3).for_each(|node| world.restart(node));
+    for node in 0..3 {
+        world.restart(node);
+    }
     world.pass(600);
     assert!(world.has_leased_key());
     assert!(world.time_to_expiry(1_000) > 400);
@@ -275,12 +287,16 @@ fn renewal_right_after_the_grant_finds_the_lease_through_any_node() {
     world.ask(0, 1, grant);
     while world.response(1).is_none() {
         world.deliver_all();
-        (0..3).for_each(|node| world.turn(node));
+        for node in 0..3 {
+            world.turn(node);
+        }
     }
     world.network.queue.clear();
     world.kill(0);
     assert!(!world.node(1).state().leases().contains(LeaseId(8)));
-    (1..3).for_each(|node| world.ask(node, node as u64, renew(LeaseId(8))));
+    for node in 1..3 {
+        world.ask(node, node as u64, renew(LeaseId(8)));
+    }
     world.pass(60);
     assert_eq!(world.response(world.leader().unwrap() as u64).unwrap().1.body, renewed(900));
 }
@@ -321,7 +337,9 @@ fn expiry_that_was_lost_with_the_quorum_is_proposed_again() {
 fn renewal_is_accepted_while_the_uncommitted_log_is_full() {
     let mut world = World::leased(3, 500);
     let large = "x".repeat(1 << 20);
-    (1..=20).for_each(|id| world.ask(0, id, put(id, "key", &large)));
+    for id in 1..=20 {
+        world.ask(0, id, put(id, "key", &large));
+    }
     assert_eq!(world.exchange(0, renew(LEASE)), renewed(500));
     assert!(matches!(
         world.response(20).unwrap().1.body,
@@ -332,7 +350,9 @@ fn renewal_is_accepted_while_the_uncommitted_log_is_full() {
 #[test]
 fn waiting_renewals_are_limited() {
     let mut world = World::leased(3, 500);
-    (0..=1 << 16).for_each(|id| world.ask(0, id, renew(LEASE)));
+    for id in 0..=1 << 16 {
+        world.ask(0, id, renew(LEASE));
+    }
     world.settle();
     assert!(matches!(
         world.response(1 << 16).unwrap().1.body,
@@ -423,7 +443,9 @@ fn idle_leader_sleeps_until_a_lease_is_due() {
 #[test]
 fn expiries_are_proposed_together_and_only_once() {
     let mut world = World::leased(3, 500);
-    (0..2).for_each(|_| drop(world.commit(Operation::grant_lease(LeaseId::NONE, 500))));
+    for _ in 0..2 {
+        world.commit(Operation::grant_lease(LeaseId::NONE, 500));
+    }
     world.pass(500);
     let before = world.node(0).raft().log().last_index().0;
     world.cut_off.insert(0);

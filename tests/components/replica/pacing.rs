@@ -79,7 +79,9 @@ impl World {
     }
 
     fn flood(&mut self, count: u64, operation: &Operation) {
-        (0..count).for_each(|id| self.send_write(id, operation.clone()));
+        for id in 0..count {
+            self.send_write(id, operation.clone());
+        }
     }
 
     /// Grants a lease with 1,024 keys under `leased/`.
@@ -179,12 +181,12 @@ fn log_takes_little_unapplied_work_of_any_kind() {
 #[test]
 fn long_queue_for_a_lock_is_not_mistaken_for_the_large_values_beside_it() {
     let mut world = World::bootstrapped(1);
-    (0..4).for_each(|key| {
+    for key in 0..4 {
         world.run(Operation::Put {
             key: format!("large/{key}").into(),
             value: vec![0; 1 << 20].into(),
-        })
-    });
+        });
+    }
     for batch in 0..6 {
         let keys = (0..100).map(|key| Put::new(format!("lock/{batch}/{key}"), ""));
         world.run(Operation::Txn(keys.fold(Txn::default(), Txn::then)));
@@ -197,10 +199,12 @@ fn long_queue_for_a_lock_is_not_mistaken_for_the_large_values_beside_it() {
 #[test]
 fn estimate_allows_for_keys_that_unapplied_entries_create() {
     let mut world = World::bootstrapped(1);
-    (0..1_000).for_each(|key| {
-        world
-            .send_write(key, Operation::Put { key: format!("long/{key}").into(), value: "".into() })
-    });
+    for key in 0..1_000 {
+        world.send_write(
+            key,
+            Operation::Put { key: format!("long/{key}").into(), value: "".into() },
+        );
+    }
     world.flood(10, &expensive());
     assert_eq!(world.unapplied(0), 1_001);
 }
@@ -267,7 +271,9 @@ fn slow_follower_does_not_fall_behind_without_limit() {
             sent += 1;
         }
         world.now += Duration::from_millis(10);
-        [0, 1].into_iter().chain((step % 10 == 0).then_some(2)).for_each(|node| world.turn(node));
+        for node in [0, 1].into_iter().chain((step % 10 == 0).then_some(2)) {
+            world.turn(node);
+        }
         world.deliver_all();
         most_behind = most_behind.max(world.unapplied(2));
     }
@@ -279,7 +285,9 @@ fn slow_follower_does_not_fall_behind_without_limit() {
 fn restart_repeats_little_work() {
     // A snapshot is due after 2 MiB of log, or 64 MiB of work.
     let mut world = World::with_long_keys(1, SnapshotOptions::for_log(2 << 20));
-    (0..22).for_each(|_| world.run(expensive()));
+    for _ in 0..22 {
+        world.run(expensive());
+    }
     world.kill(0);
     world.restart(0);
     let loaded = world.node(0).state().work_bytes();
@@ -302,16 +310,22 @@ fn larger_store_takes_more_work_before_the_next_snapshot() {
     world.settle();
     world.network.responses.clear();
     let index = world.snapshot_index(0);
-    (0..7).for_each(|_| world.run(expensive()));
+    for _ in 0..7 {
+        world.run(expensive());
+    }
     assert_eq!(world.snapshot_index(0), index);
-    (0..4).for_each(|_| world.run(expensive()));
+    for _ in 0..4 {
+        world.run(expensive());
+    }
     assert!(world.snapshot_index(0) > index);
 }
 
 #[test]
 fn leases_with_many_keys_expire_a_few_at_a_time() {
     let mut world = World::bootstrapped(3);
-    (1..=10).for_each(|id| world.grant_with_many_keys(LeaseId(id), 1_000));
+    for id in 1..=10 {
+        world.grant_with_many_keys(LeaseId(id), 1_000);
+    }
     world.pass(1_000);
     world.now += Duration::from_millis(1);
     world.turn(0);
@@ -328,7 +342,9 @@ fn cheaper_scan_on_the_same_connection_overtakes_a_flood_of_expensive_reads() {
     world.ask(0, OTHER, sorted.clone());
     world.responses_before_other();
     for flood in [RequestBody::Read { txn: compares(), stale: true }, sorted] {
-        (0..10).for_each(|id| world.ask(0, id, flood.clone()));
+        for id in 0..10 {
+            world.ask(0, id, flood.clone());
+        }
         world.ask(0, OTHER, RequestBody::Range { range: Range::new(long_keys()), stale: true });
         assert_eq!(world.responses_before_other(), 0);
     }
@@ -338,7 +354,9 @@ fn cheaper_scan_on_the_same_connection_overtakes_a_flood_of_expensive_reads() {
 fn expensive_reads_are_limited_and_dropped_after_their_deadline() {
     let mut world = World::with_long_keys(1, SnapshotOptions::default());
     let read = RequestBody::Read { txn: compares(), stale: true };
-    (0..140).for_each(|id| world.ask(0, id, read.clone()));
+    for id in 0..140 {
+        world.ask(0, id, read.clone());
+    }
     world.turn(0);
     world.ask(0, OTHER, read);
     world.turn(0);

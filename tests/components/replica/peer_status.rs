@@ -52,7 +52,9 @@ fn copy_files(from: &Path, to: &Path) {
 #[test]
 fn members_track_and_share_each_others_progress() {
     let mut world = World::bootstrapped(3);
-    (1..=20).for_each(|number| world.put_key(number));
+    for number in 1..=20 {
+        world.put_key(number);
+    }
     world.pass(60);
     let last = world.node(0).durable_index();
     for (node, of) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
@@ -67,7 +69,9 @@ fn leader_tracks_follower_progress_from_acknowledgements() {
     world.ask(0, 1, put(1, "key", "value"));
     for _ in 0..2 {
         world.network.queue.retain(|(.., message)| !matches!(message, PeerMessage::PeerStatus(_)));
-        (0..3).for_each(|node| world.turn(node));
+        for node in 0..3 {
+            world.turn(node);
+        }
         world.deliver_all();
     }
     world.network.queue.clear();
@@ -129,7 +133,9 @@ fn idle_members_send_their_status_every_ten_heartbeats() {
 #[test]
 fn peer_progress_is_stored_with_the_next_write_and_survives_a_restart() {
     let mut world = World::bootstrapped(3);
-    (1..=20).for_each(|number| world.put_key(number));
+    for number in 1..=20 {
+        world.put_key(number);
+    }
     world.pass(60);
     world.put_key(21);
     let seen = world.seen(1, 2).index;
@@ -141,7 +147,9 @@ fn peer_progress_is_stored_with_the_next_write_and_survives_a_restart() {
 #[test]
 fn rolled_back_follower_is_detected_by_both_peers() {
     let mut world = World::bootstrapped(3);
-    (1..=10).for_each(|number| world.put_key(number));
+    for number in 1..=10 {
+        world.put_key(number);
+    }
     world.kill(2);
     let copy = world.copy_directory(2);
     world.restart(2);
@@ -190,7 +198,9 @@ fn rolled_back_leader_is_detected_by_its_followers() {
 #[test]
 fn replaced_uncommitted_tail_is_not_mistaken_for_a_rollback() {
     let mut world = World::bootstrapped(3);
-    (1..=5).for_each(|number| world.put_key(number));
+    for number in 1..=5 {
+        world.put_key(number);
+    }
     world.cut_off.insert(0);
     for number in 100..140 {
         world.ask(0, number, put(number, "tail", "lost"));
@@ -201,7 +211,9 @@ fn replaced_uncommitted_tail_is_not_mistaken_for_a_rollback() {
     world.cut_off.remove(&0);
     world.pass(600);
     assert!(world.node(0).durable_index() < long, "its log has become shorter");
-    (6..=9).for_each(|number| world.put_key(number));
+    for number in 6..=9 {
+        world.put_key(number);
+    }
     // `restart` links the nodes and asserts that none is rejected.
     for node in [0, 1, 2, 0] {
         world.kill(node);
@@ -216,7 +228,9 @@ fn restarts_in_small_clusters_are_not_mistaken_for_rollbacks() {
         let mut world = World::bootstrapped(count);
         for round in 0..5 {
             world.pass(600);
-            (1..=3).for_each(|number| world.put_key(round * 10 + number));
+            for number in 1..=3 {
+                world.put_key(round * 10 + number);
+            }
             let node = round as usize % count;
             world.kill(node);
             world.restart(node);

@@ -11,7 +11,9 @@ const MIB: u64 = 1 << 20;
 
 fn disks(max_data_mib: &[u64]) -> Vec<Free> {
     let disks: Vec<Free> = max_data_mib.iter().map(|_| Free::default()).collect();
-    disks.iter().zip(max_data_mib).for_each(|(disk, mib)| disk.max_data_bytes.set(mib * MIB));
+    for (disk, mib) in disks.iter().zip(max_data_mib) {
+        disk.max_data_bytes.set(mib * MIB);
+    }
     disks
 }
 
@@ -130,7 +132,12 @@ fn history_gives_way_to_a_disk_and_grows_again_afterwards() {
 
 #[test]
 fn voter_that_is_low_on_memory_stops_puts_until_it_recovers_or_keys_are_deleted() {
-    let is_rejected = |body| matches!(body, ResponseBody::Error(RequestError::NoSpace(why)) if why.contains("node 3"));
+    let is_rejected = |body| {
+        matches!(
+            body,
+            ResponseBody::Error(RequestError::NoSpace(why)) if why.contains("node 3")
+        )
+    };
     let mut world = World::with_max_data_mib(&[16; 3]);
     for (sequence, key) in (1..).zip(["a", "a", "a", "b/1", "b/2", "b/3", "c", "d", "e"]) {
         assert_eq!(world.put_kib(sequence, key, 800), written(false));
@@ -159,7 +166,9 @@ fn voter_that_is_low_on_memory_stops_puts_until_it_recovers_or_keys_are_deleted(
     world.pass(400);
     assert!(is_rejected(world.put_kib(24, "small", 0)));
     world.write_at_leader(25, write(25, delete_prefix("")));
-    (26..29).for_each(|sequence| assert_eq!(world.put_kib(sequence, "small", 0), written(false)));
+    for sequence in 26..29 {
+        assert_eq!(world.put_kib(sequence, "small", 0), written(false));
+    }
 }
 
 #[test]
@@ -172,7 +181,9 @@ fn idle_leader_proposes_a_lower_quota_once() {
     // The entry cannot commit, so every check finds the old quota.
     for _ in 0..400 {
         world.now += Duration::from_millis(1);
-        (0..3).for_each(|node| world.turn(node));
+        for node in 0..3 {
+            world.turn(node);
+        }
         world.network.queue.retain(|(.., message)| {
             !matches!(message, PeerMessage::Raft(Message::AppendEntries(_)))
         });
@@ -191,7 +202,9 @@ fn new_leader_does_not_propose_the_limits_of_its_predecessor_again() {
     // Without its acknowledgements, the entry with the lower quota is replicated but not committed.
     for _ in 0..100 {
         world.now += Duration::from_millis(1);
-        (0..3).for_each(|node| world.turn(node));
+        for node in 0..3 {
+            world.turn(node);
+        }
         world.network.queue.retain(|(.., message)| match message {
             PeerMessage::Raft(Message::AppendEntriesResponse(response)) => {
                 response.result != AppendResult::Match { match_index: limits }
@@ -214,7 +227,9 @@ fn new_leader_does_not_propose_the_limits_of_its_predecessor_again() {
 #[test]
 fn full_disk_that_blocks_no_write_does_not_limit_the_history() {
     let mut world = World::bootstrapped(3);
-    (1..=4).for_each(|sequence| assert_eq!(world.put_kib(sequence, "key", 600), written(false)));
+    for sequence in 1..=4 {
+        assert_eq!(world.put_kib(sequence, "key", 600), written(false));
+    }
     world.free[2].set(0);
     world.pass(450);
     assert_eq!(world.node(0).state().storage_limits().history_bytes, u64::MAX);

@@ -128,7 +128,9 @@ impl World {
     /// Runs turns until `node` is in the middle of applying an entry.
     fn run_until_busy(&mut self, node: usize) {
         for _ in 0..10 {
-            self.running().into_iter().for_each(|node| self.turn(node));
+            for node in self.running() {
+                self.turn(node);
+            }
             self.deliver_all();
             if self.node(node).state().is_busy() {
                 return;
@@ -170,7 +172,9 @@ fn isolated_leader_serves_only_stale_ranges_and_transactions() {
     world.cut_off.insert(0);
     let read = |stale| RequestBody::Read { txn: Txn::default().then(everything()), stale };
     let requests = [count(true), read(true), count(false), read(false), RequestBody::History];
-    (0..).zip(requests).for_each(|(id, body)| world.ask(0, id, body));
+    for (id, body) in (0..).zip(requests) {
+        world.ask(0, id, body);
+    }
     world.pass(5);
     let served: Vec<u64> =
         world.network.responses.iter().map(|(_, response)| response.id).collect();
@@ -196,7 +200,9 @@ fn read_of_the_past_carries_the_current_revision() {
 #[test]
 fn concurrent_writes_each_get_their_own_revision() {
     let mut world = World::bootstrapped(3);
-    (1..=6).for_each(|id| world.ask(0, id, put(id, "key", "value")));
+    for id in 1..=6 {
+        world.ask(0, id, put(id, "key", "value"));
+    }
     world.settle();
     let revisions: Vec<u64> = (1..=6).map(|id| world.response(id).unwrap().1.revision.0).collect();
     assert_eq!(revisions, [2, 3, 4, 5, 6, 7]);
@@ -383,7 +389,9 @@ fn small_responses_that_examine_many_keys_are_spread_over_turns() {
     let retry = RequestBody::Write(Write { client: ephemeral, ..retry });
     world.call(0, retry.clone());
     for body in [linearizable(newest), RequestBody::Read { txn, stale: true }, retry] {
-        (0..5).for_each(|id| world.ask(0, id, body.clone()));
+        for id in 0..5 {
+            world.ask(0, id, body.clone());
+        }
         world.turn(0);
         assert!((1..=2).contains(&world.network.responses.len()), "{body:?}");
         world.settle();
@@ -401,7 +409,9 @@ fn expensive() -> Txn {
 fn turn_serves_one_very_expensive_read_and_connections_take_turns() {
     let mut world = World::bootstrapped(1);
     world.put_many();
-    (0..5).for_each(|id| world.ask(0, id, RequestBody::Read { txn: expensive(), stale: true }));
+    for id in 0..5 {
+        world.ask(0, id, RequestBody::Read { txn: expensive(), stale: true });
+    }
     world.turn(0);
     assert_eq!(world.network.responses.len(), 1);
     let request =
@@ -418,7 +428,9 @@ fn turn_serves_one_very_expensive_read_and_connections_take_turns() {
 fn turn_applies_one_very_expensive_transaction() {
     let mut world = World::bootstrapped(1);
     let sequence = world.put_many();
-    (0..4).for_each(|id| world.ask(0, id, write(sequence + id, Operation::Txn(expensive()))));
+    for id in 0..4 {
+        world.ask(0, id, write(sequence + id, Operation::Txn(expensive())));
+    }
     for applied in 1..=4 {
         world.turn(0);
         assert_eq!(world.network.responses.len(), applied);
@@ -429,10 +441,14 @@ fn turn_applies_one_very_expensive_transaction() {
 fn expensive_reads_and_writes_alternate_and_delay_no_get() {
     let mut world = World::bootstrapped(1);
     let sequence = world.put_many();
-    (0..3).for_each(|id| world.ask(0, id, write(sequence + id, Operation::Txn(expensive()))));
+    for id in 0..3 {
+        world.ask(0, id, write(sequence + id, Operation::Txn(expensive())));
+    }
     world.turn(0);
     assert!(world.response(0).is_some());
-    (10..13).for_each(|id| world.ask(0, id, RequestBody::Read { txn: expensive(), stale: true }));
+    for id in 10..13 {
+        world.ask(0, id, RequestBody::Read { txn: expensive(), stale: true });
+    }
     for expected in [10, 1, 11, 2, 12] {
         world.ask(0, 99, RequestBody::Get { key: "key".into(), stale: true });
         world.turn(0);
@@ -449,15 +465,21 @@ fn follower_responds_to_heartbeats_between_expensive_writes_that_it_receives_tog
     let sequence = world.put_many();
     world.pass(60);
     let first = world.node(2).state().index().0;
-    (0..4).for_each(|id| world.ask(0, id, write(sequence + id, Operation::Txn(expensive()))));
+    for id in 0..4 {
+        world.ask(0, id, write(sequence + id, Operation::Txn(expensive())));
+    }
     // Node 2 receives its messages, but gets no turn.
     while world.node(0).state().index().0 < first + 4 {
-        [0, 1].into_iter().for_each(|node| world.turn(node));
+        for node in [0, 1] {
+            world.turn(node);
+        }
         world.deliver_all();
     }
     for applied in 1..=4 {
         world.now += Duration::from_millis(60);
-        [0, 1].into_iter().for_each(|node| world.turn(node));
+        for node in [0, 1] {
+            world.turn(node);
+        }
         world.deliver_all();
         world.turn(2);
         assert_eq!(world.node(2).state().index().0, first + applied);
@@ -493,7 +515,8 @@ fn snapshot_installed_during_a_large_delete_replaces_it() {
     for (sequence, bytes) in (sequence + 1..).zip([100_000, 0, 0]) {
         world.call(0, put(sequence, "later", &"x".repeat(bytes)));
     }
-    world.pass(30); // The other follower must apply these writes before it can confirm the snapshot.
+    // The other follower must apply these writes before it can confirm the snapshot.
+    world.pass(30);
     let ResponseBody::SnapshotSaved(snapshot) = world.call(0, RequestBody::Snapshot).body else {
         panic!()
     };
@@ -507,7 +530,9 @@ fn snapshot_installed_during_a_large_delete_replaces_it() {
         }
         was_busy = world.node(2).state().is_busy();
         world.now += Duration::from_millis(1);
-        [0, 1].into_iter().for_each(|node| world.turn(node));
+        for node in [0, 1] {
+            world.turn(node);
+        }
         let has_mail = world.network.queue.iter().any(|(_, to, _)| *to == NodeId(3));
         world.deliver_all();
         if has_mail || world.free[2].jobs() > 0 {

@@ -39,7 +39,9 @@ impl World {
     fn intercept_response(&mut self, id: u64, body: RequestBody) -> PeerMessage {
         self.relay(CLIENT, id, body);
         for _ in 0..10 {
-            (0..3).for_each(|node| self.turn(node));
+            for node in 0..3 {
+                self.turn(node);
+            }
             let queue = &mut self.network.queue;
             if let Some(at) =
                 queue.iter().position(|sent| matches!(sent.2, PeerMessage::RelayResponse(_)))
@@ -147,7 +149,9 @@ fn large_requests_wait_for_the_link_within_a_share_and_small_ones_pass() {
     world.node(1).on_client_hello(other, Account::of_user("alice"));
     world.network.congested.insert(NodeId(1));
     let large = "x".repeat(1 << 20);
-    (1..=16).for_each(|id| world.relay(CLIENT, id, ephemeral_put(id, "key", &large)));
+    for id in 1..=16 {
+        world.relay(CLIENT, id, ephemeral_put(id, "key", &large));
+    }
     world.relay(other, 17, put(1, "key", &large[..2_000]));
     assert!(matches!(world.relayed(RequestBody::Members), ResponseBody::Members(_)));
     assert!(matches!(world.body_from_follower(16), ResponseBody::Error(RequestError::Busy(_))));
@@ -164,7 +168,9 @@ fn relayed_write_does_not_overtake_clients_that_wait_for_the_log() {
     let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
     let large = "x".repeat(1 << 20);
-    (1..=16).for_each(|id| world.ask(0, id, put(id, "key", &large)));
+    for id in 1..=16 {
+        world.ask(0, id, put(id, "key", &large));
+    }
     world.turn(0);
     let now = world.now;
     let last = world.node(0).raft().log().last_index();
@@ -204,7 +210,9 @@ fn large_responses_wait_for_the_link_and_the_excess_is_in_doubt() {
     world.relayed(put(1, "key", &"x".repeat(1 << 20)));
     world.network.congested.insert(NodeId(2));
     let txn = Txn::default().then(Put::new("other", "")).then(Range::new(KeyRange::key("key")));
-    (1..=17).for_each(|id| world.relay(CLIENT, id, write(id, Operation::Txn(txn.clone()))));
+    for id in 1..=17 {
+        world.relay(CLIENT, id, write(id, Operation::Txn(txn.clone())));
+    }
     world.settle();
     assert_eq!(world.body_from_follower(17), LOST);
     assert_eq!(world.response(16), None);

@@ -12,7 +12,9 @@ fn lines(
     requests: impl IntoIterator<Item = RequestBody>,
 ) -> Vec<String> {
     logged("slow call", || {
-        (1..).zip(requests).for_each(|(id, body)| world.ask(0, id, body));
+        for (id, body) in (1..).zip(requests) {
+            world.ask(0, id, body);
+        }
         world.turn(0);
         world.now += Duration::from_millis(delay_ms);
         world.deliver_all();

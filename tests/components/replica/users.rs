@@ -120,13 +120,18 @@ fn new_write(world: &mut World, operation: Operation) -> RequestBody {
 fn commit(world: &mut World, operation: Operation) {
     let write = as_root(new_write(world, operation));
     let body = call(world, 0, write);
-    let is_done = matches!(&body, ResponseBody::Written { outcome, .. } if !matches!(outcome, Outcome::Failed(_)));
+    let is_done = matches!(
+        &body,
+        ResponseBody::Written { outcome, .. } if !matches!(outcome, Outcome::Failed(_))
+    );
     assert!(is_done, "{body:?}");
 }
 
 fn cluster_with(options: &UserOptions, snapshots: SnapshotOptions) -> World {
     let disks = Vec::from_iter((0..3).map(|_| Free::default()));
-    disks.iter().for_each(|disk| drop(disk.users.replace(options.clone())));
+    for disk in disks.iter() {
+        disk.users.replace(options.clone());
+    }
     World::bootstrapped_on(disks, snapshots)
 }
 
@@ -164,7 +169,9 @@ fn lagging_follower_accepts_a_new_token_and_denies_a_revoked_read() {
     commit(&mut world, revoke_role(APP));
     let requests =
         [("new", get("app/k")), ("new", stale_get()), (APP, get("app/k")), (APP, watch())];
-    (1..).zip(requests).for_each(|(id, (token, body))| world.ask(2, id, with_token(token, body)));
+    for (id, (token, body)) in (1..).zip(requests) {
+        world.ask(2, id, with_token(token, body));
+    }
     world.cut_off.clear();
     world.pass(500);
     let expected = [ABSENT, ABSENT, failed(Denied), failed(Denied)].map(Some);
@@ -181,7 +188,9 @@ fn follower_that_applies_the_switch_but_not_yet_the_login_accepts_the_token_of_a
     for body in [new_write(&mut world, changing(UserChange::Enable)), login(APP, APP, "new")] {
         world.ask(0, 1, body);
         for _ in 0..10 {
-            (0..2).for_each(|node| world.turn(node));
+            for node in 0..2 {
+                world.turn(node);
+            }
             delayed.extend(world.network.queue.iter().filter(|sent| sent.1 == NodeId(3)).cloned());
             world.network.queue.retain(|sent| sent.1 != NodeId(3));
             world.deliver_all();
@@ -189,7 +198,12 @@ fn follower_that_applies_the_switch_but_not_yet_the_login_accepts_the_token_of_a
         assert_eq!(body_of(&mut world, 1), Some(written(false)));
     }
     // The message with the login reports only the entry before it as committed.
-    delayed.retain(|sent| matches!(&sent.2, PeerMessage::Raft(Message::AppendEntries(append)) if !append.entries.is_empty()));
+    delayed.retain(|sent| {
+        matches!(
+            &sent.2,
+            PeerMessage::Raft(Message::AppendEntries(append)) if !append.entries.is_empty()
+        )
+    });
     world.network.queue = delayed;
     world.deliver_all();
     world.ask(2, 2, with_token("new", stale_get()));
@@ -251,9 +265,9 @@ fn new_leader_judges_by_the_change_that_it_has_inherited() {
         assert_eq!(body_of(&mut world, 9), Some(written(false)));
         world.network.queue.clear();
         world.kill(0);
-        (1..3).for_each(|node| {
-            world.ask(node, node as u64, with_token(APP, RequestBody::RenewLease { id }))
-        });
+        for node in 1..3 {
+            world.ask(node, node as u64, with_token(APP, RequestBody::RenewLease { id }));
+        }
         world.pass(100);
         let leader = world.leader().unwrap();
         assert_eq!(body_of(&mut world, leader as u64), Some(expected));
@@ -334,7 +348,9 @@ fn reads_and_idle_watches_on_followers_keep_their_tokens_while_an_unused_one_exp
     world.ask(2, 1, with_token("watcher", watch()));
     for _ in 0..4 {
         assert_eq!(call(&mut world, 1, with_token(APP, stale_get())), ABSENT);
-        (0..TTL.as_millis() / 20).for_each(|_| world.step(20));
+        for _ in 0..TTL.as_millis() / 20 {
+            world.step(20);
+        }
     }
     let responses =
         [APP, "watcher", ROOT].map(|token| call(&mut world, 0, with_token(token, get("app/k"))));
@@ -344,9 +360,13 @@ fn reads_and_idle_watches_on_followers_keep_their_tokens_while_an_unused_one_exp
 #[test]
 fn token_outlasts_full_disks_on_which_it_cannot_be_renewed() {
     let mut world = closed();
-    world.free.iter().for_each(|disk| disk.set(0));
+    for disk in &world.free {
+        disk.set(0);
+    }
     for _ in 0..4 {
-        (0..TTL.as_millis() / 20).for_each(|_| world.step(20));
+        for _ in 0..TTL.as_millis() / 20 {
+            world.step(20);
+        }
         assert_eq!(call(&mut world, 0, with_token(ROOT, get("k"))), ABSENT);
     }
 }
@@ -364,8 +384,12 @@ fn token_reaches_a_follower_in_a_snapshot_and_survives_a_restart_of_all_nodes() 
     assert!(world.node(0).status().first_index > behind.next(), "the login has left the log");
     world.restart(2);
     world.pass(300);
-    (0..3).for_each(|node| world.kill(node));
-    (0..3).for_each(|node| world.restart(node));
+    for node in 0..3 {
+        world.kill(node);
+    }
+    for node in 0..3 {
+        world.restart(node);
+    }
     world.pass(600);
     for node in 0..3 {
         assert_eq!(call(&mut world, node, with_token("new", get("app/k"))), ABSENT);
@@ -417,7 +441,9 @@ fn waiting_logins_are_limited_and_do_not_delay_callers_with_tokens() {
         written(false)
     );
 
-    (1..=4_288 / 64).for_each(|proxy| world.node(0).on_client_gone(ClientConnection(proxy)));
+    for proxy in 1..=4_288 / 64 {
+        world.node(0).on_client_gone(ClientConnection(proxy));
+    }
     world.free[0].set_stalled(false);
     world.settle();
     assert_eq!(call(&mut world, 0, login_from(1, 0, APP)), written(false));
@@ -426,7 +452,9 @@ fn waiting_logins_are_limited_and_do_not_delay_callers_with_tokens() {
 #[test]
 fn node_that_restarts_without_a_leader_exports_only_to_root() {
     let mut world = closed();
-    (0..3).for_each(|node| world.kill(node));
+    for node in 0..3 {
+        world.kill(node);
+    }
     world.restart(2);
     world.pass(10);
     assert!(!world.node(2).state().users().is_enabled(), "the users are only in the log");

@@ -182,7 +182,8 @@ fn write_that_an_elected_leader_finds_in_its_log_is_not_appended_again() {
     for node in 1..3 {
         world.turn(node);
     }
-    world.network.queue.clear(); // drop the acknowledgements, so that no node knows the entry is committed
+    // Drop the acknowledgements, so that no node knows the entry is committed.
+    world.network.queue.clear();
     world.kill(0);
     for node in 1..3 {
         world.ask(node, 10 + node as u64, ephemeral_put(1, "key", "value"));
@@ -341,7 +342,9 @@ fn server_hello_after_a_full_restart_has_the_time_of_the_log() {
     let now = world.now;
     let applied = world.node(leader).state().cluster_time();
     assert!(applied > ClusterTime(4_000), "{applied:?}");
-    (0..3).for_each(|node| world.kill(node));
+    for node in 0..3 {
+        world.kill(node);
+    }
     for node in 0..3 {
         world.restart(node);
         assert_eq!(world.node(node).state().cluster_time(), ClusterTime(0));
@@ -498,7 +501,9 @@ fn follower_with_a_full_log_still_accepts_requests() {
     let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
     let large = "x".repeat(1 << 20);
-    (1..=17).for_each(|id| world.ask(0, id, put(id, "key", &large)));
+    for id in 1..=17 {
+        world.ask(0, id, put(id, "key", &large));
+    }
     world.turn(0);
     let log = world.node(0).raft().log();
     let committed = log.committed();
@@ -594,7 +599,9 @@ fn read_that_waits_for_its_index_is_dropped_with_its_connection() {
 #[test]
 fn reads_confirmed_together_are_answered_over_several_turns() {
     let mut world = World::bootstrapped(1);
-    (0..10_000).for_each(|id| world.ask(0, id, get("key")));
+    for id in 0..10_000 {
+        world.ask(0, id, get("key"));
+    }
     world.turn(0);
     let answered = world.network.responses.len();
     assert!((4_096..10_000).contains(&answered), "{answered} in one turn");
@@ -608,11 +615,15 @@ fn reads_confirmed_together_are_answered_over_several_turns() {
 fn read_of_one_key_waits_for_no_scans_and_scans_die_with_their_connection() {
     let mut world = World::bootstrapped(1);
     let value = "x".repeat(100_000);
-    (1..=20).for_each(|number| world.ask(0, number, put(number, &format!("key{number}"), &value)));
+    for number in 1..=20 {
+        world.ask(0, number, put(number, &format!("key{number}"), &value));
+    }
     world.settle();
     world.network.responses.clear();
     let scan = RequestBody::Range { range: Range::new(KeyRange::prefix("")), stale: false };
-    (0..1_000).for_each(|id| world.ask(0, id, scan.clone()));
+    for id in 0..1_000 {
+        world.ask(0, id, scan.clone());
+    }
     world.turn(0);
     let waiting = world.used(0, "waiting_reads");
     assert!(waiting > 900, "{waiting}");
@@ -630,8 +641,9 @@ fn read_of_one_key_waits_for_no_scans_and_scans_die_with_their_connection() {
 #[test]
 fn read_of_one_key_waits_for_no_hashes() {
     let mut world = World::bootstrapped(1);
-    (0..100)
-        .for_each(|id| world.ask(0, id, RequestBody::Hash { revision: Revision(0), stale: false }));
+    for id in 0..100 {
+        world.ask(0, id, RequestBody::Hash { revision: Revision(0), stale: false });
+    }
     world.ask(0, 100, get("key"));
     world.turn(0);
     assert!(world.response(100).is_some() && world.response(99).is_none());
@@ -641,7 +653,9 @@ fn read_of_one_key_waits_for_no_hashes() {
 fn connection_usage_is_computed_once_per_turn() {
     let mut world = World::bootstrapped(1);
     let before = world.network.looked_up.get();
-    (0..1_000).for_each(|id| world.ask(0, id, RequestBody::Status));
+    for id in 0..1_000 {
+        world.ask(0, id, RequestBody::Status);
+    }
     world.turn(0);
     assert_eq!(world.network.looked_up.get() - before, 1);
     for (_, response) in &world.network.responses {

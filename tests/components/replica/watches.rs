@@ -169,10 +169,17 @@ fn new_watch_overtakes_those_that_replay_large_values() {
     let first =
         world.change(Operation::Put { key: bytes("large"), value: vec![0; 200 << 10].into() });
     world.change(put_of("small", ""));
-    (1..=100).for_each(|id| world.send_as(CLIENT, id, watch("large", first)));
+    for id in 1..=100 {
+        world.send_as(CLIENT, id, watch("large", first));
+    }
     world.send_as(CLIENT, 101, watch("small", first));
     world.settle();
-    let has_events = |body: &ResponseBody| matches!(body, ResponseBody::Events { events, .. } if !events.is_empty());
+    let has_events = |body: &ResponseBody| {
+        matches!(
+            body,
+            ResponseBody::Events { events, .. } if !events.is_empty()
+        )
+    };
     let responses = world.network.responses.iter().map(|(_, response)| response);
     let order: Vec<u64> = responses
         .filter(|response| has_events(&response.body))
@@ -221,7 +228,9 @@ fn watch_from_now_on_a_lagging_follower_starts_after_every_acknowledged_write() 
 fn progress_does_not_overtake_the_events_of_a_watch_without_credit() {
     let mut world = World::bootstrapped(1);
     world.open_watch(0, WATCH, watch_with("a", 0, 1));
-    (0..3).for_each(|_| _ = world.change(put_of("a", "")));
+    for _ in 0..3 {
+        world.change(put_of("a", ""));
+    }
     assert_eq!(world.request_progress(0), Some(2));
     world.pass(250);
     assert_eq!(world.received(WATCH).revisions(), [2]);
@@ -239,7 +248,9 @@ fn connection_with_full_output_gets_nothing_until_it_drains_and_delays_no_other(
     world.settle();
     world.network.responses.clear();
     world.network.full.insert(CLIENT);
-    (0..3).for_each(|_| _ = world.change(put_of("a", "")));
+    for _ in 0..3 {
+        world.change(put_of("a", ""));
+    }
     assert_eq!(world.request_progress(0), None);
     assert_eq!(world.received(WATCH).events, []);
     assert_eq!(world.received(OTHER_WATCH).revisions(), [2, 3, 4]);
@@ -254,7 +265,9 @@ fn connection_with_full_output_gets_nothing_until_it_drains_and_delays_no_other(
 #[test]
 fn watch_that_never_had_an_event_gets_progress() {
     let mut world = World::bootstrapped(1);
-    (0..5).for_each(|_| _ = world.change(put_of("b", "")));
+    for _ in 0..5 {
+        world.change(put_of("b", ""));
+    }
     world.open_watch(0, WATCH, watch("a", 2));
     assert_eq!(world.request_progress(0), Some(6));
     world.open_watch(0, OTHER_WATCH, watch("c", 0));
@@ -282,7 +295,9 @@ fn watch_from_a_future_revision_gets_nothing_below_its_start() {
     world.open_watch(0, WATCH, watch("a", 5));
     world.open_watch(0, OTHER_WATCH, watch("a", u64::MAX));
     assert_eq!(world.request_progress(0), Some(1));
-    (0..5).for_each(|_| _ = world.change(put_of("a", "")));
+    for _ in 0..5 {
+        world.change(put_of("a", ""));
+    }
     assert_eq!(world.received(WATCH).frames, [(1, 5), (1, 6)]);
     assert_eq!(world.received(OTHER_WATCH).frames, []);
 }
@@ -299,7 +314,9 @@ fn watches_across_a_snapshot(starts: [u64; 2], last: Operation) -> [Received; 2]
     let now = world.now;
     world.node(0).on_link_down(now, member(3));
     world.node(0).on_peer_dead(now, member(3));
-    (0..100).for_each(|_| _ = world.change(put_of("a", "")));
+    for _ in 0..100 {
+        world.change(put_of("a", ""));
+    }
     world.change(last);
     world.ask(0, 9, RequestBody::Snapshot);
     world.pass(50);
@@ -337,7 +354,9 @@ fn stalled_watch_continues_shortly_after_a_compaction_and_is_ended_later() {
     let mut world = World::bootstrapped(1);
     world.open_watch(0, WATCH, watch_with("a", 0, 0));
     world.open_watch(0, OTHER_WATCH, watch_with("a", 0, 0));
-    (0..3).for_each(|_| _ = world.change(put_of("a", "")));
+    for _ in 0..3 {
+        world.change(put_of("a", ""));
+    }
     world.change(compact(4));
     world.pass(1_000);
     world.ask(0, 9, RequestBody::WatchCredit { watch: WATCH, bytes: 1 << 20 });
@@ -353,9 +372,13 @@ fn watch_that_keeps_up_survives_a_compaction_in_the_same_turn_as_its_events() {
     for drop_history in [compact(4), Operation::SetHistoryLimit { max_bytes: 1 }] {
         let mut world = World::bootstrapped(3);
         world.open_watch(1, WATCH, watch("a", 0));
-        (0..3).for_each(|_| world.propose(put_of("a", "")));
+        for _ in 0..3 {
+            world.propose(put_of("a", ""));
+        }
         world.propose(drop_history);
-        (0..3).for_each(|_| world.propose(put_of("a", "")));
+        for _ in 0..3 {
+            world.propose(put_of("a", ""));
+        }
         world.pass(200);
         assert!(world.node(1).state().oldest_revision() >= Revision(4));
         let received = world.received(WATCH);
@@ -366,7 +389,9 @@ fn watch_that_keeps_up_survives_a_compaction_in_the_same_turn_as_its_events() {
 /// Returns a cluster without watches that has put revisions 2 to 4, and has just compacted to 4.
 fn just_compacted() -> World {
     let mut world = World::bootstrapped(3);
-    (0..3).for_each(|_| _ = world.change(put_of("a", "")));
+    for _ in 0..3 {
+        world.change(put_of("a", ""));
+    }
     world.change(compact(4));
     world.pass(50);
     world
@@ -411,8 +436,12 @@ fn watch_resumes_below_a_compaction_after_a_long_outage() {
 #[test]
 fn large_history_keeps_compacted_changes_only_for_open_watches() {
     let mut world = World::bootstrapped(1);
-    (0..2).for_each(|_| _ = world.change(put_of("a", "")));
-    (0..34).for_each(|_| _ = world.change(put_of("b", &"x".repeat(1 << 20))));
+    for _ in 0..2 {
+        world.change(put_of("a", ""));
+    }
+    for _ in 0..34 {
+        world.change(put_of("b", &"x".repeat(1 << 20)));
+    }
     world.change(compact(3));
     assert_eq!(world.usage(0, "retained_history_bytes"), 0);
     world.open_watch(0, WATCH, watch_with("a", 3, 0));
@@ -428,12 +457,12 @@ fn large_history_keeps_compacted_changes_only_for_open_watches() {
 #[test]
 fn large_revision_that_the_history_drops_can_be_read_again_while_it_is_being_read() {
     let mut world = World::bootstrapped(1);
-    (0..34).for_each(|key| {
-        _ = world.change(Operation::Put {
+    for key in 0..34 {
+        world.change(Operation::Put {
             key: format!("a{key}").into(),
             value: vec![0; 1 << 20].into(),
-        })
-    });
+        });
+    }
     world.change(Operation::SetHistoryLimit { max_bytes: 1 << 20 });
     let revision = world.change(delete_prefix("a"));
     assert_eq!(world.node(0).state().changes().watchable(), Revision(revision + 1));
@@ -479,7 +508,9 @@ fn creation_after_a_delete_has_no_previous_value() {
 #[test]
 fn watch_below_the_history_gets_only_an_error() {
     let mut world = World::bootstrapped(1);
-    (0..3).for_each(|_| _ = world.change(put_of("a", "")));
+    for _ in 0..3 {
+        world.change(put_of("a", ""));
+    }
     world.change(compact(3));
     world.ask(0, WATCH, watch("a", 2));
     world.pass(200);
@@ -583,7 +614,9 @@ fn idle_watch_gets_progress_while_a_stalled_one_holds_back_the_notices() {
     let mut world = World::bootstrapped(1);
     world.open_watch(0, WATCH, watch("a", 0));
     world.open_watch(0, OTHER_WATCH, watch_with("b", 0, 0));
-    (0..3).for_each(|_| _ = world.change(put_of("b", "")));
+    for _ in 0..3 {
+        world.change(put_of("b", ""));
+    }
     world.pass(700);
     assert_eq!(world.received(WATCH).frames, [(0, 4)]);
     assert_eq!(world.received(OTHER_WATCH).frames, []);
@@ -624,7 +657,9 @@ fn idle_watch_gets_progress_as_soon_as_a_stalled_one_holds_the_notices_behind_th
     let mut world = World::bootstrapped(1);
     world.open_watch(0, WATCH, watch("a", 0));
     world.open_watch(0, OTHER_WATCH, watch_with("b", 0, 0));
-    (0..3).for_each(|_| _ = world.change(put_of("b", "")));
+    for _ in 0..3 {
+        world.change(put_of("b", ""));
+    }
     world.change(compact(4));
     world.pass(200);
     assert_eq!(world.received(WATCH).frames, [(0, 4)]);
@@ -633,11 +668,17 @@ fn idle_watch_gets_progress_as_soon_as_a_stalled_one_holds_the_notices_behind_th
 #[test]
 fn large_backlog_takes_several_turns_and_does_not_delay_other_watches() {
     let mut world = World::bootstrapped(1);
-    (0..40).for_each(|_| _ = world.change(put_of("big", &"x".repeat(100_000))));
+    for _ in 0..40 {
+        world.change(put_of("big", &"x".repeat(100_000)));
+    }
     world.open_watch(0, 99, watch("a", 0));
-    (10..20).for_each(|id| world.ask(0, id, watch("big", 1)));
+    for id in 10..20 {
+        world.ask(0, id, watch("big", 1));
+    }
     world.propose(put_of("a", ""));
-    (0..2).for_each(|_| world.turn(0));
+    for _ in 0..2 {
+        world.turn(0);
+    }
     assert_eq!(world.received(99).events.len(), 1);
     for id in 10..20 {
         assert!(matches!(world.response(id).unwrap().1.body, ResponseBody::WatchCreated { .. }));
@@ -651,12 +692,18 @@ fn large_backlog_takes_several_turns_and_does_not_delay_other_watches() {
 fn change_that_wakes_more_watches_than_one_turn_looks_up_reaches_all_of_them() {
     const COUNT: u64 = 33_000;
     let mut world = World::bootstrapped(1);
-    (10..10 + COUNT).for_each(|id| world.ask(0, id, watch("a", 0)));
+    for id in 10..10 + COUNT {
+        world.ask(0, id, watch("a", 0));
+    }
     world.ask(0, WATCH, watch("a", u64::MAX));
-    (0..100).for_each(|_| world.turn(0));
+    for _ in 0..100 {
+        world.turn(0);
+    }
     assert_eq!(world.usage(0, "watches"), COUNT + 1);
     world.propose(put_of("a", ""));
-    (0..100).for_each(|_| world.turn(0));
+    for _ in 0..100 {
+        world.turn(0);
+    }
     assert_eq!(world.node(0).watch_counters().events, COUNT);
     assert_eq!(world.request_progress(0), Some(2));
 }
@@ -710,7 +757,9 @@ fn follower_that_hears_the_leader_but_gets_no_entries_ends_its_watches() {
     world.propose(put_of("a", ""));
     for _ in 0..1_200 {
         world.now += Duration::from_millis(1);
-        (0..3).for_each(|node| world.turn(node));
+        for node in 0..3 {
+            world.turn(node);
+        }
         world.network.queue.retain(|(_, to, message)| {
             to.0 != 3 || !matches!(message, PeerMessage::Raft(Message::AppendEntries(_)))
         });
@@ -735,7 +784,9 @@ fn watch_catches_up_while_the_log_is_full() {
     world.network.full.insert(CLIENT);
     world.change(put_of("a", ""));
     world.cut_off.insert(0);
-    (0..17).for_each(|_| world.propose(put_of("b", &"x".repeat(1 << 20))));
+    for _ in 0..17 {
+        world.propose(put_of("b", &"x".repeat(1 << 20)));
+    }
     world.turn(0);
     let now = world.now;
     assert!(!world.node(0).takes_requests(now));
@@ -804,7 +855,9 @@ fn one_machine_without_a_certificate_leaves_watches_for_an_anonymous_proxy() {
 fn many_changes_of_one_turn_are_each_sent_once() {
     let mut world = World::bootstrapped(1);
     world.open_watch(0, WATCH, watch("a", 0));
-    (0..200).for_each(|_| world.propose(put_of("a", "")));
+    for _ in 0..200 {
+        world.propose(put_of("a", ""));
+    }
     world.settle();
     assert_eq!(world.received(WATCH).revisions(), Vec::from_iter(2..202));
     assert_eq!(world.node(0).watch_counters().events, 200);
@@ -814,7 +867,9 @@ fn many_changes_of_one_turn_are_each_sent_once() {
 fn credit_for_an_idle_watch_does_not_end_it_after_a_compaction() {
     let mut world = World::bootstrapped(1);
     world.open_watch(0, WATCH, watch("a", 0));
-    (0..3).for_each(|_| _ = world.change(put_of("b", "")));
+    for _ in 0..3 {
+        world.change(put_of("b", ""));
+    }
     world.change(compact(4));
     world.pass(5_300);
     world.ask(0, 9, RequestBody::WatchCredit { watch: WATCH, bytes: 1 });
@@ -825,7 +880,9 @@ fn credit_for_an_idle_watch_does_not_end_it_after_a_compaction() {
 #[test]
 fn hundreds_of_idle_watches_get_their_progress_together_and_are_ended_together() {
     let mut world = World::bootstrapped(1);
-    (10..210).for_each(|id| world.ask(0, id, watch("a", 0)));
+    for id in 10..210 {
+        world.ask(0, id, watch("a", 0));
+    }
     world.open_watch(0, OTHER_WATCH, watch_with("b", 0, 0));
     world.change(put_of("b", ""));
     while world.response(10).is_some() {}
@@ -842,7 +899,9 @@ fn hundreds_of_idle_watches_get_their_progress_together_and_are_ended_together()
 #[test]
 fn progress_request_waits_for_a_backlog_that_the_watch_has_credit_for() {
     let mut world = World::bootstrapped(1);
-    (0..40).for_each(|_| _ = world.change(put_of("a", &"x".repeat(100_000))));
+    for _ in 0..40 {
+        world.change(put_of("a", &"x".repeat(100_000)));
+    }
     world.open_watch(0, WATCH, watch_with("a", 1, 0));
     // A request does not wait beyond a notice, so let the first one pass.
     world.pass(10);
@@ -853,7 +912,9 @@ fn progress_request_waits_for_a_backlog_that_the_watch_has_credit_for() {
 #[test]
 fn progress_request_does_not_wait_for_a_backlog_beyond_the_next_notice() {
     let mut world = World::bootstrapped(1);
-    (0..40).for_each(|_| _ = world.change(put_of("a", &"x".repeat(100_000))));
+    for _ in 0..40 {
+        world.change(put_of("a", &"x".repeat(100_000)));
+    }
     world.open_watch(0, WATCH, watch_with("a", 1, 0));
     world.pass(10);
     world.notices();

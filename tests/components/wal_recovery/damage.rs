@@ -242,7 +242,9 @@ fn record_of_another_history_in_its_place_is_dropped() {
     let write = |turns: [Turn; 2]| {
         let disk = node.disk.fork(1);
         let (mut storage, _) = Storage::open(disk.clone(), NODE, SMALL, Incarnation(9)).unwrap();
-        turns.iter().for_each(|turn| storage.persist(&turn.batch()).unwrap());
+        for turn in turns.iter() {
+            storage.persist(&turn.batch()).unwrap();
+        }
         disk
     };
     // The same number of bytes, padding included.
@@ -324,7 +326,10 @@ fn unknown_segment_version_is_rejected_and_the_directory_is_left_untouched() {
         let before = files();
         let error = Storage::open(node.disk.clone(), NODE, SMALL, Incarnation(9)).unwrap_err();
         assert!(
-            matches!(error, OpenError::UnknownVersion { version: found, .. } if found == u32::from(version)),
+            matches!(
+                error,
+                OpenError::UnknownVersion { version: found, .. } if found == u32::from(version)
+            ),
             "{error}"
         );
         assert!(files() == before, "the directory was changed");

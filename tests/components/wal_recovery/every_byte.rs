@@ -195,7 +195,9 @@ fn check_all(what: &str, damage: impl Fn(&Log, usize, &mut Tally)) -> Tally {
     let unsynced = Log::new(false);
     let mut tally = Tally::default();
     for (log, segments) in [(&synced, 0..3), (&unsynced, 2..3)] {
-        segments.into_iter().for_each(|at| damage(log, at, &mut tally));
+        for at in segments {
+            damage(log, at, &mut tally);
+        }
     }
     tally.print(what);
     tally
@@ -248,8 +250,9 @@ fn every_bit_of_a_segment_with_an_unsynced_end_flipped_drops_that_end_at_most() 
 fn log_file_cut_short_at_every_byte_is_rejected() {
     let tally = check_all("each segment's file cut short at each byte", |log, at, tally| {
         let content = &log.segments[at].content;
-        (0..content.len())
-            .for_each(|cut| log.check(at, &content[..cut], tally, || format!("cut at {cut}")));
+        for cut in 0..content.len() {
+            log.check(at, &content[..cut], tally, || format!("cut at {cut}"));
+        }
     });
     assert!(tally.damaged > 0 && tally.whole == 0 && tally.shortened == 0);
 }

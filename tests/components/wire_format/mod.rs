@@ -84,7 +84,8 @@ macro_rules! part {
 }
 
 whole!(SurveyResponse, PeerMessage, Response, Command);
-part!(PeerHello, Proof, DialBack, Confirmation, ServerHello: true, Reject, Configuration, HardState, Outcome);
+part!(PeerHello, Proof, DialBack, Confirmation, ServerHello: true);
+part!(Reject, Configuration, HardState, Outcome);
 
 impl Format for Request {
     fn write(&self, out: &mut Writer) {
@@ -196,7 +197,8 @@ macro_rules! promises {
                     overwritten in vec(any::<(Index, u8)>(), 0..4),
                     appended in vec(any::<u8>(), 0..4),
                 ) {
-                    assert_rejected_or_canonical::<$format>(damaged(&value, &overwritten, &appended));
+                    let bytes = damaged(&value, &overwritten, &appended);
+                    assert_rejected_or_canonical::<$format>(bytes);
                 }
 
                 #[test]

@@ -194,7 +194,8 @@ pub(super) fn store_operation() -> BoxedStrategy<Operation> {
         1 => revision().prop_map(|revision| Operation::Compact { revision }),
         1 => any::<u64>().prop_map(|max_age_ms| Operation::SetHistoryAge { max_age_ms }),
         1 => any::<u64>().prop_map(|max_bytes| Operation::SetHistoryLimit { max_bytes }),
-        3 => (any::<u64>(), follow_step()).prop_map(|(owner, step)| Operation::Follow { owner, step }),
+        3 => (any::<u64>(), follow_step())
+            .prop_map(|(owner, step)| Operation::Follow { owner, step }),
     ]
     .boxed()
 }

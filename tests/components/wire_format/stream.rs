@@ -79,13 +79,17 @@ proptest! {
         prop_assume!(!bytes.is_empty());
         let place = place.index(bytes.len());
         bytes[place] ^= 1_u8 << bit;
-        let intact = (0..frames.len()).take_while(|last| stream(&frames[..=*last]).len() <= place).count();
+        let intact =
+            (0..frames.len()).take_while(|last| stream(&frames[..=*last]).len() <= place).count();
         let (received, _) = cut_out(&bytes, &cuts);
         prop_assert_eq!(received, &frames[..intact]);
     }
 
     #[test]
-    fn random_bytes_are_no_frames(bytes in vec(any::<u8>(), 1..100), cuts in vec(any::<Index>(), 0..5)) {
+    fn random_bytes_are_no_frames(
+        bytes in vec(any::<u8>(), 1..100),
+        cuts in vec(any::<Index>(), 0..5),
+    ) {
         prop_assume!(bytes.first() != Some(&frame::MAGIC[0]));
         let (received, mut left) = cut_out(&bytes, &cuts);
         prop_assert_eq!(received, []);

@@ -99,14 +99,18 @@ fn largest_event_fits_a_frame() {
 
 proptest! {
     #[test]
-    fn payload_size_of_a_response_is_at_least_its_encoded_size(body in store_values::store_response()) {
+    fn payload_size_of_a_response_is_at_least_its_encoded_size(
+        body in store_values::store_response(),
+    ) {
         let header_bytes = response(ResponseBody::Transferred).encoded().len();
         prop_assert!(response(body.clone()).encoded().len() <= header_bytes + body.payload_bytes());
     }
 
     #[test]
     fn detached_request_releases_its_buffer(body in store_values::store_request()) {
-        let buffer = Request { id: 1, time_left_ms: 1, unresponsive_leader: None, body: body.clone() }.encoded();
+        let request =
+            Request { id: 1, time_left_ms: 1, unresponsive_leader: None, body: body.clone() };
+        let buffer = request.encoded();
         let mut decoded = Request::read(buffer.clone()).unwrap();
         decoded.body.detach();
         prop_assert!(buffer.is_unique());

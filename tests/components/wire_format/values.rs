@@ -101,16 +101,20 @@ fn write() -> impl Strategy<Value = Write> {
 pub(super) fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
         3 => write().prop_map(Command::Write),
-        3 => (any::<u64>(), write()).prop_map(|(account, write)| Command::write(Account(account), write)),
+        3 => (any::<u64>(), write())
+            .prop_map(|(account, write)| Command::write(Account(account), write)),
         3 => (any::<u64>(), one_of(users::authors()), option::of(vec(value(), 0..3)), write())
-            .prop_map(|(account, author, prefixes, write)| Command::UserWrite(Account(account), author, prefixes, write)),
+            .prop_map(|(account, author, prefixes, write)| {
+                Command::UserWrite(Account(account), author, prefixes, write)
+            }),
         2 => one_of(users::commands()).prop_map(Command::Users),
         1 => Just(Command::ExpireSessions),
         1 => vec(lease(), 0..4).prop_map(Command::RenewLeases),
         1 => Just(Command::ExpireLeases),
         1 => any::<u64>().prop_map(|time| Command::ExpireLeasesBefore(ClusterTime(time))),
-        1 => any::<[u64; 2]>()
-            .prop_map(|[quota_bytes, history_bytes]| Command::SetStorageLimits(StorageLimits { quota_bytes, history_bytes })),
+        1 => any::<[u64; 2]>().prop_map(|[quota_bytes, history_bytes]| {
+            Command::SetStorageLimits(StorageLimits { quota_bytes, history_bytes })
+        }),
     ]
 }
 
@@ -267,21 +271,51 @@ fn raft_message() -> impl Strategy<Value = Message> {
 pub(super) fn message() -> impl Strategy<Value = PeerMessage> {
     prop_oneof![
         17 => raft_message().prop_map(PeerMessage::Raft),
-        1 => (any::<u64>(), configuration())
-            .prop_map(|(index, configuration)| PeerMessage::JoinAccept(JoinAccept { index: LogIndex(index), configuration })),
+        1 => (any::<u64>(), configuration()).prop_map(|(index, configuration)| {
+            PeerMessage::JoinAccept(JoinAccept { index: LogIndex(index), configuration })
+        }),
         1 => configuration().prop_map(PeerMessage::Introduction),
         2 => one_of(users::commands()).prop_map(PeerMessage::Users),
         2 => relay_request().prop_map(|request| PeerMessage::RelayRequest(Box::new(request))),
         2 => (any::<u64>(), response()).prop_map(|(boot, response)| {
             PeerMessage::RelayResponse(Box::new(RelayResponse { boot: BootNumber(boot), response }))
         }),
-        1 => (vec((any::<u64>().prop_map(LogIndex), any::<u64>()), 2..9), any::<bool>(), any::<Option<u64>>()).prop_map(|(mut latest, is_urgent, at)| {
-            PeerMessage::DigestReport(DigestReport { echoed: latest.split_off(2), latest, is_urgent, quarantined_at: at.map(LogIndex) })
+        1 => (
+            vec((any::<u64>().prop_map(LogIndex), any::<u64>()), 2..9),
+            any::<bool>(),
+            any::<Option<u64>>(),
+        )
+            .prop_map(|(mut latest, is_urgent, at)| {
+                PeerMessage::DigestReport(DigestReport {
+                    echoed: latest.split_off(2),
+                    latest,
+                    is_urgent,
+                    quarantined_at: at.map(LogIndex),
+                })
+            }),
+        1 => (member(), text()).prop_map(|(member, address)| {
+            PeerMessage::JoinRequest(JoinRequest { member, address })
         }),
-        1 => (member(), text()).prop_map(|(member, address)| PeerMessage::JoinRequest(JoinRequest { member, address })),
-        1 => (disk_space(), vec((member(), high_water_mark()), 0..5), vec(member(), 0..5), text(), any::<bool>(), capacity()).prop_map(
-            |(disk_space, high_water_mark, links, version, is_lagging, capacity)| PeerMessage::PeerStatus(PeerStatus { disk_space, high_water_mark, links, version, is_lagging, capacity }),
-        ),
+        1 => (
+            disk_space(),
+            vec((member(), high_water_mark()), 0..5),
+            vec(member(), 0..5),
+            text(),
+            any::<bool>(),
+            capacity(),
+        )
+            .prop_map(
+                |(disk_space, high_water_mark, links, version, is_lagging, capacity)| {
+                    PeerMessage::PeerStatus(PeerStatus {
+                        disk_space,
+                        high_water_mark,
+                        links,
+                        version,
+                        is_lagging,
+                        capacity,
+                    })
+                },
+            ),
     ]
 }
 
@@ -301,8 +335,16 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
         1 => (key(), any::<bool>()).prop_map(|(key, stale)| RequestBody::Get { key, stale }),
         5 => store_request(),
         3 => one_of(users::requests()),
-        2 => (one_of(users::proofs()), any::<bool>(), prop_oneof![store_request(), write().prop_map(RequestBody::Write)])
-            .prop_map(|(proof, needs_root, body)| RequestBody::AsUser { proof, needs_root, body: Box::new(body) }),
+        2 => (
+            one_of(users::proofs()),
+            any::<bool>(),
+            prop_oneof![store_request(), write().prop_map(RequestBody::Write)],
+        )
+            .prop_map(|(proof, needs_root, body)| RequestBody::AsUser {
+                proof,
+                needs_root,
+                body: Box::new(body),
+            }),
         1 => Just(RequestBody::Status),
         1 => any::<u64>().prop_map(|to| RequestBody::Transfer { to: NodeId(to) }),
         1 => Just(RequestBody::ListSessions),
@@ -311,9 +353,17 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
         1 => Just(RequestBody::Warnings),
         1 => Just(RequestBody::LeaderWarnings),
         1 => any::<bool>().prop_map(|stale| RequestBody::Roster { stale }),
-        1 => any::<(u64, bool)>().prop_map(|(at, stale)| RequestBody::Hash { revision: Revision(at), stale }),
+        1 => any::<(u64, bool)>()
+            .prop_map(|(at, stale)| RequestBody::Hash { revision: Revision(at), stale }),
         1 => (export_id(), any::<u64>(), 0..4_usize).prop_map(|(export, offset, step)| {
-            RequestBody::Export([ExportStep::Begin, ExportStep::BeginLocal, ExportStep::Read { export, offset }, ExportStep::End { export }][step])
+            RequestBody::Export(
+                [
+                    ExportStep::Begin,
+                    ExportStep::BeginLocal,
+                    ExportStep::Read { export, offset },
+                    ExportStep::End { export },
+                ][step],
+            )
         }),
     ]
 }

@@ -32,7 +32,9 @@ const USER: u32 = 65532;
 /// from the file `output`.
 const SHELL_PRELUDE: &str = r#"
     exec 3<&0 4>&1 </dev/null >printed
-    request() { local input=$(readlink /proc/self/fd/0); echo "$input $*" >&4; read -r <&3; cat output; }
+    request() {
+        local input=$(readlink /proc/self/fd/0); echo "$input $*" >&4; read -r <&3; cat output
+    }
     docker() { request docker "$@"; }
     etcdctl() { request etcdctl "$@"; }
     cd() { :; }
@@ -148,9 +150,9 @@ impl Project {
             ["docker", "compose", "rm", "--stop", "--force", service] => self.remove(service)?,
             ["docker", "compose", "cp", source, "."] => self.copy_out(source)?,
             ["docker", "volume", "rm", ref names @ ..] => {
-                names
-                    .iter()
-                    .try_for_each(|name| fs::remove_dir_all(self.directory.path().join(name)))?;
+                for name in names.iter() {
+                    fs::remove_dir_all(self.directory.path().join(name))?;
+                }
             }
             _ => bail!("the sandbox does not implement `{line}`"),
         }
@@ -254,8 +256,13 @@ impl Project {
     }
 
     fn up(&mut self, services: &[String]) -> Result<()> {
-        services.iter().try_for_each(|service| self.update(service))?;
-        services.iter().try_for_each(|service| self.wait_for_health(service, true))
+        for service in services.iter() {
+            self.update(service)?;
+        }
+        for service in services.iter() {
+            self.wait_for_health(service, true)?;
+        }
+        Ok(())
     }
 
     /// Creates a service's container, unless it has one from the current image.

@@ -281,7 +281,9 @@ fn read(range: &Range, pairs: &Pairs) -> RangeResult {
         pairs.reverse();
     }
     if range.keys_only {
-        pairs.iter_mut().for_each(|pair| pair.value.clear());
+        for pair in pairs.iter_mut() {
+            pair.value.clear();
+        }
     }
     let more = range.limit > 0 && count > range.limit;
     pairs.truncate(if more { range.limit as usize } else { usize::MAX });

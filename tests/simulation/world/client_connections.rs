@@ -139,9 +139,9 @@ impl World {
                 Ok(true) => dispatcher.on_progress(self.now, link, None),
                 Ok(false) => {}
                 Err(not_sent) => {
-                    not_sent
-                        .into_iter()
-                        .for_each(|request| dispatcher.on_not_sent(self.now, link, request));
+                    for request in not_sent {
+                        dispatcher.on_not_sent(self.now, link, request);
+                    }
                 }
             }
         }
@@ -261,7 +261,9 @@ impl World {
     fn on_impostor_said(&mut self, pipe: Connection, requests: &[Request], said: &ServerFrame) {
         let Some(line) = self.clients.lines.get_mut(&pipe) else { return };
         if matches!(said, ServerFrame::ServerHello(_)) {
-            requests.iter().for_each(|request| line.queue(request));
+            for request in requests.iter() {
+                line.queue(request);
+            }
             self.flush_line(pipe);
         } else if line.asked.is_empty() {
             self.hang_up(pipe);
@@ -273,7 +275,9 @@ impl World {
         let of_operator = |line: &ClientStream| matches!(line.owner, Owner::Operator(_));
         let lines = self.clients.lines.iter().filter(|(_, line)| of_operator(line));
         let pipes: Vec<Connection> = lines.map(|(pipe, _)| *pipe).collect();
-        pipes.into_iter().for_each(|pipe| self.hang_up(pipe));
+        for pipe in pipes {
+            self.hang_up(pipe);
+        }
         for process in self.nodes.iter_mut().filter_map(|node| node.process.as_mut()) {
             if let Engine::Messages(messages) = &mut process.engine {
                 messages.inbox.retain(|input| !input.is_of_operator());

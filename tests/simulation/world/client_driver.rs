@@ -339,14 +339,18 @@ impl World {
             self.send_request(client, link, &request);
         }
         let links: Vec<LinkId> = self.clients.all[client].links.keys().copied().collect();
-        links.into_iter().for_each(|link| self.close_link(client, link));
+        for link in links {
+            self.close_link(client, link);
+        }
         let dispatcher = self.clients.workload.dispatcher(client);
         let this = &mut self.clients.all[client];
         if let Some(number) = this.operation {
             self.operations.abandon(number);
             this.doubtful = self.operations.identity(number).filter(is_named).map(|_| number);
         }
-        this.coordinator.calls.values().for_each(|(number, _)| self.operations.abandon(*number));
+        for (number, _) in this.coordinator.calls.values() {
+            self.operations.abandon(*number);
+        }
         this.begin_life(dispatcher);
         self.trace.line(self.now, || format!("client {client} ends, and another takes its place"));
         let pause = self.clients.workload.pause();

@@ -130,8 +130,10 @@ impl World {
     /// Starts a call, unless the same write is in flight. An attempt is attributed to its call by
     /// its content.
     fn begin_distinct_call(&mut self, client: usize, asked: Asked) {
-        if !matches!(&asked, Asked::Write(operation) if self.call_that_writes(client, operation).is_some())
-        {
+        if !matches!(
+            &asked,
+            Asked::Write(operation) if self.call_that_writes(client, operation).is_some()
+        ) {
             self.begin_call(client, asked);
         }
     }
@@ -157,9 +159,12 @@ impl World {
     pub(super) fn call_that_writes(&self, client: usize, operation: &Operation) -> Option<usize> {
         let mut numbers =
             self.clients.all[client].coordinator.calls.values().map(|(number, _)| *number);
-        numbers.find(
-            |number| matches!(&self.operations.record(*number).asked, Asked::Write(it) if it == operation),
-        )
+        numbers.find(|number| {
+            matches!(
+                &self.operations.record(*number).asked,
+                Asked::Write(it) if it == operation
+            )
+        })
     }
 
     /// Checks and handles the result of a call. Returns `false` if the call is not of this
@@ -328,7 +333,9 @@ impl World {
                         this.coordinator.locker
                     );
                 }
-                this.coordinator.watchers.iter().for_each(|watcher| watcher.check_caught_up(model));
+                for watcher in &this.coordinator.watchers {
+                    watcher.check_caught_up(model);
+                }
             }
         }
     }

@@ -194,7 +194,9 @@ impl World {
             return;
         }
         let first: Vec<usize> = (0..self.plan.nodes - self.plan.spares).collect();
-        first.iter().for_each(|node| self.end_process(*node, End::Kill));
+        for node in first.iter() {
+            self.end_process(*node, End::Kill);
+        }
         self.checker.membership.counts.empty_starts += 1;
         for node in first.clone() {
             let mut machine =
@@ -223,7 +225,9 @@ impl World {
         // The nodes stay down for a while, so that the pauses between the member's dials grow to
         // their limit.
         let stopped = 0..self.plan.nodes - self.plan.spares;
-        stopped.clone().for_each(|node| self.end_process(node, End::Kill));
+        for node in stopped.clone() {
+            self.end_process(node, End::Kill);
+        }
         self.impostors.reserved = stopped;
         let downtime = self.streams.faults.duration(Duration::ZERO, Duration::from_secs(1));
         self.run_until(self.now + downtime);

@@ -22,7 +22,9 @@ impl World {
     /// Marks the machines that are not initial members as spares.
     pub(super) fn set_spares_aside(&mut self) {
         let initial_members = self.plan.nodes - self.plan.spares;
-        self.nodes[initial_members..].iter_mut().for_each(|node| node.purpose = Purpose::Spare);
+        for node in self.nodes[initial_members..].iter_mut() {
+            node.purpose = Purpose::Spare;
+        }
         if self.plan.spares > 0 {
             self.clients.workload.known.truncate(initial_members);
             self.queue.add(self.now, SimEvent::LookAfterMembers { led_at: self.now });
@@ -213,7 +215,9 @@ impl World {
         if let Some(now) = self.checker.membership.configuration().cloned() {
             self.clients.workload.known =
                 self.members().into_iter().map(|node| self.advertise(node)).collect();
-            now.records().iter().for_each(|record| self.look_after(record));
+            for record in now.records().iter() {
+                self.look_after(record);
+            }
             self.restart_the_lost(&now);
             self.look_after_moves(&now, led_at);
         }

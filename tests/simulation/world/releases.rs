@@ -34,7 +34,9 @@ impl World {
     /// Installs the new release on all machines. The cluster must then raise its version.
     pub(super) fn finish_upgrade(&mut self) {
         if self.plan.has(Fault::Install) {
-            (0..self.plan.nodes).for_each(|node| self.install(node, NEW));
+            for node in 0..self.plan.nodes {
+                self.install(node, NEW);
+            }
         }
     }
 

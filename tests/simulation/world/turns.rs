@@ -355,7 +355,9 @@ impl World {
         if effects.is_joined {
             self.introduce_again(node);
         }
-        effects.rejected.iter().for_each(|rejection| self.reject_link(node, *rejection));
+        for rejection in &effects.rejected {
+            self.reject_link(node, *rejection);
+        }
         for peer in &effects.lost {
             let pause = self.network.latency() * 2;
             self.queue.add(self.now + pause, SimEvent::Dial { one: node, other: *peer });

@@ -10,10 +10,13 @@
 //! | `op_id` | the number of this attempt, unique in the history |
 //! | `client`, `seq` | the client's number, and the sequence number of its write or null |
 //! | `node` | the node that received the request, or null |
-//! | `kind`, `arg` | `get` null, `put` VALUE, `delete` null, `cas` [OLD, NEW] where OLD is null for absent |
-//! | `call_ns`, `ret_ns` | timestamps of one monotonic clock; `ret_ns` is null if there was no response |
+//! | `kind`, `arg` | `get` null, `put` VALUE, `delete` null, `cas` [OLD (null if absent), NEW] |
+//! | `call_ns`, `ret_ns` | timestamps of one monotonic clock; `ret_ns` is null without a response |
 //! | `out` | `ok`: succeeded; `fail`: certainly not applied; `unknown`: anything else |
-//! | `value` | for a get, VALUE or null; for a delete, whether the key existed; for a cas, true or `{"mismatch": VALUE or null}`; otherwise null |
+//! | `value` of a get | VALUE or null |
+//! | `value` of a delete | whether the key existed |
+//! | `value` of a cas | true or `{"mismatch": VALUE or null}` |
+//! | `value` otherwise | null |
 //! | `rev` | the revision of the state that the response reflects, or null |
 //!
 //! Other fields are ignored, as are lines without an `op_id`, such as records of injected faults.

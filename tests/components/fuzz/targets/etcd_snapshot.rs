@@ -30,11 +30,9 @@ pub fn etcd_snapshot(data: &[u8]) {
                 usize::from(source.u16()) % PAGE_BYTES
             };
         let bytes = source.number(u64::from(file[at])).to_le_bytes();
-        file[at..]
-            .iter_mut()
-            .zip(bytes)
-            .take(1 << source.choice(4))
-            .for_each(|(old, new)| *old = new);
+        for (old, new) in file[at..].iter_mut().zip(bytes).take(1 << source.choice(4)) {
+            *old = new;
+        }
     }
     if let Ok(EtcdSnapshot { state, .. }) = EtcdSnapshot::read(Cursor::new(file)) {
         let again = EtcdSnapshot::read(Cursor::new(write(state.clone())))

@@ -184,7 +184,9 @@ fn read_file(bytes: &[u8], intact: &[u8]) {
 fn read_state(bytes: &[u8]) {
     let read = |piece: usize| {
         let mut reader = SnapshotReader::new(SessionLimits::STANDARD);
-        bytes.chunks(piece).try_for_each(|piece| reader.feed(piece))?;
+        for piece in bytes.chunks(piece) {
+            reader.feed(piece)?;
+        }
         reader.finish().map(|state| state.digest())
     };
     let whole = read(bytes.len().max(1));

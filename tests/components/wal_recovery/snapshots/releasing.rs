@@ -40,7 +40,9 @@ fn released_segments_of_another_size_are_not_recycled() {
         storage.persist(&turn.batch()).unwrap();
     };
     storage.persist(&bootstrap().batch()).unwrap();
-    (2..40).for_each(|index| put(&mut storage, index));
+    for index in 2..40 {
+        put(&mut storage, index);
+    }
     save(&mut storage, 37, Term(0)).unwrap();
     settle(&mut storage);
     let has_recycled = |disk: &SimDisk| disk.names().iter().any(|name| name.starts_with("spare-"));
@@ -49,11 +51,15 @@ fn released_segments_of_another_size_are_not_recycled() {
     let larger = StorageOptions { segment_bytes: 64 << 10, ..SMALL };
     let (mut storage, _) = Storage::open(disk.clone(), NODE, larger, Incarnation(9)).unwrap();
     assert!(!has_recycled(&disk));
-    (40..120).for_each(|index| put(&mut storage, index));
+    for index in 40..120 {
+        put(&mut storage, index);
+    }
     // Segments of the old size that are released later are not recycled either.
     save(&mut storage, 118, Term(0)).unwrap();
     settle(&mut storage);
-    (120..240).for_each(|index| put(&mut storage, index));
+    for index in 120..240 {
+        put(&mut storage, index);
+    }
     disk.end_process(End::PowerCut);
     let (_, recovered) = Storage::open(disk, NODE, larger, Incarnation(9)).unwrap();
     assert_eq!(recovered.entries.last().unwrap().index, LogIndex(239));

@@ -85,8 +85,12 @@ impl Fault {
 impl Run<'_> {
     pub(super) fn play_episodes(&mut self) {
         self.run_for(RECOVERY);
-        (0..self.gateways.len()).for_each(|gateway| self.start(gateway));
-        (0..CALLERS).for_each(|caller| self.on_tick(caller));
+        for gateway in 0..self.gateways.len() {
+            self.start(gateway);
+        }
+        for caller in 0..CALLERS {
+            self.on_tick(caller);
+        }
         // A greedy caller and a quiet period each take long to simulate, so a run has at most one
         // of each.
         let greedy = self.draws.index(3 * EPISODES);
@@ -261,7 +265,9 @@ impl Run<'_> {
                 Fault::Reset => (0..nodes).for_each(|node| world.reset_clients_of(node)),
             }
         }
-        routes.iter().for_each(|(from, to)| world.network.block(*from, *to));
+        for (from, to) in routes.iter() {
+            world.network.block(*from, *to);
+        }
         routes
     }
 

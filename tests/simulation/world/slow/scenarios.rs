@@ -54,8 +54,12 @@ fn restarted_nodes_with_slow_disks_do_not_split_the_vote_forever() {
     let mut world = cluster(5);
     let sync = Duration::from_secs(2);
     world.slow_down_disks(&[0, 1, 2, 3, 4], &[sync; 5], Instant::MAX);
-    (0..5).for_each(|node| world.end_process(node, End::Kill));
-    (0..5).for_each(|node| world.start(node));
+    for node in 0..5 {
+        world.end_process(node, End::Kill);
+    }
+    for node in 0..5 {
+        world.start(node);
+    }
     world.serve(Duration::ZERO, sync * ELECTION_STEPS);
 }
 

@@ -42,7 +42,9 @@ impl<S: Clone + Eq + std::hash::Hash> Needs<S> {
         let stranded = 0;
         let mut needs =
             Self { by_operation, numbers, waiting, makers, makers_of_anything, stranded };
-        (0..operations.len()).for_each(|operation| needs.take_back(operation));
+        for operation in 0..operations.len() {
+            needs.take_back(operation);
+        }
         needs
     }
 
