@@ -312,8 +312,9 @@ impl SimNode {
         assert!(self.process.is_none(), "the disk is in use");
         let last = self.unmounted.take();
         let is_there = last.is_some();
-        for last in last {
-            (self.disk, self.directory) = last;
+        if let Some((disk, directory)) = last {
+            self.disk = disk;
+            self.directory = directory;
         }
         is_there
     }
