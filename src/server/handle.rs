@@ -14,8 +14,6 @@ use kvstore_protocol::survey::{SurveyRequest, SurveyResponse};
 
 use super::NodeMetrics;
 
-/// How often the node reports its metrics and its health to the handle.
-pub(super) const REPORT_PERIOD: Duration = Duration::from_secs(1);
 /// The event loop counts as hung if it has not reported for this long. The same limit applies to a
 /// disk write.
 const HUNG_AFTER: Duration = Duration::from_secs(20);

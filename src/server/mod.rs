@@ -15,21 +15,23 @@
 //!
 //! # Map
 //!
-//! Each module imports only modules that are listed below it.
+//! Read this file and [`node`] first. The other modules can be read in any order.
 //!
-//! | module | owns |
+//! | module | responsibility |
 //! |---|---|
-//! | this file | the poll, the clock, the signals, DNS lookups and measurements of memory |
-//! | `startup` | the configuration, the process setup, the ports until the loop starts, and creating the node |
-//! | [`node`], `turns` | one turn: the order in which replica and message bus run, and its duration |
-//! | [`message_bus`] | the read budgets, and the dispatch of input to `clients`, `peers` or `http` |
+//! | this file | the poll, the clock and the signals |
+//! | `startup` | the configuration, and everything else that precedes the loop |
+//! | `housekeeping` | DNS lookups, measurements of memory, and the requests of other threads |
+//! | [`node`], `turns` | the order of the steps in a turn, and its duration |
+//! | `monitoring` | what the node shows to browsers and probes |
+//! | [`message_bus`] | reading within budgets, and passing input to `clients`, `peers` or `http` |
 //! | `clients` | client connections: requests, permissions and back-pressure |
 //! | [`peers`] | the other nodes: discovery, verification, and the link to each |
 //! | `inbound` | the events that the message bus delivers to the node |
 //! | [`http`] | HTTP connections and the pages that they request |
 //! | [`conn`] | all sockets, with their queues, timers and limits |
-//! | `encryption` | the node's credential, and which connections use TLS |
-//! | `handle` | the way in for other threads of the process, such as a gateway with a listener for clients |
+//! | `encryption` | which connections are encrypted |
+//! | `handle` | access to the node for other threads of the process |
 //! | `metrics` | counters, election steps, and the Prometheus text |
 //!
 //! `node` and the modules below it receive readiness and the time as arguments, so the simulator
@@ -39,30 +41,29 @@ mod clients;
 pub mod conn;
 mod encryption;
 mod handle;
+mod housekeeping;
 pub mod http;
 mod inbound;
 pub mod message_bus;
 mod metrics;
+mod monitoring;
 pub mod node;
 pub mod peers;
 mod startup;
 mod turns;
 
 use std::io;
-use std::sync::Arc;
 
-use ::kvstore_net as net;
 use kvstore_core::time::{Clock, Duration, Instant};
 use kvstore_core::worker::Wake;
-use kvstore_net::{ConnectionId, ListenerKind, NodeSocket, PassedConnection, Resolver, Stream};
-use kvstore_storage::{FileDisk, Recovered, Storage};
+use kvstore_net::{self as net, ConnectionId, ListenerKind, NodeSocket, Resolver};
+use kvstore_storage::FileDisk;
 use log::{info, warn};
-use mio::{Events, Interest, Poll, Token, Waker};
+use mio::{Events, Poll, Token};
 use signal_hook_mio::v1_0::Signals;
 
-use self::config::ServerConfig;
-use self::conn::Adopted;
 pub use self::handle::NodeHandle;
+use self::housekeeping::Housekeeping;
 pub use self::metrics::{NodeMetrics, PeerMetrics};
 use self::node::Node;
 pub use self::startup::{
@@ -77,8 +78,6 @@ const WAKER: Token = Token(usize::MAX - 2);
 /// The maximum number of events per poll. It exceeds the number of connections, so that events from
 /// thousands of clients cannot crowd out a leader's event and delay its heartbeats.
 const EVENTS_PER_POLL: usize = 1 << 17;
-/// The minimum interval between measurements of the process's memory.
-const MEMORY_PERIOD: Duration = Duration::from_millis(100);
 
 /// A node together with its real sockets, disk, clock and signal handling.
 ///
@@ -88,13 +87,9 @@ pub struct Server {
     clock: Clock,
     reactor: Reactor,
     node: Node<FileDisk, NodeSocket>,
+    housekeeping: Housekeeping,
+    /// The path of the data directory, for messages.
     directory: String,
-    has_tls: bool,
-    /// When the memory is next measured.
-    measure_at: Instant,
-    handle: Option<NodeHandle>,
-    /// When the node next reports to its handle.
-    report_at: Instant,
 }
 
 /// The event loop's sources of events: the poll, signals and background threads.
@@ -131,12 +126,9 @@ impl Server {
     /// left work. Returns the time at which the wait ended.
     fn poll(&mut self) -> Result<Instant, RunError> {
         let now = self.clock.now();
-        let report_at = self.handle.is_some().then_some(self.report_at);
-        // No event announces a reload of the certificates, after which a turn must close the
-        // affected connections.
-        let recheck_at = self.has_tls.then_some(now + kvstore_tls::RELOAD_PERIOD);
-        let wake = [self.node.end_turn(now), recheck_at, report_at].into_iter().flatten().min();
-        self.reactor.poll(&mut self.node, &self.clock, wake.map(|wake| wake.since(now)))
+        let deadlines = [self.node.end_turn(now), self.housekeeping.next_wake(now)];
+        let timeout = deadlines.into_iter().flatten().min().map(|deadline| deadline.since(now));
+        self.reactor.poll(&mut self.node, &self.clock, timeout)
     }
 
     /// Reads the input, fires the timers and carries out the effects, and then starts any
@@ -151,62 +143,8 @@ impl Server {
         Ok(())
     }
 
-    /// Reports the process's memory to the node, at most once per [`MEMORY_PERIOD`].
-    fn measure_memory(&mut self, now: Instant) {
-        if now >= self.measure_at {
-            self.measure_at = now + MEMORY_PERIOD;
-            if let Some(bytes) = kvstore_process::resources::anonymous_bytes() {
-                self.node.on_memory_measured(bytes);
-            }
-        }
-    }
-
-    /// Starts the DNS lookups that the node has asked for.
-    fn start_look_ups(&mut self, now: Instant) {
-        let bus = self.node.bus_mut();
-        for address in bus.take_look_ups() {
-            let wake = Arc::clone(&self.reactor.wake);
-            if let Err(error) = self.reactor.names.look_up(address.clone(), move || wake()) {
-                let error = format!("cannot start a thread for the DNS lookup: {error}");
-                bus.on_looked_up(now, &address, &Err(error));
-            }
-        }
-    }
-
-    /// Handles the requests that came through the handle, and reports to it if that is due.
-    fn serve_handle(&mut self, now: Instant) {
-        let Self { reactor, node, handle: Some(handle), report_at, .. } = self else { return };
-        let requests = handle.take_requests();
-        if requests.should_stop && !std::mem::replace(&mut reactor.is_leaving, true) {
-            node.begin_leadership_transfer(now);
-        }
-        let registry = reactor.poll.registry();
-        let token = |id: ConnectionId| Token(id.to_u64() as usize);
-        // A client that connected before the node is in a cluster would have to poll for that.
-        while node.replica().configuration().is_some()
-            && let Some(pipe) = handle.next_connection()
-        {
-            node.bus_mut().adopt(Adopted::Pipe, |id| {
-                Ok(Stream::connected(NodeSocket::Pipe(pipe.register(registry, token(id))?)))
-            });
-        }
-        for (PassedConnection { stream, slot }, is_confined) in requests.passed {
-            node.bus_mut().adopt(Adopted::Passed { is_confined, _slot: slot }, |id| {
-                stream
-                    .map_socket(|socket| socket.register(registry, token(id)).map(NodeSocket::Tcp))
-            });
-        }
-        for observer in requests.observers {
-            let bus = node.bus();
-            let raft = node.replica().raft();
-            _ = observer.send((bus.survey_response(raft), bus.linked_addresses(raft)));
-        }
-        if *report_at <= now {
-            *report_at = now + handle::REPORT_PERIOD;
-            handle.publish(node.report(now));
-        }
-    }
-
+    /// Returns whether the node has been removed from its cluster or has finished shutting down.
+    /// Fails if it has found that it must not run.
     fn should_exit(&mut self, now: Instant) -> Result<bool, RunError> {
         if let Some(index) = self.node.take_removal()? {
             let directory = &self.directory;
@@ -221,63 +159,6 @@ impl Server {
             None => Ok(self.reactor.is_leaving && self.node.may_exit(now)),
         }
     }
-
-    /// Creates the node, listens on its ports and starts dialling the other nodes. `seed` must be
-    /// random.
-    ///
-    /// # Errors
-    /// See [`StartError`].
-    pub fn open(
-        config: &ServerConfig,
-        ports: Ports,
-        mut storage: Storage<FileDisk>,
-        recovered: Recovered,
-        seed: [u8; 32],
-    ) -> Result<Self, StartError> {
-        if let Some(removed) = StartError::of_removed(&recovered, &config.data_dir) {
-            return Err(removed);
-        }
-        let clock = Clock::start();
-        let poll = Poll::new()?;
-        let waker = Waker::new(poll.registry(), WAKER)?;
-        let wake: Wake = Arc::new(move || waker.wake().expect("failed to wake the event loop"));
-        storage.start_workers(&wake)?;
-        let handle = config.handle.clone();
-        if let Some(handle) = &handle {
-            handle.set_wake(Arc::clone(&wake));
-        }
-        let has_tls = ports.encryption.credential().is_some();
-        let node =
-            startup::create_node(config, ports, storage, recovered, seed, &clock, poll.registry())?;
-        let events = Events::with_capacity(EVENTS_PER_POLL);
-        let reactor = Reactor {
-            poll,
-            events,
-            signals: None,
-            wake,
-            names: Resolver::default(),
-            is_leaving: false,
-        };
-        Ok(Self {
-            clock,
-            reactor,
-            node,
-            directory: config.data_dir.display().to_string(),
-            has_tls,
-            measure_at: Instant::ZERO,
-            handle,
-            report_at: Instant::ZERO,
-        })
-    }
-
-    /// Makes SIGTERM and SIGINT begin a graceful shutdown, and a second one exit the process.
-    ///
-    /// # Errors
-    /// Fails if the operating system rejects a handler.
-    pub fn stop_on_signals(&mut self) -> io::Result<()> {
-        let signals = self.reactor.signals.insert(startup::leave_signals()?);
-        self.reactor.poll.registry().register(signals, SIGNALS, Interest::READABLE)
-    }
 }
 
 impl Reactor {
@@ -286,6 +167,7 @@ impl Reactor {
     fn poll(
         &mut self,
         node: &mut Node<FileDisk, NodeSocket>,
+
         clock: &Clock,
         timeout: Option<Duration>,
     ) -> Result<Instant, RunError> {
@@ -303,26 +185,29 @@ impl Reactor {
         let now = clock.now();
         for event in &self.events {
             match event.token() {
-                net::LISTENER => node.bus_mut().on_listener_ready(ListenerKind::Main),
-                net::HTTP_LISTENER => node.bus_mut().on_listener_ready(ListenerKind::Http),
-                SIGNALS
-                    if self.signals.iter_mut().flat_map(Signals::pending).count() > 0
-                        && !self.is_leaving =>
-                {
-                    info!("received a signal, shutting down (send it again to exit immediately)");
-                    self.is_leaving = true;
-                    node.begin_leadership_transfer(now);
+                net::LISTENER => node.bus.on_listener_ready(ListenerKind::Main),
+                net::HTTP_LISTENER => node.bus.on_listener_ready(ListenerKind::Http),
+                SIGNALS => {
+                    // Take all pending signals, so that the next one raises a new event.
+                    let received = self.signals.iter_mut().flat_map(Signals::pending).count();
+                    if received > 0 && !self.is_leaving {
+                        info!(
+                            "received a signal, shutting down (send it again to exit immediately)"
+                        );
+                        self.is_leaving = true;
+                        node.begin_leadership_transfer(now);
+                    }
                 }
-                SIGNALS => {}
                 // Finished disk work needs no handling here, because every turn checks for it.
                 WAKER => {
                     for (address, found) in self.names.take_found() {
-                        node.bus_mut().on_looked_up(now, &address, &found);
+                        node.bus.on_looked_up(now, &address, &found);
                     }
                 }
+                // Every other token is the id of a connection.
                 Token(bits) => {
                     let id = ConnectionId::from_u64(bits as u64);
-                    node.bus_mut().on_event(id, net::readiness(event));
+                    node.bus.on_event(id, net::readiness(event));
                 }
             }
         }

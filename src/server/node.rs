@@ -1,20 +1,22 @@
 //! A node: its replica, its connections, and the order in which they run in one turn of the event
 //! loop.
 //!
+//! The [`MessageBus`] turns bytes from the sockets into events, and the [`Replica`] handles those
+//! events in memory. At the end of the turn, the replica writes its log and sends its messages
+//! through the bus. Start reading at [`Node::turn`], whose steps follow it in order.
+//!
 //! Polling, the clock and signals are left to the caller, so that the simulator can run the same
 //! node with simulated sockets, disk and time.
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
-use kvstore_net::{ConnectionId, Socket};
-use kvstore_protocol::client::users::AuthError;
+use kvstore_core::types::account::Account;
+use kvstore_net::Socket;
 use kvstore_protocol::hello::VotersAt;
 use kvstore_storage::{Disk, WriteError};
 
-use super::handle::Report;
-use super::http::{HttpResponse, HttpRoute, Pages, Visitor, view_page};
+use super::http::Pages;
 use super::message_bus::{Inbound, MessageBus, ReadBudget};
-use super::metrics::{NetworkMetrics, NodeRef, StepKind, prometheus};
 use super::peers::MembershipView;
 use super::turns::Turns;
 use crate::replica::{ClientConnection, Replica, Transport};
@@ -26,14 +28,14 @@ const CLIENTS_BUDGET: ReadBudget = ReadBudget { bytes: 8 << 20, frames: 1024 };
 
 /// A replica and the message bus that serves it.
 pub struct Node<D: Disk, S: Socket> {
-    bus: MessageBus<S>,
-    replica: Replica<D>,
-    turns: Turns,
-    pages: Pages,
+    pub(super) bus: MessageBus<S>,
+    pub(super) replica: Replica<D>,
+    pub(super) turns: Turns,
+    pub(super) pages: Pages,
     /// The clients that wait for this node's hello. See [`Node::greet_clients`].
     ungreeted: Vec<ClientConnection>,
     /// The configuration version that was last passed to the message bus.
-    configured: u64,
+    configuration_version: u64,
     /// The log index of the configuration that removed this node from the cluster, once that is
     /// known.
     removed_at: Option<LogIndex>,
@@ -46,64 +48,23 @@ impl<D: Disk, S: Socket> Node<D, S> {
     /// Creates a node from its message bus and replica. Turns that take longer than `heartbeat` are
     /// logged.
     pub fn new(bus: MessageBus<S>, replica: Replica<D>, heartbeat: Duration, now: Instant) -> Self {
-        let configured = replica.configuration_version();
-        let turns = Turns::new(heartbeat, now);
-        let pages = Pages::default();
         Self {
+            configuration_version: replica.configuration_version(),
             bus,
             replica,
-            turns,
-            pages,
+            turns: Turns::new(heartbeat, now),
+            pages: Pages::default(),
             ungreeted: Vec::new(),
-            configured,
             removed_at: None,
             unfit: None,
         }
     }
 
-    /// Returns the message bus, to which the caller passes readiness events and DNS results.
-    pub fn bus_mut(&mut self) -> &mut MessageBus<S> {
-        &mut self.bus
-    }
-
-    /// Returns the message bus, which owns the node's connections.
-    pub fn bus(&self) -> &MessageBus<S> {
-        &self.bus
-    }
-
-    /// Returns the replica, which owns the Raft state and the store.
-    pub fn replica(&self) -> &Replica<D> {
-        &self.replica
-    }
-
-    /// Records that a poll was interrupted and may have missed events, so that the next turn polls
-    /// again.
-    pub fn on_interrupted(&mut self) {
-        self.turns.on_interrupted();
-    }
-
-    /// Passes a measurement to [`Replica::on_memory_measured`].
-    pub fn on_memory_measured(&mut self, bytes: u64) {
-        self.replica.on_memory_measured(bytes);
-    }
-
-    /// Ends the current turn and returns the deadline for the next one: `now` if work is pending,
-    /// otherwise the next timer, or `None` if there is no timer.
-    pub fn end_turn(&mut self, now: Instant) -> Option<Instant> {
-        let wake = if self.has_work(now) { Some(now) } else { self.next_wake(now) };
-        if let Some(began) = self.turns.end(now, wake) {
-            self.replica.on_stalled(began, now);
-        }
-        self.replica.on_turn_end(now);
-        wake
-    }
-
     /// Runs one turn, after the caller has passed in the events from a poll.
     ///
     /// The turn reads the input that has arrived, fires timers, and carries out the resulting
-    /// effects. TLS handshakes run last, so that they do not delay responses. After a stall,
-    /// `poll_again` is called to collect new events without blocking. `clock` returns the current
-    /// time, and is called after slow operations.
+    /// effects. After a stall, `poll_again` is called to collect new events without blocking.
+    /// `clock` returns the current time, and is called after slow operations.
     ///
     /// # Errors
     /// Fails if a disk write or the poll fails. The process must then exit.
@@ -118,34 +79,16 @@ impl<D: Disk, S: Socket> Node<D, S> {
         }
         self.read_sockets(now);
         if self.turns.is_late(now) {
+            // Heartbeats may have arrived during the stall. Read them before a timer can fire.
             poll_again(self)?;
             self.read_sockets(now);
         }
         self.fire_timers(now);
         self.process_ready(now, &mut clock)?;
+        // Setting up and releasing connections comes last, so that it delays no response.
         self.bus.shake_hands(now, clock);
         self.bus.reap();
         Ok(())
-    }
-
-    fn has_work(&self, now: Instant) -> bool {
-        self.bus.has_work() || self.may_read_clients(now) || self.replica.has_work(now)
-    }
-
-    fn next_wake(&self, now: Instant) -> Option<Instant> {
-        let look = self.bus.has_viewers().then_some(self.pages.next_look);
-        // A process notices a pause only if it wakes up late. On a healthy cluster, a heartbeat
-        // always precedes this time.
-        let pause_check =
-            self.replica.leader().map(|_| now + self.replica.raft().config().heartbeat * 2);
-        let wakes = [
-            self.bus.next_wake(),
-            self.replica.next_wake(),
-            self.replica.exit_at(),
-            look,
-            pause_check,
-        ];
-        wakes.into_iter().flatten().min()
     }
 
     /// Reads once from each connection that may have input, within the budgets: nodes first, then
@@ -168,186 +111,6 @@ impl<D: Disk, S: Socket> Node<D, S> {
         self.deliver(now);
     }
 
-    /// Fires the timers that are due. An election is postponed in two cases: the connection from
-    /// the leader has unread input, which shows that the leader is alive, or this node's data
-    /// directory may have been cloned from a running node.
-    fn fire_timers(&mut self, now: Instant) {
-        self.bus.fire_timers(now);
-        self.deliver(now);
-        let leader = self.replica.leader();
-        let is_awaited = match leader {
-            Some(leader) => self.bus.has_unread(leader),
-            None => self.bus.may_be_clone(now),
-        };
-        if is_awaited {
-            self.replica.on_unread(now, leader);
-        }
-        if self.replica.next_wake().is_some_and(|wake| wake <= now) {
-            self.note_arriving_messages(now);
-            self.replica.tick(now);
-        }
-    }
-
-    /// Reports to a leader the members whose heartbeat responses may be queued behind a large
-    /// relayed request.
-    fn note_arriving_messages(&mut self, now: Instant) {
-        if !self.replica.raft().is_leader() {
-            return;
-        }
-        let members =
-            self.replica.raft().log().configuration().into_iter().flat_map(|latest| latest.members());
-        for member in Vec::from_iter(members.filter(|member| self.bus.has_unread(*member))) {
-            self.replica.on_unread(now, Some(member));
-        }
-    }
-
-    /// Carries out the replica's effects for this turn, then passes its new state and membership to
-    /// the message bus and flushes the output.
-    fn process_ready(
-        &mut self,
-        now: Instant,
-        clock: impl FnMut() -> Instant,
-    ) -> Result<(), WriteError> {
-        self.replica.process_ready(now, clock, &mut self.bus)?;
-        let committed = self.replica.raft().log().committed();
-        let has_leader = self.replica.leader().is_some();
-        let high_water_mark = self.replica.take_high_water_marks();
-        self.bus.set_peer_status(
-            self.replica.durable_index(),
-            committed,
-            has_leader,
-            high_water_mark,
-        );
-        self.follow_membership();
-        self.greet_clients(now);
-        self.respond_to_logins();
-        self.update_viewers(now);
-        self.bus.flush();
-        Ok(())
-    }
-
-    /// Responds to a request for a page. While authentication is on, the live view needs a user.
-    fn serve_page(&mut self, now: Instant, id: ConnectionId, page: HttpRoute) {
-        let Some(visitor) = self.bus.visitor(id) else { return };
-        let is_admitted = is_admitted(&self.replica, &visitor);
-        let response = match page {
-            HttpRoute::View(Some(login)) if !is_admitted => {
-                return self.replica.log_in_viewer(
-                    now,
-                    ClientConnection(id.to_u64()),
-                    visitor.caller,
-                    login,
-                );
-            }
-            HttpRoute::View(None) if !is_admitted => HttpResponse::AskForLogin,
-            HttpRoute::Events(_) if !is_admitted => {
-                HttpResponse::line(403, "authentication is on: open the live view, and log in")
-            }
-            page => {
-                let node = view(&self.replica, &self.bus, &self.turns);
-                self.pages.show(now, page, &node, || self.bus.may_watch(id))
-            }
-        };
-        self.bus.respond_http(id, &response);
-    }
-
-    /// Responds to the browsers whose passwords have been checked.
-    fn respond_to_logins(&mut self) {
-        for (client, result) in self.replica.take_viewer_logins() {
-            let response = match result {
-                Ok(ticket) => view_page(&ticket),
-                Err(error) if error == AuthError::WrongPassword.into() => HttpResponse::AskForLogin,
-                Err(_) => HttpResponse::line(503, "too many logins are waiting: try again later"),
-            };
-            self.bus.respond_http(ConnectionId::from_u64(client.0), &response);
-        }
-    }
-
-    /// Records this turn's election and snapshot events, and sends updates to the HTTP clients of
-    /// the event stream.
-    fn update_viewers(&mut self, now: Instant) {
-        // Use the bus's time for the events: it is later than `now` if this turn has synced the
-        // log.
-        let at = self.bus.now();
-        let steps = &mut self.bus.steps;
-        for event in self.replica.events() {
-            steps.on_role_event(at, self.replica.raft().member().id, *event);
-        }
-        if self.pages.has_new_snapshot(self.replica.snapshot_index()) {
-            steps.note(at, StepKind::Snapshot, None, self.replica.raft().term());
-        }
-        if self.bus.has_viewers() {
-            let node = view(&self.replica, &self.bus, &self.turns);
-            let news = self.pages.news(now, &node);
-            if news.is_some() {
-                self.bus.close_viewers_unless(|visitor| is_admitted(&self.replica, visitor));
-            }
-            self.bus.update_viewers(news.as_deref());
-        }
-    }
-
-    /// Passes the membership to the message bus if the configuration has changed.
-    fn follow_membership(&mut self) {
-        let version = self.replica.configuration_version();
-        if version != self.configured {
-            self.configured = version;
-            self.bus.set_membership(membership(&self.replica));
-        }
-    }
-
-    /// Starts a graceful shutdown. If this node is the leader, it transfers its leadership first.
-    pub fn begin_leadership_transfer(&mut self, now: Instant) {
-        self.replica.begin_leadership_transfer(now);
-    }
-
-    /// Returns the log index of the configuration that removed this node, if it was removed. In
-    /// that case the removal has been recorded in the data directory, all clients have their
-    /// responses, and the process must exit.
-    ///
-    /// # Errors
-    /// Fails if the removal cannot be written to disk.
-    pub fn take_removal(&mut self) -> Result<Option<LogIndex>, WriteError> {
-        let Some(index) = self.removed_at.take_if(|_| !self.replica.has_unsynced()) else {
-            return Ok(None);
-        };
-        let removal = self.replica.on_removed(index)?;
-        if removal.is_some() {
-            self.replica.dismiss_clients(&mut self.bus);
-        }
-        Ok(removal)
-    }
-
-    /// Takes the message to exit with if this node does not support the cluster version or runs on
-    /// a cloned data directory.
-    pub fn take_unfit(&mut self) -> Option<String> {
-        self.unfit.take()
-    }
-
-    /// Returns whether the graceful shutdown has finished, so that the process may exit.
-    pub fn may_exit(&self, now: Instant) -> bool {
-        self.replica.may_exit(now)
-    }
-
-    /// Returns the metrics and the health that the node reports to its handle.
-    pub(super) fn report(&self, now: Instant) -> Report {
-        let metrics =
-            Some(prometheus::collect(&view(&self.replica, &self.bus, &self.turns)).into());
-        Report { metrics, restart_reason: self.replica.restart_reason(now) }
-    }
-
-    /// Sends this node's hello to the clients that wait for it.
-    ///
-    /// A client takes the cluster's id from the hello, and rejects any other id from then on. The
-    /// hello therefore waits while a crash could still erase the log entry that holds the id.
-    fn greet_clients(&mut self, now: Instant) {
-        if self.replica.may_forget_cluster() {
-            return;
-        }
-        for client in self.ungreeted.drain(..) {
-            self.bus.server_hello(client, self.replica.server_hello(now));
-        }
-    }
-
     /// Returns whether a client may have input that the node can handle now. No request is read
     /// while a hello waits, because the response could overtake that hello.
     fn may_read_clients(&self, now: Instant) -> bool {
@@ -356,22 +119,13 @@ impl<D: Disk, S: Socket> Node<D, S> {
             && self.replica.takes_requests(now)
     }
 
+    /// Passes the events that the bus has queued to the replica, in order.
     fn deliver(&mut self, now: Instant) {
         while let Some(inbound) = self.bus.next_inbound() {
             match inbound {
                 Inbound::Message(from, message) => self.replica.on_message(now, from, message),
                 Inbound::Request(client, request) => self.replica.on_request(now, client, request),
-                Inbound::ClientHello(client, account) => {
-                    self.replica.on_client_hello(client, account);
-                    if let Some(machine) = self.bus.machine_of(client) {
-                        self.replica.charge_to_machine(client, machine);
-                    }
-                    if self.bus.is_confined(client) {
-                        self.replica.confine(client);
-                    }
-                    self.ungreeted.push(client);
-                    self.greet_clients(now);
-                }
+                Inbound::ClientHello(client, account) => self.on_client_hello(now, client, account),
                 Inbound::ClientDrained(client) => self.replica.on_client_drained(client),
                 Inbound::ClientGone(client) => self.replica.on_client_gone(client),
                 Inbound::Http(id, page) => self.serve_page(now, id, page),
@@ -400,30 +154,194 @@ impl<D: Disk, S: Socket> Node<D, S> {
             }
         }
     }
-}
 
-/// Returns whether `visitor` may see the live view.
-fn is_admitted<D: Disk>(replica: &Replica<D>, visitor: &Visitor) -> bool {
-    replica.admits_viewer(visitor.certified.as_deref(), visitor.ticket.as_deref())
-}
+    /// Registers a new client with the replica, and responds to its hello.
+    fn on_client_hello(&mut self, now: Instant, client: ClientConnection, account: Account) {
+        self.replica.on_client_hello(client, account);
+        if let Some(machine) = self.bus.machine_of(client) {
+            self.replica.charge_to_machine(client, machine);
+        }
+        if self.bus.is_confined(client) {
+            self.replica.confine(client);
+        }
+        self.ungreeted.push(client);
+        self.greet_clients(now);
+    }
 
-/// Borrows the parts of a node that the HTTP status pages report on.
-fn view<'a, D: Disk, S: Socket>(
-    replica: &'a Replica<D>,
-    bus: &'a MessageBus<S>,
-    turns: &'a Turns,
-) -> NodeRef<'a, D> {
-    NodeRef { replica, network: bus, turn_durations: &turns.durations, long_turns: turns.long }
+    /// Sends this node's hello to the clients that wait for it.
+    ///
+    /// A client takes the cluster's id from the hello, and rejects any other id from then on. The
+    /// hello therefore waits while a crash could still erase the log entry that holds the id.
+    fn greet_clients(&mut self, now: Instant) {
+        if self.replica.may_forget_cluster() {
+            return;
+        }
+        for client in self.ungreeted.drain(..) {
+            self.bus.server_hello(client, self.replica.server_hello(now));
+        }
+    }
+
+    /// Fires the timers that are due. An election is postponed in two cases: the connection from
+    /// the leader has unread input, which shows that the leader is alive, or this node's data
+    /// directory may have been cloned from a running node.
+    fn fire_timers(&mut self, now: Instant) {
+        self.bus.fire_timers(now);
+        self.deliver(now);
+        let leader = self.replica.leader();
+        let is_awaited = match leader {
+            Some(leader) => self.bus.has_unread(leader),
+            None => self.bus.may_be_clone(now),
+        };
+        if is_awaited {
+            self.replica.on_unread(now, leader);
+        }
+        if self.replica.next_wake().is_some_and(|wake| wake <= now) {
+            self.note_arriving_messages(now);
+            self.replica.tick(now);
+        }
+    }
+
+    /// On a leader, notes which members are still sending a large message. Their heartbeat
+    /// responses may be queued behind it, so they must not count as unresponsive.
+    fn note_arriving_messages(&mut self, now: Instant) {
+        if !self.replica.raft().is_leader() {
+            return;
+        }
+        let members = self.replica.configuration().into_iter().flat_map(|latest| latest.members());
+        for member in Vec::from_iter(members.filter(|member| self.bus.has_unread(*member))) {
+            self.replica.on_unread(now, Some(member));
+        }
+    }
+
+    /// Carries out the replica's effects for this turn, then passes its new state and membership to
+    /// the message bus and flushes the output.
+    fn process_ready(
+        &mut self,
+        now: Instant,
+        clock: impl FnMut() -> Instant,
+    ) -> Result<(), WriteError> {
+        self.replica.process_ready(now, clock, &mut self.bus)?;
+        self.bus.set_peer_status(
+            self.replica.durable_index(),
+            self.replica.raft().log().committed(),
+            self.replica.leader().is_some(),
+            self.replica.take_high_water_marks(),
+        );
+        self.follow_membership();
+        self.greet_clients(now);
+        self.update_viewers(now);
+        self.bus.flush();
+        Ok(())
+    }
+
+    /// Passes the membership to the message bus if the configuration has changed.
+    fn follow_membership(&mut self) {
+        let version = self.replica.configuration_version();
+        if version != self.configuration_version {
+            self.configuration_version = version;
+            self.bus.set_membership(membership(&self.replica));
+        }
+    }
+
+    /// Ends the current turn and returns the deadline for the next one: `now` if work is pending,
+    /// otherwise the next timer, or `None` if there is no timer.
+    pub fn end_turn(&mut self, now: Instant) -> Option<Instant> {
+        let wake = if self.has_work(now) { Some(now) } else { self.next_wake(now) };
+        if let Some(began) = self.turns.end(now, wake) {
+            self.replica.on_stalled(began, now);
+        }
+        self.replica.on_turn_end(now);
+        wake
+    }
+
+    /// Returns whether work is left that no poll event will announce.
+    fn has_work(&self, now: Instant) -> bool {
+        self.bus.has_work() || self.may_read_clients(now) || self.replica.has_work(now)
+    }
+
+    /// Returns the deadline of the earliest timer.
+    fn next_wake(&self, now: Instant) -> Option<Instant> {
+        let view_update = self.bus.has_viewers().then_some(self.pages.next_look);
+        // A process notices a pause only if it wakes up late. On a healthy cluster, a heartbeat
+        // always precedes this time.
+        let pause_check =
+            self.replica.leader().map(|_| now + self.replica.raft().config().heartbeat * 2);
+        let wakes = [
+            self.bus.next_wake(),
+            self.replica.next_wake(),
+            self.replica.exit_at(),
+            view_update,
+            pause_check,
+        ];
+        wakes.into_iter().flatten().min()
+    }
+
+    /// Records that a poll was interrupted and may have missed events, so that the next turn polls
+    /// again.
+    pub fn on_interrupted(&mut self) {
+        self.turns.on_interrupted();
+    }
+
+    /// Starts a graceful shutdown. If this node is the leader, it transfers its leadership first.
+    pub fn begin_leadership_transfer(&mut self, now: Instant) {
+        self.replica.begin_leadership_transfer(now);
+    }
+
+    /// Returns whether the graceful shutdown has finished, so that the process may exit.
+    pub fn may_exit(&self, now: Instant) -> bool {
+        self.replica.may_exit(now)
+    }
+
+    /// Returns the log index of the configuration that removed this node, if it was removed. In
+    /// that case the removal has been recorded in the data directory, all clients have their
+    /// responses, and the process must exit.
+    ///
+    /// # Errors
+    /// Fails if the removal cannot be written to disk.
+    pub fn take_removal(&mut self) -> Result<Option<LogIndex>, WriteError> {
+        if self.replica.has_unsynced() {
+            return Ok(None);
+        }
+        let Some(index) = self.removed_at.take() else {
+            return Ok(None);
+        };
+        let removal = self.replica.on_removed(index)?;
+        if removal.is_some() {
+            self.replica.dismiss_clients(&mut self.bus);
+        }
+        Ok(removal)
+    }
+
+    /// Takes the message to exit with if this node does not support the cluster version or runs on
+    /// a cloned data directory.
+    pub fn take_unfit(&mut self) -> Option<String> {
+        self.unfit.take()
+    }
+
+    /// Returns the message bus, to which the caller passes readiness events and DNS results.
+    pub fn bus_mut(&mut self) -> &mut MessageBus<S> {
+        &mut self.bus
+    }
+
+    /// Returns the message bus, which owns the node's connections.
+    pub fn bus(&self) -> &MessageBus<S> {
+        &self.bus
+    }
+
+    /// Returns the replica, which owns the Raft state and the store.
+    pub fn replica(&self) -> &Replica<D> {
+        &self.replica
+    }
 }
 
 /// Builds a [`MembershipView`] from a replica's log. The `peers` module uses it to decide which
 /// nodes may connect.
-pub fn membership<D: Disk>(replica: &Replica<D>) -> MembershipView {
+pub fn membership(replica: &Replica<impl Disk>) -> MembershipView {
     let log = replica.raft().log();
     MembershipView {
         // Report no cluster while the log is empty, because the node may then still join a
         // different one.
-        join_record: replica.join_record().filter(|_| log.last_index() > LogIndex::ZERO),
+        join_record: if log.last_index() > LogIndex::ZERO { replica.join_record() } else { None },
         configurations: replica.configurations(),
         committed: log.committed(),
         since: log.configured_by(log.committed()),

@@ -5,10 +5,10 @@ use kvstore_core::types::{Incarnation, NodeId};
 use kvstore_core::wire::Writer;
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_protocol::client::{Request, RequestBody};
-use kvstore_storage::{FileDisk, StorageOptions};
+use kvstore_storage::{FileDisk, Storage, StorageOptions};
 use tempfile::TempDir;
 
-use super::config::Flags;
+use super::config::{Flags, ServerConfig};
 use super::*;
 use crate::replica::Transport;
 

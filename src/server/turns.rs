@@ -9,7 +9,7 @@ const LINE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Timing state and statistics for the turns of the event loop.
 #[derive(Debug, Default)]
-pub(super) struct Turns {
+pub(crate) struct Turns {
     heartbeat: Duration,
     /// When the current turn began, which is when its poll returned.
     began: Instant,

@@ -102,7 +102,7 @@ const IO: &[(&str, &str)] = &[
     (
         "mio",
         "net/src/tcp.rs net/src/in_process.rs server/mod.rs server/startup/ client/src/driver/ \
-         client/src/shared/polling.rs client/src/nonblocking.rs",
+         client/src/shared/polling.rs client/src/nonblocking.rs server/housekeeping.rs",
     ),
     ("socket2", "local-cluster/ net/src/tcp.rs"),
     ("rustls", "crates/tls/"),

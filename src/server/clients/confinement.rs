@@ -1,5 +1,5 @@
 //! Keeps the members' addresses from a client that cannot use them, for example because they
-//! require TLS and it has none. It would take the failure of its dial to the leader for final,
+//! require TLS and it has none. The client would give up once its dial to the leader had failed,
 //! although this node relays its requests.
 
 use kvstore_protocol::client::{RequestError, Response, ResponseBody};

@@ -139,12 +139,6 @@ impl ClientState {
         describe_caller(self.certified.user.as_deref(), self.address)
     }
 
-    /// Returns how many more requests may be read from the client, or 0 if it has too much unsent
-    /// output.
-    fn available(&self, unsent: usize) -> usize {
-        if unsent > SOFT_OUTPUT_BYTES { 0 } else { MAX_UNANSWERED - self.unanswered }
-    }
-
     /// Counts the client's `unsent` bytes in `output`, the unsent output of all clients.
     fn count_output(&mut self, id: ConnectionId, output: &mut AccountShares, unsent: usize) {
         if !self.is_in_process {
@@ -161,37 +155,6 @@ impl ClientState {
             withheld.update(self.account, id, &mut self.withheld_bytes, bytes);
         }
     }
-
-    /// Appends a response to the client's output. A large one is counted in `output`, the unsent
-    /// output of all clients.
-    fn encode<S: Socket>(
-        &mut self,
-        id: ConnectionId,
-        response: &Response,
-        stream: &mut Stream<S>,
-        output: &mut AccountShares,
-    ) {
-        let bytes = held_bytes(response);
-        if bytes <= LARGE_RESPONSE_BYTES {
-            return frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
-        }
-        // The buffer doubles as usual, but not beyond what it can hold before responses are
-        // withheld.
-        let needed = bytes + SMALL_RESPONSE_BYTES;
-        let usable = SOFT_OUTPUT_BYTES.saturating_sub(stream.unsent());
-        let out = stream.output();
-        if out.capacity() - out.len() < needed {
-            out.reserve_exact(needed + out.len().min(usable));
-        }
-        frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
-        self.count_output(id, output, stream.unsent());
-    }
-
-    /// Returns when the client's idle timeout expires. A client with a request in flight is never
-    /// idle.
-    fn idle_at(&self, now: Instant) -> Instant {
-        if self.unanswered > 0 { now + IDLE_TIMEOUT } else { self.active_at + IDLE_TIMEOUT }
-    }
 }
 
 /// One client's permission to finish its frame while the memory for input is scarce.
@@ -205,7 +168,7 @@ struct InputTurn {
 
 impl InputTurn {
     /// Returns whether the client is open, and is either sending fast enough or waiting to be read.
-    fn continues<S: Socket>(self, connections: &Connections<S>) -> bool {
+    fn continues(self, connections: &Connections<impl Socket>) -> bool {
         let Some(connection) = connections.get(self.id) else { return false };
         let mebibytes = connection.stream.arriving().saturating_sub(self.earlier_bytes) >> 20;
         let is_slow =
@@ -326,13 +289,16 @@ impl Clients {
     /// Returns how many more requests may be read from a client that has `unsent` bytes of output
     /// waiting.
     pub(super) fn available(&self, id: ConnectionId, unsent: usize) -> usize {
-        self.clients.get(id).map_or(0, |client| client.available(unsent))
+        match self.clients.get(id) {
+            Some(client) if unsent <= SOFT_OUTPUT_BYTES => MAX_UNANSWERED - client.unanswered,
+            _ => 0,
+        }
     }
 
     /// Returns how many bytes may be read from a client in this turn of the event loop.
-    pub(super) fn input_allowance<S: Socket>(
+    pub(super) fn input_allowance(
         &self,
-        connections: &Connections<S>,
+        connections: &Connections<impl Socket>,
         id: ConnectionId,
     ) -> usize {
         if !self.is_input_scarce()
@@ -358,9 +324,9 @@ impl Clients {
     }
 
     /// Handles `ConnectionTimer::WaitingClients`.
-    pub(super) fn on_timer<S: Socket>(
+    pub(super) fn on_timer(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections<impl Socket>,
         inbox: &mut Inbox,
     ) {
         self.is_timer_set = false;
@@ -369,7 +335,7 @@ impl Clients {
 
     /// Resumes the clients that no longer have to wait for memory. Sets a timer if others remain,
     /// because no event announces that the client they wait for has stalled.
-    fn resume_waiting<S: Socket>(&mut self, connections: &mut Connections<S>, inbox: &mut Inbox) {
+    fn resume_waiting(&mut self, connections: &mut Connections<impl Socket>, inbox: &mut Inbox) {
         let now = connections.now();
         let is_scarce = self.is_input_scarce();
         self.input_turn.take_if(|turn| !is_scarce || !turn.continues(connections));
@@ -390,42 +356,44 @@ impl Clients {
             inbox.push_back(Inbound::ClientDrained(ClientConnection(id.to_u64())));
         }
         let is_any_waiting = !(self.waiting_frames.is_empty() && self.paused_streams.is_empty());
-        if is_any_waiting && !std::mem::replace(&mut self.is_timer_set, true) {
+        if is_any_waiting && !self.is_timer_set {
+            self.is_timer_set = true;
             connections.schedule(now + FINISHING_TIMEOUT, ConnectionTimer::WaitingClients);
         }
     }
 
     /// Returns when a client will time out, either because its connection makes no progress or
     /// because it is idle.
-    pub(super) fn due<S: Socket>(
+    pub(super) fn due(
         &self,
-        connections: &Connections<S>,
+        connections: &Connections<impl Socket>,
         id: ConnectionId,
     ) -> Option<Instant> {
-        let idle_at = self.clients.get(id)?.idle_at(connections.now());
-        connections.get(id)?.stalls_at().into_iter().chain([idle_at]).min()
+        let client = self.clients.get(id)?;
+        // A client with a request in flight is never idle.
+        let active_at = if client.unanswered > 0 { connections.now() } else { client.active_at };
+        connections.get(id)?.stalls_at().into_iter().chain([active_at + IDLE_TIMEOUT]).min()
     }
 
     /// Handles a client's hello: checks its certificate, registers the client and notifies the node
     /// through `inbox`.
-    pub(super) fn on_hello<S: Socket>(
+    pub(super) fn on_hello(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections<impl Socket>,
         inbox: &mut Inbox,
         id: ConnectionId,
         payload: Bytes,
     ) -> Result<(), Reject> {
         let certified = connections.identify(id)?;
         decode_all("client hello", payload, ClientHello::decode)?;
-        let address =
-            connections.get(id).and_then(|connection| connection.stream.socket().peer_address());
+        let address = connections.peer_address(id);
         let account = certified.account;
         let mut client = ClientState {
             certified,
             address,
             account,
+            is_in_process: connections.is_in_process(id),
             active_at: connections.now(),
-            input_since: connections.now(),
             ..ClientState::default()
         };
         // As for etcd's API on the same listener, a host without a certificate gets only its share.
@@ -435,7 +403,7 @@ impl Clients {
         {
             client.account = Account::of_machine(address);
         }
-        client.is_in_process = connections.is_in_process(id);
+
         if client.is_in_process {
             connections.recognise(id, ConnectionKind::Client, Priority::Later);
         } else {
@@ -450,9 +418,9 @@ impl Clients {
     ///
     /// # Errors
     /// The request has no id to respond to.
-    pub(super) fn on_request<S: Socket>(
+    pub(super) fn on_request(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections<impl Socket>,
         inbox: &mut Inbox,
         id: ConnectionId,
         payload: Bytes,
@@ -492,9 +460,9 @@ impl Clients {
     }
 
     /// Releases the state of a closed client connection and notifies the node through `inbox`.
-    pub(super) fn on_gone<S: Socket>(
+    pub(super) fn on_gone(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections<impl Socket>,
         inbox: &mut Inbox,
         id: ConnectionId,
     ) {
@@ -513,11 +481,7 @@ impl Clients {
     /// Updates a client's buffered input after a read. While the total exceeds its limit, the
     /// account with the most input loses its connection with the oldest incomplete frame. Healthy
     /// clients finish a frame within milliseconds.
-    pub(super) fn on_read<S: Socket>(
-        &mut self,
-        connections: &mut Connections<S>,
-        id: ConnectionId,
-    ) {
+    pub(super) fn on_read(&mut self, connections: &mut Connections<impl Socket>, id: ConnectionId) {
         let Some((connection, client)) = connections.get(id).zip(self.clients.get_mut(id)) else {
             return;
         };
@@ -547,9 +511,9 @@ impl Clients {
 
     /// Encodes a response into a client's output buffer. If the buffer is full, withholds the
     /// response: it is queued unencoded until the client has read more.
-    pub(super) fn respond<S: Socket>(
+    pub(super) fn respond(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections<impl Socket>,
         id: ConnectionId,
         response: &Response,
     ) {
@@ -585,9 +549,9 @@ impl Clients {
 
     /// Finishes a request by appending its response to the client's output, or an error if there is
     /// no space for it.
-    fn encode<S: Socket>(
+    fn encode(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections<impl Socket>,
         id: ConnectionId,
         response: &Response,
     ) {
@@ -598,12 +562,17 @@ impl Clients {
         else {
             return;
         };
-        client.encode(
-            id,
-            error.as_ref().unwrap_or(response),
-            &mut connection.stream,
-            &mut self.output,
-        );
+        let response = error.as_ref().unwrap_or(response);
+        let stream = &mut connection.stream;
+        let bytes = held_bytes(response);
+        let is_large = bytes > LARGE_RESPONSE_BYTES;
+        if is_large {
+            reserve_output(stream, bytes + SMALL_RESPONSE_BYTES);
+        }
+        frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
+        if is_large {
+            client.count_output(id, &mut self.output, stream.unsent());
+        }
         self.in_flight.set(client, client.unanswered.saturating_sub(1));
     }
 
@@ -626,7 +595,7 @@ impl Clients {
 
     /// Closes the client with the most output among those that have stopped reading. Returns
     /// whether there was one.
-    fn close_stalled<S: Socket>(&mut self, connections: &mut Connections<S>) -> bool {
+    fn close_stalled(&mut self, connections: &mut Connections<impl Socket>) -> bool {
         let stalled = self.output.largest_first().take(MAX_STALL_CHECKS).find(|id| {
             connections
                 .get(*id)
@@ -658,9 +627,9 @@ impl Clients {
     }
 
     /// Encodes a frame that does not finish a request into a client's output buffer.
-    pub(super) fn stream<S: Socket>(
+    pub(super) fn stream(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections<impl Socket>,
         id: ConnectionId,
         response: &Response,
     ) {
@@ -680,7 +649,7 @@ impl Clients {
 
     /// Schedules a flush after a client's output has grown, or closes the connection if it has too
     /// much.
-    fn on_output<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
+    fn on_output(&mut self, connections: &mut Connections<impl Socket>, id: ConnectionId) {
         let Some((connection, client)) = connections.get(id).zip(self.clients.get_mut(id)) else {
             return;
         };
@@ -696,7 +665,7 @@ impl Clients {
 
     /// Writes queued output to clients, up to about `FLUSH_BYTES`. Clients postponed by an earlier
     /// flush go first.
-    pub(super) fn flush<S: Socket>(&mut self, connections: &mut Connections<S>, inbox: &mut Inbox) {
+    pub(super) fn flush(&mut self, connections: &mut Connections<impl Socket>, inbox: &mut Inbox) {
         let mut left_bytes = FLUSH_BYTES;
         // Visit only the clients that are already in `postponed`. A client that this loop postpones
         // again waits for the next flush.
@@ -728,9 +697,9 @@ impl Clients {
 
     /// Writes a client's output to its socket, then uses the freed buffer space to encode queued
     /// responses or resume reading. Returns the bytes to count towards `FLUSH_BYTES`.
-    fn write<S: Socket>(
+    fn write(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections<impl Socket>,
         inbox: &mut Inbox,
         id: ConnectionId,
     ) -> u64 {
@@ -765,28 +734,31 @@ impl Clients {
     }
 
     /// Takes a client's oldest withheld response if its output buffer is not full.
-    fn next_withheld<S: Socket>(
+    fn next_withheld(
         &mut self,
-        connections: &Connections<S>,
+        connections: &Connections<impl Socket>,
         id: ConnectionId,
     ) -> Option<Response> {
-        let unsent = connections.get(id)?.stream.unsent();
+        if connections.get(id)?.stream.unsent() > SOFT_OUTPUT_BYTES {
+            return None;
+        }
         let client = self.clients.get_mut(id)?;
-        let response = client.withheld.pop_front_if(|_| unsent <= SOFT_OUTPUT_BYTES)?;
+        let response = client.withheld.pop_front()?;
         client.count_withheld(
             id,
             &mut self.withheld,
             client.withheld_bytes - held_bytes(&response),
         );
         if client.withheld.is_empty() {
-            client.withheld.shrink_to_fit(); // free the capacity, which no memory limit counts
+            // Free the capacity, which no memory limit counts.
+            client.withheld.shrink_to_fit();
         }
         Some(response)
     }
 
     /// Defers a client's output to the next flush, and counts that output towards
     /// `Budget::output_bytes`.
-    fn postpone<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
+    fn postpone(&mut self, connections: &mut Connections<impl Socket>, id: ConnectionId) {
         let Some(connection) = connections.get_mut(id) else { return };
         connection.defer_flush();
         if let Some(client) = self.clients.get_mut(id) {
@@ -797,9 +769,9 @@ impl Clients {
 
     /// Closes a client's connection, and immediately subtracts its memory from the totals of all
     /// clients.
-    fn give_up<S: Socket>(
+    fn give_up(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections<impl Socket>,
         id: ConnectionId,
         why: &'static str,
     ) {
@@ -837,6 +809,16 @@ impl Clients {
             ("client_output_bytes", self.output.largest_share(), limits.client_output_bytes),
             ("all_clients_output_bytes", self.output.sum(), self.budget.output_bytes),
         ]
+    }
+}
+
+/// Makes space for `needed` more bytes of output. The buffer doubles as usual, but not beyond what
+/// it can hold before responses are withheld.
+fn reserve_output(stream: &mut Stream<impl Socket>, needed: usize) {
+    let usable = SOFT_OUTPUT_BYTES.saturating_sub(stream.unsent());
+    let out = stream.output();
+    if out.capacity() - out.len() < needed {
+        out.reserve_exact(needed + out.len().min(usable));
     }
 }
 

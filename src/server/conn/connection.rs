@@ -169,11 +169,16 @@ impl<S: Socket> ConnectionSlot<S> {
         self.is_ready
     }
 
+    /// Returns since when the node has waited for the rest of a frame or request. Returns `None`
+    /// while input is unread, because the delay is then this node's.
+    pub(crate) fn awaits_input_since(&self) -> Option<Instant> {
+        if self.has_input() { None } else { self.input_since }
+    }
+
     /// Returns when the connection times out for lack of progress, or `None` if no input or output
     /// is pending.
     pub(crate) fn stalls_at(&self) -> Option<Instant> {
-        let input = self.input_since.filter(|_| !self.has_input());
-        let since = input.into_iter().chain(self.output_since).min()?;
+        let since = self.awaits_input_since().into_iter().chain(self.output_since).min()?;
         Some(since + PROGRESS_TIMEOUT)
     }
 

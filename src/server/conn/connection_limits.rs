@@ -161,9 +161,10 @@ impl ConnectionLimits {
     pub(super) fn on_unknown(&mut self, connection: ConnectionId) -> Option<ConnectionId> {
         self.forget(connection);
         self.unknown[0].insert(connection);
-        let is_too_much = self.count_unknown() > self.max.unknown;
-        let most = self.unknown.iter_mut().rev().max_by_key(|alike| alike.len());
-        most.filter(|_| is_too_much).and_then(BTreeSet::pop_first)
+        if self.count_unknown() <= self.max.unknown {
+            return None;
+        }
+        self.unknown.iter_mut().rev().max_by_key(|group| group.len())?.pop_first()
     }
 
     /// Records that an unidentified connection has sent its TLS hello. `is_node` is whether the
@@ -203,7 +204,9 @@ impl ConnectionLimits {
 
     /// Stops counting a connection that was closed, or was identified as a node or a client.
     pub(super) fn forget(&mut self, connection: ConnectionId) {
-        self.unknown.iter_mut().for_each(|alike| _ = alike.remove(&connection));
+        for group in &mut self.unknown {
+            group.remove(&connection);
+        }
         self.claims.remove(&connection);
         self.http.retain(|http| *http != connection);
         self.viewers.retain(|viewer| *viewer != connection);

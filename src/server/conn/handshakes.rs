@@ -51,9 +51,9 @@ impl Handshakes {
 
     /// Queues a connection if its next TLS handshake step is expensive and the input for that step
     /// has arrived.
-    pub(crate) fn postpone<S: Socket>(
+    pub(crate) fn postpone(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections<impl Socket>,
         id: ConnectionId,
     ) {
         let Some(connection) = connections.get(id) else { return };
@@ -70,7 +70,7 @@ impl Handshakes {
     }
 
     /// Closes the connections that have waited too long for a handshake step.
-    pub(crate) fn close_late<S: Socket>(&mut self, connections: &mut Connections<S>) {
+    pub(crate) fn close_late(&mut self, connections: &mut Connections<impl Socket>) {
         let now = connections.now();
         for queue in [&mut self.nodes, &mut self.others] {
             let late = queue.iter().take_while(|(since, _)| now.since(*since) > TIMEOUT).count();
@@ -85,9 +85,9 @@ impl Handshakes {
     /// A connection that the remote end closed right after its TLS hello is dropped. One that was
     /// closed after the remote end finished its side of the handshake is kept, because a request
     /// may have arrived with it.
-    pub(crate) fn next<S: Socket>(
+    pub(crate) fn next(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections<impl Socket>,
         queue: Queue,
     ) -> Option<ConnectionId> {
         let queue = match queue {
@@ -109,14 +109,14 @@ impl Handshakes {
 }
 
 /// Returns whether a connection must wait for an expensive TLS handshake step before it is read.
-pub(crate) fn is_costly<S: Socket>(connections: &Connections<S>, id: ConnectionId) -> bool {
+pub(crate) fn is_costly(connections: &Connections<impl Socket>, id: ConnectionId) -> bool {
     connections.tls(id).is_some_and(Tls::is_costly)
         && connections.kind(id) != Some(ConnectionKind::Closing)
 }
 
 /// Closes a connection during its TLS handshake. The connection is not identified yet, so no other
 /// module has to be notified.
-fn give_up<S: Socket>(connections: &mut Connections<S>, id: ConnectionId, why: &'static str) {
+fn give_up(connections: &mut Connections<impl Socket>, id: ConnectionId, why: &'static str) {
     connections.handshake_counts.given_up += 1;
     connections.close(id, &CloseCause::Local(why));
 }

@@ -62,16 +62,19 @@ struct HttpConnection {
 impl HttpConnection {
     /// Returns when the connection times out. Called when its timer fires, so an incomplete TLS
     /// handshake counts as overdue and yields `now`.
-    fn due<S: Socket>(&self, connection: &ConnectionSlot<S>, now: Instant) -> Option<Instant> {
+    fn due(&self, connection: &ConnectionSlot<impl Socket>, now: Instant) -> Option<Instant> {
         // On the `--http` listener, a connection counts as HTTP even before its TLS handshake
         // completes.
         if connection.stream.tls().is_some_and(|tls| !tls.may_seal()) {
             return Some(now);
         }
-        let input_since = connection.input_since().filter(|_| !connection.has_input());
-        let ends_at =
-            input_since.map_or(self.responded_at + IDLE_TIMEOUT, |since| since + HEAD_TIMEOUT);
-        connection.stalls_at().into_iter().chain(self.next_step.is_none().then_some(ends_at)).min()
+        if self.next_step.is_some() {
+            return connection.stalls_at();
+        }
+        let ends_at = connection
+            .awaits_input_since()
+            .map_or(self.responded_at + IDLE_TIMEOUT, |since| since + HEAD_TIMEOUT);
+        connection.stalls_at().into_iter().chain([ends_at]).min()
     }
 }
 
@@ -87,18 +90,17 @@ pub(crate) struct HttpConnections {
 impl HttpConnections {
     /// Starts treating a connection as HTTP, because its first byte looks like HTTP or it arrived
     /// on the `--http` listener.
-    pub(crate) fn begin<S: Socket>(
+    pub(crate) fn begin(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections<impl Socket>,
         id: ConnectionId,
         listener: ListenerKind,
     ) {
-        let responded_at = connections.now();
         let http = HttpConnection {
             listener,
             pending_response: None,
             then: AfterResponse::KeepAlive,
-            responded_at,
+            responded_at: connections.now(),
             next_step: None,
             ticket: None,
         };
@@ -115,9 +117,9 @@ impl HttpConnections {
     ///
     /// # Errors
     /// Returns the cause if the connection must be closed.
-    pub(crate) fn read<S: Socket>(
+    pub(crate) fn read(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections<impl Socket>,
         id: ConnectionId,
     ) -> Result<Option<HttpRoute>, CloseCause> {
         let Some((ConnectionSlot { stream, .. }, http)) = self.get_mut(connections, id) else {
@@ -163,9 +165,9 @@ impl HttpConnections {
 
     /// Reads until a request is complete or no more input is available. Returns the request's
     /// route, or the response that rejects it.
-    fn read_request<S: Socket>(
+    fn read_request(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections<impl Socket>,
         id: ConnectionId,
     ) -> Result<Option<Result<HttpRoute, Response>>, CloseCause> {
         let mut read_bytes = 0;
@@ -174,9 +176,12 @@ impl HttpConnections {
             let Some((connection, http)) = self.get_mut(connections, id) else { break };
             let stream = &mut connection.stream;
             let is_loopback = stream.tls().is_none() && stream.socket().is_at_loopback();
-            let unauthenticated =
-                rejection.as_ref().filter(|_| http.listener == ListenerKind::Main);
-            let unauthenticated = unauthenticated.map(|rejection| rejection.message.as_str());
+            let unauthenticated = match &rejection {
+                Some(rejection) if http.listener == ListenerKind::Main => {
+                    Some(rejection.message.as_str())
+                }
+                _ => None,
+            };
             let request_origin =
                 RequestOrigin { listener: http.listener, is_loopback, unauthenticated };
             if let Some(mut request) = protocol::cut(&mut stream.input, request_origin) {
@@ -192,7 +197,8 @@ impl HttpConnections {
                 // The buffer may hold another request, so check it again once the response has been
                 // sent.
                 connection.has_more = true;
-                (http.pending_response, http.then) = (Some(request.responder), request.then);
+                http.pending_response = Some(request.responder);
+                http.then = request.then;
                 connections.on_http_activity(id);
                 return Ok(Some(request.page));
             }
@@ -212,9 +218,9 @@ impl HttpConnections {
 
     /// Queues the response to a connection's pending request. If the response starts an event
     /// stream, registers the connection as a viewer, which receives live updates.
-    pub(crate) fn respond<S: Socket>(
+    pub(crate) fn respond(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections<impl Socket>,
         id: ConnectionId,
         response: &HttpResponse,
     ) {
@@ -241,9 +247,9 @@ impl HttpConnections {
     ///
     /// A viewer with a full buffer skips the state, because the next state replaces it. It receives
     /// the steps later, unless `steps` has dropped them by then.
-    pub(crate) fn update_viewers<S: Socket>(
+    pub(crate) fn update_viewers(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections<impl Socket>,
         steps: &ElectionSteps,
         state: Option<&str>,
     ) {
@@ -281,9 +287,9 @@ impl HttpConnections {
     }
 
     /// Returns what a connection has shown about its user, or `None` if it is closed.
-    pub(crate) fn visitor<S: Socket>(
+    pub(crate) fn visitor(
         &self,
-        connections: &Connections<S>,
+        connections: &Connections<impl Socket>,
         id: ConnectionId,
     ) -> Option<Visitor> {
         let user = connections.identify(id).unwrap_or_default().user;
@@ -298,9 +304,9 @@ impl HttpConnections {
     }
 
     /// Returns when a connection times out. See [`HttpConnection::due`].
-    pub(crate) fn due<S: Socket>(
+    pub(crate) fn due(
         &self,
-        connections: &Connections<S>,
+        connections: &Connections<impl Socket>,
         id: ConnectionId,
     ) -> Option<Instant> {
         self.states.get(id)?.due(connections.get(id)?, connections.now())
@@ -320,7 +326,7 @@ impl HttpConnections {
 }
 
 /// Responds to a plain-text request on a port that requires TLS, and closes the connection.
-pub(crate) fn reject_plain_text<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) {
+pub(crate) fn reject_plain_text(connections: &mut Connections<impl Socket>, id: ConnectionId) {
     let Some(connection) = connections.get_mut(id) else { return };
     HttpResponse::tls_only().encode(Responder::LAST, connection.stream.output());
     connections.dismiss(id);
@@ -328,8 +334,8 @@ pub(crate) fn reject_plain_text<S: Socket>(connections: &mut Connections<S>, id:
 
 /// Reads and discards the input of an `/events` connection. Reading is needed to detect that the
 /// browser has disconnected.
-fn read_viewer<S: Socket>(
-    connections: &mut Connections<S>,
+fn read_viewer(
+    connections: &mut Connections<impl Socket>,
     id: ConnectionId,
 ) -> Result<(), CloseCause> {
     connections.read(id, DISCARD_BYTES)?;

@@ -21,17 +21,18 @@ const FULLEST_RESOURCES: usize = 5;
 const VISIBLE_HEARTBEAT: Duration = Duration::from_millis(100);
 
 /// Returns everything that the live view shows about a node as JSON, except the election steps.
-pub(super) fn state<D: Disk>(node: &NodeRef<'_, D>) -> Value {
+pub(super) fn state(node: &NodeRef<'_, impl Disk>) -> Value {
     let status = node.status();
     let raft = node.replica.raft();
-    let log = node.replica.raft().log();
     let first = status.last_index.0.saturating_sub(LAST_ENTRIES) + 1;
-    let terms = (first..=status.last_index.0).filter_map(|index| log.term_at(LogIndex(index)));
+    let terms =
+        (first..=status.last_index.0).filter_map(|index| raft.log().term_at(LogIndex(index)));
     let is_timed = status.role != RoleName::Leader && raft.config().heartbeat >= VISIBLE_HEARTBEAT;
     let deadline = Some(raft.next_deadline()).filter(|at| is_timed && *at < Instant::MAX);
+    let warnings = node.replica.warnings(node.now);
     let commits = &node.replica.counters().commits;
     let classes =
-        commits.cumulative_buckets().map(|(resource, count)| json!([resource.as_micros(), count]));
+        commits.cumulative_buckets().map(|(bound, count)| json!([bound.as_micros(), count]));
     json!({
         "node": status_json::id(status.id),
         "cluster": status.cluster.is_ok(),
@@ -44,18 +45,18 @@ pub(super) fn state<D: Disk>(node: &NodeRef<'_, D>) -> Value {
         "commit": status.commit.0,
         "last": status.last_index.0,
         "terms": terms.map(|term| term.0).collect::<Vec<_>>(),
-        "deadline_us": deadline.map(|at| node.network.steps().micros_at(at)),
-        "patience_us": raft.election_max().as_micros(),
+        "deadline_us": deadline.map(|at| node.steps.micros_at(at)),
+        "patience_us": raft.status().election_max.as_micros(),
         "commits": commits.count(),
         "commits_up_to_us": classes.collect::<Vec<_>>(),
         "members": members(node, &status),
-        "warnings": node.replica.warnings(node.network.now()).iter().map(status_json::warning).collect::<Value>(),
+        "warnings": warnings.iter().map(status_json::warning).collect::<Value>(),
         "bounds": fullest(status.resources),
     })
 }
 
-fn members<D: Disk>(node: &NodeRef<'_, D>, status: &NodeStatus) -> Vec<Value> {
-    let acknowledged: Vec<_> = node.replica.raft().acknowledged().collect();
+fn members(node: &NodeRef<'_, impl Disk>, status: &NodeStatus) -> Vec<Value> {
+    let acknowledged: Vec<_> = node.replica.raft().followers().acknowledged().collect();
     let member = |known: &MemberAddress| {
         let record =
             node.replica.configuration().and_then(|configuration| configuration.record(known.id));
@@ -79,8 +80,9 @@ fn fullest(mut resources: Vec<ResourceUsage>) -> Vec<Value> {
     resources.sort_by_key(|resource| {
         std::cmp::Reverse(resource.used.saturating_mul(1_000_000) / resource.limit.max(1))
     });
-    let fullest = resources.iter().take(FULLEST_RESOURCES);
-    fullest
-        .map(|resource| json!({ "name": resource.name, "used": resource.used, "cap": resource.limit }))
+    resources
+        .iter()
+        .take(FULLEST_RESOURCES)
+        .map(|usage| json!({ "name": usage.name, "used": usage.used, "cap": usage.limit }))
         .collect()
 }

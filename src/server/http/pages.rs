@@ -38,11 +38,11 @@ pub(crate) struct Pages {
 impl Pages {
     /// Returns the response for `page`. `may_watch` returns whether the node can accept one more
     /// `/events` stream.
-    pub(crate) fn show<D: Disk>(
+    pub(crate) fn show(
         &mut self,
         now: Instant,
         page: HttpRoute,
-        node: &NodeRef<'_, D>,
+        node: &NodeRef<'_, impl Disk>,
         may_watch: impl FnOnce() -> bool,
     ) -> HttpResponse {
         match page {
@@ -54,11 +54,11 @@ impl Pages {
             HttpRoute::Leading => {
                 // A leader that has not heard from a majority recently may already have been
                 // replaced.
-                let is_leader =
-                    node.replica.raft().is_leader() && node.replica.raft().is_sticky(now);
-                yes_or_no(
-                    (!is_leader || node.replica.raft().is_quarantined()).then_some("not leader"),
-                )
+                let raft = node.replica.raft();
+                let is_leader = raft.is_leader()
+                    && raft.status().is_sticky(now)
+                    && !raft.status().is_quarantined;
+                yes_or_no((!is_leader).then_some("not leader"))
             }
             HttpRoute::Metrics => {
                 HttpResponse::ok(prometheus::CONTENT_TYPE, self.metrics(now, node))
@@ -77,7 +77,7 @@ impl Pages {
                 }
                 self.last_sent = None;
                 self.next_look = now;
-                HttpResponse::Events { from: node.network.steps().after(seen), reader: origin }
+                HttpResponse::Events { from: node.steps.after(seen), reader: origin }
             }
             HttpRoute::Status => {
                 let status = node.status();
@@ -92,13 +92,13 @@ impl Pages {
 
     /// Returns the node's state as JSON if the live view is due an update: at most every 100 ms
     /// while the state changes, and otherwise once a second.
-    pub(crate) fn news<D: Disk>(&mut self, now: Instant, node: &NodeRef<'_, D>) -> Option<String> {
+    pub(crate) fn news(&mut self, now: Instant, node: &NodeRef<'_, impl Disk>) -> Option<String> {
         if now < self.next_look {
             return None;
         }
         // Align updates to the wall clock, so that the view compares states that all nodes sampled
         // at about the same time.
-        let since_look = Duration::from_micros(node.network.steps().micros_at(now)).as_nanos()
+        let since_look = Duration::from_micros(node.steps.micros_at(now)).as_nanos()
             % STATE_CHECK_PERIOD.as_nanos();
         self.next_look = now + (STATE_CHECK_PERIOD - Duration::from_nanos(since_look as u64));
         let state = overview::state(node);
@@ -111,10 +111,7 @@ impl Pages {
         let (_, state) = self.last_sent.insert((now, state));
         // The browser uses the timestamp `at_us` to estimate this node's clock offset. The
         // timestamp is kept outside `state`, because `state` would otherwise differ at every check.
-        Some(format!(
-            "{{\"at_us\":{},\"state\":{state}}}",
-            node.network.steps().micros_at(node.network.now())
-        ))
+        Some(format!("{{\"at_us\":{},\"state\":{state}}}", node.steps.micros_at(node.now)))
     }
 
     /// Returns whether the snapshot `index` has changed since the previous call.
@@ -123,26 +120,28 @@ impl Pages {
     }
 
     /// Returns why this node is not ready to serve clients, or `None` if it is ready.
-    fn not_ready_reason<D: Disk>(replica: &Replica<D>) -> Option<&'static str> {
-        let log = replica.raft().log();
-        let local = replica.raft().member();
-        match () {
-            () if replica.exit_at().is_some() => Some("leaving"),
-            () if replica.join_record().is_none() => Some("not bootstrapped"),
-            () if replica.raft().is_quarantined() => Some("quarantined"),
-            () if replica.leader().is_none() => Some("no leader"),
-            () if !replica.has_caught_up() || !replica.has_state() => Some("catching up"),
-            // Check uncommitted configurations too. Until this node's promotion to voter is
-            // committed, stopping another node could undo it, so this node must not report that it
-            // is ready.
-            () if log.configurations().any(|configuration| is_joining(configuration, local)) => {
-                Some("joining")
-            }
-            () => None,
+    fn not_ready_reason(replica: &Replica<impl Disk>) -> Option<&'static str> {
+        let raft = replica.raft();
+        if replica.exit_at().is_some() {
+            Some("leaving")
+        } else if replica.join_record().is_none() {
+            Some("not bootstrapped")
+        } else if raft.status().is_quarantined {
+            Some("quarantined")
+        } else if replica.leader().is_none() {
+            Some("no leader")
+        } else if !replica.has_caught_up() || !replica.has_state() {
+            Some("catching up")
+        } else if raft.log().configurations().any(|listed| is_joining(listed, raft.member())) {
+            // Uncommitted configurations count too. Until this node's promotion to voter is
+            // committed, stopping another node could undo it.
+            Some("joining")
+        } else {
+            None
         }
     }
 
-    fn metrics<D: Disk>(&mut self, now: Instant, node: &NodeRef<'_, D>) -> Bytes {
+    fn metrics(&mut self, now: Instant, node: &NodeRef<'_, impl Disk>) -> Bytes {
         self.metrics.take_if(|(made, _)| now.since(*made) >= METRICS_PERIOD);
         let (_, text) = self
             .metrics
@@ -161,17 +160,19 @@ pub(crate) fn view_page(ticket: &str) -> HttpResponse {
 fn is_of_member(origin: &str, members: &[MemberAddress]) -> bool {
     let address = origin.strip_prefix("https://").or(origin.strip_prefix("http://"));
     let Some(address) = address else { return false };
-    let port = |address: &str| address.rsplit(':').next().map(str::to_owned);
+    let port = address.rsplit(':').next();
     let is_local = kvstore_http::is_loopback(address);
     members.iter().any(|member| {
-        member.address == address || is_local && port(&member.address) == port(address)
+        member.address == address || is_local && member.address.rsplit(':').next() == port
     })
 }
 
 /// Returns the response to a probe: 200, or 503 with the reason.
 pub(crate) fn yes_or_no(why_not: Option<&str>) -> HttpResponse {
-    why_not
-        .map_or_else(|| HttpResponse::line(200, "ok"), |why_not| HttpResponse::line(503, why_not))
+    match why_not {
+        None => HttpResponse::line(200, "ok"),
+        Some(reason) => HttpResponse::line(503, reason),
+    }
 }
 
 #[cfg(test)]
@@ -245,7 +246,7 @@ mod tests {
             contact_of: None,
             snapshots: SnapshotOptions::default(),
         };
-        Replica::new(options, storage, recovered, || NOW).unwrap()
+        Replica::new(options, storage, recovered, None, || NOW).unwrap()
     }
 
     fn append(prev_log_index: LogIndex, prev_log_term: Term, entries: Vec<Entry>) -> PeerMessage {

@@ -1,6 +1,6 @@
 //! Maps requests to the node's pages, which accept only GET and HEAD.
 //!
-//! `http1` parses and encodes the bytes, `connections` manages the connections, and `pages` builds
+//! `kvstore_http` parses and encodes the bytes, `connections` has the sockets, and `pages` builds
 //! the content. No page reveals a key, a value or a client name, and no request changes any state.
 
 use base64::Engine;
@@ -134,14 +134,14 @@ impl HttpResponse {
                 let mut headers = HEADERS.to_vec();
                 // Without this header nginx holds events back until its buffer is full.
                 headers.push(("X-Accel-Buffering", "no"));
-                headers.extend(
-                    reader.as_deref().map(|reader| ("Access-Control-Allow-Origin", reader)),
-                );
-                // Allow credentials only for an HTTPS origin. An attacker can forge a page served
-                // over plain HTTP, and could then read this response using the browser's client
-                // certificate.
-                if reader.as_ref().is_some_and(|reader| reader.starts_with("https://")) {
-                    headers.push(("Access-Control-Allow-Credentials", "true"));
+                if let Some(reader) = reader {
+                    headers.push(("Access-Control-Allow-Origin", reader));
+                    // Allow credentials only for an HTTPS origin. An attacker can forge a page
+                    // served over plain HTTP, and could then read this response using the
+                    // browser's client certificate.
+                    if reader.starts_with("https://") {
+                        headers.push(("Access-Control-Allow-Credentials", "true"));
+                    }
                 }
                 let mut stream = Responder::LAST;
                 stream.begin_stream(200, "text/event-stream", &headers, &mut bytes);

@@ -30,7 +30,7 @@ use kvstore_core::types::account::Account;
 use kvstore_core::wire::entry::{HighWaterMark, Member};
 use kvstore_core::wire::frame::{self, Frame, FrameKind, HEADER_BYTES};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_PEER_FRAME_BYTES};
-use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket, Stream};
+use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket};
 use kvstore_protocol::client::{ResourceUsage, Response, SecurityStatus};
 use kvstore_protocol::hello::{Reject, RejectReason, ServerHello};
 use kvstore_protocol::peer::PeerMessage;
@@ -40,15 +40,15 @@ use kvstore_tls::Tls;
 use super::clients::{Clients, confinement};
 use super::conn::handshakes::{self, Handshakes, NODE_STEPS_PER_TURN, Queue, STEPS_PER_TURN};
 use super::conn::{
-    Adopted, CloseCause, ConnectionKind, ConnectionSlot, ConnectionTimer, Connections, Limits,
-    ListenerRole, Priority, malformed,
+    CloseCause, ConnectionKind, ConnectionSlot, ConnectionTimer, Connections, Limits, ListenerRole,
+    Priority, malformed,
 };
 pub use super::encryption::Encryption;
 use super::handle::NodeHandle;
 use super::http::{self, HttpConnections, HttpResponse, VIEWER_OUTPUT_BYTES, Visitor};
 pub use super::inbound::Inbound;
 use super::inbound::Inbox;
-use super::metrics::{ElectionSteps, HandshakeCounts, NetworkMetrics, PeerTraffic, RequestCounts};
+use super::metrics::{ElectionSteps, NetworkMetrics};
 use super::peers::{Links, MembershipView, Peers};
 use crate::replica::{ClientConnection, Transport, resource_usage};
 
@@ -93,16 +93,16 @@ impl ReadBudget {
 /// * For each member, `LinkUp` and `LinkDown` alternate, except that `LinkUp` repeats when another
 ///   connection replaces the link or the member's address is verified.
 pub struct MessageBus<S: Socket> {
-    connections: Connections<S>,
-    links: Links,
-    clients: Clients,
-    http: HttpConnections,
+    pub(super) connections: Connections<S>,
+    pub(super) links: Links,
+    pub(super) clients: Clients,
+    pub(super) http: HttpConnections,
     handshakes: Handshakes,
     inbox: Inbox,
     /// The election events that the event stream shows.
     pub(super) steps: ElectionSteps,
     /// The handle on whose behalf surveys get a response.
-    handle: Option<NodeHandle>,
+    pub(super) handle: Option<NodeHandle>,
     /// Bytes read from unidentified connections in this turn.
     unauthenticated_bytes: usize,
     /// A reusable buffer for the timers that have fired.
@@ -136,23 +136,6 @@ impl<S: Socket> MessageBus<S> {
         };
         bus.settle();
         bus
-    }
-
-    /// Sets whom the main listeners serve. With a `handle`, they also respond to the surveys of
-    /// peers.
-    pub(super) fn with_listener(mut self, role: ListenerRole, handle: Option<NodeHandle>) -> Self {
-        self.connections.port_role = role;
-        Self { handle, ..self }
-    }
-
-    /// Adds a client's connection from elsewhere in this process, which `register` registers under
-    /// the given id.
-    pub(super) fn adopt(
-        &mut self,
-        adopted: Adopted,
-        register: impl FnOnce(ConnectionId) -> io::Result<Stream<S>>,
-    ) {
-        self.connections.adopt(adopted, register);
     }
 
     /// Takes each `HOST:PORT` that needs a DNS lookup. The caller passes the results to
@@ -192,7 +175,7 @@ impl<S: Socket> MessageBus<S> {
         last_index: LogIndex,
         committed: LogIndex,
         has_leader: bool,
-        high_water_mark: Vec<(Member, HighWaterMark)>,
+        high_water_mark: impl Iterator<Item = (Member, HighWaterMark)>,
     ) {
         let peers = &mut self.links.peers;
         peers.set_has_leader(self.connections.now(), has_leader);
@@ -245,13 +228,20 @@ impl<S: Socket> MessageBus<S> {
         self.connections.set_now(now);
         let Some(id) = self.connections.next_ready(Priority::First) else { return };
         let kind = self.connections.kind(id);
+        // A TLS handshake step can identify a client that is still in this queue. Its requests must
+        // wait until the node reads clients.
+        if kind == Some(ConnectionKind::Client) {
+            return self.connections.enlist(id);
+        }
         let is_unknown = kind == Some(ConnectionKind::Unknown);
         if is_unknown && self.unauthenticated_bytes >= UNAUTHENTICATED_BYTES {
             return self.connections.enlist(id);
         }
         self.connections.work = 0;
         self.read(id, if kind == Some(ConnectionKind::Peer) { PEER_BUDGET } else { HELLO_BUDGET });
-        self.unauthenticated_bytes += if is_unknown { self.connections.work } else { 0 };
+        if is_unknown {
+            self.unauthenticated_bytes += self.connections.work;
+        }
         self.settle();
     }
 
@@ -272,7 +262,10 @@ impl<S: Socket> MessageBus<S> {
     pub fn accept(&mut self, now: Instant) {
         self.connections.set_now(now);
         for _ in 0..self.connections.limits.accepts_per_turn() {
-            match self.handshakes.has_capacity().then(|| self.connections.accept()).flatten() {
+            if !self.handshakes.has_capacity() {
+                break;
+            }
+            match self.connections.accept() {
                 Some((id, ListenerKind::Http)) => {
                     self.http.begin(&mut self.connections, id, ListenerKind::Http)
                 }
@@ -392,8 +385,11 @@ impl<S: Socket> MessageBus<S> {
     /// Returns the addresses of the members in the latest configuration to which this node has a
     /// link.
     pub(super) fn linked_addresses(&self, raft: &Raft) -> Vec<String> {
-        let records =
-            raft.log().configuration().into_iter().flat_map(|configuration| configuration.records());
+        let records = raft
+            .log()
+            .configuration()
+            .into_iter()
+            .flat_map(|configuration| configuration.records());
         let linked =
             records.filter(|record| record.member().and_then(|member| self.link(member)).is_some());
         linked.flat_map(|record| record.addresses()).map(str::to_owned).collect()
@@ -409,12 +405,6 @@ impl<S: Socket> MessageBus<S> {
     /// Queues the response to an [`Inbound::Http`].
     pub(super) fn respond_http(&mut self, id: ConnectionId, response: &HttpResponse) {
         self.http.respond(&mut self.connections, id, response);
-    }
-
-    /// Returns whether this HTTP connection may subscribe to the event stream without exceeding the
-    /// limit on viewers.
-    pub(super) fn may_watch(&self, id: ConnectionId) -> bool {
-        self.connections.may_watch(id)
     }
 
     /// Returns what an HTTP connection has shown about its user, or `None` if it is closed.
@@ -433,12 +423,6 @@ impl<S: Socket> MessageBus<S> {
 
     pub(super) fn has_viewers(&self) -> bool {
         !self.connections.limits.viewers.is_empty()
-    }
-
-    /// Sends new election events to every HTTP client of the event stream, along with the node's
-    /// `state` if it is given.
-    pub(super) fn update_viewers(&mut self, state: Option<&str>) {
-        self.http.update_viewers(&mut self.connections, &self.steps, state);
     }
 
     /// Closes connections whose certificate is no longer accepted and releases closed sockets, up
@@ -492,8 +476,11 @@ impl<S: Socket> MessageBus<S> {
         let result = if !stream.is_connected() {
             self.links.finish_connect(&mut self.connections, id).map_err(CloseCause::Io)
         } else if kind == ConnectionKind::Http {
-            let page = self.http.read(&mut self.connections, id);
-            page.map(|page| self.inbox.extend(page.map(|page| Inbound::Http(id, page))))
+            self.http.read(&mut self.connections, id).map(|route| {
+                if let Some(route) = route {
+                    self.inbox.push_back(Inbound::Http(id, route));
+                }
+            })
         } else if budget.frames > 0 {
             let result = self.read_frames(id, budget, &mut frames);
             self.connections.on_read(id, frames > 0);
@@ -502,7 +489,9 @@ impl<S: Socket> MessageBus<S> {
         } else if stream.is_write_closed() {
             Err(CloseCause::Local("the client can no longer receive responses"))
         } else {
-            Ok(()) // Reading resumes once the client's responses have been sent, or it has the turn.
+            // Reading resumes once the client's responses have been sent, or once it may finish its
+            // frame.
+            Ok(())
         };
         if let Err(cause) = result {
             self.end(id, cause);
@@ -536,9 +525,8 @@ impl<S: Socket> MessageBus<S> {
             if kind == ConnectionKind::Closing {
                 connection.stream.input.clear();
             }
-            let has_more = *frames == budget.frames && !connection.stream.input.is_empty();
-            connection.has_more = has_more;
-            if has_more {
+            connection.has_more = *frames == budget.frames && !connection.stream.input.is_empty();
+            if connection.has_more {
                 break;
             }
             if let Some(frame) = frame::cut(&mut connection.stream.input, limit)? {
@@ -575,11 +563,10 @@ impl<S: Socket> MessageBus<S> {
             (true, true) => self.http.begin(&mut self.connections, id, ListenerKind::Main),
             (true, false) => http::reject_plain_text(&mut self.connections, id),
             (false, false) => {
-                let why = match role == ListenerRole::Peers {
-                    true => "this port requires TLS: use it on all members or on none",
-                    false => {
-                        "this node requires TLS: connect with its CA, and a client certificate"
-                    }
+                let why = if role == ListenerRole::Peers {
+                    "this port requires TLS: use it on all members or on none"
+                } else {
+                    "this node requires TLS: connect with its CA, and a client certificate"
                 };
                 self.end(id, Reject::new(RejectReason::Certificate, why).into());
             }
@@ -657,7 +644,9 @@ impl<S: Socket> MessageBus<S> {
         match stream.respond_to_hello() {
             Err(error) => self.end(id, error.into()),
             Ok(()) if is_hello => self.connections.on_read(id, false),
-            Ok(()) => _ = self.read_now(id, HELLO_BUDGET),
+            Ok(()) => {
+                self.read_now(id, HELLO_BUDGET);
+            }
         }
         if self.connections.tls(id).is_some_and(Tls::may_seal) {
             self.connections.handshake_counts.ok += 1;
@@ -805,28 +794,8 @@ impl<S: Socket> Transport for MessageBus<S> {
 }
 
 impl<S: Socket> NetworkMetrics for MessageBus<S> {
-    fn now(&self) -> Instant {
-        self.connections.now()
-    }
-
     fn hears(&self, member: Member) -> bool {
         self.links.hears(&self.connections, member)
-    }
-
-    fn request_counts(&self) -> &RequestCounts {
-        &self.clients.counts
-    }
-
-    fn handshake_counts(&self) -> &HandshakeCounts {
-        &self.connections.handshake_counts
-    }
-
-    fn peer_traffic(&self) -> &PeerTraffic {
-        self.links.peer_traffic()
-    }
-
-    fn steps(&self) -> &ElectionSteps {
-        &self.steps
     }
 }
 

@@ -62,26 +62,21 @@ impl StepKind {
         })
     }
 
-    /// Returns the step's name in the event stream, and its direction, vote result and cause where
-    /// they apply.
-    fn describe(self) -> (&'static str, Option<Direction>, Option<bool>, Option<Cause>) {
+    /// Returns the step's name in the event stream.
+    fn name(self) -> &'static str {
         match self {
-            StepKind::LinkLost => ("link lost", None, None, None),
-            StepKind::KnownDead => ("known dead", None, None, None),
-            StepKind::PreVoteRequest(way) => ("pre-vote asked", Some(way), None, None),
-            StepKind::PreVoteResponse(way, granted) => {
-                ("pre-vote answered", Some(way), Some(granted), None)
-            }
-            StepKind::VoteRequest(way) => ("vote asked", Some(way), None, None),
-            StepKind::VoteResponse(way, granted) => {
-                ("vote answered", Some(way), Some(granted), None)
-            }
-            StepKind::ElectionStarted(cause) => ("election started", None, None, Some(cause)),
-            StepKind::Elected => ("elected", None, None, None),
-            StepKind::FirstCommit => ("first commit", None, None, None),
-            StepKind::NewLeader => ("new leader", None, None, None),
-            StepKind::SteppingDown => ("stepping down", None, None, None),
-            StepKind::Snapshot => ("snapshot", None, None, None),
+            Self::LinkLost => "link lost",
+            Self::KnownDead => "known dead",
+            Self::PreVoteRequest(..) => "pre-vote asked",
+            Self::PreVoteResponse(..) => "pre-vote answered",
+            Self::VoteRequest(..) => "vote asked",
+            Self::VoteResponse(..) => "vote answered",
+            Self::ElectionStarted(..) => "election started",
+            Self::Elected => "elected",
+            Self::FirstCommit => "first commit",
+            Self::NewLeader => "new leader",
+            Self::SteppingDown => "stepping down",
+            Self::Snapshot => "snapshot",
         }
     }
 }
@@ -183,10 +178,17 @@ impl ElectionSteps {
 
     fn event(&self, number: u64, step: &ElectionStep) -> Box<str> {
         let ElectionStep { at, what, member, term, .. } = *step;
-        let (what, way, granted, cause) = what.describe();
+        let (way, granted) = match what {
+            StepKind::PreVoteRequest(way) | StepKind::VoteRequest(way) => (Some(way), None),
+            StepKind::PreVoteResponse(way, granted) | StepKind::VoteResponse(way, granted) => {
+                (Some(way), Some(granted))
+            }
+            _ => (None, None),
+        };
+        let cause = if let StepKind::ElectionStarted(cause) = what { Some(cause) } else { None };
         let data = json!({
             "at_us": self.micros_at(at),
-            "what": what,
+            "what": what.name(),
             "member": member.map(status_json::id),
             "term": term.0,
             "way": way.map(|way| if way == Direction::Out { "out" } else { "in" }),
@@ -255,7 +257,7 @@ mod tests {
             StepKind::NewLeader,
             StepKind::SteppingDown,
         ] {
-            let (name, ..) = what.describe();
+            let name = what.name();
             assert!(
                 view.contains(&format!("\"{name}\": (s) =>")),
                 "the view has no text for {name}"

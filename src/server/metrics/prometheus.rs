@@ -34,7 +34,7 @@ pub struct NodeMetrics {
 }
 
 /// Returns all metrics of `node`.
-pub(crate) fn collect<D: Disk>(node: &NodeRef<'_, D>) -> NodeMetrics {
+pub(crate) fn collect(node: &NodeRef<'_, impl Disk>) -> NodeMetrics {
     let status = node.status();
     let mut out = Exposition::new("kvstore_");
     consensus(&mut out, node, &status);
@@ -45,8 +45,14 @@ pub(crate) fn collect<D: Disk>(node: &NodeRef<'_, D>) -> NodeMetrics {
     leases(&mut out, node);
     history(&mut out, node);
     clients(&mut out, node);
+    process(&mut out, node, &status);
+    NodeMetrics { page: out, status, syncs: node.replica.counters().syncs.clone(), peers }
+}
+
+/// Writes the metrics of this process: its TLS, its limits and its version.
+fn process(out: &mut Exposition, node: &NodeRef<'_, impl Disk>, status: &NodeStatus) {
     out.family("counter", "handshakes_total", "Incoming TLS handshakes, by result.");
-    let handshakes = node.network.handshake_counts();
+    let handshakes = node.handshakes;
     out.sample_of("result", "ok", handshakes.ok);
     out.sample_of("result", "failed", handshakes.failed);
     out.sample_of("result", "given up", handshakes.given_up);
@@ -55,19 +61,17 @@ pub(crate) fn collect<D: Disk>(node: &NodeRef<'_, D>) -> NodeMetrics {
         "bound_used",
         "Current usage of each resource limit in docs/reference/bounds.md.",
     );
-    status
-        .resources
-        .iter()
-        .for_each(|resource| out.sample_of("bound", &resource.name, resource.used));
+    for resource in &status.resources {
+        out.sample_of("bound", &resource.name, resource.used);
+    }
     out.family(
         "gauge",
         "bound_limit",
         "Maximum of each resource limit in docs/reference/bounds.md.",
     );
-    status
-        .resources
-        .iter()
-        .for_each(|resource| out.sample_of("bound", &resource.name, resource.limit));
+    for resource in &status.resources {
+        out.sample_of("bound", &resource.name, resource.limit);
+    }
     let expires = status
         .security
         .certificate_expires
@@ -79,10 +83,9 @@ pub(crate) fn collect<D: Disk>(node: &NodeRef<'_, D>) -> NodeMetrics {
     let help =
         "Memory that this process may use: the machine's, its cgroup's limit, or a configured one.";
     out.gauge("memory_limit_bytes", help, node.replica.memory_bytes());
-    NodeMetrics { page: out, status, syncs: node.replica.counters().syncs.clone(), peers }
 }
 
-fn consensus<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &NodeStatus) {
+fn consensus(out: &mut Exposition, node: &NodeRef<'_, impl Disk>, status: &NodeStatus) {
     let is_leader = status.role == RoleName::Leader;
     let counters = node.replica.counters();
     out.gauge(
@@ -111,7 +114,7 @@ fn consensus<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &Node
     );
 }
 
-fn durations<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
+fn durations(out: &mut Exposition, node: &NodeRef<'_, impl Disk>) {
     let counters = node.replica.counters();
     let help =
         "Time from the old leader's last message to each phase of a failover that this node won.";
@@ -125,15 +128,15 @@ fn durations<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     out.family("histogram", "log_sync_duration_seconds", "Time to write and sync the log.");
     out.histogram("", &counters.syncs);
     out.family("histogram", "turn_duration_seconds", "Duration of each event loop turn.");
-    out.histogram("", node.turn_durations);
+    out.histogram("", &node.turns.durations);
     out.counter(
         "long_turns_total",
         "Event loop turns longer than the heartbeat interval.",
-        node.long_turns,
+        node.turns.long,
     );
 }
 
-fn quorum<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
+fn quorum(out: &mut Exposition, node: &NodeRef<'_, impl Disk>) {
     let local = node.replica.raft().member();
     let configuration = node.replica.configuration();
     let voters: Vec<Member> = configuration.into_iter().flat_map(Configuration::voters).collect();
@@ -151,7 +154,7 @@ fn quorum<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
 }
 
 /// Writes the metrics of the other members, and returns the traffic with each.
-fn members<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) -> BTreeMap<NodeId, PeerMetrics> {
+fn members(out: &mut Exposition, node: &NodeRef<'_, impl Disk>) -> BTreeMap<NodeId, PeerMetrics> {
     let local = node.replica.raft().member();
     let configuration = node.replica.configuration();
     let members = configuration.into_iter().flat_map(|configuration| configuration.members());
@@ -161,9 +164,9 @@ fn members<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) -> BTreeMap<Nod
     for member in &others {
         out.sample_of("member", member.id, u8::from(node.network.hears(*member)));
     }
-    let traffic = node.network.peer_traffic();
+
     let peers: BTreeMap<_, _> =
-        others.iter().map(|member| (member.id, traffic.get(member.id))).collect();
+        others.iter().map(|member| (member.id, node.traffic.get(member.id))).collect();
     let help = "Size of the messages to the other member.";
     out.counters("peer_sent_bytes_total", help, "member", &peers, |peer| peer.sent_bytes);
     let help = "Size of the messages from the other member.";
@@ -176,11 +179,11 @@ fn members<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) -> BTreeMap<Nod
     for (id, peer) in &peers {
         out.histogram(&format!("member=\"{id}\""), &peer.round_trips);
     }
-    let acknowledged: Vec<_> = node.replica.raft().acknowledged().collect();
+    let acknowledged: Vec<_> = node.replica.raft().followers().acknowledged().collect();
     let help = "Smoothed heartbeat round-trip time to the member, reported by the leader.";
     out.family("gauge", "round_trip_seconds", help);
     for (member, _) in &acknowledged {
-        if let Some(took) = traffic.get(member.id).smoothed_round_trip {
+        if let Some(took) = node.traffic.get(member.id).smoothed_round_trip {
             out.sample_of("member", member.id, took.as_secs_f64());
         }
     }
@@ -193,9 +196,9 @@ fn members<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) -> BTreeMap<Nod
     peers
 }
 
-fn storage<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &NodeStatus) {
+fn storage(out: &mut Exposition, node: &NodeRef<'_, impl Disk>, status: &NodeStatus) {
     let replica = node.replica;
-    let state = node.replica.state();
+    let state = replica.state();
     out.gauge("log_bytes", "Size of the log since the latest snapshot.", replica.log_bytes());
     out.gauge("snapshot_bytes", "Size of the latest snapshot.", replica.snapshot_bytes());
     out.gauge("keys", "Number of stored keys.", state.key_count());
@@ -221,11 +224,11 @@ fn storage<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &NodeSt
     out.family("gauge", "last_backup_timestamp_seconds", help);
     if let Some(at) = replica.counters().last_backup {
         // The system clock may have been set since the backup.
-        out.sample("", unix_now() - node.network.now().since(at).as_secs().cast_signed());
+        out.sample("", unix_now() - node.now.since(at).as_secs().cast_signed());
     }
 }
 
-fn history<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
+fn history(out: &mut Exposition, node: &NodeRef<'_, impl Disk>) {
     let state = node.replica.state();
     let history = state.history();
     out.gauge("revision", "Current revision of the store.", state.revision());
@@ -240,7 +243,7 @@ fn history<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     out.gauge("history_age_seconds", "Age of the oldest change in the history.", age);
 }
 
-fn leases<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
+fn leases(out: &mut Exposition, node: &NodeRef<'_, impl Disk>) {
     let counters = node.replica.counters();
     out.gauge("leases", "Number of leases.", node.replica.state().leases().len());
     let help = "Successful lease renewals that this node applied.";
@@ -252,12 +255,15 @@ fn leases<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     );
 }
 
-fn clients<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
-    let counts = node.network.request_counts();
+fn clients(out: &mut Exposition, node: &NodeRef<'_, impl Disk>) {
     out.family("counter", "requests_total", "Client requests, by kind.");
-    counts.requests().for_each(|(kind, count)| out.sample_of("kind", kind, count));
+    for (kind, count) in node.requests.requests() {
+        out.sample_of("kind", kind, count);
+    }
     out.family("counter", "responses_total", "Responses to clients, by result.");
-    counts.responses().for_each(|(result, count)| out.sample_of("result", result, count));
+    for (result, count) in node.requests.responses() {
+        out.sample_of("result", result, count);
+    }
     let watches = node.replica.watch_counters();
     out.counter("watch_events_total", "Events sent to watches.", watches.events);
     let help = "Watches ended because they fell behind the history or this node was cut off.";

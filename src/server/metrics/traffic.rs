@@ -25,6 +25,28 @@ const ROUND_TRIP_BOUNDS: &[u64] = &doubling_bounds(100_000);
 /// former members.
 const MAX_PEERS: usize = 256;
 
+/// The kinds of request, in the order of their labels in [`KINDS`].
+enum Kind {
+    Write,
+    Get,
+    Scan,
+    Txn,
+    Lease,
+    Watch,
+    Other,
+}
+
+/// The results of a request, in the order of their labels in [`RESULTS`].
+enum Verdict {
+    Ok,
+    No,
+    Busy,
+    NoSpace,
+    NotLeader,
+    NoLeader,
+    Refused,
+}
+
 /// Client requests and responses since the process started.
 #[derive(Debug, Default)]
 pub(crate) struct RequestCounts {
@@ -36,46 +58,49 @@ impl RequestCounts {
     /// Counts a client request by its kind.
     pub(crate) fn on_request(&mut self, body: &RequestBody) {
         let kind = match body.properties().subject {
-            Subject::Write(Write { operation: Operation::Txn(_), .. }) | Subject::Txn(_) => 3,
-            Subject::Write(write) if write.operation.has(Effect::ManagesLease) => 4,
-            Subject::Write(_) => 0,
-            Subject::Key(_) => 1,
-            Subject::Range(range) if range.keys.end == RangeEnd::Single => 1,
-            Subject::Range(_) | Subject::Page(_) => 2,
-            Subject::Lease(..) | Subject::Leases | Subject::Renewal(_) => 4,
-            Subject::Watch(_) => 5,
-            Subject::Status | Subject::Users(_) | Subject::Admin => 6,
+            Subject::Write(Write { operation: Operation::Txn(_), .. }) | Subject::Txn(_) => {
+                Kind::Txn
+            }
+            Subject::Write(write) if write.operation.has(Effect::ManagesLease) => Kind::Lease,
+            Subject::Write(_) => Kind::Write,
+            Subject::Key(_) => Kind::Get,
+            Subject::Range(range) if range.keys.end == RangeEnd::Single => Kind::Get,
+            Subject::Range(_) | Subject::Page(_) => Kind::Scan,
+            Subject::Lease(..) | Subject::Leases | Subject::Renewal(_) => Kind::Lease,
+            Subject::Watch(_) => Kind::Watch,
+            Subject::Status | Subject::Users(_) | Subject::Admin => Kind::Other,
         };
-        self.requests[kind] += 1;
+        self.requests[kind as usize] += 1;
     }
 
     /// Counts a response by its result.
     pub(crate) fn on_response(&mut self, body: &ResponseBody) {
-        use ResponseBody::{Error as No, Lease, Outline, Range, Txn, Value, Written};
+        use ResponseBody::{Error, Lease, Outline, Range, Txn, Value, Written};
         let result = match body {
-            Value(None) | Written { outcome: Outcome::NotFound | Outcome::Mismatch { .. }, .. } => {
-                1
-            }
-            Range(RangeResult { count: 0, .. }) => 1,
+            Value(None)
+            | Lease(None)
+            | Range(RangeResult { count: 0, .. })
+            | Written { outcome: Outcome::NotFound | Outcome::Mismatch { .. }, .. } => Verdict::No,
             Txn(result)
             | Outline(result)
             | Written { outcome: Outcome::Txn(result) | Outcome::Outline(result), .. }
                 if !result.succeeded =>
             {
-                1
+                Verdict::No
             }
-            Lease(None) => 1,
-            No(RequestError::Busy(_)) => 2,
-            No(RequestError::NoSpace(_))
-            | Written { outcome: Outcome::Failed(StoreError::QuotaExceeded { .. }), .. } => 3,
-            No(RequestError::NotLeader { .. }) => 4,
-            No(
+            Error(RequestError::Busy(_)) => Verdict::Busy,
+            Error(RequestError::NoSpace(_))
+            | Written { outcome: Outcome::Failed(StoreError::QuotaExceeded { .. }), .. } => {
+                Verdict::NoSpace
+            }
+            Error(RequestError::NotLeader { .. }) => Verdict::NotLeader,
+            Error(
                 RequestError::NoLeader | RequestError::NoCluster(_) | RequestError::LeadershipLost,
-            ) => 5,
-            No(_) | Written { outcome: Outcome::Failed(_), .. } => 6,
-            _ => 0,
+            ) => Verdict::NoLeader,
+            Error(_) | Written { outcome: Outcome::Failed(_), .. } => Verdict::Refused,
+            _ => Verdict::Ok,
         };
-        self.responses[result] += 1;
+        self.responses[result as usize] += 1;
     }
 
     /// Returns the number of requests of each kind.

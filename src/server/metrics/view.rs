@@ -2,35 +2,32 @@
 
 use kvstore_core::time::Instant;
 use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRole};
-use kvstore_process::histogram::Histogram;
 use kvstore_protocol::client::NodeStatus;
 use kvstore_storage::Disk;
 
 use super::{ElectionSteps, HandshakeCounts, PeerTraffic, RequestCounts};
 use crate::replica::{Replica, Transport};
+use crate::server::turns::Turns;
 
-/// The network measurements that the message bus provides. The bus depends on this module, so using
-/// it through a trait avoids an import cycle.
+/// The queries that the message bus responds to. The bus depends on this module, so using it
+/// through a trait avoids an import cycle.
 pub(crate) trait NetworkMetrics: Transport {
-    /// Returns the message bus's latest clock reading. After a disk sync, this is later than the
-    /// start of the event loop turn.
-    fn now(&self) -> Instant;
     /// Returns whether this node has an established connection to `member` and has heard from it
     /// recently.
     fn hears(&self, member: Member) -> bool;
-    fn request_counts(&self) -> &RequestCounts;
-    fn handshake_counts(&self) -> &HandshakeCounts;
-    fn peer_traffic(&self) -> &PeerTraffic;
-    fn steps(&self) -> &ElectionSteps;
 }
 
 /// Borrows the parts of a node that the metrics and HTTP pages report on.
 pub(crate) struct NodeRef<'a, D: Disk> {
     pub(crate) replica: &'a Replica<D>,
     pub(crate) network: &'a dyn NetworkMetrics,
-    pub(crate) turn_durations: &'a Histogram,
-    /// The number of event loop turns that took longer than the heartbeat interval.
-    pub(crate) long_turns: u64,
+    /// The message bus's latest clock reading. After a sync, it is later than the turn's start.
+    pub(crate) now: Instant,
+    pub(crate) requests: &'a RequestCounts,
+    pub(crate) handshakes: &'a HandshakeCounts,
+    pub(crate) traffic: &'a PeerTraffic,
+    pub(crate) steps: &'a ElectionSteps,
+    pub(crate) turns: &'a Turns,
 }
 
 impl<D: Disk> NodeRef<'_, D> {

@@ -1,53 +1,112 @@
 //! Assembles a node from its configuration, its ports and its recovered data.
 
+use std::io;
+use std::sync::Arc;
+
 use kvstore_core::raft;
-use kvstore_core::time::Clock;
+use kvstore_core::time::{Clock, Instant};
 use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_net::{self as net, NodeSocket, TcpDriver};
-use kvstore_storage::{Disk, Recovered, Storage};
+use kvstore_core::worker::Wake;
+use kvstore_net::{self as net, NodeSocket, Resolver, TcpDriver};
+use kvstore_storage::{FileDisk, Recovered, Storage};
 use log::{info, warn};
-use mio::Registry;
+use mio::{Events, Interest, Poll, Registry, Waker};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::config::{self, ServerConfig};
 use super::error::StartError;
 use super::listen_address::Ports;
+use super::process::leave_signals;
 use crate::replica::{self, Budget, Replica};
 use crate::server::conn::Limits;
+use crate::server::housekeeping::Housekeeping;
 use crate::server::message_bus::MessageBus;
 use crate::server::metrics::ElectionSteps;
 use crate::server::node::{self, Node};
 use crate::server::peers::{self, LocalIdentity, NodeKey, Peers};
+use crate::server::{EVENTS_PER_POLL, Reactor, SIGNALS, Server, WAKER};
+
+impl Server {
+    /// Creates the node, listens on its ports and starts dialling the other nodes. `seed` must be
+    /// random.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub fn open(
+        config: &ServerConfig,
+        ports: Ports,
+        mut storage: Storage<FileDisk>,
+        recovered: Recovered,
+        seed: [u8; 32],
+    ) -> Result<Self, StartError> {
+        if let Some(removed) = StartError::of_removed(&recovered, &config.data_dir) {
+            return Err(removed);
+        }
+        let clock = Clock::start();
+        let poll = Poll::new()?;
+        let waker = Waker::new(poll.registry(), WAKER)?;
+        let wake: Wake = Arc::new(move || waker.wake().expect("failed to wake the event loop"));
+        storage.start_workers(&wake)?;
+        if let Some(handle) = &config.handle {
+            handle.set_wake(Arc::clone(&wake));
+        }
+        let housekeeping = Housekeeping {
+            has_tls: ports.encryption.credential().is_some(),
+            measure_at: Instant::ZERO,
+            report_at: config.handle.is_some().then_some(Instant::ZERO),
+        };
+        let node = create_node(config, ports, storage, recovered, seed, &clock, poll.registry())?;
+        let reactor = Reactor {
+            poll,
+            events: Events::with_capacity(EVENTS_PER_POLL),
+            signals: None,
+            wake,
+            names: Resolver::default(),
+            is_leaving: false,
+        };
+        Ok(Self {
+            clock,
+            reactor,
+            node,
+            housekeeping,
+            directory: config.data_dir.display().to_string(),
+        })
+    }
+
+    /// Makes SIGTERM and SIGINT begin a graceful shutdown, and a second one exit the process.
+    ///
+    /// # Errors
+    /// Fails if the operating system rejects a handler.
+    pub fn stop_on_signals(&mut self) -> io::Result<()> {
+        let signals = self.reactor.signals.insert(leave_signals()?);
+        self.reactor.poll.registry().register(signals, SIGNALS, Interest::READABLE)
+    }
+}
 
 /// Loads the replica, and creates the message bus that takes over `ports` and registers them with
 /// `registry`.
-pub(in crate::server) fn create_node<D: Disk>(
+fn create_node(
     config: &ServerConfig,
     ports: Ports,
-    mut storage: Storage<D>,
+    mut storage: Storage<FileDisk>,
     recovered: Recovered,
     seed: [u8; 32],
     clock: &Clock,
     registry: &Registry,
-) -> Result<Node<D, NodeSocket>, StartError> {
+) -> Result<Node<FileDisk, NodeSocket>, StartError> {
     let mut random = StdRng::from_seed(seed);
     let key = NodeKey::new(storage.private_key(random.random())?);
     let high_water_mark = recovered.peers.clone();
-    let node = recovered.node;
-    let incarnation = recovered.incarnation;
-    let boot = recovered.boot;
+    let Recovered { node, incarnation, boot, .. } = recovered;
     // Raise the limit on open files before listening, because the listener needs a higher file
     // descriptor than any connection.
     let descriptors = net::raise_descriptor_limit();
     let state = config.restored_state.clone();
-    let replica = Replica::with_state(
-        replica_options(config, random.random()),
-        storage,
-        recovered,
-        state,
-        || clock.now(),
-    )?;
+    let replica =
+        Replica::new(replica_options(config, random.random()), storage, recovered, state, || {
+            clock.now()
+        })?;
     if config.users.root_hash.is_some() && !replica.supports_users() {
         return Err(StartError::RootPasswordTooEarly);
     }
@@ -58,21 +117,22 @@ pub(in crate::server) fn create_node<D: Disk>(
     warn_of_memory(config);
     let entries = config.peers.clone();
     let mut driver = TcpDriver::listen(registry.try_clone()?, ports.main)?;
-    ports.further.into_iter().try_for_each(|port| driver.also_listen(port))?;
+    for port in ports.further {
+        driver.also_listen(port)?;
+    }
     if let Some(side) = ports.side {
         driver.listen_for_http(side)?;
     }
     let limits = Limits::for_descriptors(descriptors, entries.len())
         .within(Budget::for_memory(config.memory_bytes), config.tls.cert_file.is_some());
-    let last_index = replica.durable_index();
-    let advertise = config.advertise.clone();
+
     let identity = LocalIdentity {
         node,
         incarnation,
         key,
         boot,
-        last_index,
-        advertise,
+        last_index: replica.durable_index(),
+        advertise: config.advertise.clone(),
         versions: VersionRange::SUPPORTED,
     };
     let mut peers = Peers::new(
@@ -89,17 +149,18 @@ pub(in crate::server) fn create_node<D: Disk>(
     if config.join {
         peers.forbid_bootstrap();
     }
-    let mut bus = MessageBus::new(driver, peers, limits, ports.encryption, now)
-        .with_listener(config.role, config.handle.clone());
+    let mut bus = MessageBus::new(driver, peers, limits, ports.encryption, now);
+    bus.connections.port_role = config.role;
+    bus.handle = config.handle.clone();
     bus.steps = ElectionSteps::new(boot, clock.unix_origin());
     Ok(Node::new(bus, replica, config.timing.heartbeat, now))
 }
 
 /// Fails if the log has another key for this node. A cluster's only member is exempt, and records
 /// its new key itself.
-fn check_key<D: Disk>(
+fn check_key(
     config: &ServerConfig,
-    replica: &Replica<D>,
+    replica: &Replica<FileDisk>,
     key: &NodeKey,
 ) -> Result<(), StartError> {
     let local = replica.raft().member();

@@ -119,7 +119,12 @@ pub struct Flags {
     pub max_watches: Option<u32>,
     /// The memory that this node may use. Set it if other programs share the memory [default: the
     /// cgroup's limit, or the machine's memory].
-    #[arg(long, value_name = "BYTES", default_value_t = memory_limit_bytes(), hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "BYTES",
+        default_value_t = memory_limit_bytes(),
+        hide_default_value = true
+    )]
     pub max_memory_bytes: u64,
     /// The most keys, values and leases that this node can store. The smallest voter's value is the
     /// cluster's quota [default: 30% of the memory beyond 64 MiB].
@@ -408,7 +413,7 @@ fn host_and_port(canonical: &str) -> (&str, &str) {
 
 /// Returns the canonical form of `address`, or `None` if it is not a valid `HOST:PORT`.
 fn with_port(address: &str) -> Option<String> {
-    address.contains(':').then(|| address::parse(address, "")).flatten()
+    if address.contains(':') { address::parse(address, "") } else { None }
 }
 
 /// Validates the `--http` address, which must not overlap with the main address `listen`.
@@ -434,7 +439,8 @@ fn peers(
     local: NodeId,
     local_addresses: &[&str],
 ) -> Result<(Vec<PeerEntry>, Option<String>)> {
-    let (mut peers, mut outdated): (Vec<PeerEntry>, _) = (Vec::new(), None);
+    let mut peers: Vec<PeerEntry> = Vec::new();
+    let mut outdated = None;
     // An empty list may come from an unset shell variable, and must not silently start a
     // single-node cluster.
     ensure!(
@@ -461,9 +467,12 @@ fn peers(
             ));
             continue;
         }
-        let contradicts = |other: &PeerEntry| match other.address == entry.address {
-            true => other.node.is_some() && entry.node.is_some() && other.node != entry.node,
-            false => other.node.is_some() && other.node == entry.node,
+        // Two entries with ids must agree in both the id and the address, or in neither.
+        let contradicts = |other: &PeerEntry| {
+            other
+                .node
+                .zip(entry.node)
+                .is_some_and(|(one, two)| (one == two) != (other.address == entry.address))
         };
         ensure!(
             !peers.iter().any(contradicts),

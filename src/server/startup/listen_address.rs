@@ -20,7 +20,7 @@ pub struct Ports {
     /// Further ports, which are served like `main`.
     pub(super) further: Vec<Port>,
     pub(super) side: Option<Port>,
-    pub(in crate::server) encryption: Encryption,
+    pub(super) encryption: Encryption,
     /// Serves both ports until the event loop takes over.
     pub(super) responder: LoadingResponder,
 }
@@ -40,8 +40,8 @@ pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
     let side = config.http.as_deref().map(take).transpose()?;
     let further =
         config.also_listen.iter().map(|address| take(address)).collect::<Result<Vec<_>, _>>()?;
-    let mut listeners = vec![(ListenerKind::Main, main.try_clone()?)];
-    for port in &further {
+    let mut listeners = Vec::new();
+    for port in [&main].into_iter().chain(&further) {
         listeners.push((ListenerKind::Main, port.try_clone()?));
     }
     if let Some(side) = &side {

@@ -203,28 +203,7 @@ impl EarlyConnection {
             http::is_first_byte(*stream.input.first()?) && service.role != ListenerRole::Peers;
         let lacks_tls = is_plain && service.encryption.rejects_plain();
         if is_main && !is_http {
-            if let Some(handle) = &service.handle
-                && !lacks_tls
-                && let Ok(frame) = frame::cut(&mut stream.input, MAX_HELLO_BYTES).transpose()?
-            {
-                if let (FrameKind::Survey, Some(response)) = (frame.kind, handle.survey_response())
-                {
-                    handle.on_survey(frame.payload);
-                    frame::encode(FrameKind::SurveyResponse, stream.output(), |out| {
-                        response.encode(out)
-                    });
-                    return Some(AfterResponse::Close);
-                }
-                if frame.kind == FrameKind::PeerHello
-                    && let Ok(hello) = PeerHello::decode(&mut Reader::new(frame.payload))
-                {
-                    handle.on_caller(hello.advertise);
-                }
-            }
-            let rejection =
-                Reject::new(RejectReason::Loading, "the node is loading its data directory");
-            frame::encode(FrameKind::Reject, stream.output(), |out| rejection.encode(out));
-            return Some(AfterResponse::Reject);
+            return self.respond_to_frame(if lacks_tls { None } else { service.handle.as_ref() });
         }
         if is_main && lacks_tls {
             HttpResponse::tls_only().encode(Responder::LAST, stream.output());
@@ -247,5 +226,31 @@ impl EarlyConnection {
         } else {
             AfterResponse::Close
         })
+    }
+
+    /// Responds to a survey on behalf of `handle`, and rejects any other frame. Returns the same as
+    /// [`EarlyConnection::respond`].
+    fn respond_to_frame(&mut self, handle: Option<&NodeHandle>) -> Option<AfterResponse> {
+        let stream = &mut self.stream;
+        if let Some(handle) = handle
+            && let Ok(frame) = frame::cut(&mut stream.input, MAX_HELLO_BYTES).transpose()?
+        {
+            if let (FrameKind::Survey, Some(response)) = (frame.kind, handle.survey_response()) {
+                handle.on_survey(frame.payload);
+                frame::encode(FrameKind::SurveyResponse, stream.output(), |out| {
+                    response.encode(out)
+                });
+                return Some(AfterResponse::Close);
+            }
+            if frame.kind == FrameKind::PeerHello
+                && let Ok(hello) = PeerHello::decode(&mut Reader::new(frame.payload))
+            {
+                handle.on_caller(hello.advertise);
+            }
+        }
+        let rejection =
+            Reject::new(RejectReason::Loading, "the node is loading its data directory");
+        frame::encode(FrameKind::Reject, stream.output(), |out| rejection.encode(out));
+        Some(AfterResponse::Reject)
     }
 }

@@ -14,9 +14,7 @@ mod process;
 mod restored;
 mod user_flags;
 
-pub(super) use self::assembly::create_node;
 pub use self::error::{RunError, StartError};
 pub use self::listen_address::{Ports, take_ports};
-pub(super) use self::process::leave_signals;
 pub use self::process::{exit_on_second_signal, prepare_process};
 pub use self::restored::{revision_at, write_restored};

@@ -35,8 +35,10 @@ pub fn prepare_process(peers: usize) -> Result<(), StartError> {
 /// signals to make a daemon reopen its log file. A node has no log file to reopen, and by default
 /// the signals would kill it.
 fn ignore_signals() -> io::Result<()> {
-    let hangup = (!exits_on_hangup()).then_some(SIGHUP);
-    for signal in hangup.into_iter().chain([SIGUSR1, SIGUSR2]) {
+    if !exits_on_hangup() {
+        flag::register(SIGHUP, Arc::default())?;
+    }
+    for signal in [SIGUSR1, SIGUSR2] {
         flag::register(signal, Arc::default())?;
     }
     Ok(())

@@ -91,11 +91,11 @@ impl<S: Socket> Connections<S> {
     pub(crate) fn evict_unwanted(&mut self) {
         let generation = kvstore_tls::generation();
         if std::mem::replace(&mut self.tls_generation, generation) != generation {
-            let judge = |connection: &ConnectionSlot<S>| {
-                Some((connection.id, connection.stream.tls()?.recheck().err()?))
-            };
-            self.unwanted =
-                self.slots.iter().filter_map(|(_, connection)| judge(connection)).collect();
+            self.unwanted = self
+                .slots
+                .iter()
+                .filter_map(|(_, slot)| Some((slot.id, slot.stream.tls()?.recheck().err()?)))
+                .collect();
         }
         let kept = self.unwanted.len().saturating_sub(EVICTIONS_PER_TURN);
         for (id, why) in self.unwanted.split_off(kept) {

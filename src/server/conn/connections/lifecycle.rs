@@ -122,7 +122,7 @@ impl<S: Socket> Connections<S> {
                     return Some((id, listener));
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    drop(self.waiting.pop_front())
+                    self.waiting.pop_front();
                 }
                 // This connection was aborted while it waited, but others may be waiting behind it.
                 Err(error)
@@ -165,7 +165,8 @@ impl<S: Socket> Connections<S> {
     /// longer counts as unidentified, and may send larger frames.
     pub(crate) fn recognise(&mut self, id: ConnectionId, kind: ConnectionKind, rank: Priority) {
         let Some(connection) = self.get_mut(id) else { return };
-        (connection.kind, connection.rank) = (kind, rank);
+        connection.kind = kind;
+        connection.rank = rank;
         self.limits.forget(id);
         self.enlist(id);
     }
@@ -206,7 +207,8 @@ impl<S: Socket> Connections<S> {
         timeout: Duration,
     ) -> Option<ConnectionId> {
         let connection = self.get_mut(id)?;
-        (connection.kind, connection.rank) = (ConnectionKind::Claimant, Priority::Never);
+        connection.kind = ConnectionKind::Claimant;
+        connection.rank = Priority::Never;
         self.set_timer(id, self.now + timeout);
         self.limits.on_claim(id)
     }
@@ -311,7 +313,9 @@ impl<S: Socket> Connections<S> {
     pub(crate) fn reap(&mut self) {
         let count = self.ended.len().min(CLOSES_PER_TURN);
         self.ended.drain(..count);
-        self.is_paused &= count == 0;
+        if count > 0 {
+            self.resume_accepting();
+        }
     }
 
     /// Logs a warning about this node or one of its peers, unless it was logged recently.
@@ -328,15 +332,13 @@ impl<S: Socket> Connections<S> {
     /// Logs a rejection that this node sends. Rejections on outgoing connections are left to the
     /// `links` module, which knows the dialled address.
     fn log_rejecting(&mut self, id: ConnectionId, rejection: &Reject) {
-        let line = format!("rejected a connection{}: {}", self.from(id), rejection.message);
+        let line = format!("rejected a connection{}: {}", self.origin(id), rejection.message);
         match self.kind(id) {
             None | Some(ConnectionKind::Dialled(_)) => {}
-            Some(ConnectionKind::Claimant | ConnectionKind::Peer) => {
-                self.log_rejection(Some(rejection.reason), line)
-            }
             _ if rejection.reason == RejectReason::Early => {
-                self.log_rejection(Some(rejection.reason), line)
+                self.log.warn_if_it_lasts(self.now, line)
             }
+            Some(ConnectionKind::Claimant | ConnectionKind::Peer) => self.warn(line),
             _ => self.warn_of_unauthenticated(line),
         }
     }
@@ -352,7 +354,7 @@ impl<S: Socket> Connections<S> {
     }
 
     fn log_tls_error(&mut self, id: ConnectionId, error: &TlsError) {
-        let from = self.from(id);
+        let from = self.origin(id);
         match self.kind(id) {
             None | Some(ConnectionKind::Dialled(_)) => return,
             Some(ConnectionKind::Peer | ConnectionKind::Claimant) => {
@@ -376,10 +378,14 @@ impl<S: Socket> Connections<S> {
         self.warn_of_unauthenticated(line);
     }
 
+    /// Returns the address of a connection's remote end, if it is known.
+    pub(crate) fn peer_address(&self, id: ConnectionId) -> Option<SocketAddr> {
+        self.get(id)?.stream.socket().peer_address()
+    }
+
     /// Returns " from IP" for use in a log line, or an empty string if the remote address is
     /// unknown.
-    fn from(&self, id: ConnectionId) -> String {
-        let from = self.get(id).and_then(|connection| connection.stream.socket().peer_address());
-        from.map_or_else(String::new, |from| format!(" from {}", from.ip()))
+    fn origin(&self, id: ConnectionId) -> String {
+        self.peer_address(id).map_or_else(String::new, |from| format!(" from {}", from.ip()))
     }
 }

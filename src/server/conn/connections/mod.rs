@@ -217,7 +217,7 @@ impl<S: Socket> Connections<S> {
             // If this input arrived later than expected, the remote end no longer sends regularly,
             // so stop expecting input at that interval.
             let pause = self.now.since(connection.heard_at);
-            connection.due_within = connection.due_within.filter(|within| pause <= *within);
+            connection.due_within.take_if(|within| pause > *within);
             connection.heard_at = self.now;
         }
         Ok(work)
@@ -250,7 +250,7 @@ impl<S: Socket> Connections<S> {
         let Some(ConnectionSlot { stream, kind: connection_kind, .. }) = self.get_mut(id) else {
             return;
         };
-        if matches!(connection_kind, ConnectionKind::Closing) {
+        if *connection_kind == ConnectionKind::Closing {
             return;
         }
         frame::encode(kind, stream.output(), write);
@@ -277,7 +277,7 @@ impl<S: Socket> Connections<S> {
         connection.is_dirty = false;
         let result = connection.stream.flush();
         let written = *result.as_ref().unwrap_or(&0);
-        let since = connection.output_since.filter(|_| written == 0).unwrap_or(now);
+        let since = if written > 0 { now } else { connection.output_since.unwrap_or(now) };
         connection.output_since = (connection.stream.unsent() > 0).then_some(since);
         if let Err(error) = result {
             self.fail(id, error.into());
@@ -343,7 +343,7 @@ impl<S: Socket> Connections<S> {
     /// Returns whether work is pending that no poll event will announce. Unread client input does
     /// not count.
     pub(crate) fn has_work(&self) -> bool {
-        let is_idle = self.ready[0].is_empty() && self.dirty.iter().all(Vec::is_empty);
+        let is_idle = self.ready(Priority::First) == 0 && self.dirty.iter().all(Vec::is_empty);
         let may_accept = !self.waiting.is_empty() && !self.is_paused;
         !is_idle || may_accept || !self.ended.is_empty() || !self.unwanted.is_empty()
     }

@@ -30,7 +30,7 @@ fn unsynced_replica(directory: &TempDir, now: Instant) -> Replica<FileDisk> {
         contact_of: None,
         snapshots: SnapshotOptions::default(),
     };
-    let mut replica = Replica::new(options, storage, recovered, || now).unwrap();
+    let mut replica = Replica::new(options, storage, recovered, None, || now).unwrap();
     replica.bootstrap(now, cluster_of(&[1]));
     replica
 }

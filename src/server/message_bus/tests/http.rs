@@ -160,7 +160,8 @@ fn viewer_receives_each_step_once_and_never_times_out_as_idle() {
     let (mut world, mut client) = watched();
     note_step(&mut world);
     for expected in [1, 0] {
-        world.node(1).bus.update_viewers(Some("{}"));
+        let bus = &mut world.node(1).bus;
+        bus.http.update_viewers(&mut bus.connections, &bus.steps, Some("{}"));
         world.node(1).bus.flush();
         let text = read(&mut client);
         assert_eq!(text.matches("\"what\":\"snapshot\"").count(), expected, "{text}");
@@ -180,7 +181,8 @@ fn viewer_that_does_not_read_has_limited_output_and_is_closed() {
     let state = "x".repeat(10 << 10);
     for _ in 0..100 {
         note_step(&mut world);
-        world.node(1).bus.update_viewers(Some(&state));
+        let bus = &mut world.node(1).bus;
+        bus.http.update_viewers(&mut bus.connections, &bus.steps, Some(&state));
         world.node(1).bus.flush();
     }
     let resources = world.node(1).bus.resources();

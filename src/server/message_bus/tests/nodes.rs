@@ -381,7 +381,7 @@ fn only_voter_at_its_old_address_exits_if_peers_lists_its_moved_clone() {
     world.start(1, 2, &[2], Some(cluster_of(&[1])));
     world.pass(10);
     assert!(
-        matches!(&world.inbound(1)[..], [Inbound::Unfit(reported)] if reported.contains("10.0.0.2:9000"))
+        matches!(&world.inbound(1)[..], [Inbound::Unfit(why)] if why.contains("10.0.0.2:9000"))
     );
     assert_eq!(world.inbound(2), [], "the node at the new address keeps running");
 }
@@ -393,7 +393,7 @@ fn clone_of_the_only_voter_finds_the_moved_original_through_peers() {
     only_voter_elsewhere(&mut world, &[3]);
     world.pass(10);
     assert!(
-        matches!(&world.inbound(2)[..], [Inbound::Unfit(reported)] if reported.contains("10.0.0.3:9000"))
+        matches!(&world.inbound(2)[..], [Inbound::Unfit(why)] if why.contains("10.0.0.3:9000"))
     );
 }
 

@@ -9,6 +9,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::server::conn::EVICTIONS_PER_TURN;
+use crate::server::metrics::HandshakeCounts;
 
 const ALICE: &str = "alice";
 
@@ -536,7 +537,7 @@ fn second_handshake_step_of_a_node_also_has_priority() {
         unauthenticated.write(&hello).unwrap();
     }
     world.turn_of(0);
-    assert_eq!(world.node(1).bus.handshake_counts().ok, 1);
+    assert_eq!(world.node(1).bus.connections.handshake_counts.ok, 1);
 }
 
 #[test]
@@ -569,7 +570,7 @@ fn abandoned_handshakes_are_skipped_and_queued_ones_time_out_after_a_second() {
     assert_eq!(waited.count(), 12);
     let mut unauthenticated = world.begin_tls(1, &unauthenticated);
     world.talk(&mut unauthenticated);
-    let HandshakeCounts { ok, failed, given_up } = *world.node(1).bus.handshake_counts();
+    let HandshakeCounts { ok, failed, given_up } = world.node(1).bus.connections.handshake_counts;
     let ends = [("ok", ok), ("failed", failed), ("given up", given_up)];
     assert_eq!(ends, [("ok", 8), ("failed", 1), ("given up", 12)]);
 }

@@ -1,0 +1,94 @@
+//! The work around each turn that needs the operating system or other threads, and that the
+//! simulator therefore does not run.
+
+use std::sync::Arc;
+
+use kvstore_core::time::{Duration, Instant};
+use kvstore_net::{ConnectionId, NodeSocket, PassedConnection, Stream};
+use mio::Token;
+
+use super::Server;
+use super::conn::Adopted;
+
+/// The minimum interval between measurements of the process's memory.
+const MEMORY_PERIOD: Duration = Duration::from_millis(100);
+/// How often the node reports its metrics and its health to its handle.
+const REPORT_PERIOD: Duration = Duration::from_secs(1);
+
+/// The schedule of the periodic work.
+pub(super) struct Housekeeping {
+    pub(super) has_tls: bool,
+    /// When the memory is next measured.
+    pub(super) measure_at: Instant,
+    /// When the node next reports to its handle, or `None` if it has none.
+    pub(super) report_at: Option<Instant>,
+}
+
+impl Housekeeping {
+    /// Returns when the next turn must begin, even if the node has nothing to do.
+    pub(super) fn next_wake(&self, now: Instant) -> Option<Instant> {
+        // No event announces a reload of the certificates, after which a turn must close the
+        // affected connections.
+        let recheck_at = self.has_tls.then_some(now + kvstore_tls::RELOAD_PERIOD);
+        recheck_at.into_iter().chain(self.report_at).min()
+    }
+}
+
+impl Server {
+    /// Reports the process's memory to the node, at most once per [`MEMORY_PERIOD`].
+    pub(super) fn measure_memory(&mut self, now: Instant) {
+        if now >= self.housekeeping.measure_at {
+            self.housekeeping.measure_at = now + MEMORY_PERIOD;
+            if let Some(bytes) = kvstore_process::resources::anonymous_bytes() {
+                self.node.replica.on_memory_measured(bytes);
+            }
+        }
+    }
+
+    /// Starts the DNS lookups that the node has asked for.
+    pub(super) fn start_look_ups(&mut self, now: Instant) {
+        let bus = self.node.bus_mut();
+        for address in bus.take_look_ups() {
+            let wake = Arc::clone(&self.reactor.wake);
+            if let Err(error) = self.reactor.names.look_up(address.clone(), move || wake()) {
+                let error = format!("cannot start a thread for the DNS lookup: {error}");
+                bus.on_looked_up(now, &address, &Err(error));
+            }
+        }
+    }
+
+    /// Handles the requests that came through the handle, and reports to it if that is due.
+    pub(super) fn serve_handle(&mut self, now: Instant) {
+        let Self { reactor, node, housekeeping, .. } = self;
+        let Some(handle) = node.bus.handle.clone() else { return };
+        let requests = handle.take_requests();
+        if requests.should_stop && !reactor.is_leaving {
+            reactor.is_leaving = true;
+            node.begin_leadership_transfer(now);
+        }
+        let registry = reactor.poll.registry();
+        let token = |id: ConnectionId| Token(id.to_u64() as usize);
+        // A pipe waits until the node is in a cluster, so that its client need not poll for that.
+        while node.replica.configuration().is_some()
+            && let Some(pipe) = handle.next_connection()
+        {
+            node.bus.connections.adopt(Adopted::Pipe, |id| {
+                Ok(Stream::connected(NodeSocket::Pipe(pipe.register(registry, token(id))?)))
+            });
+        }
+        for (PassedConnection { stream, slot }, is_confined) in requests.passed {
+            node.bus.connections.adopt(Adopted::Passed { is_confined, _slot: slot }, |id| {
+                stream
+                    .map_socket(|socket| socket.register(registry, token(id)).map(NodeSocket::Tcp))
+            });
+        }
+        for observer in requests.observers {
+            let raft = node.replica.raft();
+            _ = observer.send((node.bus.survey_response(raft), node.bus.linked_addresses(raft)));
+        }
+        if housekeeping.report_at.is_some_and(|at| at <= now) {
+            housekeeping.report_at = Some(now + REPORT_PERIOD);
+            handle.publish(node.report(now));
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! What a node shows about itself: its HTTP pages, the live view and the reports to its handle.
+
+use kvstore_core::time::Instant;
+use kvstore_net::{ConnectionId, Socket};
+use kvstore_protocol::client::users::AuthError;
+use kvstore_storage::Disk;
+
+use super::handle::Report;
+use super::http::{HttpResponse, HttpRoute, Visitor, view_page};
+use super::message_bus::MessageBus;
+use super::metrics::{NodeRef, StepKind, prometheus};
+use super::node::Node;
+use super::turns::Turns;
+use crate::replica::{ClientConnection, Replica};
+
+impl<D: Disk, S: Socket> Node<D, S> {
+    /// Responds to a request for a page. While authentication is on, the live view needs a user.
+    pub(super) fn serve_page(&mut self, now: Instant, id: ConnectionId, page: HttpRoute) {
+        let Some(visitor) = self.bus.visitor(id) else { return };
+        let is_admitted = is_admitted(&self.replica, &visitor);
+        let response = match page {
+            HttpRoute::View(Some(login)) if !is_admitted => {
+                return self.replica.log_in_viewer(
+                    now,
+                    ClientConnection(id.to_u64()),
+                    visitor.caller,
+                    login,
+                );
+            }
+            HttpRoute::View(None) if !is_admitted => HttpResponse::AskForLogin,
+            HttpRoute::Events(_) if !is_admitted => {
+                HttpResponse::line(403, "authentication is on: open the live view, and log in")
+            }
+            page => {
+                let node = view(&self.replica, &self.bus, &self.turns);
+                self.pages.show(now, page, &node, || self.bus.connections.may_watch(id))
+            }
+        };
+        self.bus.respond_http(id, &response);
+    }
+
+    /// Responds to the browsers whose passwords have been checked.
+    fn respond_to_logins(&mut self) {
+        for (client, result) in self.replica.take_viewer_logins() {
+            let response = match result {
+                Ok(ticket) => view_page(&ticket),
+                Err(error) if error == AuthError::WrongPassword.into() => HttpResponse::AskForLogin,
+                Err(_) => HttpResponse::line(503, "too many logins are waiting: try again later"),
+            };
+            self.bus.respond_http(ConnectionId::from_u64(client.0), &response);
+        }
+    }
+
+    /// Finishes the logins to the live view, records this turn's election and snapshot events, and
+    /// sends updates to the viewers.
+    pub(super) fn update_viewers(&mut self, now: Instant) {
+        self.respond_to_logins();
+        // Use the bus's time for the events: it is later than `now` if this turn has synced the
+        // log.
+        let at = self.bus.connections.now();
+        let steps = &mut self.bus.steps;
+        for event in self.replica.events() {
+            steps.on_role_event(at, self.replica.raft().member().id, *event);
+        }
+        if self.pages.has_new_snapshot(self.replica.snapshot_index()) {
+            steps.note(at, StepKind::Snapshot, None, self.replica.raft().term());
+        }
+        if self.bus.has_viewers() {
+            let node = view(&self.replica, &self.bus, &self.turns);
+            let news = self.pages.news(now, &node);
+            if news.is_some() {
+                self.bus.close_viewers_unless(|visitor| is_admitted(&self.replica, visitor));
+            }
+            self.bus.http.update_viewers(
+                &mut self.bus.connections,
+                &self.bus.steps,
+                news.as_deref(),
+            );
+        }
+    }
+
+    /// Returns the metrics and the health that the node reports to its handle.
+    pub(super) fn report(&self, now: Instant) -> Report {
+        let metrics =
+            Some(prometheus::collect(&view(&self.replica, &self.bus, &self.turns)).into());
+        Report { metrics, restart_reason: self.replica.restart_reason(now) }
+    }
+}
+
+/// Returns whether `visitor` may see the live view.
+fn is_admitted(replica: &Replica<impl Disk>, visitor: &Visitor) -> bool {
+    replica.admits_viewer(visitor.certified.as_deref(), visitor.ticket.as_deref())
+}
+
+/// Borrows the parts of a node that the HTTP status pages report on.
+fn view<'a, D: Disk, S: Socket>(
+    replica: &'a Replica<D>,
+    bus: &'a MessageBus<S>,
+    turns: &'a Turns,
+) -> NodeRef<'a, D> {
+    NodeRef {
+        replica,
+        network: bus,
+        now: bus.connections.now(),
+        requests: &bus.clients.counts,
+        handshakes: &bus.connections.handshake_counts,
+        traffic: bus.links.peer_traffic(),
+        steps: &bus.steps,
+        turns,
+    }
+}
