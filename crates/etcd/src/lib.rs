@@ -116,7 +116,9 @@ fn start_log(settings: &Settings) -> Result<LogWriter> {
 
 fn serve(settings: Settings) -> Result<()> {
     log::info!("starting member {} with kvstore {}", settings.name, env!("CARGO_PKG_VERSION"));
-    settings.warnings.iter().for_each(|warning| log::warn!("{warning}"));
+    for warning in &settings.warnings {
+        log::warn!("{warning}");
+    }
     if !settings.fsync {
         log::warn!("--unsafe-no-fsync: a crash of the machine may lose acknowledged writes");
     }
@@ -135,9 +137,9 @@ fn serve(settings: Settings) -> Result<()> {
     let gateway = Server::start(config::gateway(&settings, node.clone())?)?;
     exit_on_second_signal().context("cannot handle signals")?;
     pid_one::stop_exiting_on_signal();
-    gateway
-        .endpoints()
-        .for_each(|endpoint| log::info!("{}: listening on {}", endpoint.option, endpoint.address));
+    for endpoint in gateway.endpoints() {
+        log::info!("{}: listening on {}", endpoint.option, endpoint.address);
+    }
     let events = spawn_node(settings, node_config, gateway.waker())?;
     supervise(gateway, &node, &events)
 }
@@ -202,8 +204,11 @@ fn supervise(mut gateway: Server, node: &NodeHandle, events: &Receiver<NodeEvent
     node.stop();
     // A node that is still starting may wait for others indefinitely, and is safe to interrupt at
     // any point.
-    match is_node_running.then(|| events.recv()) {
-        Some(Ok(NodeEvent::Ended(Err(error)))) if !error.is::<start::Restart>() => Err(error),
-        _ => Ok(()),
+    if is_node_running
+        && let Ok(NodeEvent::Ended(Err(error))) = events.recv()
+        && !error.is::<start::Restart>()
+    {
+        return Err(error);
     }
+    Ok(())
 }

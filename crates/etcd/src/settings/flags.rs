@@ -42,8 +42,8 @@ const TABLE: &[(&str, Treatment, &str)] = &[
     (
         "First start",
         Used,
-        "initial-advertise-peer-urls=URLS initial-cluster=NAME=URL,... initial-cluster-state=new|existing
-         initial-cluster-token=TEXT",
+        "initial-advertise-peer-urls=URLS initial-cluster=NAME=URL,...
+         initial-cluster-state=new|existing initial-cluster-token=TEXT",
     ),
     (
         "Timeouts and limits",
@@ -63,28 +63,34 @@ const TABLE: &[(&str, Treatment, &str)] = &[
         "Peer security",
         Security,
         "peer-cert-file=FILE peer-key-file=FILE peer-trusted-ca-file=FILE peer-client-cert-auth
-         peer-client-cert-file=FILE peer-client-key-file=FILE peer-crl-file=FILE peer-cert-allowed-cn=LIST
-         peer-cert-allowed-hostname=LIST peer-auto-tls",
+         peer-client-cert-file=FILE peer-client-key-file=FILE peer-crl-file=FILE
+         peer-cert-allowed-cn=LIST peer-cert-allowed-hostname=LIST peer-auto-tls",
     ),
-    ("All TLS", Security, "tls-min-version=TLS1.2|TLS1.3 tls-max-version=TLS1.2|TLS1.3 cipher-suites=LIST"),
+    (
+        "All TLS",
+        Security,
+        "tls-min-version=TLS1.2|TLS1.3 tls-max-version=TLS1.2|TLS1.3 cipher-suites=LIST",
+    ),
     ("Users", Security, "root-password=TEXT root-password-file=FILE reset-root-password"),
     ("Logins", Used, "auth-token=simple auth-token-ttl=SECONDS bcrypt-cost=N"),
     ("Unsafe: these can lose acknowledged writes", Used, "force-new-cluster unsafe-no-fsync"),
     (
         "Storage",
         Ignored,
-        "snapshot-count= ?snapshot-catchup-entries= experimental-snapshot-catch-up-entries= max-snapshots=
-         max-wals= backend-batch-interval= backend-batch-limit= ?backend-bbolt-freelist-type= ?memory-mlock
-         ?compaction-batch-limit= ?compaction-sleep-interval= ?bootstrap-defrag-threshold-megabytes=
+        "snapshot-count= ?snapshot-catchup-entries= experimental-snapshot-catch-up-entries=
+         max-snapshots= max-wals= backend-batch-interval= backend-batch-limit=
+         ?backend-bbolt-freelist-type= ?memory-mlock ?compaction-batch-limit=
+         ?compaction-sleep-interval= ?bootstrap-defrag-threshold-megabytes=
          experimental-stop-grpc-service-on-defrag experimental-txn-mode-write-with-shared-buffer",
     ),
     (
         "Consensus and integrity",
         Ignored,
-        "pre-vote strict-reconfig-check initial-election-tick-advance ?max-learners= ?downgrade-check-time=
-         experimental-initial-corrupt-check ?corrupt-check-time= experimental-compact-hash-check-enabled
-         ?compact-hash-check-time= experimental-enable-lease-checkpoint
-         experimental-enable-lease-checkpoint-persist feature-gates=",
+        "pre-vote strict-reconfig-check initial-election-tick-advance ?max-learners=
+         ?downgrade-check-time= experimental-initial-corrupt-check ?corrupt-check-time=
+         experimental-compact-hash-check-enabled ?compact-hash-check-time=
+         experimental-enable-lease-checkpoint experimental-enable-lease-checkpoint-persist
+         feature-gates=",
     ),
     (
         "Connections",
@@ -104,18 +110,20 @@ const TABLE: &[(&str, Treatment, &str)] = &[
         "Diagnostics",
         Ignored,
         "logger= log-output= log-package-levels= debug enable-log-rotation
-         log-rotation-config-json= metrics= enable-pprof ?warning-apply-duration= ?enable-distributed-tracing
-         ?distributed-tracing-address= ?distributed-tracing-service-name= ?distributed-tracing-instance-id=
+         log-rotation-config-json= metrics= enable-pprof ?warning-apply-duration=
+         ?enable-distributed-tracing ?distributed-tracing-address=
+         ?distributed-tracing-service-name= ?distributed-tracing-instance-id=
          ?distributed-tracing-sampling-rate=",
     ),
     (
         "The v2 API, and details of discovery and proxies",
         Ignored,
-        "enable-v2 experimental-enable-v2v3= v2-deprecation= proxy-failure-wait= proxy-refresh-interval=
-         proxy-dial-timeout= proxy-write-timeout= proxy-read-timeout= discovery-fallback= discovery-proxy=
-         discovery-srv-name= discovery-dial-timeout= discovery-request-timeout= discovery-keepalive-time=
-         discovery-keepalive-timeout= discovery-insecure-transport discovery-insecure-skip-tls-verify
-         discovery-cert= discovery-key= discovery-cacert= discovery-user= discovery-password=",
+        "enable-v2 experimental-enable-v2v3= v2-deprecation= proxy-failure-wait=
+         proxy-refresh-interval= proxy-dial-timeout= proxy-write-timeout= proxy-read-timeout=
+         discovery-fallback= discovery-proxy= discovery-srv-name= discovery-dial-timeout=
+         discovery-request-timeout= discovery-keepalive-time= discovery-keepalive-timeout=
+         discovery-insecure-transport discovery-insecure-skip-tls-verify discovery-cert=
+         discovery-key= discovery-cacert= discovery-user= discovery-password=",
     ),
     (
         "Discovery",

@@ -216,7 +216,8 @@ fn cipher_suites_restrict_only_tls_1_2() -> Result<()> {
     };
     assert_eq!(count("--tls-min-version TLS1.3")?, (0, 3));
     assert_eq!(count("--tls-max-version TLS1.2")?, (6, 0));
-    let list = "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305,TLS_AES_128_GCM_SHA256,TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA";
+    let list = "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305,TLS_AES_128_GCM_SHA256,\
+                TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA";
     assert_eq!(count(&format!("--cipher-suites {list}"))?, (1, 3));
     Ok(())
 }

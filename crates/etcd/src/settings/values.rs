@@ -266,9 +266,10 @@ impl Values {
     /// Returns the sorted, distinct URLs of a flag, or those in `default` if it has none. Only
     /// peers need TCP.
     pub(super) fn urls(&self, name: &str, default: &str) -> Result<Vec<Url>> {
-        let (parse_one, expected): (fn(&str) -> Option<Url>, _) = match name.contains("peer") {
-            true => (|url| url.parse().ok(), "a list of http://HOST:PORT or https://HOST:PORT"),
-            false => (Url::parse_tcp_or_unix, "a list of http[s]://HOST:PORT or unix[s]://PATH"),
+        let (parse_one, expected): (fn(&str) -> Option<Url>, _) = if name.contains("peer") {
+            (|url| url.parse().ok(), "a list of http://HOST:PORT or https://HOST:PORT")
+        } else {
+            (Url::parse_tcp_or_unix, "a list of http[s]://HOST:PORT or unix[s]://PATH")
         };
         let parse = |text: &str| items(text).map(parse_one).collect::<Option<BTreeSet<Url>>>();
         let urls = self.parse(name, expected, parse)?;

@@ -60,7 +60,9 @@ pub(super) fn flatten(text: &str) -> Result<Vec<(String, String)>> {
             _ => bail!("line {line} has an alias or a nested list: write the value out"),
         };
         ensure!(value.is_none() || !keys.is_empty(), "line {line} is not of the form KEY: VALUE");
-        pairs.extend(value.map(|value| (keys.join("."), value)));
+        if let Some(value) = value {
+            pairs.push((keys.join("."), value));
+        }
         keys.pop();
     }
     Ok(pairs)

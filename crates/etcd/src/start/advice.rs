@@ -44,9 +44,10 @@ impl Advice {
     pub(super) fn yielded(&self, local: &Local, address: &str, cluster: Option<Cluster>) -> String {
         let unreachable = "That cluster is not running now: start it, and then this member, to get \
              the commands for joining it";
-        let condition = match local.is_empty() {
-            true => "only if that cluster is lost and this member should start without any data,",
-            false => "to keep this member's data, stop that cluster permanently and",
+        let condition = if local.is_empty() {
+            "only if that cluster is lost and this member should start without any data,"
+        } else {
+            "to keep this member's data, stop that cluster permanently and"
         };
         format!(
             "this member would serve other data than the cluster at {address}, because one of the \
@@ -123,10 +124,7 @@ impl Advice {
         survey: &Survey,
         is_outdated: bool,
     ) -> String {
-        let hint = match cluster.has_leader() {
-            true => self.rejoin(cluster),
-            false => force_advice(cluster),
-        };
+        let hint = if cluster.has_leader() { self.rejoin(cluster) } else { force_advice(cluster) };
         let mut message = format!(
             "the data directory is a copy; waiting until the other voters show that no write \
              depends on it{}. {hint}",
@@ -189,7 +187,9 @@ impl Advice {
         let urls = Vec::from_iter(self.peer_urls.iter().map(Url::to_string));
         let mut commands = vec![self.move_aside.clone()];
         let record = self.peer_urls.iter().find_map(|url| cluster.newest.record_at(&url.address()));
-        commands.extend(record.map(|record| format!("etcdctl member remove {:x}", record.id.0)));
+        if let Some(record) = record {
+            commands.push(format!("etcdctl member remove {:x}", record.id.0));
+        }
         commands.push(format!(
             "etcdctl member add {} --peer-urls={}",
             quoted(name),

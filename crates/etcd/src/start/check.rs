@@ -49,11 +49,12 @@ pub fn check_conversion(settings: &Settings, snapshot: &Path) -> Result<()> {
                 &database,
                 etcd_files::with_headroom(state.live_bytes()),
             ));
-            match etcd_files::has_log(settings)? {
-                true => checks.push(("members", check_members(settings, &database))),
-                false => warnings.push(
+            if etcd_files::has_log(settings)? {
+                checks.push(("members", check_members(settings, &database)))
+            } else {
+                warnings.push(
                     "--data-dir has no log of etcd, so the members are not checked".to_owned(),
-                ),
+                )
             }
             let writing =
                 Duration::from_millis(1000 * state.snapshot_bytes() / WRITTEN_BYTES_PER_SECOND);
@@ -65,7 +66,7 @@ pub fn check_conversion(settings: &Settings, snapshot: &Path) -> Result<()> {
                     "about {seconds:.1} s after etcd has stopped, if the disk writes {speed}/s"
                 )),
             ));
-            warnings.extend(database.warnings);
+            warnings.extend(database.warnings());
         }
     }
     drop(progress);

@@ -2,9 +2,11 @@
 //! wipe a member.
 //!
 //! ```text
-//! member/snap, member/wal          etcd's files, until they are imported. Afterwards `snap` is a text file
+//! member/snap, member/wal          etcd's files, until they are imported.
+//!                                  Afterwards `snap` is a text file
 //! member/etcd-before-conversion    etcd's files after their import, unchanged
-//! member/kvstore                   the *store*: the node's data directory, with each `Marker` and two more files
+//! member/kvstore                   the *store*: the node's data directory, with each `Marker` and
+//!                                  two more files
 //!     id                           the member id, in hex
 //!     origin                       an empty file whose timestamps reveal that the store was copied
 //! member/kvstore.part              a store that is being written
@@ -212,22 +214,10 @@ impl Directory {
         let id = self.read_id();
         let store = match self.open_store(id) {
             Err(OpenError::Damaged { path, offset, what }) => {
-                let Salvaged { snapshot, entries, loss } = self.read_whole_log()?;
-                let mut report = describe_log(snapshot.as_ref(), &entries);
-                let member = report
-                    .configuration
-                    .as_ref()
-                    .and_then(|configuration| configuration.member(id));
-                report.note.sender = member.unwrap_or(Member { id, ..Member::default() });
-                let lost = loss.map_or("no write is lost".to_owned(), |loss| {
-                    format!(
-                        "this member has lost all writes after log index {} (if one of them turned \
-                         authentication on, it is now off)",
-                        loss.last_kept
-                    )
-                });
-                let defect = format!("{path} is damaged at offset {offset} ({what}), and {lost}");
-                return Ok(Contents { store: None, report, defect: Some(defect) });
+                return self.describe_damaged(
+                    id,
+                    &format!("{path} is damaged at offset {offset} ({what})"),
+                );
             }
             // `kvstore restore` writes no id file.
             Err(OpenError::OtherNode { found, .. }) => self.open_store(found)?,
@@ -256,6 +246,23 @@ impl Directory {
         Ok(Contents { report: store.report(), store: Some(store), defect })
     }
 
+    /// Returns what is left of the store of the member `id`, whose log has the given `damage`.
+    fn describe_damaged(&self, id: NodeId, damage: &str) -> Result<Contents> {
+        let Salvaged { snapshot, entries, loss } = self.read_whole_log()?;
+        let mut report = describe_log(snapshot.as_ref(), &entries);
+        let member =
+            report.configuration.as_ref().and_then(|configuration| configuration.member(id));
+        report.note.sender = member.unwrap_or(Member { id, ..Member::default() });
+        let lost = loss.map_or("no write is lost".to_owned(), |loss| {
+            format!(
+                "this member has lost all writes after log index {} (if one of them turned \
+                 authentication on, it is now off)",
+                loss.last_kept
+            )
+        });
+        Ok(Contents { store: None, report, defect: Some(format!("{damage}, and {lost}")) })
+    }
+
     /// Returns whether etcd has a database here that the store does not supersede.
     fn has_new_etcd_files(&self) -> bool {
         self.fingerprint.is_some()
@@ -279,18 +286,19 @@ impl Directory {
     pub(super) fn read_whole_log(&self) -> Result<Salvaged> {
         let mut disk = FileDisk::read_only(&self.store_path())?;
         let inspection = inspect(&mut disk);
-        match inspection.recovered.filter(|_| inspection.verdict.is_ok()) {
-            Some(Recovered { snapshot, entries, .. }) => {
+        match inspection.recovered {
+            Some(Recovered { snapshot, entries, .. }) if inspection.verdict.is_ok() => {
                 Ok(Salvaged { snapshot, entries, loss: None })
             }
-            None => Ok(salvage(&mut disk)?),
+            _ => Ok(salvage(&mut disk)?),
         }
     }
 
     /// Returns the addresses of the cluster that an empty store has joined, unless etcd has run
     /// here since.
     pub(super) fn joined_peers(&self) -> Result<Option<Vec<String>>> {
-        Ok(self.read(Marker::Joined)?.filter(|_| !self.has_new_etcd_files()))
+        let peers = self.read(Marker::Joined)?;
+        Ok(if self.has_new_etcd_files() { None } else { peers })
     }
 
     /// Returns an empty store for the member `id`. Prefers `current`, which a configuration may
@@ -313,13 +321,12 @@ impl Directory {
     ) -> Result<Store> {
         let mark = |store: &Path| {
             self.change(|_| {
-                Marker::Lineage
-                    .write_to(store, lineage)
-                    .and_then(|()| Marker::Joined.write_to(store, &peers.to_vec()))
+                Marker::Lineage.write_to(store, lineage)?;
+                Marker::Joined.write_to(store, &peers.to_vec())
             })
         };
         // A replacement must not pass for the lost directory, whose votes and entries it lacks.
-        let incarnation = record.directory.filter(|_| !record.is_awaited());
+        let incarnation = if record.is_awaited() { None } else { record.directory };
         match current.filter(|store| !store.has_log()) {
             Some(store) if store.recovered.node == record.id => {
                 mark(&self.store_path()).map(|()| store)
@@ -383,7 +390,8 @@ impl Directory {
             write_durably(&partial, ID, format!("{:x}\n", id.0))?;
             fs::rename(&partial, self.path.join(NEXT))?;
             sync(&self.path)?;
-            if empty.map(drop).is_some() {
+            if let Some(store) = empty {
+                drop(store);
                 fs::rename(self.store_path(), &partial)?;
             }
             self.install_next()
@@ -413,9 +421,8 @@ impl Directory {
     /// Records that etcd's database, if there is one, is outdated. Call this before other members
     /// learn of the store.
     pub(super) fn supersede_etcd(&self) -> Result<()> {
-        self.change(|_| {
-            self.fingerprint.iter().try_for_each(|text| write_durably(&self.path, IMPORTED, text))
-        })
+        let Some(fingerprint) = &self.fingerprint else { return Ok(()) };
+        self.change(|_| write_durably(&self.path, IMPORTED, fingerprint))
     }
 
     /// Returns whether the store's files were copied.
@@ -448,9 +455,9 @@ impl Directory {
     /// Records that this member has stopped in favour of the one at `address`. It must stop even if
     /// that fails.
     pub(super) fn record_yield(&self, address: &str) {
-        _ = self
-            .write(Marker::Yielded, &address.to_owned())
-            .inspect_err(|error| log::warn!("{error:#}"));
+        if let Err(error) = self.write(Marker::Yielded, &address.to_owned()) {
+            log::warn!("{error:#}");
+        }
     }
 
     /// Marks the store as unverified, and returns the incarnation with which the member would join
@@ -489,7 +496,8 @@ impl Directory {
             return Ok(());
         }
         self.change(|_| {
-            fs::remove_file(marker.path(&self.path)).and_then(|()| sync(&self.store_path()))
+            fs::remove_file(marker.path(&self.path))?;
+            sync(&self.store_path())
         })
     }
 

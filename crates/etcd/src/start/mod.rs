@@ -8,7 +8,7 @@
 //! | `report`, `survey` | what the members report about themselves, and how to ask them |
 //! | `directory`, `etcd_files` | our files and etcd's in the data directory |
 //! | `plan` | a new cluster that is empty or has etcd's data |
-//! | `comparison`, `progress` | whose copy of etcd's data is imported, and the log lines during the import |
+//! | `comparison`, `progress` | whose copy of etcd's data is imported, and the import's log lines |
 //! | `check` | the checks of an import, without a start |
 //! | `successor` | a new cluster that has the data of a local log |
 //! | `watchdog` | the same rules while the node runs |
@@ -51,10 +51,14 @@ use kv_gateway::url::Url;
 /// How long an ordinary restart waits for responses. The watchdog deals with the members that are
 /// slower.
 const RESTART_SURVEY_TIMEOUT: Duration = Duration::from_millis(200);
-/// The pause between two surveys grows from the first value to the second.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
-/// How long a member waits before it first logs why, and before it logs that again.
-const LOG_PERIODS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+/// The first pause between two surveys. It grows with the time that the member has waited.
+const MIN_PAUSE: Duration = Duration::from_millis(5);
+/// The longest pause between two surveys.
+const MAX_PAUSE: Duration = Duration::from_millis(50);
+/// How long a member waits before it first logs why.
+const FIRST_LOG_DELAY: Duration = Duration::from_millis(500);
+/// How often a member logs again why it cannot serve.
+const LOG_PERIOD: Duration = Duration::from_secs(5);
 /// How long a member that has rejected another's proposal keeps responding, so that the other
 /// reports the conflict too.
 const CONFLICT_LINGER: Duration = Duration::from_millis(200);
@@ -123,12 +127,13 @@ impl Start<'_> {
             let store = self.directory.empty_store(self.store.take(), plan.local)?;
             self.directory.supersede_etcd()?;
             report = self.store.insert(store).report();
-            (report.note.proposal, peers) = (Some(plan.proposal(report.note.sender)), plan.peers());
+            report.note.proposal = Some(plan.proposal(report.note.sender));
+            peers = plan.peers();
         }
         let mut local = Local { peers, defect, ..self.describe(report)? };
         if let Some(plan) = &plan {
-            (local.report.address, local.report.note.lineage) =
-                (plan.address(), plan.lineage.clone());
+            local.report.address = plan.address();
+            local.report.note.lineage = plan.lineage.clone();
         }
         let is_forceable = local.report.records().len() > 1 || local.defect.is_some();
         local.report.note.is_forcing =
@@ -162,7 +167,7 @@ impl Start<'_> {
     /// that point.
     fn prepare(&mut self, mut local: Local) -> Result<Local> {
         let began = Instant::now();
-        let mut log_at = began + LOG_PERIODS.0;
+        let mut log_at = began + FIRST_LOG_DELAY;
         loop {
             local.waited = began.elapsed();
             self.surveyor.prepare(&local);
@@ -177,19 +182,28 @@ impl Start<'_> {
                 if is_restart { RESTART_SURVEY_TIMEOUT } else { Duration::MAX },
             );
             match rules::decide(&local, &survey) {
-                Decision::Run | Decision::Warn(_) if report.records().len() > 1 => {
-                    break self.set_peers(self.listed_peers());
+                Decision::Run | Decision::Warn(_) => {
+                    if report.records().len() > 1 {
+                        self.set_peers(self.listed_peers());
+                    }
+                    break;
                 }
-                Decision::Run | Decision::Warn(_) => break,
                 Decision::Form(proposals) => {
-                    break self
-                        .form(local.plan.take().expect("only a plan is formed"), &proposals)?;
+                    self.form(local.plan.take().expect("only a plan is formed"), &proposals)?;
+                    break;
                 }
-                Decision::Force => break self.force(report)?,
-                Decision::Recover(records) => break self.recover(report, records)?,
+                Decision::Force => {
+                    self.force(report)?;
+                    break;
+                }
+                Decision::Recover(records) => {
+                    self.recover(report, records)?;
+                    break;
+                }
                 Decision::Join(record, cluster) => {
                     self.join(&record, &cluster)?;
-                    break local.report.address = record.address;
+                    local.report.address = record.address;
+                    break;
                 }
                 Decision::Fail(message) => {
                     if local.plan.is_some() {
@@ -213,9 +227,9 @@ impl Start<'_> {
                 }
                 Decision::Wait(reason) if log_at <= Instant::now() => {
                     log::warn!("{reason}");
-                    log_at = Instant::now() + LOG_PERIODS.1;
+                    log_at = Instant::now() + LOG_PERIOD;
                 }
-                Decision::Wait(_) => thread::sleep((local.waited / 20).clamp(PAUSES.0, PAUSES.1)),
+                Decision::Wait(_) => thread::sleep((local.waited / 20).clamp(MIN_PAUSE, MAX_PAUSE)),
             }
             if let Some(plan) = &mut local.plan {
                 plan.update_digests(&survey.reports);
@@ -223,6 +237,11 @@ impl Start<'_> {
             }
             local.earlier = survey.reports;
         }
+        self.finish(local)
+    }
+
+    /// Records that the start has succeeded, and returns the member's state on its final store.
+    fn finish(&self, local: Local) -> Result<Local> {
         self.directory.finish_start(self.settings.force_new_cluster)?;
         let mut running = self
             .describe(self.store.as_ref().expect("a member that may run has a store").report())?;

@@ -121,9 +121,10 @@ impl Start<'_> {
         let state = database.state;
         let EtcdLog { cluster, mut local, mut members, mut term, positions, .. } = log;
         let mut revision = state.revision();
-        let source = match is_restored {
-            true => format!("a snapshot at revision {revision} with hash {:016x}", state.digest()),
-            false => format!("the data of the stopped etcd cluster {cluster:x}"),
+        let source = if is_restored {
+            format!("a snapshot at revision {revision} with hash {:016x}", state.digest())
+        } else {
+            format!("the data of the stopped etcd cluster {cluster:x}")
         };
         let mut lineage = Lineage::new(Source::Imported, Vec::new());
         if is_restored && members.len() == 1 {
@@ -185,10 +186,9 @@ impl Start<'_> {
                 "ignoring etcd's data at {address}, which differs from that of the majority"
             );
         }
-        lineage
-            .left_out
-            .iter()
-            .for_each(|peer| log::warn!("the new cluster does not include {peer}"));
+        for peer in &lineage.left_out {
+            log::warn!("the new cluster does not include {peer}");
+        }
         let (configuration, term) = first_log.context("etcd had too many members")?;
         let member = configuration.member(local).expect("a plan lists the local member");
         let step = format!("import 3/3: storing {}", mebibytes(state.snapshot_bytes()));
@@ -234,16 +234,14 @@ impl Plan {
     pub(super) fn proposal(&self, sender: Member) -> Proposal {
         let (ids, addresses) =
             self.members.iter().map(|record| (record.id, record.address.clone())).unzip();
-        let created_ms = self.lineage.created_ms;
-        let summary = self.data.as_ref().map(|data| data.summary.clone());
         Proposal {
             sender,
             ids,
             addresses,
             source: self.source.clone(),
             term: self.term,
-            created_ms,
-            summary,
+            created_ms: self.lineage.created_ms,
+            summary: self.data.as_ref().map(|data| data.summary.clone()),
         }
     }
 
@@ -265,8 +263,8 @@ impl Plan {
         let mut members = self.members.clone();
         let version = VersionRange::SUPPORTED.highest;
         for (record, proposal) in members.iter_mut().zip(proposals) {
-            (record.directory, record.cluster_version) =
-                (Some(proposal.sender.incarnation), version);
+            record.directory = Some(proposal.sender.incarnation);
+            record.cluster_version = version;
             // Only an importer can be the first leader, even in the rare case that a learner was
             // ahead of all voters.
             if record.id == self.local {
@@ -304,7 +302,8 @@ impl Plan {
             .unwrap_or_else(|conflict| Decision::Fail(format!("{conflict:#}")))
     }
 
-    fn try_compare(&self, local: &Local, survey: &Survey) -> Result<Decision> {
+    /// Fails if a member that this plan leaves out is running, because two clusters would result.
+    fn check_left_out(&self, local: &Local, survey: &Survey) -> Result<()> {
         for other in
             survey.reports.iter().filter(|other| self.lineage.left_out.contains(&other.address))
         {
@@ -326,6 +325,12 @@ impl Plan {
                 }
             );
         }
+        Ok(())
+    }
+
+    /// Does the work of [`Plan::compare`], and returns a conflict as an error.
+    fn try_compare(&self, local: &Local, survey: &Survey) -> Result<Decision> {
+        self.check_left_out(local, survey)?;
         let ours = self.proposal(local.report.note.sender);
         let mut proposals = vec![ours.clone()];
         let mut missing = Vec::new();

@@ -52,6 +52,11 @@ impl Survey {
     pub(super) fn cluster_of<'a>(&'a self, member: &'a Report) -> Cluster<'a> {
         Cluster::of(member, &self.reports)
     }
+
+    /// Returns the cluster of the local member, including that member's report `local`.
+    pub(super) fn cluster_with<'a>(&'a self, local: &'a Report) -> Cluster<'a> {
+        Cluster::of(local, self.reports.iter().chain([local]))
+    }
 }
 
 /// Sends the surveys of the local member, and sets its responses to those of others.
@@ -97,12 +102,14 @@ impl Surveyor {
         addresses.retain(|address| !linked.contains(address));
         let mut survey = Survey::default();
         self.ask_all(&report.address, &addresses, timeout, &mut survey);
-        // The linked members matter once there is any response to judge.
-        let local_list = survey.reports.first().map(|_| report);
+        if survey.reports.is_empty() {
+            return survey;
+        }
+        // To judge a response, the rules also need the reports of the linked members.
         let listed = survey
             .reports
             .iter()
-            .chain(local_list)
+            .chain([report])
             .flat_map(Report::member_addresses)
             .map(str::to_owned);
         let further = listed.filter(|address| !addresses.contains(address)).collect();
@@ -119,12 +126,14 @@ impl Surveyor {
         timeout: Duration,
         survey: &mut Survey,
     ) {
-        let ((sender, results), began) = (mpsc::channel(), Instant::now());
+        let (sender, results) = mpsc::channel();
+        let began = Instant::now();
         for address in
             addresses.iter().filter(|address| *address != from).take(MAX_ADDRESSES).cloned()
         {
-            let (sender, tls, request) =
-                (sender.clone(), self.tls.clone(), SurveyRequest { sender: from.to_owned() });
+            let sender = sender.clone();
+            let tls = self.tls.clone();
+            let request = SurveyRequest { sender: from.to_owned() };
             // Sending fails if the survey has timed out.
             thread::spawn(move || {
                 _ = sender.send((ask(&address, &request, tls.as_ref()), address))
@@ -191,7 +200,9 @@ fn exchange(
         let remaining = TIMEOUT.checked_sub(began.elapsed()).context("no response")?;
         if !(stream.is_connected() && stream.is_readable()) {
             poll.poll(&mut events, Some(remaining))?;
-            events.iter().for_each(|event| stream.on_event(readiness(event)));
+            for event in &events {
+                stream.on_event(readiness(event));
+            }
         }
         if stream.is_connected() || stream.finish_connect()? {
             stream.read(&mut [0; 16 << 10])?;

@@ -8,7 +8,7 @@ use std::{mem, thread};
 
 use anyhow::{Error, anyhow};
 
-use super::LOG_PERIODS;
+use super::LOG_PERIOD;
 use super::directory::{Directory, Marker};
 use super::report::{Report, Source};
 use super::rules::{self, Decision, Local};
@@ -41,7 +41,7 @@ impl Watchdog {
             match self.decide() {
                 Decision::Warn(message) if log_at <= Instant::now() => {
                     log::warn!("{message}");
-                    log_at = Instant::now() + LOG_PERIODS.1;
+                    log_at = Instant::now() + LOG_PERIOD;
                 }
                 Decision::Run | Decision::Warn(_) => {}
                 Decision::Yield { address, message } => {
@@ -91,10 +91,11 @@ impl Watchdog {
         let current =
             Report::new(self.local.report.address.clone(), self.surveyor.node.observe().0);
         let earlier = mem::replace(&mut self.local.report, current);
-        match earlier.configuration == self.local.report.configuration {
-            true => rules::decide(&self.local, &survey),
+        if earlier.configuration == self.local.report.configuration {
+            rules::decide(&self.local, &survey)
+        } else {
             // Reports from before and after that change would look like a contradiction.
-            false => Decision::Run,
+            Decision::Run
         }
     }
 }

@@ -47,7 +47,8 @@ const ALERTS: [(&str, &str); 13] = [
     (
         "GRPCRequestsSlow",
         r#"histogram_quantile(0.99, sum without (grpc_type) (
-            rate(grpc_server_handling_seconds_bucket{grpc_method!="Defragment", grpc_type="unary"}[6s])
+            rate(grpc_server_handling_seconds_bucket{grpc_method!="Defragment",
+                grpc_type="unary"}[6s])
         )) > 0.15"#,
     ),
     (

@@ -246,7 +246,8 @@ fn killed_lone_member_converts_if_its_last_entries_have_changed_nothing() -> Res
     let mut members = etcd_with(1, &[RARE_FLUSHES])?;
     flush(&members[0])?;
     members[0].etcdctl(&["del", "absent"])?;
-    let failing = r#"{"compare": [{"key": "a2V5", "version": "7"}], "success": [{"request_put": {"key": "a2V5"}}]}"#;
+    let failing = r#"{"compare": [{"key": "a2V5", "version": "7"}],
+        "success": [{"request_put": {"key": "a2V5"}}]}"#;
     assert!(
         !members[0]
             .client()?

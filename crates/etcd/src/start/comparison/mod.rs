@@ -34,7 +34,11 @@ pub(super) struct LogPositions {
     pub(super) was_killed: bool,
 }
 
-layout! { struct LogPositions { applied, last_entry, last_change, last_committed_change, last_table_change, was_killed } }
+layout! {
+    struct LogPositions {
+        applied, last_entry, last_change, last_committed_change, last_table_change, was_killed
+    }
+}
 
 /// Describes one member's copy of etcd's data.
 #[derive(Clone, Default)]
@@ -59,7 +63,10 @@ pub(super) struct Summary {
 }
 
 layout! {
-    struct Summary { id, address, is_voter, has_corrupt_alarm, log, revision, key_digests, table_digest, digest, needed_bytes, quota_bytes }
+    struct Summary {
+        id, address, is_voter, has_corrupt_alarm, log, revision, key_digests, table_digest, digest,
+        needed_bytes, quota_bytes
+    }
 }
 
 /// The result of a successful comparison.

@@ -77,7 +77,9 @@ impl MemberChange {
                 members.push(parse_member(id, &self.attributes)?);
             }
             (ADD_OR_PROMOTE, Some(at)) => members[at].role = MemberRole::Voter,
-            (REMOVE, Some(at)) => _ = members.remove(at),
+            (REMOVE, Some(at)) => {
+                members.remove(at);
+            }
             (UPDATE, Some(at)) => {
                 let address = parse_member(id, &self.attributes)?.address;
                 if members.iter().all(|record| record.address != address) {

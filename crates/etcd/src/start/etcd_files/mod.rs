@@ -109,13 +109,10 @@ pub(super) fn read(settings: &Settings) -> Result<Option<EtcdFiles>> {
     for (_, result) in check_data(settings, &database, needed_bytes) {
         result?;
     }
-    // The first warning of a database without a checksum is about the faults that the comparison
-    // looks for.
-    database
-        .warnings
-        .iter()
-        .skip(usize::from(!database.has_checksum))
-        .for_each(|line| log::warn!("{line}"));
+    // The missing checksum needs no warning, because the members compare their copies.
+    for warning in &database.data_warnings {
+        log::warn!("{warning}");
+    }
     Ok(Some(EtcdFiles { log, database, needed_bytes }))
 }
 
@@ -274,7 +271,9 @@ fn numbered_files(directory: &Path, suffix: &str) -> Result<Vec<(PathBuf, u64)>>
     let mut files = Vec::new();
     for entry in entries {
         let path = entry?.path();
-        files.extend(index_of(&path.to_string_lossy()).map(|index| (path, index)));
+        if let Some(index) = index_of(&path.to_string_lossy()) {
+            files.push((path, index));
+        }
     }
     files.sort();
     Ok(files)

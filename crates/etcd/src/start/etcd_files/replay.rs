@@ -127,10 +127,9 @@ impl EtcdLog {
                 has_v2_keys |= V2Request::decode(entry.data.clone())
                     .is_ok_and(|call| call.path.starts_with("/1/"));
                 may_have_rejected |= index > applied && changes_alarm(&entry);
-                changes.extend(
-                    change_of(entry, database, can_replay && index > applied)?
-                        .map(|change| (index, change)),
-                );
+                if let Some(change) = change_of(entry, database, can_replay && index > applied)? {
+                    changes.push((index, change));
+                }
             }
             Ok(())
         })?;
@@ -149,34 +148,29 @@ impl EtcdLog {
             applied = missing.map_or(commit, |(index, _)| commit.min(index - 1));
         }
         // The entries up to `base` are unknown, so that index counts as a change of every kind.
-        let mut last_change = base;
-        let mut last_committed_change = base;
-        let mut last_table_change = base;
+        let mut positions = LogPositions {
+            applied,
+            last_entry,
+            last_change: base,
+            last_committed_change: base,
+            last_table_change: base,
+            was_killed: ending == Ending::Killed,
+        };
         for (index, change) in changes {
-            last_change = index;
+            positions.last_change = index;
             if index <= commit {
-                last_committed_change = index;
-            }
-            match change {
-                Change::Tables(_) if index <= commit => last_table_change = index,
-                Change::Members(change) if index <= commit => {
-                    change.apply(&mut members, &database.member_ids)?
+                positions.last_committed_change = index;
+                match change {
+                    Change::Data(_) => {}
+                    Change::Tables(_) => positions.last_table_change = index,
+                    Change::Members(change) => change.apply(&mut members, &database.member_ids)?,
                 }
-                _ => {}
             }
         }
         members.sort_by_key(|record| record.id);
         let local = members.iter().find(|record| record.id == NodeId(ids.member));
         let local = local.context("etcd's member list lacks this member")?.clone();
-        let was_killed = ending == Ending::Killed;
-        let positions = LogPositions {
-            applied,
-            last_entry,
-            last_change,
-            last_committed_change,
-            last_table_change,
-            was_killed,
-        };
+
         Ok(Self {
             cluster: ids.cluster,
             local,
@@ -219,14 +213,9 @@ fn replay(changes: &mut Vec<(u64, Change)>, database: &EtcdSnapshot) -> Option<S
             Some(Ok(())) => true,
             // Any other error may come from one of our limits or stricter permissions, or from the
             // history that was not imported.
-            Some(Err(RequestError::Store(error))) => {
-                matches!(
-                    error,
-                    StoreError::KeyNotFound
-                        | StoreError::LeaseNotFound(_)
-                        | StoreError::LeaseExists(_)
-                )
-            }
+            Some(Err(RequestError::Store(
+                StoreError::KeyNotFound | StoreError::LeaseNotFound(_) | StoreError::LeaseExists(_),
+            ))) => true,
             _ => false,
         };
         !is_certain

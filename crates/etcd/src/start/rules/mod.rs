@@ -102,17 +102,17 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
             .chain(other)
             .map(|other| survey.cluster_of(other));
         let cluster = found.max_by_key(Cluster::may_serve);
-        return match cluster.as_ref().is_some_and(Cluster::may_serve) || local.waited >= SURVEY_WAIT
-        {
-            true => Decision::Fail(advice.yielded(local, address, cluster)),
-            false => Decision::Wait(
-                "looking for the cluster to which this member has yielded".to_owned(),
-            ),
+        return if cluster.as_ref().is_some_and(Cluster::may_serve) || local.waited >= SURVEY_WAIT {
+            Decision::Fail(advice.yielded(local, address, cluster))
+        } else {
+            Decision::Wait("looking for the cluster to which this member has yielded".to_owned())
         };
     }
     // Rule 2. A flag that was left set is no consent to the loss of data.
     let is_salvage = report.note.is_forcing && !local.was_forced;
-    if let Some(defect) = local.defect.as_ref().filter(|_| !is_salvage) {
+    if let Some(defect) = &local.defect
+        && !is_salvage
+    {
         let cluster = find_cluster(local, survey).map(|other| survey.cluster_of(other));
         return after_dials(local, Decision::Fail(advice.unusable(defect, local, cluster)));
     }
@@ -146,11 +146,12 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     }
     if let Some(other) = survey.with_logs().find(|other| rivals::must_yield(local, other, survey)) {
         let message = advice.yielded(local, &other.address, Some(survey.cluster_of(other)));
-        return match report.is_verified() || report.is_only_voter() {
-            true => Decision::Yield { address: other.address.clone(), message },
+        return if report.is_verified() || report.is_only_voter() {
+            Decision::Yield { address: other.address.clone(), message }
+        } else {
             // This member cannot start without the others, and the operator may be about to restore
             // them too.
-            false => Decision::Fail(message),
+            Decision::Fail(message)
         };
     }
     if report.note.is_forcing {
@@ -254,7 +255,7 @@ fn decide_force(local: &Local, survey: &Survey) -> Decision {
     let Local { report, advice, .. } = local;
     // Rule 10
     if local.was_forced {
-        let cluster = Cluster::of(report, survey.reports.iter().chain([report]));
+        let cluster = survey.cluster_with(report);
         // A copy inherits the record of the last start. If it ran without the flag at another
         // address, the others would take it for the member after a move, and then reject the
         // original as an old copy.
@@ -286,8 +287,9 @@ fn decide_force(local: &Local, survey: &Survey) -> Decision {
 /// Delays `decision` until a running cluster would have dialled this member. Such a dial is the
 /// only sign of members that neither the settings nor the data directory list.
 fn after_dials(local: &Local, decision: Decision) -> Decision {
-    match local.waited < DIAL_WAIT {
-        true => Decision::Wait("waiting for a dial from an existing cluster".to_owned()),
-        false => decision,
+    if local.waited < DIAL_WAIT {
+        Decision::Wait("waiting for a dial from an existing cluster".to_owned())
+    } else {
+        decision
     }
 }

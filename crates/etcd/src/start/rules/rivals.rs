@@ -15,17 +15,17 @@ pub(super) fn must_yield(local: &Local, other: &Report, survey: &Survey) -> bool
     let ours = &local.report;
     let other_serves = survey.cluster_of(other).serves();
     if other.cluster() == ours.cluster() {
-        return match other.note.sender == ours.note.sender {
+        if other.note.sender == ours.note.sender {
             // One store runs twice. The process at the member's recorded address is the member.
-            true => ours.has_member(other) && !ours.has_member(ours) && other.is_verified(),
+            return ours.has_member(other) && !ours.has_member(ours) && other.is_verified();
+        }
+        if ours.has_member(other) && other.voters() == ours.voters() {
             // Neither has missed a change of the voters, so the rules for unverified members apply.
-            false if ours.has_member(other) && other.voters() == ours.voters() => false,
-            // The local store is from before the cluster grew.
-            false => {
-                let is_behind = !ours.is_verified() && other.last_entry > ours.last_entry;
-                ours.is_only_voter() && (other_serves || is_behind || other.proves_outdated(ours))
-            }
-        };
+            return false;
+        }
+        // The local store is from before the cluster grew.
+        let is_behind = !ours.is_verified() && other.last_entry > ours.last_entry;
+        return ours.is_only_voter() && (other_serves || is_behind || other.proves_outdated(ours));
     }
     // An unrelated cluster may have been given a dead member's address, and must have no effect.
     let is_related = visible_id(other) == visible_id(ours)
@@ -36,9 +36,10 @@ pub(super) fn must_yield(local: &Local, other: &Report, survey: &Survey) -> bool
     if is_newer(other, ours) {
         return replaces(other, ours, other_serves) || loses_nothing_to(ours, other, survey);
     }
-    let is_contested = match other.watches(ours) {
-        true => other_serves || has_started_empty(ours),
-        false => other_serves && ours.watches(other),
+    let is_contested = if other.watches(ours) {
+        other_serves || has_started_empty(ours)
+    } else {
+        other_serves && ours.watches(other)
     };
     ours.is_only_voter() && is_contested && !replaces(ours, other, true)
 }
@@ -47,7 +48,7 @@ pub(super) fn must_yield(local: &Local, other: &Report, survey: &Survey) -> bool
 /// which has no leader. Yielding is then harmless even if that flag was only left set.
 fn loses_nothing_to(ours: &Report, other: &Report, survey: &Survey) -> bool {
     let lineage = &other.note.lineage;
-    let cluster = Cluster::of(ours, survey.reports.iter().chain([ours]));
+    let cluster = survey.cluster_with(ours);
     other.is_verified()
         && lineage.predecessor == ours.cluster()
         && lineage.forced_again_at >= Some(cluster.newest.last_entry)
@@ -58,8 +59,9 @@ fn loses_nothing_to(ours: &Report, other: &Report, survey: &Survey) -> bool {
 /// Returns whether `lone` starts or has started empty in the place of a member of the etcd cluster
 /// that `other` is converting.
 pub(super) fn was_wiped_before_conversion(lone: &Report, other: &Report) -> bool {
-    let proposal = other.note.proposal.as_ref().filter(|_| other.configuration.is_none());
-    lone.voters().len() <= 1
+    let proposal = other.note.proposal.as_ref();
+    other.configuration.is_none()
+        && lone.voters().len() <= 1
         && has_started_empty(lone)
         && proposal.is_some_and(|proposal| proposal.converts(&lone.address))
 }
@@ -67,6 +69,9 @@ pub(super) fn was_wiped_before_conversion(lone: &Report, other: &Report) -> bool
 /// Returns another cluster at the address of a member, if the local cluster has no quorum. Neither
 /// side has to yield then, so only the operator can say which data counts.
 pub(super) fn find_stalemate<'a>(ours: &Report, survey: &'a Survey) -> Option<Cluster<'a>> {
+    if survey.cluster_with(ours).may_serve() {
+        return None;
+    }
     let rivals = survey
         .with_logs()
         .filter(|other| other.cluster() != ours.cluster() && ours.member_at(other).is_some());
@@ -77,10 +82,9 @@ pub(super) fn find_stalemate<'a>(ours: &Report, survey: &'a Survey) -> Option<Cl
     let outdates_copy = |other: &Report| {
         !ours.is_verified() && other.member_at(ours).is_some() && is_newer(other, ours)
     };
-    let rival = rivals
+    rivals
         .map(|other| survey.cluster_of(other))
-        .find(|rival| rival.serves() || outdates_copy(rival.newest));
-    rival.filter(|_| !Cluster::of(ours, survey.reports.iter().chain([ours])).may_serve())
+        .find(|rival| rival.serves() || outdates_copy(rival.newest))
 }
 
 /// Returns whether the cluster of `newer` was put in the place of that of `older` on purpose.

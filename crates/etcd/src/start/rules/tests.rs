@@ -303,7 +303,7 @@ fn member_that_was_left_out_learns_how_to_join_from_any_member() {
     let survey = Survey { reports: without_first(Source::Succession), ..Survey::default() };
     for local in [Local { yielded_to: Some("m2".to_owned()), ..old }, wiped] {
         assert!(
-            matches!(decide(&local, &survey), Decision::Fail(message) if message.contains("member add"))
+            matches!(decide(&local, &survey), Decision::Fail(why) if why.contains("member add"))
         );
     }
 }

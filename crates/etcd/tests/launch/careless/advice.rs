@@ -47,6 +47,7 @@ impl Advice {
 
     /// Returns whether the advice has a command for the members that serve.
     pub(super) fn needs_cluster(&self) -> bool {
-        matches!(self, Self::Run { commands, .. } if commands.iter().any(|command| command.starts_with("etcdctl")))
+        let Self::Run { commands, .. } = self else { return false };
+        commands.iter().any(|command| command.starts_with("etcdctl"))
     }
 }
