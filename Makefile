@@ -1,6 +1,6 @@
 # Shortcuts for cargo commands. `make` builds kvstore, kv_client, kv_gateway and kv_etcd in build/.
 
-.PHONY: all deb dist test test-all planted mutants demo soak careless fuzz compare capacity conversion slow churn conformance machines ci clean
+.PHONY: all book deb dist test test-all planted mutants demo soak careless fuzz compare capacity conversion slow churn conformance machines ci clean
 
 # The duration of each part of `make soak`: the three simulator modes, then real processes (see docs/internals/testing.md).
 SOAK_SECONDS ?= 600
@@ -13,6 +13,10 @@ all:
 	cargo build --release
 	mkdir -p build
 	install target/release/kvstore target/release/kv_client target/release/kv_gateway target/release/kv_etcd build/
+
+# Builds the documentation in build/book. Needs Python, and downloads mdBook unless it is on PATH.
+book:
+	docs/book/build
 
 # Builds build/kvstore_VERSION_ARCH.deb. Needs debhelper. See docs/operating/deploy/debian.md.
 deb: all

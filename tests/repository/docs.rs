@@ -125,3 +125,16 @@ fn pages_that_other_files_name_exist() {
     }
     assert!(missing.is_empty(), "pages that do not exist:\n{}", missing.join("\n"));
 }
+
+/// mdBook renders and indexes only the pages that the summary lists.
+#[test]
+fn summary_of_the_book_lists_every_page() {
+    let docs = root().join("docs");
+    let summary_path = docs.join("SUMMARY.md");
+    let summary = fs::read_to_string(&summary_path).expect("readable");
+    let listed: BTreeSet<_> = links(&summary).iter().map(|link| docs.join(link.target)).collect();
+    let mut pages = Vec::new();
+    files_below(&docs, ".md", &mut pages);
+    pages.retain(|page| *page != summary_path && !listed.contains(page));
+    assert!(pages.is_empty(), "add these pages to docs/SUMMARY.md: {pages:#?}");
+}
