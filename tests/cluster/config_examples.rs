@@ -1,4 +1,4 @@
-//! Runs the configuration examples in `docs/operating/operations.md` with the real tools. Only
+//! Runs the configuration examples in the operations reference with the real tools. Only
 //! addresses and paths are replaced.
 
 use std::fs;
@@ -16,7 +16,7 @@ use testkit::setup::{ChildGuard, bootstrapped, eventually};
 use crate::http::page;
 use crate::permissions::secured;
 
-const GUIDE: &str = include_str!("../../docs/operating/operations.md");
+const GUIDE: &str = include_str!("../../docs/reference/operations-reference.md");
 
 /// Returns the guide's first code block that contains `marker`.
 fn example(marker: &str) -> Result<&'static str> {

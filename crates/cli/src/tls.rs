@@ -156,7 +156,7 @@ pub fn removed_tls_setting(flag: &str, variables: &[&str], replacement: &str) ->
     Some(format!(
         "{name} was removed: use {replacement}. Certificates no longer carry permissions, and the \
          file `revoked` is no longer read, so follow \"Upgrade from --tls\" in \
-         docs/operating/tls.md first"
+         docs/reference/operations-reference.md first"
     ))
 }
 
