@@ -10,7 +10,7 @@
 //! | `oracle` | decides what the members must and must not do, without any I/O |
 //! | `machine` | one member's process, files and responses |
 //!
-//! docs/internals/testing.md describes the checks, and the variables that select the seeds and the
+//! docs/internals/testing.md shows the commands, and the variables that select the seeds and the
 //! program.
 
 mod advice;
