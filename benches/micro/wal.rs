@@ -25,7 +25,7 @@ pub(crate) fn run() {
 
 /// An open log that the benchmark keeps appending to.
 struct Log {
-    storage: Storage<FileDisk>,
+    storage: Storage,
     last: LogIndex,
     /// Holds the log's files; removed at the end.
     _directory: TempDir,

@@ -22,13 +22,12 @@ use kvstore_protocol::client::properties::{Flag, Subject, Timing};
 use kvstore_protocol::client::users::{AuthError, Author, Secret, UserCommand, UserReport};
 use kvstore_protocol::client::{Command, RequestBody, RequestError, ResponseBody};
 use kvstore_protocol::peer::PeerMessage;
-use kvstore_storage::Disk;
 
 use super::Replica;
 use super::requests::{PendingRequest, digest_of};
 use super::transport::{Transport, busy};
 
-impl<D: Disk> Replica<D> {
+impl Replica {
     /// Returns whether all members understand the formats for users.
     pub(crate) fn supports_users(&self) -> bool {
         self.configuration().is_none_or(|configuration| configuration.cluster_version >= USERS)
@@ -120,7 +119,7 @@ impl<D: Disk> Replica<D> {
 
     /// Completes the requests whose password has been checked, and sends the commands about users
     /// that are due.
-    pub(super) fn work_on_users(&mut self, now: Instant, transport: &mut impl Transport) {
+    pub(super) fn work_on_users(&mut self, now: Instant, transport: &mut dyn Transport) {
         while let Some((pending, verdict)) =
             self.passwords.next_finished(now, self.state.users(), &mut self.storage)
         {

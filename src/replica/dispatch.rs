@@ -20,7 +20,6 @@ use kvstore_protocol::client::{
     RequestError, ResponseBody, SeenMembers, StoreError, Txn, UnresponsiveLeader, Write,
 };
 use kvstore_protocol::peer::RelayRequest;
-use kvstore_storage::Disk;
 use kvstore_store::{Recorded, StateMachine};
 
 use super::membership::{Membership, is_joining, seen_members};
@@ -39,7 +38,7 @@ const MAX_READ_BYTES: u64 = 4 << 20;
 
 const LOG_FULL: &str = "too many log entries are waiting for a majority of nodes to store them";
 
-impl<D: Disk> Replica<D> {
+impl Replica {
     /// Serves a new request, or retries one that was parked (waiting for a leader).
     pub(super) fn serve(&mut self, now: Instant, pending: PendingRequest) {
         let waiter = pending.waiter();
@@ -748,7 +747,7 @@ impl<D: Disk> Replica<D> {
 
     /// Rejects all waiting requests and ends all watches, so that their clients try other nodes.
     /// Call this when the node is removed or quarantined, since it will apply no more entries.
-    pub fn dismiss_clients(&mut self, transport: &mut impl Transport) {
+    pub fn dismiss_clients(&mut self, transport: &mut dyn Transport) {
         let writes = self.requests.writes.take_overwritten(LogIndex(u64::MAX));
         self.reject_lost(writes);
         let renewals = self.leases.renewals.take_if(|_, _| true);

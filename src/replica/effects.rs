@@ -2,7 +2,7 @@
 
 use kvstore_core::raft::{Envelope, Mark, Ready};
 use kvstore_core::time::Instant;
-use kvstore_storage::{Batch, Disk, WriteError};
+use kvstore_storage::{Batch, WriteError};
 
 use super::{LONG_TURN_BYTES, MAX_APPLY_ENTRIES, Replica, Transport, send};
 
@@ -30,7 +30,7 @@ struct Turn {
     work_bytes: u64,
 }
 
-impl<D: Disk> Replica<D> {
+impl Replica {
     /// Performs all effects of one turn: sends messages, writes to disk, applies entries and
     /// responds.
     ///
@@ -41,23 +41,23 @@ impl<D: Disk> Replica<D> {
     pub fn process_ready(
         &mut self,
         now: Instant,
-        mut clock: impl FnMut() -> Instant,
-        transport: &mut impl Transport,
+        clock: &mut dyn FnMut() -> Instant,
+        transport: &mut dyn Transport,
     ) -> Result<(), WriteError> {
-        let mut turn = self.begin_turn(now, &mut clock);
+        let mut turn = self.begin_turn(now, clock);
         self.send_entries_and_heartbeats(&mut turn, transport);
-        self.apply_already_committed(&mut turn, &mut clock, transport);
-        self.write_and_sync_log(&turn, &mut clock)?;
-        self.send_votes_and_acknowledgements(&mut turn, &mut clock, transport);
-        self.apply_newly_committed(&mut turn, &mut clock, transport);
+        self.apply_already_committed(&mut turn, clock, transport);
+        self.write_and_sync_log(&turn, clock)?;
+        self.send_votes_and_acknowledgements(&mut turn, clock, transport);
+        self.apply_newly_committed(&mut turn, clock, transport);
         self.do_background_work(turn.now, clock, transport)
     }
 
     /// Gives Raft the last proposals and reads of this turn, and takes its output.
-    fn begin_turn(&mut self, now: Instant, mut clock: impl FnMut() -> Instant) -> Turn {
+    fn begin_turn(&mut self, now: Instant, clock: &mut dyn FnMut() -> Instant) -> Turn {
         self.requests.reads.forget_gone();
         self.check_leader_change(now);
-        let now = self.propose_lease_entries(now, &mut clock);
+        let now = self.propose_lease_entries(now, clock);
         self.serve_paced_writes(now);
         self.catch_up.request(&mut self.raft);
         self.requests.reads.request_read_index(&mut self.raft);
@@ -79,7 +79,7 @@ impl<D: Disk> Replica<D> {
 
     /// Step 1: sends the messages that promise nothing about the disk, which also include pre-votes
     /// and read confirmations. Followers can then write their logs while this node writes its log.
-    fn send_entries_and_heartbeats(&self, turn: &mut Turn, transport: &mut impl Transport) {
+    fn send_entries_and_heartbeats(&self, turn: &mut Turn, transport: &mut dyn Transport) {
         send(transport, std::mem::take(&mut turn.messages));
         if !self.leaves_flush_to_responses() {
             transport.flush();
@@ -92,8 +92,8 @@ impl<D: Disk> Replica<D> {
     fn apply_already_committed(
         &mut self,
         turn: &mut Turn,
-        clock: impl FnMut() -> Instant,
-        transport: &mut impl Transport,
+        clock: &mut dyn FnMut() -> Instant,
+        transport: &mut dyn Transport,
     ) {
         let has_clients = self.requests.has_reads_or_writes()
             || self.leases.has_waiters()
@@ -113,7 +113,7 @@ impl<D: Disk> Replica<D> {
     fn write_and_sync_log(
         &mut self,
         turn: &Turn,
-        clock: impl FnOnce() -> Instant,
+        clock: &mut dyn FnMut() -> Instant,
     ) -> Result<(), WriteError> {
         let Some(Ready { hard_state, ref entries, mark, .. }) = turn.ready else { return Ok(()) };
         assert!(self.batch.is_none(), "only one batch may be in flight");
@@ -137,8 +137,8 @@ impl<D: Disk> Replica<D> {
     fn send_votes_and_acknowledgements(
         &mut self,
         turn: &mut Turn,
-        clock: impl FnOnce() -> Instant,
-        transport: &mut impl Transport,
+        clock: &mut dyn FnMut() -> Instant,
+        transport: &mut dyn Transport,
     ) {
         if self.storage.is_writing() {
             return;
@@ -160,8 +160,8 @@ impl<D: Disk> Replica<D> {
     fn apply_newly_committed(
         &mut self,
         turn: &mut Turn,
-        mut clock: impl FnMut() -> Instant,
-        transport: &mut impl Transport,
+        clock: &mut dyn FnMut() -> Instant,
+        transport: &mut dyn Transport,
     ) {
         self.check_leader_change(turn.now);
         if turn.work_bytes < LONG_TURN_BYTES {
@@ -169,7 +169,7 @@ impl<D: Disk> Replica<D> {
                 .max(2 * turn.ready.as_ref().map_or(0, |ready| ready.entries.len()));
             self.apply_committed(turn.now, most, &mut turn.work_bytes);
         }
-        self.send_to_clients(&mut clock, transport);
+        self.send_to_clients(clock, transport);
         let applied_bytes = self.state.work_bytes() - turn.work_before;
         // An entry that takes several turns is no sign of lag by itself.
         let finished_bytes = if self.state.is_busy() { 0 } else { applied_bytes };
@@ -181,8 +181,8 @@ impl<D: Disk> Replica<D> {
     fn do_background_work(
         &mut self,
         now: Instant,
-        clock: impl FnMut() -> Instant,
-        transport: &mut impl Transport,
+        clock: &mut dyn FnMut() -> Instant,
+        transport: &mut dyn Transport,
     ) -> Result<(), WriteError> {
         self.membership.step(now, &mut self.raft, &self.space);
         self.manage_space(now);
@@ -216,7 +216,7 @@ impl<D: Disk> Replica<D> {
 
     /// Sends join requests to the leader, and this node's status to the members. The status
     /// includes the free space, so this step comes after the measurement.
-    fn report_to_peers(&mut self, now: Instant, transport: &mut impl Transport) {
+    fn report_to_peers(&mut self, now: Instant, transport: &mut dyn Transport) {
         self.membership.note_acknowledged(&self.raft);
         self.membership.reconfiguration.forward_join_requests(&self.raft, transport);
         let is_lagging = self.pacer.is_lagging() && !self.raft.status().is_quarantined;

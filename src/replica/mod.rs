@@ -79,7 +79,7 @@ use kvstore_core::wire::entry::{
 };
 use kvstore_protocol::client::{Command, Request, ResponseBody};
 use kvstore_protocol::peer::{JoinRequest, PeerMessage};
-use kvstore_storage::{Disk, Recovered, Storage, StorageEvent, WriteError};
+use kvstore_storage::{Recovered, Storage, StorageEvent, WriteError};
 use leases::LeaseKeeper;
 pub use membership::{Contact, ContactOf};
 use membership::{LeadershipTransfers, Membership, Removal};
@@ -156,10 +156,10 @@ pub struct ReplicaOptions {
 ///   state their own invariants.
 ///
 /// The simulator and the component tests call `check_invariants` after each turn.
-pub struct Replica<D: Disk> {
+pub struct Replica {
     raft: Raft,
     state: StateMachine,
-    storage: Storage<D>,
+    storage: Storage,
     batch: Option<effects::BatchInFlight>,
 
     requests: Requests,
@@ -173,7 +173,7 @@ pub struct Replica<D: Disk> {
     watches: Watches,
     membership: Membership,
     leadership_transfer: LeadershipTransfers,
-    snapshots: Snapshots<D>,
+    snapshots: Snapshots,
     integrity: Integrity,
     space: Space,
     slowness: Slowness,
@@ -212,7 +212,7 @@ const MAX_RESUME_BYTES: u64 = 4 << 20;
 const LONG_TURN_BYTES: u64 = 2 * MAX_APPLY_BYTES;
 
 // Methods that feed events into the replica.
-impl<D: Disk> Replica<D> {
+impl Replica {
     /// Creates a replica from what storage has recovered. `state` is the snapshot's state, if the
     /// caller already has it in memory.
     ///
@@ -223,10 +223,10 @@ impl<D: Disk> Replica<D> {
     /// If the snapshot or a command in the log has an unsupported format.
     pub fn new(
         options: ReplicaOptions,
-        storage: Storage<D>,
+        storage: Storage,
         mut recovered: Recovered,
         state: Option<StateMachine>,
-        clock: impl FnOnce() -> Instant,
+        clock: &mut dyn FnMut() -> Instant,
     ) -> Result<Self, StateError> {
         let this_node = Member { id: recovered.node, incarnation: recovered.incarnation };
         let config = raft::Config { member: this_node, ..options.raft };
@@ -527,7 +527,7 @@ impl<D: Disk> Replica<D> {
 }
 
 // Methods that the steps of `process_ready` call, to apply entries and to respond.
-impl<D: Disk> Replica<D> {
+impl Replica {
     /// Returns the members' high-water marks (furthest known progress) that have risen since the
     /// last call. The server uses them to reject a peer that reconnects with outdated data.
     pub fn take_high_water_marks(&mut self) -> impl Iterator<Item = (Member, HighWaterMark)> {
@@ -537,7 +537,11 @@ impl<D: Disk> Replica<D> {
     /// Sends the queued responses, and then events. In this order, `WatchCreated` precedes a
     /// watch's events, and the response to a write does not wait for the watches that the write
     /// wakes.
-    fn send_to_clients(&mut self, clock: impl FnOnce() -> Instant, transport: &mut impl Transport) {
+    fn send_to_clients(
+        &mut self,
+        clock: &mut dyn FnMut() -> Instant,
+        transport: &mut dyn Transport,
+    ) {
         self.slow_calls.report(
             &mut self.responses.finished,
             self.raft.log().applied(),
@@ -573,7 +577,7 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Sends the queued responses, each to its client or to the follower that relayed its request.
-    fn send_responses(&mut self, transport: &mut impl Transport) {
+    fn send_responses(&mut self, transport: &mut dyn Transport) {
         self.relay.send(&mut self.responses, transport);
         self.responses.send(transport);
     }
@@ -765,7 +769,7 @@ impl<D: Disk> Replica<D> {
     fn propose_lease_entries(
         &mut self,
         mut now: Instant,
-        mut clock: impl FnMut() -> Instant,
+        clock: &mut dyn FnMut() -> Instant,
     ) -> Instant {
         let has_arrivals = !self.leases.arrived.is_empty();
         if has_arrivals {
@@ -800,15 +804,15 @@ impl<D: Disk> Replica<D> {
     fn work_on_snapshots(
         &mut self,
         now: Instant,
-        mut clock: impl FnMut() -> Instant,
-        transport: &mut impl Transport,
+        clock: &mut dyn FnMut() -> Instant,
+        transport: &mut dyn Transport,
     ) -> Result<(), WriteError> {
         self.snapshots.begin_turn();
         if self.has_snapshot_work(now) {
-            self.snapshots.mark_busy(&mut clock);
+            self.snapshots.mark_busy(clock);
         }
         while let Some(event) = self.storage.next_event()? {
-            self.snapshots.mark_busy(&mut clock);
+            self.snapshots.mark_busy(clock);
             self.on_storage_event(now, event);
         }
         if !self.is_writing() {
@@ -893,7 +897,7 @@ impl<D: Disk> Replica<D> {
     }
 }
 
-fn send(transport: &mut impl Transport, messages: Vec<Envelope>) {
+fn send(transport: &mut dyn Transport, messages: Vec<Envelope>) {
     for Envelope { to, message } in messages {
         transport.send(to, &PeerMessage::Raft(message));
     }

@@ -18,13 +18,12 @@ use kvstore_core::raft::Priority;
 use kvstore_core::time::Instant;
 use kvstore_protocol::client::Command;
 use kvstore_protocol::peer::SpaceLevel;
-use kvstore_storage::Disk;
 
 use super::{Replica, Transport};
 
-impl<D: Disk> Replica<D> {
+impl Replica {
     /// Checks the local state, advances the repair of any member, and reports to the other members.
-    pub(super) fn check_integrity(&mut self, now: Instant, transport: &mut impl Transport) {
+    pub(super) fn check_integrity(&mut self, now: Instant, transport: &mut dyn Transport) {
         if self.has_state()
             && let Err(fault) = self.integrity.check(
                 now,
@@ -45,7 +44,7 @@ impl<D: Disk> Replica<D> {
         self.integrity.report(now, &self.raft, transport);
     }
 
-    fn quarantine(&mut self, now: Instant, fault: &str, transport: &mut impl Transport) {
+    fn quarantine(&mut self, now: Instant, fault: &str, transport: &mut dyn Transport) {
         log::error!(
             "this node is quarantined, because {fault}: it serves no clients until it is repaired"
         );

@@ -8,12 +8,11 @@ use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::entry::{Configuration, JoinRecord, Member};
 use kvstore_protocol::client::{NodeStatus, ResourceUsage, SecurityStatus, Warning};
 use kvstore_protocol::hello::ServerHello;
-use kvstore_storage::Disk;
 use kvstore_store::StateMachine;
 
 use super::{CatchUp, Counters, Replica, WatchCounters, resource_usage};
 
-impl<D: Disk> Replica<D> {
+impl Replica {
     /// Returns the Raft state.
     pub fn raft(&self) -> &Raft {
         &self.raft

@@ -18,7 +18,7 @@ use std::collections::VecDeque;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Revision;
-use kvstore_storage::{Disk, Storage};
+use kvstore_storage::Storage;
 use kvstore_store::StateMachine;
 
 /// How long a revision is held for the next page of a scan or of a transaction's results.
@@ -92,7 +92,7 @@ impl Retention {
         has_leader: bool,
         is_low_on_memory: bool,
         state: &mut StateMachine,
-        storage: &mut Storage<impl Disk>,
+        storage: &mut Storage,
     ) {
         let history = state.changes();
         let before = std::mem::replace(&mut self.watchable, history.watchable());

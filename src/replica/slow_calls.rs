@@ -70,8 +70,8 @@ impl SlowCalls {
         &mut self,
         calls: &mut Vec<FinishedCall>,
         applied: LogIndex,
-        clock: impl FnOnce() -> Instant,
-        transport: &impl Transport,
+        clock: &mut dyn FnMut() -> Instant,
+        transport: &dyn Transport,
     ) {
         if !calls.is_empty() {
             let now = clock();
@@ -109,7 +109,7 @@ fn parts(trace: &Trace, durable: &Timeline, committed: &Timeline, now: Instant) 
     })
 }
 
-fn describe(call: &FinishedCall, parts: [Duration; 4], transport: &impl Transport) -> String {
+fn describe(call: &FinishedCall, parts: [Duration; 4], transport: &dyn Transport) -> String {
     let FinishedCall { waiter, kind, result_bytes, has_failed } = call;
     let caller = match waiter.client {
         ClientConnection::RELAY => "a client of another node".to_owned(),

@@ -11,7 +11,6 @@ use kvstore_core::time::Instant;
 use kvstore_core::types::account::Caller;
 use kvstore_protocol::client::users::Secret;
 use kvstore_protocol::client::{Request, RequestBody, RequestError};
-use kvstore_storage::Disk;
 use ring::hmac;
 
 use super::requests::PendingRequest;
@@ -27,7 +26,7 @@ const MIN_HASH_BYTES: usize = 53;
 /// A browser's connection, and its ticket or the reason why its login has failed.
 pub(crate) type ViewerLogin = (ClientConnection, Result<String, RequestError>);
 
-impl<D: Disk> Replica<D> {
+impl Replica {
     /// Returns whether a browser may see the live view. `certified` is the user that its
     /// certificate names.
     pub(crate) fn admits_viewer(&self, certified: Option<&str>, ticket: Option<&str>) -> bool {

@@ -57,7 +57,6 @@ use std::io;
 use kvstore_core::time::{Clock, Duration, Instant};
 use kvstore_core::worker::Wake;
 use kvstore_net::{self as net, ConnectionId, ListenerKind, NodeSocket, Resolver};
-use kvstore_storage::FileDisk;
 use log::{info, warn};
 use mio::{Events, Poll, Token};
 use signal_hook_mio::v1_0::Signals;
@@ -80,13 +79,10 @@ const WAKER: Token = Token(usize::MAX - 2);
 const EVENTS_PER_POLL: usize = 1 << 17;
 
 /// A node together with its real sockets, disk, clock and signal handling.
-///
-/// Programs run a node only through this type. It is not generic, so the node is compiled once, in
-/// this library, and not again in each program.
 pub struct Server {
     clock: Clock,
     reactor: Reactor,
-    node: Node<FileDisk, NodeSocket>,
+    node: Node<NodeSocket>,
     housekeeping: Housekeeping,
     /// The path of the data directory, for messages.
     directory: String,
@@ -137,7 +133,7 @@ impl Server {
         self.measure_memory(now);
         let Self { clock, reactor, node, .. } = self;
         let poll_again = |node: &mut _| reactor.poll(node, clock, Some(Duration::ZERO)).map(drop);
-        node.turn(now, poll_again, || clock.now())?;
+        node.turn(now, poll_again, &mut || clock.now())?;
         self.start_look_ups(now);
         self.serve_handle(now);
         Ok(())
@@ -166,7 +162,7 @@ impl Reactor {
     /// yet. Returns the time at which the wait ended.
     fn poll(
         &mut self,
-        node: &mut Node<FileDisk, NodeSocket>,
+        node: &mut Node<NodeSocket>,
 
         clock: &Clock,
         timeout: Option<Duration>,

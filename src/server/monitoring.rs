@@ -3,7 +3,6 @@
 use kvstore_core::time::Instant;
 use kvstore_net::{ConnectionId, Socket};
 use kvstore_protocol::client::users::AuthError;
-use kvstore_storage::Disk;
 
 use super::handle::Report;
 use super::http::{HttpResponse, HttpRoute, Visitor, view_page};
@@ -13,7 +12,7 @@ use super::node::Node;
 use super::turns::Turns;
 use crate::replica::{ClientConnection, Replica};
 
-impl<D: Disk, S: Socket> Node<D, S> {
+impl<S: Socket> Node<S> {
     /// Responds to a request for a page. While authentication is on, the live view needs a user.
     pub(super) fn serve_page(&mut self, now: Instant, id: ConnectionId, page: HttpRoute) {
         let Some(visitor) = self.bus.visitor(id) else { return };
@@ -88,16 +87,16 @@ impl<D: Disk, S: Socket> Node<D, S> {
 }
 
 /// Returns whether `visitor` may see the live view.
-fn is_admitted(replica: &Replica<impl Disk>, visitor: &Visitor) -> bool {
+fn is_admitted(replica: &Replica, visitor: &Visitor) -> bool {
     replica.admits_viewer(visitor.certified.as_deref(), visitor.ticket.as_deref())
 }
 
 /// Borrows the parts of a node that the HTTP status pages report on.
-fn view<'a, D: Disk, S: Socket>(
-    replica: &'a Replica<D>,
+fn view<'a, S: Socket>(
+    replica: &'a Replica,
     bus: &'a MessageBus<S>,
     turns: &'a Turns,
-) -> NodeRef<'a, D> {
+) -> NodeRef<'a> {
     NodeRef {
         replica,
         network: bus,

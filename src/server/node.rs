@@ -13,7 +13,7 @@ use kvstore_core::types::LogIndex;
 use kvstore_core::types::account::Account;
 use kvstore_net::Socket;
 use kvstore_protocol::hello::VotersAt;
-use kvstore_storage::{Disk, WriteError};
+use kvstore_storage::WriteError;
 
 use super::http::Pages;
 use super::message_bus::{Inbound, MessageBus, ReadBudget};
@@ -27,9 +27,9 @@ use crate::replica::{ClientConnection, Replica, Transport};
 const CLIENTS_BUDGET: ReadBudget = ReadBudget { bytes: 8 << 20, frames: 1024 };
 
 /// A replica and the message bus that serves it.
-pub struct Node<D: Disk, S: Socket> {
+pub struct Node<S: Socket> {
     pub(super) bus: MessageBus<S>,
-    pub(super) replica: Replica<D>,
+    pub(super) replica: Replica,
     pub(super) turns: Turns,
     pub(super) pages: Pages,
     /// The clients that wait for this node's hello. See [`Node::greet_clients`].
@@ -44,10 +44,10 @@ pub struct Node<D: Disk, S: Socket> {
     unfit: Option<String>,
 }
 
-impl<D: Disk, S: Socket> Node<D, S> {
+impl<S: Socket> Node<S> {
     /// Creates a node from its message bus and replica. Turns that take longer than `heartbeat` are
     /// logged.
-    pub fn new(bus: MessageBus<S>, replica: Replica<D>, heartbeat: Duration, now: Instant) -> Self {
+    pub fn new(bus: MessageBus<S>, replica: Replica, heartbeat: Duration, now: Instant) -> Self {
         Self {
             configuration_version: replica.configuration_version(),
             bus,
@@ -72,7 +72,7 @@ impl<D: Disk, S: Socket> Node<D, S> {
         &mut self,
         now: Instant,
         poll_again: impl FnOnce(&mut Self) -> Result<(), E>,
-        mut clock: impl FnMut() -> Instant,
+        clock: &mut dyn FnMut() -> Instant,
     ) -> Result<(), E> {
         if let Some(began) = self.turns.paused_since(now) {
             self.replica.on_stalled(began, now);
@@ -84,7 +84,7 @@ impl<D: Disk, S: Socket> Node<D, S> {
             self.read_sockets(now);
         }
         self.fire_timers(now);
-        self.process_ready(now, &mut clock)?;
+        self.process_ready(now, clock)?;
         // Setting up and releasing connections comes last, so that it delays no response.
         self.bus.shake_hands(now, clock);
         self.bus.reap();
@@ -218,7 +218,7 @@ impl<D: Disk, S: Socket> Node<D, S> {
     fn process_ready(
         &mut self,
         now: Instant,
-        clock: impl FnMut() -> Instant,
+        clock: &mut dyn FnMut() -> Instant,
     ) -> Result<(), WriteError> {
         self.replica.process_ready(now, clock, &mut self.bus)?;
         self.bus.set_peer_status(
@@ -329,14 +329,14 @@ impl<D: Disk, S: Socket> Node<D, S> {
     }
 
     /// Returns the replica, which owns the Raft state and the store.
-    pub fn replica(&self) -> &Replica<D> {
+    pub fn replica(&self) -> &Replica {
         &self.replica
     }
 }
 
 /// Builds a [`MembershipView`] from a replica's log. The `peers` module uses it to decide which
 /// nodes may connect.
-pub fn membership(replica: &Replica<impl Disk>) -> MembershipView {
+pub fn membership(replica: &Replica) -> MembershipView {
     let log = replica.raft().log();
     MembershipView {
         // Report no cluster while the log is empty, because the node may then still join a

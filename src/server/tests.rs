@@ -60,7 +60,7 @@ impl Server {
         let Self { clock, reactor, node, .. } = self;
         let now = reactor.poll(node, clock, Some(Duration::from_millis(10))).unwrap();
         let ready = node.bus().ready_clients();
-        node.turn::<RunError>(now, |_| Ok(()), || now).unwrap();
+        node.turn::<RunError>(now, |_| Ok(()), &mut || now).unwrap();
         ready
     }
 

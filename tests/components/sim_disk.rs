@@ -2,13 +2,13 @@
 
 use std::io;
 
-use kvstore_storage::Disk;
-use testkit::sim_disk::{End, Fault, SimDisk, SimFile};
+use kvstore_storage::{Disk, FileHandle};
+use testkit::sim_disk::{End, Fault, SimDisk};
 
-fn written(disk: &mut SimDisk, content: &[u8]) -> SimFile {
+fn written(disk: &mut SimDisk, content: &[u8]) -> FileHandle {
     let file = disk.create("file").unwrap();
-    assert_eq!(disk.write_at(&file, 0, content).unwrap(), content.len());
-    disk.sync(&file).unwrap();
+    assert_eq!(file.write_at(0, content).unwrap(), content.len());
+    file.sync().unwrap();
     disk.sync_dir().unwrap();
     file
 }
@@ -18,10 +18,10 @@ fn disk_keeps_what_was_synced_through_any_power_cut() {
     for seed in 0..50 {
         let mut disk = SimDisk::new(seed);
         let file = written(&mut disk, &[7; 2000]);
-        disk.write_at(&file, 0, &[7; 1000]).unwrap();
+        file.write_at(0, &[7; 1000]).unwrap();
         disk.end_process(End::PowerCut);
         assert_eq!(disk.content("file"), [7; 2000], "seed {seed}");
-        assert!(disk.sync(&file).is_err(), "a dead process' file is closed");
+        assert!(file.sync().is_err(), "a dead process' file is closed");
     }
 }
 
@@ -31,7 +31,7 @@ fn disk_loses_keeps_and_tears_what_was_not_synced() {
     for seed in 0..100 {
         let mut disk = SimDisk::new(seed);
         let file = written(&mut disk, &[1; 1024]);
-        disk.write_at(&file, 0, &[2; 2048]).unwrap();
+        file.write_at(0, &[2; 2048]).unwrap();
         disk.end_process(End::PowerCut);
         let content = disk.content("file");
         let new = content.iter().filter(|byte| **byte == 2).count();
@@ -70,10 +70,10 @@ fn reads_after_a_failed_sync_may_return_data_that_is_not_durable() {
     let lies = (0..40).filter(|seed| {
         let mut disk = SimDisk::new(*seed);
         let file = written(&mut disk, &[1; 512]);
-        disk.write_at(&file, 0, &[2; 512]).unwrap();
+        file.write_at(0, &[2; 512]).unwrap();
         disk.set_fault(Fault::NextSync);
-        assert!(disk.sync(&file).is_err());
-        assert!(disk.sync(&file).is_ok(), "the next sync succeeds");
+        assert!(file.sync().is_err());
+        assert!(file.sync().is_ok(), "the next sync succeeds");
         let shown = disk.content("file");
         disk.end_process(End::PowerCut);
         shown == [2; 512] && disk.content("file") != shown
@@ -85,7 +85,7 @@ fn reads_after_a_failed_sync_may_return_data_that_is_not_durable() {
 fn disk_kill_keeps_what_the_kernel_shows() {
     let mut disk = SimDisk::new(1);
     let file = disk.create("file").unwrap();
-    disk.write_at(&file, 3, b"abc").unwrap();
+    file.write_at(3, b"abc").unwrap();
     disk.end_process(End::Kill);
     assert_eq!(disk.content("file"), b"\0\0\0abc");
 }
@@ -108,15 +108,15 @@ fn disk_full_takes_what_fits_and_no_more() {
     let mut disk = SimDisk::new(1);
     disk.set_capacity(10);
     let file = disk.create("file").unwrap();
-    assert_eq!(disk.write_at(&file, 0, &[1; 16]).unwrap(), 10);
+    assert_eq!(file.write_at(0, &[1; 16]).unwrap(), 10);
     assert_eq!(disk.free_space().unwrap(), 0);
     disk.keep_secret();
     assert!(disk.free_space().is_err());
-    let full = disk.write_at(&file, 10, &[1; 6]).unwrap_err();
+    let full = file.write_at(10, &[1; 6]).unwrap_err();
     assert_eq!(full.kind(), io::ErrorKind::StorageFull);
     disk.set_fault(Fault::NextSyncFull);
-    assert_eq!(disk.sync(&file).unwrap_err().kind(), io::ErrorKind::StorageFull);
-    assert_eq!(disk.write_at(&file, 0, &[2; 10]).unwrap(), 10, "overwriting needs no free space");
+    assert_eq!(file.sync().unwrap_err().kind(), io::ErrorKind::StorageFull);
+    assert_eq!(file.write_at(0, &[2; 10]).unwrap(), 10, "overwriting needs no free space");
 }
 
 #[test]
@@ -124,10 +124,10 @@ fn disk_short_counts_never_do_more_than_they_say() {
     let mut disk = SimDisk::new(1);
     let file = written(&mut disk, &[1; 64]);
     disk.set_short_counts(true);
-    let counts: Vec<_> = (0..50).filter_map(|_| disk.write_at(&file, 0, &[2; 64]).ok()).collect();
+    let counts: Vec<_> = (0..50).filter_map(|_| file.write_at(0, &[2; 64]).ok()).collect();
     assert!(counts.iter().any(|count| *count < 64));
     let mut into = [0; 64];
-    let count = (0..50).filter_map(|_| disk.read_at(&file, 0, &mut into).ok()).min().unwrap();
+    let count = (0..50).filter_map(|_| file.read_at(0, &mut into).ok()).min().unwrap();
     assert!(count < 64);
 }
 

@@ -4,10 +4,8 @@
 //! The test plays the peers of one replica. The replica's disk and transport record their effects
 //! in one journal.
 
-use std::cell::RefCell;
-use std::fs::File;
 use std::io;
-use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use kvstore::replica::{ClientConnection, Replica, ReplicaOptions, SnapshotOptions, Transport};
@@ -24,7 +22,9 @@ use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Entry, Member, Payload};
 use kvstore_protocol::client::{Operation, Request, RequestBody, Response, Write};
 use kvstore_protocol::peer::PeerMessage;
-use kvstore_storage::{self as storage, Disk, FileDisk, FinishedJob, Job, Storage, WriteError};
+use kvstore_storage::{
+    self as storage, Disk, DiskFile, FileDisk, FileHandle, FinishedJob, Job, Storage, WriteError,
+};
 use kvstore_store::SessionLimits;
 use tempfile::TempDir;
 
@@ -40,17 +40,17 @@ enum Effect {
 
 use Effect::{Marked, Replied, Sent, Synced};
 
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 struct Journal {
-    effects: Rc<RefCell<Vec<Effect>>>,
+    effects: Arc<Mutex<Vec<Effect>>>,
     /// Every sync fails from now on.
-    is_disk_dead: Rc<RefCell<bool>>,
-    sent: Rc<RefCell<Vec<Message>>>,
+    is_disk_dead: Arc<Mutex<bool>>,
+    sent: Arc<Mutex<Vec<Message>>>,
 }
 
 impl Journal {
     fn note(&self, effect: Effect) {
-        self.effects.borrow_mut().push(effect);
+        self.effects.lock().unwrap().push(effect);
     }
 }
 
@@ -77,7 +77,7 @@ impl Transport for Journal {
             Message::ReadIndex(_) => "ReadIndex",
             _ => "another",
         }));
-        self.sent.borrow_mut().push(message.clone());
+        self.sent.lock().unwrap().push(message.clone());
     }
 
     fn reply(&mut self, _: ClientConnection, response: &Response) {
@@ -88,48 +88,23 @@ impl Transport for Journal {
 }
 
 /// A real directory that records its syncs in the journal.
+#[derive(Debug)]
 struct NotedDisk {
     disk: FileDisk,
     journal: Journal,
 }
 
 impl Disk for NotedDisk {
-    type File = File;
-
     fn list(&mut self) -> io::Result<Vec<String>> {
         self.disk.list()
     }
 
-    fn create(&mut self, name: &str) -> io::Result<File> {
-        self.disk.create(name)
+    fn create(&mut self, name: &str) -> io::Result<FileHandle> {
+        Ok(Arc::new(NotedFile { file: self.disk.create(name)?, journal: self.journal.clone() }))
     }
 
-    fn open(&mut self, name: &str) -> io::Result<File> {
-        self.disk.open(name)
-    }
-
-    fn size(&mut self, file: &File) -> io::Result<u64> {
-        self.disk.size(file)
-    }
-
-    fn read_at(&mut self, file: &File, offset: u64, into: &mut [u8]) -> io::Result<usize> {
-        self.disk.read_at(file, offset, into)
-    }
-
-    fn write_at(&mut self, file: &File, offset: u64, bytes: &[u8]) -> io::Result<usize> {
-        // A marker fills one page, and byte 32 is its record type.
-        if bytes.len() == 4096 && bytes[32] == 3 {
-            self.journal.note(Marked);
-        }
-        self.disk.write_at(file, offset, bytes)
-    }
-
-    fn sync(&mut self, file: &File) -> io::Result<()> {
-        if *self.journal.is_disk_dead.borrow() {
-            return Err(io::Error::other("the disk is dead"));
-        }
-        self.journal.note(Synced);
-        self.disk.sync(file)
+    fn open(&mut self, name: &str) -> io::Result<FileHandle> {
+        Ok(Arc::new(NotedFile { file: self.disk.open(name)?, journal: self.journal.clone() }))
     }
 
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
@@ -152,9 +127,42 @@ impl Disk for NotedDisk {
         self.disk.path_of(name)
     }
 
-    fn begin(&mut self, job: Job<File>) -> Option<FinishedJob<File>> {
+    fn begin(&mut self, job: Job) -> Option<FinishedJob> {
         // No turn waits for the result of any other job.
         (job.kind() == storage::JobKind::Log).then(|| job.run(self))
+    }
+}
+
+/// A real file that records its syncs and markers in the journal.
+#[derive(Debug)]
+struct NotedFile {
+    file: FileHandle,
+    journal: Journal,
+}
+
+impl DiskFile for NotedFile {
+    fn size(&self) -> io::Result<u64> {
+        self.file.size()
+    }
+
+    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize> {
+        self.file.read_at(offset, into)
+    }
+
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<usize> {
+        // A marker fills one page, and byte 32 is its record type.
+        if bytes.len() == 4096 && bytes[32] == 3 {
+            self.journal.note(Marked);
+        }
+        self.file.write_at(offset, bytes)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        if *self.journal.is_disk_dead.lock().unwrap() {
+            return Err(io::Error::other("the disk is dead"));
+        }
+        self.journal.note(Synced);
+        self.file.sync()
     }
 }
 
@@ -162,7 +170,7 @@ const NOW: Instant = Instant::from_millis(1_000);
 
 /// One replica of a bootstrapped three-node cluster. The test plays the other two.
 struct Node {
-    replica: Replica<NotedDisk>,
+    replica: Replica,
     journal: Journal,
     /// The time that the clock shows after a sync that starts at `NOW`.
     synced_at: Instant,
@@ -197,7 +205,7 @@ impl Node {
             contact_of: None,
             snapshots: SnapshotOptions::default(),
         };
-        let replica = Replica::new(options, storage, recovered, None, || NOW).unwrap();
+        let replica = Replica::new(options, storage, recovered, None, &mut || NOW).unwrap();
         let mut node =
             Self { replica, journal, synced_at: NOW, clock_reads: 0, _directory: directory };
         let voters = (1..=3).map(|id| (member(id), String::new()));
@@ -241,7 +249,7 @@ impl Node {
     }
 
     fn pre_vote_round(&self) -> u64 {
-        let sent = self.journal.sent.borrow();
+        let sent = self.journal.sent.lock().unwrap();
         let mut rounds = sent.iter().filter_map(|message| match message {
             Message::PreVote(pre_vote) => Some(pre_vote.round),
             _ => None,
@@ -266,13 +274,13 @@ impl Node {
 
     /// Runs `process_ready` and returns its result and effects.
     fn try_turn(&mut self) -> (Result<(), WriteError>, Vec<Effect>) {
-        self.journal.effects.borrow_mut().clear();
-        let after_sync = || {
+        self.journal.effects.lock().unwrap().clear();
+        let mut after_sync = || {
             self.clock_reads += 1;
             self.synced_at
         };
-        let result = self.replica.process_ready(NOW, after_sync, &mut self.journal);
-        (result, self.journal.effects.borrow().clone())
+        let result = self.replica.process_ready(NOW, &mut after_sync, &mut self.journal);
+        (result, self.journal.effects.lock().unwrap().clone())
     }
 
     fn turn(&mut self) -> Vec<Effect> {
@@ -320,7 +328,7 @@ fn vote_is_not_sent_if_the_sync_fails() {
     let mut node = Node::bootstrapped(2);
     node.turn();
     node.hear(1, request_vote());
-    *node.journal.is_disk_dead.borrow_mut() = true;
+    *node.journal.is_disk_dead.lock().unwrap() = true;
     let (result, effects) = node.try_turn();
     assert!(result.is_err());
     assert_eq!(effects, []);

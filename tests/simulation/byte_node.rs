@@ -29,7 +29,7 @@ use super::sockets::{Driver, SimSocket};
 
 /// A process that runs the server's node.
 pub(crate) struct ByteNode {
-    pub(crate) node: Node<SimDisk, SimSocket>,
+    pub(crate) node: Node<SimSocket>,
     pipes: Pipes,
     site: usize,
     names: Names,
@@ -91,7 +91,7 @@ impl ByteNode {
     /// Starts the node in the same way as `Server::open`.
     pub(crate) fn start(
         now: Instant,
-        replica: Replica<SimDisk>,
+        replica: Replica,
         pipes: Pipes,
         surroundings: Surroundings<'_>,
     ) -> Self {
@@ -148,7 +148,7 @@ impl ByteNode {
     pub(crate) fn turn(
         &mut self,
         now: Instant,
-        clock: impl Fn() -> Instant,
+        mut clock: impl FnMut() -> Instant,
         disk: &SimDisk,
     ) -> TurnEffects {
         let before = disk.operations().1;
@@ -161,11 +161,11 @@ impl ByteNode {
         for (name, found) in self.names.take_found(now, &self.pipes) {
             self.node.bus_mut().on_looked_up(now, &name, &found);
         }
-        let poll_again = |node: &mut Node<SimDisk, SimSocket>| {
+        let poll_again = |node: &mut Node<SimSocket>| {
             report(node, self.pipes.take_events(self.site));
             Ok::<(), WriteError>(())
         };
-        let result = self.node.turn(now, poll_again, clock);
+        let result = self.node.turn(now, poll_again, &mut clock);
         self.names.ask(now, self.node.bus_mut().take_look_ups());
         let mut effects = TurnEffects {
             syncs: disk.operations().1 - before,
@@ -230,7 +230,7 @@ impl ByteNode {
 }
 
 fn report(
-    node: &mut Node<SimDisk, SimSocket>,
+    node: &mut Node<SimSocket>,
     (events, is_listener_ready): (Vec<(ConnectionId, Readiness)>, bool),
 ) {
     for (id, readiness) in events {

@@ -19,7 +19,6 @@ use kvstore_core::wire::entry::{Entry, HardState, Member, Payload};
 use kvstore_protocol::client::{Command, ResponseBody, RoleName};
 use kvstore_protocol::peer::PeerMessage;
 use kvstore_storage::Recovered;
-use testkit::sim_disk::SimDisk;
 
 use super::membership::Membership;
 use super::mirror::{Mirror, Positions, Torn};
@@ -166,7 +165,7 @@ impl Checker {
     pub(crate) fn on_turn(
         &mut self,
         node: Member,
-        replica: &Replica<SimDisk>,
+        replica: &Replica,
         effects: &TurnEffects,
     ) -> bool {
         let raft = replica.raft();
@@ -550,7 +549,7 @@ impl Checker {
 
     /// Checks that the node's state, including its sessions, equals the reference state at the same
     /// index.
-    fn check_state(&self, node: Member, replica: &Replica<SimDisk>) {
+    fn check_state(&self, node: Member, replica: &Replica) {
         let LogIndex(index) = replica.state().index();
         if index != replica.raft().log().applied().0 {
             violated!("the state follows the log", "node {} is at {index}", node);
@@ -606,7 +605,7 @@ fn check_log_limit(node: Member, raft: &Raft) {
     }
 }
 
-fn check_state_limits(node: Member, replica: &Replica<SimDisk>) {
+fn check_state_limits(node: Member, replica: &Replica) {
     for resource in replica.state().resources() {
         if resource.used > resource.limit {
             violated!(

@@ -5,7 +5,6 @@ use kvstore::server::node::membership;
 use kvstore::server::peers::MembershipView;
 use kvstore_core::types::{BootNumber, ClusterId, LogIndex};
 use kvstore_core::wire::entry::{Configuration, Member, MemberRecord};
-use testkit::sim_disk::SimDisk;
 
 use super::node::index_of;
 
@@ -32,7 +31,7 @@ pub(crate) enum Verdict {
 }
 
 impl Hello {
-    pub(crate) fn of(member: Member, boot: BootNumber, replica: &Replica<SimDisk>) -> Self {
+    pub(crate) fn of(member: Member, boot: BootNumber, replica: &Replica) -> Self {
         let join_record = membership(replica).join_record;
         let cluster = join_record.map(|join_record| (join_record.cluster, join_record.index));
         Self { member, boot, last_index: replica.durable_index(), cluster }

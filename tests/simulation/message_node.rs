@@ -62,7 +62,7 @@ pub(crate) struct LinkEnd {
 
 /// A process in message mode.
 pub(crate) struct MessageNode {
-    pub(crate) replica: Replica<SimDisk>,
+    pub(crate) replica: Replica,
     listed: Vec<usize>,
     pub(crate) inbox: Vec<Input>,
     /// The clients that wait for this node's hello.
@@ -82,7 +82,7 @@ pub(crate) struct MessageNode {
 
 impl MessageNode {
     /// Creates a process. `listed` holds the nodes in `--peers`.
-    pub(crate) fn new(replica: Replica<SimDisk>, listed: Vec<usize>) -> Self {
+    pub(crate) fn new(replica: Replica, listed: Vec<usize>) -> Self {
         let configured = replica.configuration_version();
         let is_member = membership(&replica).join_record.is_some();
         let links = BTreeMap::new();
@@ -106,7 +106,7 @@ impl MessageNode {
     pub(crate) fn turn(
         &mut self,
         now: Instant,
-        clock: impl Fn() -> Instant,
+        mut clock: impl FnMut() -> Instant,
         disk: &SimDisk,
     ) -> TurnEffects {
         let mut effects = TurnEffects::default();
@@ -122,7 +122,7 @@ impl MessageNode {
         }
         let before = disk.operations().1;
         let mut outbox = Outbox { disk, before, effects: &mut effects };
-        let result = self.replica.process_ready(now, clock, &mut outbox);
+        let result = self.replica.process_ready(now, &mut clock, &mut outbox);
         effects.failed = result.err();
         effects.syncs = disk.operations().1 - before;
         if effects.failed.is_none() {

@@ -346,7 +346,7 @@ impl SimNode {
         if start.limits.raft.cached_bytes == 0 {
             omit_commands(&mut in_memory.entries);
         }
-        let replica = Replica::new(options, storage, in_memory, None, || local).unwrap();
+        let replica = Replica::new(options, storage, in_memory, None, &mut || local).unwrap();
         let (listed, peers) = self.peers.iter().cloned().unzip();
         let engine = match start.pipes.zip(key) {
             None => Engine::Messages(Box::new(MessageNode::new(replica, listed))),
@@ -414,7 +414,7 @@ impl SimNode {
 
 impl Process {
     /// Returns the process's replica.
-    pub(crate) fn replica(&self) -> &Replica<SimDisk> {
+    pub(crate) fn replica(&self) -> &Replica {
         match &self.engine {
             Engine::Messages(messages) => &messages.replica,
             Engine::Bytes(bytes) => bytes.node.replica(),

@@ -10,7 +10,7 @@ use std::io;
 
 use thiserror::Error;
 
-use super::disk::{self, Disk};
+use super::disk::{self, Disk, FileHandle};
 use super::error::io_error_hint;
 
 /// An error from writing, reading or restoring a backup.
@@ -61,25 +61,25 @@ fn hint(cause: &io::Error) -> String {
 
 /// Writes a backup to a temporary file, and renames it when it is complete.
 #[derive(Debug)]
-pub struct BackupWriter<D: Disk> {
-    disk: D,
+pub struct BackupWriter {
+    disk: Box<dyn Disk>,
     name: String,
     /// The name of the temporary file.
     part: String,
     may_replace: bool,
-    file: D::File,
+    file: FileHandle,
     written_bytes: u64,
 }
 
 /// The file name suffix of an unfinished backup. No other program uses it.
 const UNFINISHED: &str = ".kvstore.part";
 
-impl<D: Disk> BackupWriter<D> {
+impl BackupWriter {
     /// Checks that no file is called `name`, unless `replace` is set.
     ///
     /// # Errors
     /// Fails if the file exists or the directory cannot be listed.
-    pub fn check_name(disk: &mut D, name: &str, replace: bool) -> Result<(), BackupError> {
+    pub fn check_name(disk: &mut dyn Disk, name: &str, replace: bool) -> Result<(), BackupError> {
         let names =
             disk.list().map_err(|cause| failed(disk, "list the directory of", name, cause))?;
         if !replace && names.iter().any(|other| other == name) {
@@ -93,7 +93,11 @@ impl<D: Disk> BackupWriter<D> {
     ///
     /// # Errors
     /// Fails if another process is writing a backup with this name, or on an I/O error.
-    pub fn begin(mut disk: D, name: &str, may_replace: bool) -> Result<Self, BackupError> {
+    pub fn begin(
+        mut disk: impl Disk + 'static,
+        name: &str,
+        may_replace: bool,
+    ) -> Result<Self, BackupError> {
         let part = format!("{name}{UNFINISHED}");
         remove_leftovers(&mut disk, &part);
         let claimed = disk.claim(&part).map_err(|cause| failed(&disk, "create", &part, cause))?;
@@ -103,7 +107,14 @@ impl<D: Disk> BackupWriter<D> {
         // Sync the directory, so that after a power loss the file still has the temporary name that
         // marks it as unfinished.
         disk.sync_dir().map_err(|cause| failed(&disk, "sync the directory of", &part, cause))?;
-        Ok(Self { disk, name: name.to_owned(), part, may_replace, file, written_bytes: 0 })
+        Ok(Self {
+            disk: Box::new(disk),
+            name: name.to_owned(),
+            part,
+            may_replace,
+            file,
+            written_bytes: 0,
+        })
     }
 
     /// Returns the path of the temporary file.
@@ -116,9 +127,9 @@ impl<D: Disk> BackupWriter<D> {
     /// # Errors
     /// Fails on an I/O error.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
-        let written = disk::write_all(&mut self.disk, &self.file, self.written_bytes, bytes);
+        let written = disk::write_all(&self.file, self.written_bytes, bytes);
         self.written_bytes += bytes.len() as u64;
-        written.map_err(|cause| failed(&self.disk, "write", &self.part, cause))
+        written.map_err(|cause| failed(&*self.disk, "write", &self.part, cause))
     }
 
     /// Syncs the backup, and gives it its final name. The caller must have verified that it is
@@ -136,8 +147,9 @@ impl<D: Disk> BackupWriter<D> {
 
     fn sync_and_rename(&mut self) -> Result<(), BackupError> {
         let Self { disk, name, part, .. } = self;
+        let disk = disk.as_mut();
         Self::check_name(disk, name, self.may_replace)?;
-        disk.sync(&self.file).map_err(|cause| failed(disk, "sync", part, cause))?;
+        self.file.sync().map_err(|cause| failed(disk, "sync", part, cause))?;
         disk.rename(part, name).map_err(|cause| failed(disk, "rename", part, cause))?;
         disk.sync_dir().map_err(|cause| failed(disk, "sync the directory of", name, cause))
     }
@@ -151,7 +163,7 @@ impl<D: Disk> BackupWriter<D> {
 
 /// Removes the temporary files of interrupted backups, except the file named `local`. Skips files
 /// that a running writer has locked, and ignores errors.
-fn remove_leftovers(disk: &mut impl Disk, local: &str) {
+fn remove_leftovers(disk: &mut dyn Disk, local: &str) {
     let names = disk.list().unwrap_or_default();
     for name in names.iter().filter(|name| name.ends_with(UNFINISHED) && *name != local) {
         if let Ok(Some(_locked)) = disk.claim(name) {
@@ -161,7 +173,7 @@ fn remove_leftovers(disk: &mut impl Disk, local: &str) {
 }
 
 pub(super) fn failed(
-    disk: &impl Disk,
+    disk: &dyn Disk,
     action: &'static str,
     name: &str,
     cause: io::Error,

@@ -2,13 +2,12 @@
 //! running out of disk space while writing one is not fatal.
 
 use std::fmt;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use kvstore_core::wire::entry::{Snapshot, SnapshotId};
 
 use super::jobs::{JobOutcome, free};
-use super::{Disk, StorageOptions, WriteError, wal};
+use super::{Disk, FileHandle, StorageOptions, WriteError, wal};
 
 /// The temporary name of a snapshot file until it is complete and synced.
 pub(super) const UNFINISHED_SNAPSHOT: &str = "snapshot.tmp";
@@ -17,9 +16,9 @@ pub(super) const UNFINISHED_SNAPSHOT: &str = "snapshot.tmp";
 pub(super) type DraftSource = Box<dyn Iterator<Item = Bytes> + Send>;
 
 /// A snapshot file that no log record refers to yet.
-pub(super) struct Draft<F> {
+pub(super) struct Draft {
     /// The open file, or `None` until the first write creates it.
-    file: Option<Arc<F>>,
+    file: Option<FileHandle>,
     written_bytes: u64,
     /// The last four bytes written. When a locally created snapshot is complete, they are the
     /// checksum of the whole file.
@@ -31,7 +30,7 @@ pub(super) struct Draft<F> {
     name: Option<String>,
 }
 
-impl<F> Draft<F> {
+impl Draft {
     /// Returns an empty draft. The file is created by the first write.
     pub(super) fn new() -> Self {
         Self { file: None, written_bytes: 0, checksum: 0, source: None, name: None }
@@ -58,7 +57,7 @@ impl<F> Draft<F> {
     }
 
     /// Returns the file, or `None` before the first write.
-    pub(super) fn file(&self) -> Option<&Arc<F>> {
+    pub(super) fn file(&self) -> Option<&FileHandle> {
         self.file.as_ref()
     }
 
@@ -79,10 +78,10 @@ impl<F> Draft<F> {
     /// log. Free space is checked before every part, because other programs write to the same disk.
     pub(super) fn write(
         mut self,
-        disk: &mut impl Disk<File = F>,
+        disk: &mut dyn Disk,
         options: StorageOptions,
         needed_bytes: u64,
-    ) -> Result<JobOutcome<F>, WriteError> {
+    ) -> Result<JobOutcome, WriteError> {
         // If the free space is unknown, assume that there is enough.
         let has_space = disk.free_space().map_or(true, |free| free >= needed_bytes);
         let is_written = has_space
@@ -103,12 +102,12 @@ impl<F> Draft<F> {
 
     fn write_part(
         &mut self,
-        disk: &mut impl Disk<File = F>,
+        disk: &mut dyn Disk,
         options: StorageOptions,
     ) -> Result<(), WriteError> {
         let file = match &mut self.file {
             Some(file) => file,
-            none => none.insert(Arc::new(wal::create(disk, UNFINISHED_SNAPSHOT)?)),
+            none => none.insert(wal::create(disk, UNFINISHED_SNAPSHOT)?),
         };
         let upto = self.written_bytes + options.part_bytes();
         while self.written_bytes < upto
@@ -131,7 +130,7 @@ impl<F> Draft<F> {
     /// Removes the file and drops the bytes that were not written.
     pub(super) fn discard(
         self,
-        disk: &mut impl Disk<File = F>,
+        disk: &mut dyn Disk,
         options: StorageOptions,
     ) -> Result<(), WriteError> {
         let name = match &self.name {
@@ -144,7 +143,7 @@ impl<F> Draft<F> {
     }
 }
 
-impl<F> fmt::Debug for Draft<F> {
+impl fmt::Debug for Draft {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Draft").field("written_bytes", &self.written_bytes).finish_non_exhaustive()
     }

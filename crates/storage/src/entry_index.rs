@@ -123,7 +123,7 @@ impl EntryRead {
     /// Reads the entries lazily, one span at a time.
     pub(super) fn batches(
         &self,
-        disk: &mut impl Disk,
+        disk: &mut dyn Disk,
     ) -> impl Iterator<Item = Result<Vec<Entry>, WriteError>> {
         self.0.iter().map(move |(span, indexes)| {
             let name = segment_name(span.salt.segment);
@@ -132,7 +132,7 @@ impl EntryRead {
         })
     }
 
-    pub(super) fn run<D: Disk>(self, disk: &mut D) -> JobOutcome<D::File> {
+    pub(super) fn run(self, disk: &mut dyn Disk) -> JobOutcome {
         let entries = self.batches(disk).try_fold(Vec::new(), |mut entries, batch| {
             entries.extend(batch?);
             Ok(entries)
@@ -144,13 +144,13 @@ impl EntryRead {
 impl Span {
     fn read(
         &self,
-        disk: &mut impl Disk,
+        disk: &mut dyn Disk,
         name: &str,
         indexes: &Range<LogIndex>,
     ) -> io::Result<Vec<Entry>> {
         let Span { salt, ref bytes, .. } = *self;
         let file = disk.open(name)?;
-        let buffer = Bytes::from(disk::read_exact(disk, &file, bytes.start as u64, bytes.len())?);
+        let buffer = Bytes::from(disk::read_exact(&file, bytes.start as u64, bytes.len())?);
         let mut entries = Vec::new();
         let mut offset = bytes.start;
         while offset < bytes.end {
@@ -176,7 +176,7 @@ fn damaged(offset: usize) -> io::Error {
     ))
 }
 
-impl<D: Disk> Storage<D> {
+impl Storage {
     /// Starts to read the entry at index `from` and some that follow it, usually about a quarter of
     /// a segment. [`StorageEvent::EntriesRead`] delivers them. A damaged record is fatal, like a
     /// failed write.

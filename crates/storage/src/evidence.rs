@@ -17,7 +17,7 @@ const SUFFIX: &str = ".quarantined";
 /// the rest.
 const FREE_SPACE_DIVISOR: u64 = 4;
 
-impl<D: Disk> Storage<D> {
+impl Storage {
     /// Starts to replace any earlier copies with copies of the current files. The job logs its
     /// result. A snapshot that begins later is written after the copies.
     pub fn copy_for_inspection(&mut self) {
@@ -26,7 +26,7 @@ impl<D: Disk> Storage<D> {
 }
 
 /// Does the work of [`Storage::copy_for_inspection`].
-pub(super) fn replace_copies(disk: &mut impl Disk, options: StorageOptions) {
+pub(super) fn replace_copies(disk: &mut dyn Disk, options: StorageOptions) {
     match remove_copies(disk).and_then(|()| copy_files(disk, options)) {
         Ok(bytes) => log::warn!("kept this node's files for inspection as *{SUFFIX} bytes={bytes}"),
         Err(error) => {
@@ -36,7 +36,7 @@ pub(super) fn replace_copies(disk: &mut impl Disk, options: StorageOptions) {
     }
 }
 
-fn remove_copies(disk: &mut impl Disk) -> io::Result<()> {
+fn remove_copies(disk: &mut dyn Disk) -> io::Result<()> {
     for name in disk.list()? {
         if name.ends_with(SUFFIX) {
             disk.remove(&name)?;
@@ -45,7 +45,7 @@ fn remove_copies(disk: &mut impl Disk) -> io::Result<()> {
     Ok(())
 }
 
-fn copy_files(disk: &mut impl Disk, options: StorageOptions) -> io::Result<u64> {
+fn copy_files(disk: &mut dyn Disk, options: StorageOptions) -> io::Result<u64> {
     let mut names = disk.list()?;
     names.retain(|name| is_snapshot_name(name) || wal::segment_number(name).is_some());
     let sizes = names.iter().map(|name| disk::file_bytes(disk, name));
@@ -59,12 +59,11 @@ fn copy_files(disk: &mut impl Disk, options: StorageOptions) -> io::Result<u64> 
         let copy = disk.create(&format!("{name}{SUFFIX}"))?;
         for offset in (0..size).step_by(options.part_bytes() as usize) {
             let part = disk::read_exact(
-                disk,
                 &original,
                 offset,
                 options.part_bytes().min(size - offset) as usize,
             )?;
-            disk::write_all(disk, &copy, offset, &part)?;
+            disk::write_all(&copy, offset, &part)?;
             wal::sync(disk, options, name, &copy).map_err(io::Error::other)?;
         }
     }

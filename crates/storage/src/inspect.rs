@@ -100,7 +100,7 @@ pub struct TornTail {
 
 /// Reads a data directory as recovery would, and reports the result. Writes nothing, so `disk` may
 /// be read-only. Assumes the same segment size as the previous start.
-pub fn inspect(disk: &mut impl Disk) -> Inspection {
+pub fn inspect(disk: &mut dyn Disk) -> Inspection {
     let numbers = recovery::segment_numbers(disk).unwrap_or_default();
     let segments = numbers.into_iter().map(|number| {
         let segment = recovery::read_segment(disk, number, None)?;
@@ -121,7 +121,7 @@ pub fn inspect(disk: &mut impl Disk) -> Inspection {
 
 /// Returns whether the directory is readable and its node has joined a cluster. Unlike [`inspect`],
 /// this does not keep the log in memory.
-pub fn has_joined(disk: &mut impl Disk) -> bool {
+pub fn has_joined(disk: &mut dyn Disk) -> bool {
     let mut survey = None;
     // A directory that is partly damaged still shows whether its node has joined.
     _ = recovery::survey(disk, None, StorageOptions::default().versions, 0, None, &mut survey);
@@ -131,7 +131,7 @@ pub fn has_joined(disk: &mut impl Disk) -> bool {
 /// Infers the segment size of the node's last run from its spare (preallocated) files, which all
 /// have the configured size. The segments themselves are unreliable, because one may be enlarged
 /// for a big batch.
-fn last_options(disk: &mut impl Disk) -> StorageOptions {
+fn last_options(disk: &mut dyn Disk) -> StorageOptions {
     let mut names = disk.list().unwrap_or_default();
     names.retain(|name| name == SPARE || is_recycled_name(name));
     let sizes = names.iter().filter_map(|name| disk::file_bytes(disk, name).ok());
@@ -142,10 +142,10 @@ fn last_options(disk: &mut impl Disk) -> StorageOptions {
 }
 
 /// Runs the read-only part of recovery, to find out whether a node could start from this directory.
-fn begin_start<D: Disk>(
-    disk: &mut D,
+fn begin_start(
+    disk: &mut dyn Disk,
     options: StorageOptions,
-    survey: &mut Option<Survey<D::File>>,
+    survey: &mut Option<Survey>,
 ) -> Result<Option<TornTail>, OpenError> {
     recovery::check_restored(disk)?;
     recovery::survey(disk, None, options.versions, usize::MAX, None, survey)?;
@@ -160,7 +160,7 @@ fn begin_start<D: Disk>(
     }))
 }
 
-fn report<F>(segment: &Segment<F>) -> SegmentReport {
+fn report(segment: &Segment) -> SegmentReport {
     let Segment { name, header, scan, .. } = segment;
     let batches = scan.records.iter().filter(|record| record.header.kind == RecordKind::Batch);
     // Skip batches that cannot be decoded. `Inspection::verdict` reports the decoding error.
@@ -191,7 +191,7 @@ fn widen<T: Ord + Copy>(range: &mut Option<(T, T)>, value: T) {
 
 /// Returns a report for each file that is not a segment.
 fn files(
-    disk: &mut impl Disk,
+    disk: &mut dyn Disk,
     options: StorageOptions,
     snapshot: Option<SnapshotId>,
     would_start: bool,

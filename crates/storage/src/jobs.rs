@@ -6,7 +6,6 @@
 //! run the same job code.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
 use bytes::Bytes;
@@ -17,7 +16,7 @@ use super::entry_index::{EntryRead, Replay};
 use super::loading::{self, Decode, Rebuild};
 use super::reading::SnapshotRead;
 use super::wal::{self, LogWrite, Obsolete};
-use super::{Disk, StorageOptions, WriteError, evidence, spares};
+use super::{Disk, FileHandle, StorageOptions, WriteError, evidence, spares};
 
 /// A large file is freed in steps of this many bytes. Some file systems send a discard (TRIM) for
 /// each freed block, and log syncs must wait for it: up to 70 ms if 1 GiB is freed in one step, but
@@ -25,9 +24,9 @@ use super::{Disk, StorageOptions, WriteError, evidence, spares};
 const FREED_BYTES: u64 = 4 << 20;
 
 /// A unit of background work, started with [`Disk::begin`].
-pub struct Job<F> {
+pub struct Job {
     pub(super) options: StorageOptions,
-    pub(super) work: JobWork<F>,
+    pub(super) work: JobWork,
 }
 
 /// The queue that a job runs in. Jobs of one kind run in order; different kinds run independently.
@@ -51,22 +50,22 @@ pub enum JobKind {
 
 /// The result of a completed [`Job`].
 #[derive(Debug)]
-pub struct FinishedJob<F>(pub(super) Result<JobOutcome<F>, WriteError>);
+pub struct FinishedJob(pub(super) Result<JobOutcome, WriteError>);
 
-pub(super) enum JobWork<F> {
+pub(super) enum JobWork {
     /// Makes one log record durable.
-    Log(LogWrite<F>),
+    Log(LogWrite),
     /// Creates a spare (a preallocated file for a future log segment), syncing after every
     /// `part_bytes`.
     MakeSpare { part_bytes: u64 },
     /// Removes obsolete files, or renames old log segments for reuse.
     Clear(Vec<Obsolete>),
     /// Writes the next part of a snapshot file if the disk has at least `needed_bytes` free.
-    Write { draft: Draft<F>, needed_bytes: u64 },
+    Write { draft: Draft, needed_bytes: u64 },
     /// Removes the file of an abandoned snapshot.
-    Discard(Draft<F>),
+    Discard(Draft),
     /// Reads one chunk of a snapshot file.
-    Read(SnapshotRead<F>),
+    Read(SnapshotRead),
     /// Reads entries from a log segment.
     ReadEntries(EntryRead),
     /// Passes entries from the log segments to a long computation.
@@ -78,22 +77,22 @@ pub(super) enum JobWork<F> {
     /// Copies the snapshot and the log for inspection.
     CopyFiles,
     /// Unlinks a replaced snapshot. The file stays open, so its blocks are not freed yet.
-    Unlink(String, Arc<F>),
+    Unlink(String, FileHandle),
     /// Frees and closes an unlinked snapshot file.
-    Close(Arc<F>),
+    Close(FileHandle),
     /// Does work without I/O that would take too long on the event loop.
     Compute(JobKind, Box<dyn FnOnce() + Send>),
 }
 
 #[derive(Debug)]
-pub(super) enum JobOutcome<F> {
+pub(super) enum JobOutcome {
     /// A log record is durable in this file.
-    Logged(F),
+    Logged(FileHandle),
     /// The job prepared the spare (preallocated) segment files named in `made`. If there are fewer
     /// than `expected`, the disk is full.
     Spares { expected: usize, made: Vec<String> },
     /// One more part of the snapshot file has been written and synced.
-    Written(Draft<F>),
+    Written(Draft),
     /// The rest of the snapshot does not fit on the disk, so its file was removed.
     NoSpaceForSnapshot,
     /// A chunk of a snapshot file, and the channel to deliver it on.
@@ -105,7 +104,7 @@ pub(super) enum JobOutcome<F> {
     Nothing,
 }
 
-impl<F> Job<F> {
+impl Job {
     /// Returns the queue that this job runs in.
     pub fn kind(&self) -> JobKind {
         match self.work {
@@ -124,11 +123,11 @@ impl<F> Job<F> {
     }
 
     /// Runs the job on the calling thread, blocking until it completes.
-    pub fn run(self, disk: &mut impl Disk<File = F>) -> FinishedJob<F> {
+    pub fn run(self, disk: &mut dyn Disk) -> FinishedJob {
         FinishedJob(self.try_run(disk))
     }
 
-    fn try_run(self, disk: &mut impl Disk<File = F>) -> Result<JobOutcome<F>, WriteError> {
+    fn try_run(self, disk: &mut dyn Disk) -> Result<JobOutcome, WriteError> {
         let options = self.options;
         match self.work {
             JobWork::Log(write) => return write.run(disk, options).map(JobOutcome::Logged),
@@ -162,12 +161,12 @@ impl<F> Job<F> {
 }
 
 /// Frees the blocks of an unlinked snapshot file in small steps.
-pub(super) fn free<D: Disk>(
-    disk: &mut D,
+pub(super) fn free(
+    disk: &mut dyn Disk,
     options: StorageOptions,
-    file: &D::File,
+    file: &FileHandle,
 ) -> Result<(), WriteError> {
-    while disk.shorten(file, FREED_BYTES) {
+    while file.shorten(FREED_BYTES) {
         match wal::sync(disk, options, "", file) {
             Err(error) if !error.is_full => return Err(error),
             _ => {}
@@ -176,7 +175,7 @@ pub(super) fn free<D: Disk>(
     Ok(())
 }
 
-impl<F> fmt::Debug for Job<F> {
+impl fmt::Debug for Job {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Job").field("kind", &self.kind()).finish_non_exhaustive()
     }

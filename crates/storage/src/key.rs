@@ -1,13 +1,13 @@
 //! The private key with which a node proves that it runs on this data directory.
 
-use super::{Disk, OpenError, Storage, disk, recovery, wal};
+use super::{OpenError, Storage, disk, recovery, wal};
 
 /// The name of the file, which holds only the 32 bytes of the key.
 pub(super) const KEY: &str = "key";
 /// The name of the file until it is durable.
 pub(super) const UNFINISHED_KEY: &str = "key.tmp";
 
-impl<D: Disk> Storage<D> {
+impl Storage {
     /// Returns the directory's private key. A directory that has none adopts `random`, which must
     /// be secret and unguessable. On return, the key is durable.
     ///
@@ -15,7 +15,7 @@ impl<D: Disk> Storage<D> {
     /// Fails if the file cannot be read or written.
     pub fn private_key(&mut self, random: [u8; 32]) -> Result<[u8; 32], OpenError> {
         let options = self.wal.options();
-        let disk = &mut self.disk;
+        let disk = &mut *self.disk;
         if !recovery::list(disk)?.iter().any(|name| name == KEY) {
             let file = wal::create(disk, UNFINISHED_KEY)?;
             wal::write(disk, UNFINISHED_KEY, &file, 0, &random)?;
@@ -23,7 +23,7 @@ impl<D: Disk> Storage<D> {
             wal::rename(disk, options, UNFINISHED_KEY, KEY)?;
             return Ok(random);
         }
-        let key = disk.open(KEY).and_then(|file| disk::read_exact(disk, &file, 0, random.len()));
+        let key = disk.open(KEY).and_then(|file| disk::read_exact(&file, 0, random.len()));
         let key = key.map_err(|cause| recovery::unreadable(disk, KEY, cause))?;
         Ok(key.try_into().expect("the read has the length of a key"))
     }

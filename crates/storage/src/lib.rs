@@ -63,11 +63,11 @@ mod wal;
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 
 pub use backup::{BackupError, BackupWriter};
 use bytes::Bytes;
-pub use disk::{Disk, FileDisk};
+pub use disk::{Disk, DiskFile, FileDisk, FileHandle};
 use entry_index::{EntryIndex, indexes_of};
 pub use error::{OpenError, WriteError};
 pub use inspect::{FileReport, FileUse, Inspection, SegmentReport, TornTail, has_joined, inspect};
@@ -232,9 +232,9 @@ enum AfterWrite {
 ///
 /// Invariant: after one write has failed, nothing more is written and all later writes fail.
 #[derive(Debug)]
-pub struct Storage<D: Disk> {
-    disk: D,
-    wal: Wal<D::File>,
+pub struct Storage {
+    disk: Box<dyn Disk>,
+    wal: Wal,
     /// What the log contains, including a batch that is being written.
     summary: LogSummary,
     after_write: Option<AfterWrite>,
@@ -242,24 +242,24 @@ pub struct Storage<D: Disk> {
     /// The first index of each read of entries in flight.
     entry_reads: BTreeSet<LogIndex>,
     /// The snapshot that is being created locally or received from the leader.
-    writing: Option<SnapshotInProgress<D::File>>,
+    writing: Option<SnapshotInProgress>,
     /// Whether a background job is writing part of a snapshot file. That snapshot may have been
     /// abandoned since the job started.
     is_disk_writing: bool,
     /// The results of jobs that the disk ran synchronously.
-    done: VecDeque<FinishedJob<D::File>>,
+    done: VecDeque<FinishedJob>,
     /// The open snapshot files, each with its snapshot's index.
-    opened: Vec<(LogIndex, Arc<D::File>)>,
+    opened: Vec<(LogIndex, FileHandle)>,
     /// The number of snapshot reads in flight.
     reads: usize,
     /// The number of jobs in flight that prepare or remove segment files.
     segment_jobs: usize,
     /// Obsolete snapshot files whose blocks are still being freed.
-    freeing: Vec<Weak<D::File>>,
+    freeing: Vec<Weak<dyn DiskFile>>,
     failed: Option<WriteError>,
 }
 
-impl<D: Disk> Storage<D> {
+impl Storage {
     /// Opens and recovers the data directory of `node`, initializing it if it is new. On return,
     /// the recovered state and the new boot number are durable.
     ///
@@ -270,13 +270,13 @@ impl<D: Disk> Storage<D> {
     /// # Errors
     /// See [`OpenError`]. A directory that fails validation is not modified.
     pub fn open(
-        mut disk: D,
+        mut disk: impl Disk + 'static,
         node: NodeId,
         options: StorageOptions,
         incarnation: Incarnation,
     ) -> Result<(Self, Recovered), OpenError> {
         recovery::check_restored(&mut disk)?;
-        Self::open_any(disk, node, options, incarnation, None)
+        Self::open_any(Box::new(disk), node, options, incarnation, None)
     }
 
     /// Opens a directory into which the caller has just [restored](restore()) `snapshot`, and whose
@@ -286,19 +286,19 @@ impl<D: Disk> Storage<D> {
     /// # Errors
     /// See [`OpenError`].
     pub fn open_restored(
-        disk: D,
+        disk: impl Disk + 'static,
         member: Member,
         options: StorageOptions,
         snapshot: Snapshot,
     ) -> Result<(Self, Recovered), OpenError> {
         let known = RecoveredSnapshot { snapshot, state: Vec::new() };
-        Self::open_any(disk, member.id, options, member.incarnation, Some(known))
+        Self::open_any(Box::new(disk), member.id, options, member.incarnation, Some(known))
     }
 
     /// Opens and recovers a data directory without checking for an unfinished restore, so that the
     /// restore itself can use it.
     fn open_any(
-        mut disk: D,
+        mut disk: Box<dyn Disk>,
         node: NodeId,
         options: StorageOptions,
         incarnation: Incarnation,
@@ -307,7 +307,7 @@ impl<D: Disk> Storage<D> {
         let options = options.rounded();
         let mut survey = None;
         recovery::survey(
-            &mut disk,
+            &mut *disk,
             Some(node),
             options.versions,
             RECOVERED_BYTES,
@@ -316,13 +316,13 @@ impl<D: Disk> Storage<D> {
         )?;
         let snapshot = survey.as_ref().and_then(recovery::Survey::snapshot_id);
         let ClassifiedFiles { spares, useless } =
-            recovery::sort_files(&mut disk, options, snapshot)?;
+            recovery::sort_files(&mut *disk, options, snapshot)?;
         // Remove old snapshots only after `resume` has synced the log. Until then, the log record
         // that refers to the newer snapshot may not be durable, and a crash could make an old
         // snapshot necessary again.
         let (replaced, unfinished): (Vec<_>, Vec<_>) =
             useless.into_iter().partition(|name| is_snapshot_name(name));
-        recovery::remove(&mut disk, &unfinished)?;
+        recovery::remove(&mut *disk, &unfinished)?;
         let (snapshot, entries, index) = match &mut survey {
             Some(survey) => {
                 (survey.snapshot.take(), survey.take_entries(), std::mem::take(&mut survey.index))
@@ -330,14 +330,14 @@ impl<D: Disk> Storage<D> {
             None => Default::default(),
         };
         let (wal, summary) = match survey {
-            Some(survey) => recovery::resume(&mut disk, options, survey, spares, incarnation.0)?,
+            Some(survey) => recovery::resume(&mut *disk, options, survey, spares, incarnation.0)?,
             None => {
                 let mut summary = LogSummary::new(DurableState::new(node, incarnation));
                 summary.state.boot = summary.state.boot.next(0);
-                (Wal::bootstrap(&mut disk, options, &summary, spares)?, summary)
+                (Wal::bootstrap(&mut *disk, options, &summary, spares)?, summary)
             }
         };
-        recovery::remove(&mut disk, &replaced)?;
+        recovery::remove(&mut *disk, &replaced)?;
         let recovered = recovered(&summary.state, snapshot, entries);
         let storage = Self {
             disk,
@@ -397,7 +397,7 @@ impl<D: Disk> Storage<D> {
         self.wal.is_writing()
     }
 
-    fn append_batch(&mut self, batch: &Batch<'_>) -> Result<LogWrite<D::File>, WriteError> {
+    fn append_batch(&mut self, batch: &Batch<'_>) -> Result<LogWrite, WriteError> {
         self.usable()?;
         let contradiction = self.summary.contradiction(batch);
         assert!(contradiction.is_none(), "this must never be stored: {contradiction:?}");
@@ -410,14 +410,14 @@ impl<D: Disk> Storage<D> {
     }
 
     /// Carries out a log write on this thread.
-    fn write_log(&mut self, write: LogWrite<D::File>) -> Result<(), WriteError> {
+    fn write_log(&mut self, write: LogWrite) -> Result<(), WriteError> {
         let file = self.write(|wal, disk| write.run(disk, wal.options()))?;
         self.on_logged(file);
         Ok(())
     }
 
     /// Starts a log write as a job, which a healthy disk completes before this call returns.
-    fn begin_log_write(&mut self, write: LogWrite<D::File>) -> Result<(), WriteError> {
+    fn begin_log_write(&mut self, write: LogWrite) -> Result<(), WriteError> {
         let job = Job { options: self.wal.options(), work: JobWork::Log(write) };
         let outcome =
             self.write(|_, disk| disk.begin(job).map(|finished| finished.0).transpose())?;
@@ -427,7 +427,7 @@ impl<D: Disk> Storage<D> {
         Ok(())
     }
 
-    fn on_logged(&mut self, file: D::File) {
+    fn on_logged(&mut self, file: FileHandle) {
         self.wal.on_written(file);
         let (segment, end) = self.wal.end();
         match self.after_write.take() {
@@ -540,7 +540,7 @@ impl<D: Disk> Storage<D> {
     }
 
     /// Starts a disk job, unless an earlier write has failed.
-    fn begin(&mut self, work: JobWork<D::File>) {
+    fn begin(&mut self, work: JobWork) {
         if self.failed.is_none() {
             if matches!(work, JobWork::MakeSpare { .. } | JobWork::Clear(_)) {
                 self.segment_jobs += 1;
@@ -563,10 +563,10 @@ impl<D: Disk> Storage<D> {
     /// Runs `act` unless an earlier write has failed. If `act` fails, so do all later writes.
     fn write<T>(
         &mut self,
-        act: impl FnOnce(&mut Wal<D::File>, &mut D) -> Result<T, WriteError>,
+        act: impl FnOnce(&mut Wal, &mut dyn Disk) -> Result<T, WriteError>,
     ) -> Result<T, WriteError> {
         self.usable()?;
-        let result = act(&mut self.wal, &mut self.disk);
+        let result = act(&mut self.wal, &mut *self.disk);
         self.failed = result.as_ref().err().cloned();
         result
     }

@@ -23,7 +23,7 @@ pub(super) type Decode = Box<dyn FnOnce(Slices<'_>) + Send>;
 pub(super) type Rebuild =
     Box<dyn FnOnce(Option<RecoveredSnapshot>, Vec<Entry>) -> Result<(), String> + Send>;
 
-impl<D: Disk> Storage<D> {
+impl Storage {
     /// Runs `decode` in the background on the state in the received snapshot, and returns the
     /// channel for its result. Only one slice of the file is in memory at a time.
     ///
@@ -58,16 +58,15 @@ impl<D: Disk> Storage<D> {
 }
 
 /// Passes the state in the snapshot file `id` to `decode`.
-pub(super) fn decode(disk: &mut impl Disk, id: SnapshotId, decode: Decode) {
+pub(super) fn decode(disk: &mut dyn Disk, id: SnapshotId, decode: Decode) {
     let file = disk
         .open(&snapshot_name(id.index))
         .map_err(|cause| format!("cannot open its file: {cause}"));
     let mut check = SnapshotCheck::begin(Some(id));
     let parts = (0..id.bytes).step_by(SLICE_BYTES as usize).map(|offset| {
         let file = file.as_ref().map_err(String::clone)?;
-        let bytes =
-            disk::read_exact(disk, file, offset, SLICE_BYTES.min(id.bytes - offset) as usize)
-                .map_err(|cause| format!("cannot read its file: {cause}"))?;
+        let bytes = disk::read_exact(file, offset, SLICE_BYTES.min(id.bytes - offset) as usize)
+            .map_err(|cause| format!("cannot read its file: {cause}"))?;
         check.feed(&bytes).map_err(|damage| damage.to_string())
     });
     decode(&mut parts.flat_map(|part: Result<Vec<Bytes>, String>| match part {
@@ -78,7 +77,7 @@ pub(super) fn decode(disk: &mut impl Disk, id: SnapshotId, decode: Decode) {
 
 /// Passes the directory's snapshot and entries to `rebuild`. The event loop may be storing a vote
 /// meanwhile, so the end of the log can look damaged, which [`salvage()`] tolerates.
-pub(super) fn reread(disk: &mut impl Disk, rebuild: Rebuild) -> Result<(), WriteError> {
+pub(super) fn reread(disk: &mut dyn Disk, rebuild: Rebuild) -> Result<(), WriteError> {
     let found = salvage(disk).map_err(|error| error.to_string());
     let rebuilt = found.and_then(|found| rebuild(found.snapshot, found.entries));
     rebuilt.map_err(|why| wal::failed(disk, "reload", "", &io::Error::other(why)))

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::SnapshotId;
 
-use super::disk::{self, Disk};
+use super::disk::{self, Disk, FileHandle};
 use super::jobs::{JobOutcome, JobWork};
 use super::snapshot_file::{SnapshotCheck, SnapshotFileError, snapshot_name};
 use super::{Storage, WriteError, wal};
@@ -22,8 +22,8 @@ const MAX_READS: usize = 64;
 /// replaced it. Sequential reads from offset 0 are verified against the checksums, so that this
 /// node detects a damaged file instead of sending it to a follower.
 #[derive(Debug)]
-pub struct OpenSnapshot<F> {
-    file: Arc<F>,
+pub struct OpenSnapshot {
+    file: FileHandle,
     id: SnapshotId,
     /// The offset of the read in flight, and the channel that will deliver its bytes.
     awaited: Option<(u64, Receiver<Bytes>)>,
@@ -31,23 +31,23 @@ pub struct OpenSnapshot<F> {
 }
 
 /// A request to read a range of a snapshot file.
-pub(super) struct SnapshotRead<F> {
-    file: Arc<F>,
+pub(super) struct SnapshotRead {
+    file: FileHandle,
     index: LogIndex,
     offset: u64,
     bytes: usize,
     to: Sender<Bytes>,
 }
 
-impl<F> SnapshotRead<F> {
-    pub(super) fn read(self, disk: &mut impl Disk<File = F>) -> Result<JobOutcome<F>, WriteError> {
-        let bytes = disk::read_exact(disk, &self.file, self.offset, self.bytes)
+impl SnapshotRead {
+    pub(super) fn read(self, disk: &mut dyn Disk) -> Result<JobOutcome, WriteError> {
+        let bytes = disk::read_exact(&self.file, self.offset, self.bytes)
             .map_err(|cause| wal::failed(disk, "read", &snapshot_name(self.index), &cause))?;
         Ok(JobOutcome::Read(self.to, bytes.into()))
     }
 }
 
-impl<F> OpenSnapshot<F> {
+impl OpenSnapshot {
     /// Returns the id of the snapshot in this file.
     pub fn id(&self) -> SnapshotId {
         self.id
@@ -76,13 +76,13 @@ impl<F> OpenSnapshot<F> {
     }
 }
 
-impl<D: Disk> Storage<D> {
+impl Storage {
     /// Opens the current snapshot for reading in chunks. Returns `None` if there is no snapshot.
     ///
     /// # Errors
     /// Fails if the file cannot be opened. The log depends on this file, so the process must exit
     /// as after a failed write.
-    pub fn open_snapshot(&mut self) -> Result<Option<OpenSnapshot<D::File>>, WriteError> {
+    pub fn open_snapshot(&mut self) -> Result<Option<OpenSnapshot>, WriteError> {
         let Some(id) = self.summary.state.snapshot else { return Ok(None) };
         let file = self.snapshot_file(id.index);
         let file = self.write(|_, disk| {
@@ -93,11 +93,11 @@ impl<D: Disk> Storage<D> {
 
     /// Returns the shared handle to the snapshot file at `index`, opening the file if needed. The
     /// file stays open until [`Storage::close_replaced`] closes it.
-    pub(super) fn snapshot_file(&mut self, index: LogIndex) -> io::Result<Arc<D::File>> {
+    pub(super) fn snapshot_file(&mut self, index: LogIndex) -> io::Result<FileHandle> {
         if let Some((_, file)) = self.opened.iter().find(|(opened, _)| *opened == index) {
             return Ok(Arc::clone(file));
         }
-        let file = Arc::new(self.disk.open(&snapshot_name(index))?);
+        let file = self.disk.open(&snapshot_name(index))?;
         self.opened.push((index, Arc::clone(&file)));
         Ok(file)
     }
@@ -110,7 +110,7 @@ impl<D: Disk> Storage<D> {
     /// Fails if the file is damaged, or if an earlier disk operation has failed.
     pub fn read_snapshot(
         &mut self,
-        snapshot: &mut OpenSnapshot<D::File>,
+        snapshot: &mut OpenSnapshot,
         offset: u64,
         max_bytes: usize,
     ) -> Result<Option<Bytes>, WriteError> {
@@ -157,7 +157,7 @@ impl<D: Disk> Storage<D> {
     /// slow, so a background job does it.
     pub(super) fn close_replaced(&mut self) {
         let current = self.summary.state.snapshot.map(|snapshot| snapshot.index);
-        let is_unread = |(index, file): &(LogIndex, Arc<D::File>)| {
+        let is_unread = |(index, file): &(LogIndex, FileHandle)| {
             Some(*index) != current && Arc::strong_count(file) == 1
         };
         if let Some(unread) = self.opened.iter().position(is_unread) {

@@ -44,7 +44,7 @@ pub enum RestoreError {
 /// # Errors
 /// See [`RestoreError`]. A node cannot start from a partially restored directory.
 pub fn restore(
-    mut disk: impl Disk,
+    mut disk: impl Disk + 'static,
     node: NodeId,
     options: StorageOptions,
     incarnation: Incarnation,
@@ -52,7 +52,7 @@ pub fn restore(
     state: impl Iterator<Item = Bytes> + Send + 'static,
 ) -> Result<(), RestoreError> {
     clear(&mut disk)?;
-    let (mut storage, _) = Storage::open_any(disk, node, options, incarnation, None)?;
+    let (mut storage, _) = Storage::open_any(Box::new(disk), node, options, incarnation, None)?;
     let join_record = JoinRecord {
         cluster: snapshot.configuration.cluster,
         index: snapshot.index,
@@ -75,12 +75,12 @@ pub fn restore(
     }
     let mut disk = storage.disk;
     let done = disk.remove(UNFINISHED_RESTORE).and_then(|()| disk.sync_dir());
-    Ok(done.map_err(|cause| backup::failed(&disk, "remove", UNFINISHED_RESTORE, cause))?)
+    Ok(done.map_err(|cause| backup::failed(&*disk, "remove", UNFINISHED_RESTORE, cause))?)
 }
 
 /// Checks that the directory is empty, and creates the file that marks a restore as unfinished. If
 /// that file already exists, removes the data files that the interrupted restore left behind.
-fn clear(disk: &mut impl Disk) -> Result<(), BackupError> {
+fn clear(disk: &mut dyn Disk) -> Result<(), BackupError> {
     let names = disk.list().map_err(|cause| backup::failed(disk, "list", "", cause))?;
     let is_begun = names.iter().any(|name| name == UNFINISHED_RESTORE);
     let is_nothing =

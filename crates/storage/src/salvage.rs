@@ -90,7 +90,7 @@ struct ReadableLog {
 /// # Errors
 /// Fails if the operating system cannot read a file, or if an intact file has a format that this
 /// program does not support.
-pub fn salvage(disk: &mut impl Disk) -> Result<Salvaged, OpenError> {
+pub fn salvage(disk: &mut dyn Disk) -> Result<Salvaged, OpenError> {
     let mut remains = ReadableLog::default();
     for number in segment_numbers(disk)? {
         remains.read_segment(disk, number)?;
@@ -162,10 +162,10 @@ impl Salvaged {
 }
 
 impl ReadableLog {
-    fn read_segment(&mut self, disk: &mut impl Disk, number: u64) -> Result<(), OpenError> {
+    fn read_segment(&mut self, disk: &mut dyn Disk, number: u64) -> Result<(), OpenError> {
         let name = segment_name(number);
         let (file, size_bytes) = open(disk, &name)?;
-        let bytes = disk::read_exact(disk, &file, 0, size_bytes as usize)
+        let bytes = disk::read_exact(&file, 0, size_bytes as usize)
             .map_err(|cause| unreadable(disk, &name, cause))?;
         let path = disk.path_of(&name);
         let at = |offset: usize| Damage { path: path.clone(), offset: offset as u64 };

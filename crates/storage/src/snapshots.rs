@@ -23,7 +23,7 @@ use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{Snapshot, SnapshotId};
 use kvstore_core::wire::layout::to_bytes;
 
-use super::disk::Disk;
+use super::disk::FileHandle;
 use super::draft::Draft;
 use super::entry_index::EntryIndex;
 use super::jobs::JobWork;
@@ -40,7 +40,7 @@ const MAX_WAITING_BYTES: usize = 4 << 20;
 ///
 /// Invariant: `draft` is `None` exactly while a disk job owns it.
 #[derive(Debug)]
-pub(super) struct SnapshotInProgress<F> {
+pub(super) struct SnapshotInProgress {
     content: Content,
     /// The expected file size, which is an estimate for a local snapshot.
     expected_bytes: u64,
@@ -48,7 +48,7 @@ pub(super) struct SnapshotInProgress<F> {
     taken_bytes: u64,
     /// Received bytes that have not been passed to a disk job yet.
     waiting: Vec<Bytes>,
-    draft: Option<Draft<F>>,
+    draft: Option<Draft>,
 }
 
 #[derive(Debug)]
@@ -61,8 +61,8 @@ enum Content {
     Whole(SnapshotId, Snapshot),
 }
 
-impl<F> SnapshotInProgress<F> {
-    fn new(content: Content, expected_bytes: u64, draft: Draft<F>) -> Self {
+impl SnapshotInProgress {
+    fn new(content: Content, expected_bytes: u64, draft: Draft) -> Self {
         Self { content, expected_bytes, taken_bytes: 0, waiting: Vec::new(), draft: Some(draft) }
     }
 
@@ -83,7 +83,7 @@ impl<F> SnapshotInProgress<F> {
 
     /// Passes the received bytes to the draft (the unfinished snapshot file). If the draft then has
     /// bytes to write, removes and returns it for a disk job.
-    fn take_draft(&mut self) -> Option<Draft<F>> {
+    fn take_draft(&mut self) -> Option<Draft> {
         let draft = self.draft.as_mut()?;
         if !draft.has_more() && !draft.is_named() && !self.waiting.is_empty() {
             let name = match &self.content {
@@ -96,7 +96,7 @@ impl<F> SnapshotInProgress<F> {
     }
 }
 
-impl<D: Disk> Storage<D> {
+impl Storage {
     /// Returns the id of the current snapshot, if there is one.
     pub fn snapshot_id(&self) -> Option<SnapshotId> {
         self.summary.state.snapshot
@@ -232,7 +232,7 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    fn discard(&mut self, draft: Draft<D::File>) {
+    fn discard(&mut self, draft: Draft) {
         if let Some(file) = draft.file() {
             self.note_freeing(file);
         }
@@ -257,10 +257,7 @@ impl<D: Disk> Storage<D> {
     }
 
     /// Handles the completion of a snapshot write job. `draft` is `None` if the disk was full.
-    pub(super) fn on_part_written(
-        &mut self,
-        draft: Option<Draft<D::File>>,
-    ) -> Option<StorageEvent> {
+    pub(super) fn on_part_written(&mut self, draft: Option<Draft>) -> Option<StorageEvent> {
         self.is_disk_writing = false;
         let event = match (self.writing.as_mut().filter(|writing| writing.draft.is_none()), draft) {
             (Some(writing), Some(draft)) => {
@@ -333,13 +330,13 @@ impl<D: Disk> Storage<D> {
 
     /// Returns the disk space that is about to be freed: the remaining size of replaced or
     /// abandoned snapshots that have no readers.
-    pub fn freeing_bytes(&mut self) -> u64 {
+    pub fn freeing_bytes(&self) -> u64 {
         let files = self.freeing.iter().filter_map(Weak::upgrade);
-        files.filter_map(|file| self.disk.size(&file).ok()).sum()
+        files.filter_map(|file| file.size().ok()).sum()
     }
 
     /// Counts a file in [`Storage::freeing_bytes`] until it is closed.
-    pub(super) fn note_freeing(&mut self, file: &Arc<D::File>) {
+    pub(super) fn note_freeing(&mut self, file: &FileHandle) {
         let file = Arc::downgrade(file);
         self.freeing.retain(|other| other.strong_count() > 0 && !other.ptr_eq(&file));
         self.freeing.push(file);
@@ -360,7 +357,7 @@ impl<D: Disk> Storage<D> {
         &mut self,
         id: SnapshotId,
         resets_log: bool,
-    ) -> Result<LogWrite<D::File>, WriteError> {
+    ) -> Result<LogWrite, WriteError> {
         self.usable()?;
         let contradiction = self.summary.snapshot_contradiction(&id, resets_log);
         assert!(contradiction.is_none(), "this must never be recorded: {contradiction:?}");

@@ -104,7 +104,7 @@ impl Spares {
 /// whole file is written and synced, so that later syncs do not have to allocate blocks or update
 /// its size.
 pub(super) fn make(
-    disk: &mut impl Disk,
+    disk: &mut dyn Disk,
     options: StorageOptions,
     part_bytes: u64,
 ) -> Result<Option<String>, WriteError> {
@@ -120,7 +120,7 @@ pub(super) fn make(
     }
 }
 
-fn fill(disk: &mut impl Disk, options: StorageOptions, part_bytes: u64) -> Result<(), WriteError> {
+fn fill(disk: &mut dyn Disk, options: StorageOptions, part_bytes: u64) -> Result<(), WriteError> {
     let file = create(disk, UNFINISHED_SPARE)?;
     for start in (0..options.segment_bytes).step_by(part_bytes as usize) {
         let end = options.segment_bytes.min(start + part_bytes) as usize;

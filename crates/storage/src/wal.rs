@@ -20,7 +20,7 @@ use std::io;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::Writer;
 
-use super::disk::{self, Disk};
+use super::disk::{self, Disk, FileHandle};
 use super::error::io_error_hint;
 use super::segment::{
     PAGE_BYTES, RecordKind, RecordLink, Salt, SegmentHeader, header_checksum, page_ceil,
@@ -82,9 +82,9 @@ impl RecordChain {
 /// starts with those bytes and covers whole pages. A partly filled page therefore never has to be
 /// read back from disk. Whole-page writes also erase stale data after the last record.
 #[derive(Debug)]
-pub(super) struct Active<F> {
+pub(super) struct Active {
     /// The open file, or `None` while a [`LogWrite`] has it.
-    pub(super) file: Option<F>,
+    pub(super) file: Option<FileHandle>,
     /// The file name, cached because every write needs it for a possible error message.
     pub(super) name: String,
     pub(super) header: SegmentHeader,
@@ -122,7 +122,7 @@ pub(super) enum Obsolete {
 /// files. Syncs the directory after each file, so that a crash cannot leave a gap in the segment
 /// numbers.
 pub(super) fn clear(
-    disk: &mut impl Disk,
+    disk: &mut dyn Disk,
     options: StorageOptions,
     obsolete: Vec<Obsolete>,
 ) -> Result<Vec<String>, WriteError> {
@@ -145,8 +145,8 @@ pub(super) fn clear(
 
 /// The disk operations that make one record durable.
 #[derive(Debug)]
-pub(super) struct LogWrite<F> {
-    target: Target<F>,
+pub(super) struct LogWrite {
+    target: Target,
     /// The name that the segment has after the write.
     name: String,
     offset: usize,
@@ -157,21 +157,21 @@ pub(super) struct LogWrite<F> {
 
 /// The file that a [`LogWrite`] goes to.
 #[derive(Debug)]
-enum Target<F> {
-    Active(F),
+enum Target {
+    Active(FileHandle),
     /// The spare with this name, which becomes the next segment.
     Spare(String),
     /// A new file, which becomes the next segment.
     New,
 }
 
-impl<F> LogWrite<F> {
+impl LogWrite {
     /// Writes and syncs the record, and returns the segment's file for [`Wal::on_written`].
     pub(super) fn run(
         self,
-        disk: &mut impl Disk<File = F>,
+        disk: &mut dyn Disk,
         options: StorageOptions,
-    ) -> Result<F, WriteError> {
+    ) -> Result<FileHandle, WriteError> {
         let (file, name) = match self.target {
             Target::Active(file) => (file, self.name.as_str()),
             Target::Spare(ref name) => (
@@ -200,9 +200,9 @@ impl<F> LogWrite<F> {
 /// - `marked <= synced <= chain.last`, and the log never claims that an unsynced record is durable.
 /// - Every segment keeps its last page free for a marker, which records how far the log is synced.
 #[derive(Debug)]
-pub(super) struct Wal<F> {
+pub(super) struct Wal {
     options: StorageOptions,
-    active: Active<F>,
+    active: Active,
     chain: RecordChain,
     /// All records up to this number are durable.
     synced: u64,
@@ -217,10 +217,10 @@ pub(super) struct Wal<F> {
     held: VecDeque<SegmentHeader>,
 }
 
-impl<F> Wal<F> {
+impl Wal {
     /// Creates the first segment of a new directory.
     pub(super) fn bootstrap(
-        disk: &mut impl Disk<File = F>,
+        disk: &mut dyn Disk,
         options: StorageOptions,
         summary: &LogSummary,
         mut spares: Spares,
@@ -238,7 +238,7 @@ impl<F> Wal<F> {
     /// lists the segments.
     pub(super) fn resume(
         options: StorageOptions,
-        active: Active<F>,
+        active: Active,
         chain: RecordChain,
         synced: u64,
         spares: Spares,
@@ -316,7 +316,7 @@ impl<F> Wal<F> {
     /// another sync would skip them. Only writing the records again makes them durable.
     pub(super) fn rewrite(
         &mut self,
-        disk: &mut impl Disk<File = F>,
+        disk: &mut dyn Disk,
         from: usize,
         records: &[u8],
     ) -> Result<(), WriteError> {
@@ -330,11 +330,7 @@ impl<F> Wal<F> {
     }
 
     /// Carries out `write` on this thread.
-    pub(super) fn run(
-        &mut self,
-        disk: &mut impl Disk<File = F>,
-        write: LogWrite<F>,
-    ) -> Result<(), WriteError> {
+    pub(super) fn run(&mut self, disk: &mut dyn Disk, write: LogWrite) -> Result<(), WriteError> {
         self.on_written(write.run(disk, self.options)?);
         Ok(())
     }
@@ -345,7 +341,7 @@ impl<F> Wal<F> {
     }
 
     /// Takes back the active segment's file from a completed [`LogWrite`].
-    pub(super) fn on_written(&mut self, file: F) {
+    pub(super) fn on_written(&mut self, file: FileHandle) {
         self.active.file = Some(file);
     }
 
@@ -356,7 +352,7 @@ impl<F> Wal<F> {
         summary: &LogSummary,
         kind: RecordKind,
         payload: &[u8],
-    ) -> LogWrite<F> {
+    ) -> LogWrite {
         assert!(!self.is_writing(), "a log write is already in flight");
         let end = self.active.offset + record_bytes(payload.len());
         if page_ceil(end) + PAGE_BYTES > self.active.header.size_bytes as usize {
@@ -381,7 +377,7 @@ impl<F> Wal<F> {
 
     /// Writes a marker record that says how far the log is synced, unless the log already contains
     /// that position. The marker itself is not synced.
-    pub(super) fn mark_synced(&mut self, disk: &mut impl Disk<File = F>) -> Result<(), WriteError> {
+    pub(super) fn mark_synced(&mut self, disk: &mut dyn Disk) -> Result<(), WriteError> {
         if !self.is_writing()
             && let Some((offset, page)) = self.next_marker()
             && let Some(file) = &self.active.file
@@ -410,7 +406,7 @@ impl<F> Wal<F> {
     }
 
     /// Returns the write that starts the next segment with `record`.
-    fn roll(&mut self, summary: &LogSummary, record: (RecordKind, &[u8])) -> LogWrite<F> {
+    fn roll(&mut self, summary: &LogSummary, record: (RecordKind, &[u8])) -> LogWrite {
         let segment = self.active.header.segment + 1;
         let opening =
             Opening { options: self.options, segment, chain: self.chain, synced: self.synced };
@@ -427,7 +423,7 @@ impl<F> Wal<F> {
         write
     }
 
-    fn write_active(&mut self, offset: usize, bytes: Vec<u8>) -> LogWrite<F> {
+    fn write_active(&mut self, offset: usize, bytes: Vec<u8>) -> LogWrite {
         if self.options.sync {
             self.synced = self.chain.last;
         }
@@ -448,12 +444,12 @@ impl Opening {
     /// Returns the new segment, and the write that fills it with the header page, a state record
     /// and `record`. The write creates a new file if no preallocated one is ready or the data does
     /// not fit.
-    fn begin<F>(
+    fn begin(
         &self,
         spares: &mut Spares,
         summary: &LogSummary,
         record: Option<(RecordKind, &[u8])>,
-    ) -> (Active<F>, RecordChain, LogWrite<F>) {
+    ) -> (Active, RecordChain, LogWrite) {
         let state = summary.state.encode();
         let mut records = vec![(RecordKind::State, &state[..])];
         records.extend(record);
@@ -513,33 +509,32 @@ fn padded_to_page(out: Writer) -> Vec<u8> {
     bytes
 }
 
-pub(super) fn create<D: Disk>(disk: &mut D, name: &str) -> Result<D::File, WriteError> {
+pub(super) fn create(disk: &mut dyn Disk, name: &str) -> Result<FileHandle, WriteError> {
     disk.create(name).map_err(|cause| failed(disk, "create", name, &cause))
 }
 
-pub(super) fn write<D: Disk>(
-    disk: &mut D,
+pub(super) fn write(
+    disk: &dyn Disk,
     name: &str,
-    file: &D::File,
+    file: &FileHandle,
     offset: usize,
     bytes: &[u8],
 ) -> Result<(), WriteError> {
-    disk::write_all(disk, file, offset as u64, bytes)
-        .map_err(|cause| failed(disk, "write", name, &cause))
+    disk::write_all(file, offset as u64, bytes).map_err(|cause| failed(disk, "write", name, &cause))
 }
 
-pub(super) fn sync<D: Disk>(
-    disk: &mut D,
+pub(super) fn sync(
+    disk: &dyn Disk,
     options: StorageOptions,
     name: &str,
-    file: &D::File,
+    file: &FileHandle,
 ) -> Result<(), WriteError> {
-    let synced = if options.sync { disk.sync(file) } else { Ok(()) };
+    let synced = if options.sync { file.sync() } else { Ok(()) };
     synced.map_err(|cause| failed(disk, "sync", name, &cause))
 }
 
 /// Removes a file that the log does not depend on. A missing file is not an error.
-pub(super) fn remove(disk: &mut impl Disk, name: &str) -> Result<(), WriteError> {
+pub(super) fn remove(disk: &mut dyn Disk, name: &str) -> Result<(), WriteError> {
     match disk.remove(name) {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
             Err(failed(disk, "remove", name, &cause))
@@ -549,13 +544,13 @@ pub(super) fn remove(disk: &mut impl Disk, name: &str) -> Result<(), WriteError>
 }
 
 /// Syncs the directory, unless syncing is disabled.
-pub(super) fn sync_names(disk: &mut impl Disk, options: StorageOptions) -> Result<(), WriteError> {
+pub(super) fn sync_names(disk: &mut dyn Disk, options: StorageOptions) -> Result<(), WriteError> {
     let synced = if options.sync { disk.sync_dir() } else { Ok(()) };
     synced.map_err(|cause| failed(disk, "sync the directory of", SPARE, &cause))
 }
 
 pub(super) fn rename(
-    disk: &mut impl Disk,
+    disk: &mut dyn Disk,
     options: StorageOptions,
     from: &str,
     to: &str,
@@ -566,7 +561,7 @@ pub(super) fn rename(
 
 /// Builds the error for a failed disk operation, with a hint if the cause has an obvious fix.
 pub(super) fn failed(
-    disk: &impl Disk,
+    disk: &dyn Disk,
     action: &'static str,
     name: &str,
     cause: &io::Error,

@@ -1,58 +1,61 @@
 //! A fault-free in-memory directory that is cheap to copy, for tests that open many directories.
 
-use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::io;
-use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use kvstore_storage::Disk;
+use kvstore_storage::{Disk, DiskFile, FileHandle, FinishedJob, Job};
 
 /// A handle to an in-memory directory. Clones refer to the same directory; `copy` creates an
 /// independent, copy-on-write one.
 #[derive(Clone, Debug, Default)]
-pub struct Memory(Rc<RefCell<Directory>>);
+pub struct Memory(Arc<Mutex<Directory>>);
 
 #[derive(Clone, Debug, Default)]
 struct Directory {
     names: BTreeMap<String, usize>,
-    inodes: Vec<Rc<Vec<u8>>>,
+    inodes: Vec<Arc<Vec<u8>>>,
     is_touched: bool,
 }
 
 impl Memory {
     /// Returns an independent directory with the same files.
     pub fn copy(&self) -> Self {
-        let directory = Directory { is_touched: false, ..self.0.borrow().clone() };
-        Self(Rc::new(RefCell::new(directory)))
+        let directory = Directory { is_touched: false, ..self.directory().clone() };
+        Self(Arc::new(Mutex::new(directory)))
     }
 
     /// Returns a copy of the directory in which the file `name` holds `content`.
     pub fn with(&self, name: &str, content: &[u8]) -> Self {
         let copy = self.copy();
-        copy.0.borrow_mut().add(name, content.to_vec());
+        copy.directory().add(name, content.to_vec());
         copy
     }
 
     /// Returns a copy of the directory without the file `name`.
     pub fn without(&self, name: &str) -> Self {
         let copy = self.copy();
-        copy.0.borrow_mut().names.remove(name);
+        copy.directory().names.remove(name);
         copy
     }
 
     /// Returns the content of a file.
     pub fn content(&self, name: &str) -> Vec<u8> {
-        let directory = self.0.borrow();
+        let directory = self.directory();
         directory.inodes[directory.names[name]].to_vec()
     }
 
     /// Returns whether any file was created, written, renamed or removed.
     pub fn is_touched(&self) -> bool {
-        self.0.borrow().is_touched
+        self.directory().is_touched
     }
 
-    fn touch(&self) -> RefMut<'_, Directory> {
-        let mut directory = self.0.borrow_mut();
+    fn directory(&self) -> MutexGuard<'_, Directory> {
+        self.0.lock().unwrap()
+    }
+
+    fn touch(&self) -> MutexGuard<'_, Directory> {
+        let mut directory = self.directory();
         directory.is_touched = true;
         directory
     }
@@ -60,50 +63,25 @@ impl Memory {
 
 impl Directory {
     fn add(&mut self, name: &str, content: Vec<u8>) -> usize {
-        self.inodes.push(Rc::new(content));
+        self.inodes.push(Arc::new(content));
         self.names.insert(name.to_owned(), self.inodes.len() - 1);
         self.inodes.len() - 1
     }
 }
 
 impl Disk for Memory {
-    type File = usize;
-
     fn list(&mut self) -> io::Result<Vec<String>> {
-        Ok(self.0.borrow().names.keys().cloned().collect())
+        Ok(self.directory().names.keys().cloned().collect())
     }
 
-    fn create(&mut self, name: &str) -> io::Result<usize> {
-        Ok(self.touch().add(name, Vec::new()))
+    fn create(&mut self, name: &str) -> io::Result<FileHandle> {
+        let inode = self.touch().add(name, Vec::new());
+        Ok(Arc::new(MemoryFile { disk: self.clone(), inode }))
     }
 
-    fn open(&mut self, name: &str) -> io::Result<usize> {
-        self.0.borrow().names.get(name).copied().ok_or(io::ErrorKind::NotFound.into())
-    }
-
-    fn size(&mut self, file: &usize) -> io::Result<u64> {
-        Ok(self.0.borrow().inodes[*file].len() as u64)
-    }
-
-    fn read_at(&mut self, file: &usize, offset: u64, into: &mut [u8]) -> io::Result<usize> {
-        let directory = self.0.borrow();
-        let there = directory.inodes[*file].get(offset as usize..).unwrap_or_default();
-        let count = into.len().min(there.len());
-        into[..count].copy_from_slice(&there[..count]);
-        Ok(count)
-    }
-
-    fn write_at(&mut self, file: &usize, offset: u64, bytes: &[u8]) -> io::Result<usize> {
-        let mut directory = self.touch();
-        let content = Rc::make_mut(&mut directory.inodes[*file]);
-        let (offset, end) = (offset as usize, offset as usize + bytes.len());
-        content.resize(content.len().max(end), 0);
-        content[offset..end].copy_from_slice(bytes);
-        Ok(bytes.len())
-    }
-
-    fn sync(&mut self, _file: &usize) -> io::Result<()> {
-        Ok(())
+    fn open(&mut self, name: &str) -> io::Result<FileHandle> {
+        let inode = *self.directory().names.get(name).ok_or(io::ErrorKind::NotFound)?;
+        Ok(Arc::new(MemoryFile { disk: self.clone(), inode }))
     }
 
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
@@ -127,5 +105,42 @@ impl Disk for Memory {
 
     fn path_of(&self, name: &str) -> String {
         format!("memory/{name}")
+    }
+
+    fn begin(&mut self, job: Job) -> Option<FinishedJob> {
+        Some(job.run(self))
+    }
+}
+
+#[derive(Debug)]
+struct MemoryFile {
+    disk: Memory,
+    inode: usize,
+}
+
+impl DiskFile for MemoryFile {
+    fn size(&self) -> io::Result<u64> {
+        Ok(self.disk.directory().inodes[self.inode].len() as u64)
+    }
+
+    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize> {
+        let directory = self.disk.directory();
+        let there = directory.inodes[self.inode].get(offset as usize..).unwrap_or_default();
+        let count = into.len().min(there.len());
+        into[..count].copy_from_slice(&there[..count]);
+        Ok(count)
+    }
+
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<usize> {
+        let mut directory = self.disk.touch();
+        let content = Arc::make_mut(&mut directory.inodes[self.inode]);
+        let (offset, end) = (offset as usize, offset as usize + bytes.len());
+        content.resize(content.len().max(end), 0);
+        content[offset..end].copy_from_slice(bytes);
+        Ok(bytes.len())
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        Ok(())
     }
 }

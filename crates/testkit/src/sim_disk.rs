@@ -13,10 +13,11 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 
 use inode::Inode;
 use kvstore_core::worker::Wake;
-use kvstore_storage::{Disk, FinishedJob, Job, JobKind};
+use kvstore_storage::{Disk, DiskFile, FileHandle, FinishedJob, Job, JobKind};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 
@@ -50,7 +51,8 @@ pub enum End {
 /// A handle to a simulated disk. Clones refer to the same disk.
 #[derive(Clone, Debug)]
 pub struct SimDisk {
-    machine: Rc<RefCell<Machine>>,
+    /// Shared with the open files, which must be `Send`. Only one thread ever locks it.
+    machine: Arc<Mutex<Machine>>,
     jobs: Rc<RefCell<Jobs>>,
 }
 
@@ -65,16 +67,17 @@ struct Jobs {
     is_aside: bool,
     /// The kind and sync count of each job started since the last `take_begun`.
     begun: Vec<(JobKind, u64)>,
-    in_flight: VecDeque<(JobKind, FinishedJob<SimFile>)>,
-    done: VecDeque<(JobKind, FinishedJob<SimFile>)>,
+    in_flight: VecDeque<(JobKind, FinishedJob)>,
+    done: VecDeque<(JobKind, FinishedJob)>,
     is_log_slow: bool,
     /// The slow log write that has not run yet.
-    log_write: Option<Job<SimFile>>,
+    log_write: Option<Job>,
 }
 
 /// An open file. It becomes invalid when the process that opened it exits.
-#[derive(Clone, Copy, Debug)]
-pub struct SimFile {
+#[derive(Debug)]
+struct SimFile {
+    machine: Arc<Mutex<Machine>>,
     inode: usize,
     process: u64,
 }
@@ -123,13 +126,13 @@ impl SimDisk {
             capacity_bytes: u64::MAX,
             is_secret: false,
         };
-        Self { machine: Rc::new(RefCell::new(machine)), jobs: Rc::default() }
+        Self { machine: Arc::new(Mutex::new(machine)), jobs: Rc::default() }
     }
 
     /// Returns an independent copy of the disk with unlimited capacity. Unlinked files are not
     /// copied.
     pub fn fork(&self, seed: u64) -> Self {
-        let machine = self.machine.borrow();
+        let machine = self.machine.lock().unwrap();
         let named = machine.named();
         let kept = |(number, inode): (usize, &Inode)| match named.contains(&number) {
             true => inode.clone(),
@@ -144,39 +147,39 @@ impl SimDisk {
             capacity_bytes: u64::MAX,
             ..*machine
         };
-        Self { machine: Rc::new(RefCell::new(fork)), jobs: Rc::default() }
+        Self { machine: Arc::new(Mutex::new(fork)), jobs: Rc::default() }
     }
 
     /// Sets the fault, and resets the operation and sync counters to 0.
     pub fn set_fault(&self, fault: Fault) {
-        let mut machine = self.machine.borrow_mut();
+        let mut machine = self.machine.lock().unwrap();
         (machine.fault, machine.operations, machine.syncs) = (fault, 0, 0);
     }
 
     /// Sets whether reads and writes may be partial or interrupted.
     pub fn set_short_counts(&self, short_counts: bool) {
-        self.machine.borrow_mut().short_counts = short_counts;
+        self.machine.lock().unwrap().short_counts = short_counts;
     }
 
     /// Sets the limit on the total size of all files.
     pub fn set_capacity(&self, capacity_bytes: u64) {
-        self.machine.borrow_mut().capacity_bytes = capacity_bytes;
+        self.machine.lock().unwrap().capacity_bytes = capacity_bytes;
     }
 
     /// Sets the capacity so that `bytes` bytes are free.
     pub fn leave_free(&self, bytes: u64) {
-        let mut machine = self.machine.borrow_mut();
+        let mut machine = self.machine.lock().unwrap();
         machine.capacity_bytes = machine.used_bytes() + bytes;
     }
 
     /// Makes `free_space` fail from now on.
     pub fn keep_secret(&self) {
-        self.machine.borrow_mut().is_secret = true;
+        self.machine.lock().unwrap().is_secret = true;
     }
 
     /// Returns the number of operations and of file syncs since the last `set_fault`.
     pub fn operations(&self) -> (u64, u64) {
-        let machine = self.machine.borrow();
+        let machine = self.machine.lock().unwrap();
         (machine.operations, machine.syncs)
     }
 
@@ -184,11 +187,11 @@ impl SimDisk {
     /// jobs, and clears the fault. A slow log write gets as far as a random one of its operations.
     pub fn end_process(&self, end: End) {
         if let Some(write) = self.jobs.take().log_write {
-            let operation = self.machine.borrow_mut().rng.random_range(0..5);
+            let operation = self.machine.lock().unwrap().rng.random_range(0..5);
             self.set_fault(Fault::Crash(operation));
             self.run_aside(write);
         }
-        let mut machine = self.machine.borrow_mut();
+        let mut machine = self.machine.lock().unwrap();
         machine.process += 1;
         machine.fault = Fault::None;
         let named = machine.named();
@@ -214,12 +217,16 @@ impl SimDisk {
         jobs.log_write.is_some() || jobs.done.iter().any(|(kind, _)| *kind == JobKind::Log)
     }
 
+    fn handle(&self, inode: usize, process: u64) -> FileHandle {
+        Arc::new(SimFile { machine: Arc::clone(&self.machine), inode, process })
+    }
+
     /// Runs a job whose syncs do not block the event loop. Returns its result and its number of
     /// syncs.
-    fn run_aside(&self, job: Job<SimFile>) -> (FinishedJob<SimFile>, u64) {
-        self.machine.borrow_mut().aside_syncs = Some(0);
+    fn run_aside(&self, job: Job) -> (FinishedJob, u64) {
+        self.machine.lock().unwrap().aside_syncs = Some(0);
         let done = job.run(&mut self.clone());
-        (done, self.machine.borrow_mut().aside_syncs.take().unwrap_or_default())
+        (done, self.machine.lock().unwrap().aside_syncs.take().unwrap_or_default())
     }
 
     /// Returns the kind and sync count of each background job started since the last call.
@@ -240,23 +247,23 @@ impl SimDisk {
 
     /// Returns whether a snapshot is being written or received.
     pub fn has_unfinished_snapshot(&self) -> bool {
-        self.machine.borrow().names.contains_key("snapshot.tmp")
+        self.machine.lock().unwrap().names.contains_key("snapshot.tmp")
     }
 
     /// Returns all file names, including those that are not durable yet.
     pub fn names(&self) -> Vec<String> {
-        self.machine.borrow().names.keys().cloned().collect()
+        self.machine.lock().unwrap().names.keys().cloned().collect()
     }
 
     /// Returns a file's content, including unsynced writes.
     pub fn content(&self, name: &str) -> Vec<u8> {
-        let machine = self.machine.borrow();
+        let machine = self.machine.lock().unwrap();
         machine.inodes[machine.names[name]].cache.clone()
     }
 
     /// Durably creates or replaces a file. Tests use this to inject damage.
     pub fn put(&self, name: &str, content: Vec<u8>) {
-        let mut machine = self.machine.borrow_mut();
+        let mut machine = self.machine.lock().unwrap();
         let inode = machine.inodes.len();
         machine.inodes.push(Inode {
             durable: content.clone(),
@@ -269,7 +276,7 @@ impl SimDisk {
 
     /// Durably removes a file.
     pub fn take_away(&self, name: &str) {
-        let mut machine = self.machine.borrow_mut();
+        let mut machine = self.machine.lock().unwrap();
         machine.names.remove(name);
         machine.durable_names.remove(name);
     }
@@ -361,15 +368,13 @@ fn apply(change: &NameChange, names: &mut BTreeMap<String, usize>) {
 }
 
 impl Disk for SimDisk {
-    type File = SimFile;
-
     fn list(&mut self) -> io::Result<Vec<String>> {
-        self.machine.borrow_mut().begin().1?;
+        self.machine.lock().unwrap().begin().1?;
         Ok(self.names())
     }
 
-    fn create(&mut self, name: &str) -> io::Result<SimFile> {
-        let machine = &mut *self.machine.borrow_mut();
+    fn create(&mut self, name: &str) -> io::Result<FileHandle> {
+        let machine = &mut *self.machine.lock().unwrap();
         let (done, result) = machine.begin();
         if machine.names.contains_key(name) {
             return Err(io::ErrorKind::AlreadyExists.into());
@@ -379,80 +384,18 @@ impl Disk for SimDisk {
             machine.inodes.push(Inode::default());
             machine.change_name(NameChange::Create(name.to_owned(), inode));
         }
-        result.map(|()| SimFile { inode, process: machine.process })
+        result.map(|()| self.handle(inode, machine.process))
     }
 
-    fn open(&mut self, name: &str) -> io::Result<SimFile> {
-        let machine = &mut *self.machine.borrow_mut();
+    fn open(&mut self, name: &str) -> io::Result<FileHandle> {
+        let machine = &mut *self.machine.lock().unwrap();
         machine.begin().1?;
         let inode = *machine.names.get(name).ok_or(io::ErrorKind::NotFound)?;
-        Ok(SimFile { inode, process: machine.process })
-    }
-
-    fn size(&mut self, file: &SimFile) -> io::Result<u64> {
-        let machine = &mut *self.machine.borrow_mut();
-        machine.begin().1?;
-        Ok(machine.inode(file)?.cache.len() as u64)
-    }
-
-    fn read_at(&mut self, file: &SimFile, offset: u64, into: &mut [u8]) -> io::Result<usize> {
-        let machine = &mut *self.machine.borrow_mut();
-        machine.begin().1?;
-        let count = machine.count(into.len())?;
-        let content = &machine.inode(file)?.cache;
-        let there = content.get(offset as usize..).unwrap_or_default();
-        let count = count.min(there.len());
-        into[..count].copy_from_slice(&there[..count]);
-        Ok(count)
-    }
-
-    fn write_at(&mut self, file: &SimFile, offset: u64, bytes: &[u8]) -> io::Result<usize> {
-        let machine = &mut *self.machine.borrow_mut();
-        let (done, result) = machine.begin();
-        let mut count = machine.count(bytes.len())?;
-        let free = machine.free_bytes();
-        let available = machine.inode(file)?.cache.len() as u64 + free;
-        count = count.min(available.saturating_sub(offset) as usize);
-        if count == 0 && !bytes.is_empty() {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
-        if done {
-            let part = if result.is_ok() { count } else { machine.rng.random_range(0..=count) };
-            machine.inode(file)?.write(offset as usize, &bytes[..part]);
-        }
-        result.map(|()| count)
-    }
-
-    fn sync(&mut self, file: &SimFile) -> io::Result<()> {
-        let machine = &mut *self.machine.borrow_mut();
-        match &mut machine.aside_syncs {
-            Some(syncs) => *syncs += 1,
-            None => machine.syncs += 1,
-        }
-        let (done, mut result) = machine.begin();
-        let failed = match machine.fault {
-            Fault::NextSync => Some(io::Error::other("input/output error")),
-            Fault::NextSyncFull => Some(io::ErrorKind::StorageFull.into()),
-            _ => None,
-        };
-        if let Some(error) = failed {
-            machine.fault = Fault::None;
-            result = Err(error);
-        }
-        let crashes = matches!(machine.fault, Fault::Crash(_));
-        let mut rng = Rng::seed_from_u64(machine.rng.random());
-        match (done, &result) {
-            (true, Ok(())) => machine.inode(file)?.sync(),
-            // After a crash during a sync, the writes are either all durable or all still pending.
-            (true, Err(_)) if crashes => machine.inode(file)?.sync(),
-            (false, Err(_)) if crashes => {}
-            _ => machine.inode(file)?.fail_sync(&mut rng),
-        }
-        result
+        Ok(self.handle(inode, machine.process))
     }
 
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
-        let machine = &mut *self.machine.borrow_mut();
+        let machine = &mut *self.machine.lock().unwrap();
         let (done, result) = machine.begin();
         let inode = *machine.names.get(from).ok_or(io::ErrorKind::NotFound)?;
         if done {
@@ -462,7 +405,7 @@ impl Disk for SimDisk {
     }
 
     fn remove(&mut self, name: &str) -> io::Result<()> {
-        let machine = &mut *self.machine.borrow_mut();
+        let machine = &mut *self.machine.lock().unwrap();
         let (done, result) = machine.begin();
         if !machine.names.contains_key(name) {
             return Err(io::ErrorKind::NotFound.into());
@@ -474,7 +417,7 @@ impl Disk for SimDisk {
     }
 
     fn sync_dir(&mut self) -> io::Result<()> {
-        let machine = &mut *self.machine.borrow_mut();
+        let machine = &mut *self.machine.lock().unwrap();
         let (done, result) = machine.begin();
         // A directory whose sync failed keeps its changes: file systems journal names, and either
         // commit them later or turn read-only.
@@ -487,7 +430,7 @@ impl Disk for SimDisk {
     }
 
     fn free_space(&mut self) -> io::Result<u64> {
-        let machine = &mut *self.machine.borrow_mut();
+        let machine = &mut *self.machine.lock().unwrap();
         machine.begin().1?;
         if machine.is_secret {
             Err(io::ErrorKind::Unsupported.into())
@@ -505,7 +448,7 @@ impl Disk for SimDisk {
         Ok(())
     }
 
-    fn begin(&mut self, job: Job<SimFile>) -> Option<FinishedJob<SimFile>> {
+    fn begin(&mut self, job: Job) -> Option<FinishedJob> {
         let kind = job.kind();
         if !self.jobs.borrow().is_aside || kind == JobKind::Log && !self.jobs.borrow().is_log_slow {
             return Some(job.run(self));
@@ -522,7 +465,71 @@ impl Disk for SimDisk {
         None
     }
 
-    fn next_done(&mut self) -> Option<FinishedJob<SimFile>> {
+    fn next_done(&mut self) -> Option<FinishedJob> {
         self.jobs.borrow_mut().done.pop_front().map(|(_, done)| done)
+    }
+}
+
+impl DiskFile for SimFile {
+    fn size(&self) -> io::Result<u64> {
+        let machine = &mut *self.machine.lock().unwrap();
+        machine.begin().1?;
+        Ok(machine.inode(self)?.cache.len() as u64)
+    }
+
+    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize> {
+        let machine = &mut *self.machine.lock().unwrap();
+        machine.begin().1?;
+        let count = machine.count(into.len())?;
+        let content = &machine.inode(self)?.cache;
+        let there = content.get(offset as usize..).unwrap_or_default();
+        let count = count.min(there.len());
+        into[..count].copy_from_slice(&there[..count]);
+        Ok(count)
+    }
+
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<usize> {
+        let machine = &mut *self.machine.lock().unwrap();
+        let (done, result) = machine.begin();
+        let mut count = machine.count(bytes.len())?;
+        let free = machine.free_bytes();
+        let available = machine.inode(self)?.cache.len() as u64 + free;
+        count = count.min(available.saturating_sub(offset) as usize);
+        if count == 0 && !bytes.is_empty() {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        if done {
+            let part = if result.is_ok() { count } else { machine.rng.random_range(0..=count) };
+            machine.inode(self)?.write(offset as usize, &bytes[..part]);
+        }
+        result.map(|()| count)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        let machine = &mut *self.machine.lock().unwrap();
+        match &mut machine.aside_syncs {
+            Some(syncs) => *syncs += 1,
+            None => machine.syncs += 1,
+        }
+        let (done, mut result) = machine.begin();
+        let failed = match machine.fault {
+            Fault::NextSync => Some(io::Error::other("input/output error")),
+            Fault::NextSyncFull => Some(io::ErrorKind::StorageFull.into()),
+            _ => None,
+        };
+        if let Some(error) = failed {
+            machine.fault = Fault::None;
+            result = Err(error);
+        }
+        let crashes = matches!(machine.fault, Fault::Crash(_));
+        let mut rng = Rng::seed_from_u64(machine.rng.random());
+        match (done, &result) {
+            (true, Ok(())) => machine.inode(self)?.sync(),
+            // After a crash during a sync, the writes are either all durable or all still pending.
+            (true, Err(_)) if crashes => machine.inode(self)?.sync(),
+            (false, Err(_)) if crashes => {}
+            _ => machine.inode(self)?.fail_sync(&mut rng),
+        }
+        result
     }
 }

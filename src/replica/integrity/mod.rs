@@ -19,7 +19,7 @@ use kvstore_core::wire::cluster_version;
 use kvstore_core::wire::entry::{Configuration, Member};
 use kvstore_protocol::client::{Warning, WarningKind};
 use kvstore_protocol::peer::{DigestReport, PeerMessage};
-use kvstore_storage::{Disk, Storage};
+use kvstore_storage::Storage;
 use kvstore_store::StateMachine;
 use scan::Scan;
 
@@ -57,7 +57,7 @@ impl Integrity {
     }
 
     /// Forgets the digests and the scan of a state that this node has given up.
-    pub(super) fn forget_state(&mut self, now: Instant, storage: &mut Storage<impl Disk>) {
+    pub(super) fn forget_state(&mut self, now: Instant, storage: &mut Storage) {
         if let Scan::Running(job) = std::mem::replace(self, Self::new(now)).scan {
             storage.drop_in_background(job);
         }
@@ -88,13 +88,13 @@ impl Integrity {
     ///
     /// # Errors
     /// Returns the reason if the state is wrong.
-    pub(super) fn check<D: Disk>(
+    pub(super) fn check(
         &mut self,
         now: Instant,
         state: &StateMachine,
         raft: &Raft,
-        snapshots: &mut Snapshots<D>,
-        storage: &mut Storage<D>,
+        snapshots: &mut Snapshots,
+        storage: &mut Storage,
     ) -> Result<(), String> {
         let awaited = snapshots.newest_unreleased();
         if awaited > std::mem::replace(&mut self.awaited, awaited) {
@@ -129,7 +129,7 @@ impl Integrity {
     }
 
     /// Sends a report to all other members if one is due.
-    pub(super) fn report(&mut self, now: Instant, raft: &Raft, transport: &mut impl Transport) {
+    pub(super) fn report(&mut self, now: Instant, raft: &Raft, transport: &mut dyn Transport) {
         let is_due = now >= self.next_report;
         if !std::mem::take(&mut self.is_report_requested) && !is_due {
             return;

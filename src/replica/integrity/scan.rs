@@ -7,7 +7,7 @@
 use std::sync::mpsc::Receiver;
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_storage::{Disk, Storage};
+use kvstore_storage::Storage;
 use kvstore_store::StateMachine;
 
 use crate::replica::snapshots::{Parts, Verification};
@@ -36,7 +36,7 @@ impl Scan {
         now: Instant,
         state: &StateMachine,
         verification: &Verification,
-        storage: &mut Storage<impl Disk>,
+        storage: &mut Storage,
     ) {
         let pause = Duration::from_secs(state.snapshot_bytes() / BYTES_PER_SECOND)
             .clamp(MIN_PAUSE, MAX_PAUSE);
@@ -48,7 +48,7 @@ impl Scan {
     }
 
     /// Starts the next job once the last one has finished.
-    pub(super) fn advance(&mut self, now: Instant, storage: &mut Storage<impl Disk>) {
+    pub(super) fn advance(&mut self, now: Instant, storage: &mut Storage) {
         let Self::Running(job) = self else { return };
         match job.try_recv() {
             Ok(Some(rest)) => self.run(rest, storage),
@@ -57,7 +57,7 @@ impl Scan {
         }
     }
 
-    fn run(&mut self, mut slices: Parts, storage: &mut Storage<impl Disk>) {
+    fn run(&mut self, mut slices: Parts, storage: &mut Storage) {
         *self = Self::Running(
             storage.run_in_background(move || slices.nth(SLICES_PER_JOB - 1).map(|_| slices)),
         );

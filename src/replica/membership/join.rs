@@ -20,7 +20,7 @@ use kvstore_core::raft::Raft;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{Configuration, JoinRecord, Member};
 use kvstore_protocol::peer::JoinAccept;
-use kvstore_storage::{Batch, Disk, Storage, WriteError};
+use kvstore_storage::{Batch, Storage, WriteError};
 
 use super::members::Members;
 
@@ -92,7 +92,7 @@ impl JoinState {
 
     /// Writes to disk which cluster this node belongs to. That record is normally stored with the
     /// first log entries, so this call is needed when the node's first data arrives as a snapshot.
-    pub(crate) fn store(&mut self, storage: &mut Storage<impl Disk>) -> Result<(), WriteError> {
+    pub(crate) fn store(&mut self, storage: &mut Storage) -> Result<(), WriteError> {
         storage.persist(&Batch { join_record: self.unstored(), ..Batch::default() })?;
         self.on_stored();
         Ok(())
@@ -218,7 +218,7 @@ impl JoinState {
     pub(crate) fn on_removed(
         &mut self,
         index: LogIndex,
-        storage: &mut Storage<impl Disk>,
+        storage: &mut Storage,
     ) -> Result<Removal, WriteError> {
         if self
             .join_record()

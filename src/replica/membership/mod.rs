@@ -32,7 +32,7 @@ use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::entry::{Configuration, Member, MemberRole};
 use kvstore_protocol::client::{MemberList, RequestError, Roster, SeenMembers};
 use kvstore_protocol::peer::PeerStatus;
-use kvstore_storage::{Disk, Recovered, Storage};
+use kvstore_storage::{Recovered, Storage};
 pub(super) use leadership_transfer::LeadershipTransfers;
 use member_list::member_list;
 pub(super) use member_list::seen_members;
@@ -170,7 +170,7 @@ impl Membership {
         index: LogIndex,
         now: &Configuration,
         raft: &Raft,
-        storage: &mut Storage<impl Disk>,
+        storage: &mut Storage,
     ) {
         let before = raft.log().configuration_at(index.prev()).into_iter();
         let removed = before

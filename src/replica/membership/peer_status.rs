@@ -91,7 +91,7 @@ impl Membership {
         space: &Space,
         is_lagging: bool,
         raft: &Raft,
-        transport: &mut impl Transport,
+        transport: &mut dyn Transport,
     ) {
         let Some(configuration) = self.join.known_members(raft) else { return };
         if self.status_deadline(space, raft).is_some_and(|deadline| deadline <= now) {
@@ -142,7 +142,7 @@ fn is_worth_reporting(before: DiskSpace, now: DiskSpace) -> bool {
 
 /// Reports to the leader the address at which this node reached it, if the configuration has a
 /// different address. The leader cannot test its address itself, so it relies on this report.
-fn report_address_to_leader(raft: &Raft, members: &Members, transport: &mut impl Transport) {
+fn report_address_to_leader(raft: &Raft, members: &Members, transport: &mut dyn Transport) {
     let Some(leader) = raft.leader().filter(|leader| *leader != raft.member()) else { return };
     let noted =
         raft.log().configuration().and_then(|configuration| configuration.record(leader.id));

@@ -153,7 +153,7 @@ impl Reconfiguration {
 
     /// Forwards the join requests that this node has received to the leader, if another node is the
     /// leader.
-    pub(crate) fn forward_join_requests(&mut self, raft: &Raft, transport: &mut impl Transport) {
+    pub(crate) fn forward_join_requests(&mut self, raft: &Raft, transport: &mut dyn Transport) {
         if let Some(leader) = raft.leader().filter(|leader| *leader != raft.member()) {
             for (join_request, _) in std::mem::take(&mut self.join_requests).into_values() {
                 transport.send(leader, &PeerMessage::JoinRequest(join_request));

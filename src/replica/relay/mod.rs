@@ -207,7 +207,7 @@ impl Relay {
 
     /// Takes the responses to relayed requests out of `responses`, and sends what the links have
     /// capacity for.
-    pub(super) fn send(&mut self, responses: &mut Responses, transport: &mut impl Transport) {
+    pub(super) fn send(&mut self, responses: &mut Responses, transport: &mut dyn Transport) {
         if self.owes_responses() {
             for response in responses.take_of(ClientConnection::RELAY) {
                 self.send_response(response);

@@ -81,7 +81,7 @@ impl Outbox {
 
     /// Sends all small messages, and as many large ones as their links take. A link that stays full
     /// wakes the event loop when it can take more.
-    pub(super) fn send(&mut self, transport: &mut impl Transport) {
+    pub(super) fn send(&mut self, transport: &mut dyn Transport) {
         for (to, message) in self.small.drain(..) {
             transport.send(to, &message);
         }
@@ -100,7 +100,7 @@ impl Outbox {
 
 /// Returns whether the link to `member` can take a large message, after writing its output if
 /// necessary.
-fn has_capacity(transport: &mut impl Transport, member: Member) -> bool {
+fn has_capacity(transport: &mut dyn Transport, member: Member) -> bool {
     if transport.unsent(member) >= LINK_BACKLOG_BYTES {
         transport.flush();
     }

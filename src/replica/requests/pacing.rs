@@ -220,7 +220,7 @@ impl Pacer {
     pub(crate) fn end_turn(
         &mut self,
         began: Instant,
-        clock: impl FnOnce() -> Instant,
+        clock: &mut dyn FnMut() -> Instant,
         work_bytes: u64,
         log: &Log,
     ) {

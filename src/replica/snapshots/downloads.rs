@@ -21,7 +21,7 @@ use kvstore_core::types::account::Account;
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_protocol::client::users::AuthError;
 use kvstore_protocol::client::{ExportId, RequestError, StoreError};
-use kvstore_storage::{Disk, Storage};
+use kvstore_storage::Storage;
 use kvstore_store::StateMachine;
 
 use super::Verification;
@@ -123,7 +123,7 @@ impl Downloads {
         ),
         verification: Verification,
         state: &StateMachine,
-        storage: &mut Storage<impl Disk>,
+        storage: &mut Storage,
     ) -> Result<(), RequestError> {
         self.check_capacity(now, waiter.account)?;
         let number = self.exports_begun;
@@ -298,7 +298,7 @@ impl Downloads {
         &mut self,
         now: Instant,
         verification: &Verification,
-        storage: &mut Storage<impl Disk>,
+        storage: &mut Storage,
         responder: &mut Responder<'_>,
     ) {
         for download in std::mem::take(&mut self.running) {
@@ -328,7 +328,7 @@ impl Download {
         mut self,
         now: Instant,
         verification: &Verification,
-        storage: &mut Storage<impl Disk>,
+        storage: &mut Storage,
         responder: &mut Responder<'_>,
     ) -> Option<Self> {
         self.used_at.get_or_insert(now);

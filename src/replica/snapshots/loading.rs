@@ -19,7 +19,7 @@ use std::sync::mpsc::{self, Receiver, TryRecvError};
 use kvstore_core::raft::{InstallResult, Raft};
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
-use kvstore_storage::{Disk, Storage, WriteError};
+use kvstore_storage::{Storage, WriteError};
 use kvstore_store::{SnapshotReader, StateMachine};
 
 use super::receiving::ReceivedSnapshot;
@@ -42,7 +42,7 @@ enum Stage {
     Decoding(Receiver<Result<StateMachine, String>>),
 }
 
-impl<D: Disk> Snapshots<D> {
+impl Snapshots {
     /// Returns `false` while the node's state machine is only an empty stand-in.
     pub(crate) fn has_state(&self) -> bool {
         !matches!(self.work, SnapshotWork::Loading(_) | SnapshotWork::Restoring(_))
@@ -54,7 +54,7 @@ impl<D: Disk> Snapshots<D> {
         &mut self,
         received: ReceivedSnapshot,
         raft: &Raft,
-        storage: &mut Storage<D>,
+        storage: &mut Storage,
         state: &mut StateMachine,
     ) {
         log::info!("loading a snapshot index={} bytes={}", received.id.index, received.id.bytes);
@@ -72,9 +72,9 @@ impl<D: Disk> Snapshots<D> {
         &mut self,
         now: Instant,
         raft: &mut Raft,
-        storage: &mut Storage<D>,
+        storage: &mut Storage,
         state: &mut StateMachine,
-        before_install: impl FnOnce(&mut Storage<D>) -> Result<(), WriteError>,
+        before_install: impl FnOnce(&mut Storage) -> Result<(), WriteError>,
     ) -> Result<(), WriteError> {
         if let SnapshotWork::Restoring(job) = &self.work
             && let Ok(restored) = job.try_recv()
@@ -132,7 +132,7 @@ impl<D: Disk> Snapshots<D> {
     /// one.
     fn poll_decoded(
         &mut self,
-        storage: &mut Storage<D>,
+        storage: &mut Storage,
     ) -> Option<(ReceivedSnapshot, Result<StateMachine, String>)> {
         let SnapshotWork::Loading(Loading { received, stage, .. }) = &mut self.work else {
             return None;
@@ -164,7 +164,7 @@ impl<D: Disk> Snapshots<D> {
     }
 
     /// Starts to rebuild the state at `applied` from the snapshot and the log on disk.
-    pub(super) fn begin_restoring(&mut self, applied: LogIndex, storage: &mut Storage<D>) {
+    pub(super) fn begin_restoring(&mut self, applied: LogIndex, storage: &mut Storage) {
         let limits = self.limits;
         self.work = SnapshotWork::Restoring(storage.reread(move |snapshot, mut entries| {
             entries.retain(|entry| entry.index <= applied);

@@ -27,7 +27,7 @@ use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::MAX_SNAPSHOT_CHUNK_BYTES;
 use kvstore_core::wire::entry::{Entry, Member, Snapshot, SnapshotId};
 use kvstore_protocol::client::{RequestError, ResponseBody};
-use kvstore_storage::{Disk, Storage, WriteError};
+use kvstore_storage::{Storage, WriteError};
 use loading::Loading;
 use receiving::ReceivedSnapshot;
 use sending::Sender;
@@ -81,7 +81,7 @@ impl Default for SnapshotOptions {
 }
 
 /// The snapshots that this node is writing, receiving, sending, or serving as backups.
-pub(super) struct Snapshots<D: Disk> {
+pub(super) struct Snapshots {
     options: SnapshotOptions,
     /// The session limits for a state machine built from a received snapshot.
     limits: SessionLimits,
@@ -112,7 +112,7 @@ pub(super) struct Snapshots<D: Disk> {
     /// The longest time that snapshot work has delayed a turn of the event loop since the last
     /// `snapshot saved` log line.
     longest_turn: Duration,
-    pub(super) sender: Sender<D::File>,
+    pub(super) sender: Sender,
     /// The clients that have requested a snapshot, each with the log index that it must cover.
     waiters: Vec<(Waiter, LogIndex)>,
     pub(super) downloads: Downloads,
@@ -145,7 +145,7 @@ enum SnapshotWork {
 }
 
 // Taking snapshots, and the snapshot work done in each turn of the event loop.
-impl<D: Disk> Snapshots<D> {
+impl Snapshots {
     /// Creates the snapshot state. `last` is the snapshot that storage recovered at startup, if
     /// any.
     pub(super) fn new(
@@ -210,7 +210,7 @@ impl<D: Disk> Snapshots<D> {
         &self,
         now: Instant,
         raft: &Raft,
-        storage: &Storage<D>,
+        storage: &Storage,
         state: &StateMachine,
         space: &Space,
     ) -> bool {
@@ -232,14 +232,14 @@ impl<D: Disk> Snapshots<D> {
     pub(super) fn step(
         &mut self,
         now: Instant,
-        mut clock: impl FnMut() -> Instant,
+        clock: &mut dyn FnMut() -> Instant,
         raft: &mut Raft,
-        storage: &mut Storage<D>,
-        transport: &mut impl Transport,
+        storage: &mut Storage,
+        transport: &mut dyn Transport,
         responder: &mut Responder<'_>,
     ) -> Result<(), WriteError> {
         for input in raft.snapshot_transfers().take_inputs() {
-            self.mark_busy(&mut clock);
+            self.mark_busy(clock);
             match input {
                 SnapshotInput::Chunk(from, chunk) => self.push_waiting(from, chunk),
                 SnapshotInput::Response(from, response) => {
@@ -284,7 +284,7 @@ impl<D: Disk> Snapshots<D> {
         &self,
         now: Instant,
         raft: &mut Raft,
-        storage: &mut Storage<D>,
+        storage: &mut Storage,
         space: &Space,
     ) {
         let SnapshotOptions { floor_bytes, kept_log_percent, .. } = self.options;
@@ -324,7 +324,7 @@ impl<D: Disk> Snapshots<D> {
         &self,
         now: Instant,
         raft: &Raft,
-        storage: &Storage<D>,
+        storage: &Storage,
         state: &StateMachine,
         space: &Space,
     ) -> bool {
@@ -348,7 +348,7 @@ impl<D: Disk> Snapshots<D> {
     }
 
     /// Starts writing a snapshot of `state` in the background.
-    pub(super) fn begin(&mut self, raft: &Raft, storage: &mut Storage<D>, state: &StateMachine) {
+    pub(super) fn begin(&mut self, raft: &Raft, storage: &mut Storage, state: &StateMachine) {
         let Some(snapshot) = raft.log().next_snapshot() else { return };
         assert_eq!(
             state.index(),
@@ -389,7 +389,7 @@ impl<D: Disk> Snapshots<D> {
         &mut self,
         may_be_unconfirmed: bool,
         raft: &mut Raft,
-        storage: &mut Storage<D>,
+        storage: &mut Storage,
     ) -> Result<(), WriteError> {
         if let SnapshotWork::Writing { index, is_written: true, .. } = self.work
             && index <= raft.log().stable()
@@ -419,7 +419,7 @@ impl<D: Disk> Snapshots<D> {
     }
 
     /// Cancels the snapshot that is being written, received or loaded.
-    pub(super) fn stop(&mut self, storage: &mut Storage<D>) {
+    pub(super) fn stop(&mut self, storage: &mut Storage) {
         storage.abandon_snapshot();
         match std::mem::replace(&mut self.work, SnapshotWork::None) {
             SnapshotWork::Writing { log_bytes, work_bytes, .. } => {
@@ -438,11 +438,7 @@ impl<D: Disk> Snapshots<D> {
     }
 
     /// Cancels all snapshots and downloads, and rejects the clients that wait for a snapshot.
-    pub(super) fn on_quarantined(
-        &mut self,
-        storage: &mut Storage<D>,
-        responder: &mut Responder<'_>,
-    ) {
+    pub(super) fn on_quarantined(&mut self, storage: &mut Storage, responder: &mut Responder<'_>) {
         self.stop(storage);
         self.downloads.end_all();
         for (waiter, _) in self.waiters.drain(..) {
@@ -457,7 +453,7 @@ impl<D: Disk> Snapshots<D> {
 
     /// Starts timing the snapshot work in this turn of the event loop, unless timing has already
     /// started.
-    pub(super) fn mark_busy(&mut self, clock: impl FnOnce() -> Instant) {
+    pub(super) fn mark_busy(&mut self, clock: &mut dyn FnMut() -> Instant) {
         self.busy_since.get_or_insert_with(clock);
     }
 
@@ -471,13 +467,13 @@ impl<D: Disk> Snapshots<D> {
 }
 
 // Handling a full disk.
-impl<D: Disk> Snapshots<D> {
+impl Snapshots {
     /// Cancels the snapshot that is being written or received, because the disk filled up.
     pub(super) fn on_disk_full(
         &mut self,
         now: Instant,
         raft: &Raft,
-        storage: &mut Storage<D>,
+        storage: &mut Storage,
         responder: &mut Responder<'_>,
     ) {
         let subject =
@@ -528,7 +524,7 @@ impl<D: Disk> Snapshots<D> {
 }
 
 // Clients that want a snapshot.
-impl<D: Disk> Snapshots<D> {
+impl Snapshots {
     /// Makes `waiter` wait for a snapshot of the current state, or for the snapshot that is already
     /// being written.
     pub(super) fn request_snapshot(

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use kvstore_core::raft::{InstallResult, InstallSnapshot, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::entry::{Member, SnapshotId};
-use kvstore_storage::{Disk, SnapshotFileError, Storage};
+use kvstore_storage::{SnapshotFileError, Storage};
 use kvstore_store::SnapshotReader;
 
 use super::loading::Loading;
@@ -42,14 +42,14 @@ pub(crate) struct ReceivedSnapshot {
 }
 
 /// The current time and the parts of the replica that handling a chunk needs.
-pub(super) struct Turn<'a, 'r, D: Disk> {
+pub(super) struct Turn<'a, 'r> {
     pub(super) now: Instant,
     pub(super) raft: &'a mut Raft,
-    pub(super) storage: &'a mut Storage<D>,
+    pub(super) storage: &'a mut Storage,
     pub(super) responder: &'a mut Responder<'r>,
 }
 
-impl<D: Disk> Snapshots<D> {
+impl Snapshots {
     /// Returns the size in bytes of a snapshot that the leader recently offered and that did not
     /// fit on disk, or 0 if there is none.
     pub(crate) fn offered_bytes(&self, now: Instant) -> u64 {
@@ -66,7 +66,7 @@ impl<D: Disk> Snapshots<D> {
 
     /// Handles a snapshot chunk from the leader. If it is not the next expected chunk, responds
     /// with the expected offset.
-    pub(super) fn on_chunk(&mut self, from: Member, message: InstallSnapshot, turn: &mut Turn<D>) {
+    pub(super) fn on_chunk(&mut self, from: Member, message: InstallSnapshot, turn: &mut Turn) {
         let InstallSnapshot { snapshot: id, offset, chunk, .. } = message;
         if !turn.raft.status().needs_snapshot(&id) {
             return; // The leader's next probe shows that the snapshot is no longer needed.
@@ -119,7 +119,7 @@ impl<D: Disk> Snapshots<D> {
     ///
     /// Any other incoming snapshot is cancelled. A local snapshot is cancelled only if the new one
     /// fits, because finishing the local one may free space.
-    fn begin_receiving(&mut self, id: SnapshotId, turn: &mut Turn<D>) -> bool {
+    fn begin_receiving(&mut self, id: SnapshotId, turn: &mut Turn) -> bool {
         if let SnapshotWork::Receiving { .. } | SnapshotWork::Received(_) = self.work {
             self.stop(turn.storage);
         }
@@ -146,7 +146,7 @@ impl<D: Disk> Snapshots<D> {
         true
     }
 
-    fn receive(&mut self, from: Member, id: SnapshotId, chunk: Bytes, turn: &mut Turn<D>) {
+    fn receive(&mut self, from: Member, id: SnapshotId, chunk: Bytes, turn: &mut Turn) {
         let SnapshotWork::Receiving { offset, is_format_checked, .. } = &mut self.work else {
             return;
         };
@@ -181,7 +181,7 @@ impl<D: Disk> Snapshots<D> {
     }
 
     /// Logs why the incoming snapshot is unusable, and cancels it.
-    fn abandon_received(&mut self, from: Member, why: &dyn Display, storage: &mut Storage<D>) {
+    fn abandon_received(&mut self, from: Member, why: &dyn Display, storage: &mut Storage) {
         log::error!("node {from} sent a snapshot that cannot be used: {why}");
         self.stop(storage);
     }
@@ -194,7 +194,7 @@ impl<D: Disk> Snapshots<D> {
         from: Member,
         id: SnapshotId,
         why: &dyn Display,
-        storage: &mut Storage<D>,
+        storage: &mut Storage,
     ) {
         self.rejected = Some((id, now + PAUSE));
         self.abandon_received(from, why, storage);
@@ -205,7 +205,7 @@ impl<D: Disk> Snapshots<D> {
     pub(crate) fn take_received(
         &mut self,
         raft: &Raft,
-        storage: &mut Storage<D>,
+        storage: &mut Storage,
     ) -> Option<ReceivedSnapshot> {
         let SnapshotWork::Received(received) =
             std::mem::replace(&mut self.work, SnapshotWork::None)

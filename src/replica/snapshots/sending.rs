@@ -17,15 +17,15 @@ use kvstore_core::raft::{
 use kvstore_core::time::Instant;
 use kvstore_core::wire::entry::Member;
 use kvstore_protocol::peer::PeerMessage;
-use kvstore_storage::{Disk, OpenSnapshot, Storage, WriteError};
+use kvstore_storage::{OpenSnapshot, Storage, WriteError};
 
 use crate::replica::transport::Transport;
 
 /// The transfer of a snapshot to one follower.
 ///
 /// Invariant: `received` <= `sent` <= the size of the file.
-struct OutgoingSnapshot<F> {
-    snapshot: OpenSnapshot<F>,
+struct OutgoingSnapshot {
+    snapshot: OpenSnapshot,
     /// When the transfer started.
     began: Instant,
     /// The number of bytes that the follower has acknowledged.
@@ -39,7 +39,7 @@ struct OutgoingSnapshot<F> {
     ask_at: Instant,
 }
 
-impl<F> OutgoingSnapshot<F> {
+impl OutgoingSnapshot {
     fn in_flight(&self) -> usize {
         usize::try_from(self.sent - self.received).unwrap_or(usize::MAX)
     }
@@ -69,12 +69,12 @@ impl<F> OutgoingSnapshot<F> {
 }
 
 /// The snapshots that this leader is sending, at most one per follower.
-pub(crate) struct Sender<F> {
+pub(crate) struct Sender {
     chunk_bytes: usize,
-    transfers: BTreeMap<Member, OutgoingSnapshot<F>>,
+    transfers: BTreeMap<Member, OutgoingSnapshot>,
 }
 
-impl<F> Sender<F> {
+impl Sender {
     pub(super) fn new(chunk_bytes: usize) -> Self {
         Self { chunk_bytes, transfers: BTreeMap::new() }
     }
@@ -122,8 +122,8 @@ impl<F> Sender<F> {
         &mut self,
         now: Instant,
         raft: &mut Raft,
-        storage: &mut Storage<impl Disk<File = F>>,
-        transport: &mut impl Transport,
+        storage: &mut Storage,
+        transport: &mut dyn Transport,
     ) -> Result<(), WriteError> {
         let receivers: Vec<SnapshotReceiver> = self.receivers(raft).collect();
         // Drop transfers that are no longer needed, or whose snapshot is now too old for the
@@ -151,8 +151,8 @@ impl<F> Sender<F> {
         now: Instant,
         receiver: &SnapshotReceiver,
         raft: &mut Raft,
-        storage: &mut Storage<impl Disk<File = F>>,
-        transport: &mut impl Transport,
+        storage: &mut Storage,
+        transport: &mut dyn Transport,
     ) -> Result<(), WriteError> {
         let to = receiver.id;
         let transfer = match self.transfers.entry(to) {
@@ -213,7 +213,7 @@ impl<F> Sender<F> {
 }
 
 #[cfg(any(test, feature = "test-util"))]
-impl<F> Sender<F> {
+impl Sender {
     /// Asserts the invariant of each transfer.
     pub(crate) fn check_invariants(&self) {
         for transfer in self.transfers.values() {

@@ -27,7 +27,7 @@ use kvstore_core::wire::entry::Member;
 use kvstore_protocol::client::properties::Effect;
 use kvstore_protocol::client::{DiskStatus, Operation, RequestError};
 use kvstore_protocol::peer::{DiskSpace, PeerStatus, SpaceLevel};
-use kvstore_storage::{Disk, Storage};
+use kvstore_storage::Storage;
 use kvstore_store::StateMachine;
 use peer_reports::PeerReports;
 use quota::QuotaState;
@@ -123,7 +123,7 @@ impl Space {
         now: Instant,
         offered_bytes: u64,
         raft: &mut Raft,
-        storage: &mut Storage<impl Disk>,
+        storage: &mut Storage,
         state: &StateMachine,
     ) -> bool {
         if self.looked_at.is_some_and(|then| now.since(then) < PERIOD) {
@@ -153,7 +153,7 @@ impl Space {
         &mut self,
         before: SpaceLevel,
         snapshot_bytes: u64,
-        storage: &mut Storage<impl Disk>,
+        storage: &mut Storage,
     ) -> DiskSpace {
         // Count the space of files that are still being deleted as available for the next snapshot.
         // Otherwise a nearly full disk would look full after every snapshot.
@@ -208,12 +208,7 @@ impl Space {
 
     /// Asks storage to preallocate a spare log segment, if there is a leader and enough disk space.
     /// If space is low, also deletes any spare segments beyond the first.
-    pub(super) fn prepare_segment(
-        &self,
-        now: Instant,
-        raft: &Raft,
-        storage: &mut Storage<impl Disk>,
-    ) {
+    pub(super) fn prepare_segment(&self, now: Instant, raft: &Raft, storage: &mut Storage) {
         let is_early = self.no_segment_until.is_some_and(|until| now < until);
         if self.disk_space.level != SpaceLevel::Enough {
             storage.give_back();
@@ -230,7 +225,7 @@ impl Space {
     pub(super) fn would_free_space(
         &self,
         log_bytes: u64,
-        storage: &Storage<impl Disk>,
+        storage: &Storage,
         state: &StateMachine,
     ) -> bool {
         self.disk_space.level != SpaceLevel::Enough

@@ -2,12 +2,11 @@
 
 use kvstore_core::wire::entry::{HighWaterMark, Member};
 use kvstore_protocol::client::SeenMembers;
-use kvstore_storage::Disk;
 
 use super::Replica;
 use super::membership::seen_members;
 
-impl<D: Disk> Replica<D> {
+impl Replica {
     /// Asserts the invariants of the replica and its parts. Call it after a successful turn. Its
     /// cost depends on the number of waiting requests, and not on the size of the log or the store.
     ///

@@ -72,7 +72,7 @@ impl Responses {
 
     /// Sends all queued responses. Fills in the parts of status and no-cluster responses that only
     /// the transport knows.
-    pub(crate) fn send(&mut self, transport: &mut impl Transport) {
+    pub(crate) fn send(&mut self, transport: &mut dyn Transport) {
         // Compute the transport's limits at most once per call, because the cost grows with the
         // number of connections.
         let mut resources = None;

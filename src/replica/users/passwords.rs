@@ -17,7 +17,7 @@ use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::wire::layout::to_bytes;
 use kvstore_protocol::client::users::{AuthError, MAX_PASSWORD_BYTES, MAX_USERS_AND_ROLES, Secret};
 use kvstore_protocol::client::{RequestBody, RequestError};
-use kvstore_storage::{Disk, JobKind, Storage};
+use kvstore_storage::{JobKind, Storage};
 use kvstore_store::Users;
 
 use crate::replica::requests::{PendingRequest, digest_of};
@@ -153,7 +153,7 @@ impl Passwords {
         &mut self,
         now: Instant,
         users: &Users,
-        storage: &mut Storage<impl Disk>,
+        storage: &mut Storage,
     ) -> Option<(PendingRequest, Verdict)> {
         while let Some((_, host)) = self.paused.pop_front_if(|(until, _)| *until <= now) {
             self.ready.push_back(host);

@@ -340,7 +340,7 @@ impl Watches {
         &mut self,
         state: &StateMachine,
         header: Header,
-        transport: &mut impl Transport,
+        transport: &mut dyn Transport,
     ) {
         let revision = state.users().revision();
         if !state.users().is_enabled() || self.checked_users.replace(revision) == Some(revision) {
@@ -363,7 +363,7 @@ impl Watches {
         &mut self,
         history: &History,
         header: Header,
-        transport: &mut impl Transport,
+        transport: &mut dyn Transport,
     ) {
         if !self.has_work(history) {
             return;
@@ -435,12 +435,7 @@ impl Watches {
 
     /// Serves or ends one watch of a connection, and sends the connection's progress if that is
     /// due.
-    fn serve_connection(
-        &mut self,
-        client: ClientConnection,
-        history: &History,
-        out: &mut Output<impl Transport>,
-    ) {
+    fn serve_connection(&mut self, client: ClientConnection, history: &History, out: &mut Output) {
         out.work += STEP_WORK;
         let subscriber = subscriber_of(&mut self.subscribers, client);
         let ending = subscriber.ending.clone();
@@ -478,7 +473,7 @@ impl Watches {
         id: u64,
         size: FrameSize,
         history: &History,
-        out: &mut Output<impl Transport>,
+        out: &mut Output,
     ) {
         let subscriber = subscriber_of(&mut self.subscribers, client);
         let cursor = subscriber.cursor(id);
@@ -514,13 +509,7 @@ impl Watches {
         }
     }
 
-    fn fail(
-        &mut self,
-        client: ClientConnection,
-        id: u64,
-        error: RequestError,
-        out: &mut Output<impl Transport>,
-    ) {
+    fn fail(&mut self, client: ClientConnection, id: u64, error: RequestError, out: &mut Output) {
         self.cancel(client, id);
         out.stream(client, id, ResponseBody::Error(error));
     }

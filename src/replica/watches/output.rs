@@ -11,8 +11,8 @@ pub(super) const STEP_WORK: usize = 32;
 const BYTES_PER_UNIT: usize = 32;
 
 /// The transport, for the duration of one call to `Watches::deliver`.
-pub(super) struct Output<'a, T> {
-    transport: &'a mut T,
+pub(super) struct Output<'a> {
+    transport: &'a mut dyn Transport,
     header: Header,
     /// The units of work done so far.
     pub(super) work: usize,
@@ -22,8 +22,8 @@ pub(super) struct Output<'a, T> {
     pub(super) errors: u64,
 }
 
-impl<'a, T: Transport> Output<'a, T> {
-    pub(super) fn new(transport: &'a mut T, header: Header) -> Self {
+impl<'a> Output<'a> {
+    pub(super) fn new(transport: &'a mut dyn Transport, header: Header) -> Self {
         Self { transport, header, work: 0, events: 0, errors: 0 }
     }
 

@@ -8,7 +8,7 @@ use kvstore_protocol::client::{RequestError, ResponseBody};
 use super::cursor::{Cursor, FrameSize, Position};
 use super::output::Output;
 use super::round_robin::RoundRobin;
-use crate::replica::transport::{ClientConnection, Transport};
+use crate::replica::transport::ClientConnection;
 
 /// A progress notice covers all watches of a connection, so one lagging watch keeps it from
 /// advancing. Once per this many such notices, or sooner if the history's horizon passes them, the
@@ -189,7 +189,7 @@ impl Subscriber {
         matched: Position,
         is_current: bool,
         horizon: Revision,
-        out: &mut Output<impl Transport>,
+        out: &mut Output,
     ) {
         let complete = self.progress(matched).complete();
         if self.is_notice_due || self.is_empty() || is_current && !self.has_runnable() {

@@ -5,7 +5,6 @@ use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
 use kvstore_protocol::client::{NodeStatus, ResourceUsage, RoleName};
 use kvstore_protocol::hello::MemberAddress;
-use kvstore_storage::Disk;
 use serde_json::{Value, json};
 
 use crate::server::metrics::NodeRef;
@@ -21,7 +20,7 @@ const FULLEST_RESOURCES: usize = 5;
 const VISIBLE_HEARTBEAT: Duration = Duration::from_millis(100);
 
 /// Returns everything that the live view shows about a node as JSON, except the election steps.
-pub(super) fn state(node: &NodeRef<'_, impl Disk>) -> Value {
+pub(super) fn state(node: &NodeRef<'_>) -> Value {
     let status = node.status();
     let raft = node.replica.raft();
     let first = status.last_index.0.saturating_sub(LAST_ENTRIES) + 1;
@@ -55,7 +54,7 @@ pub(super) fn state(node: &NodeRef<'_, impl Disk>) -> Value {
     })
 }
 
-fn members(node: &NodeRef<'_, impl Disk>, status: &NodeStatus) -> Vec<Value> {
+fn members(node: &NodeRef<'_>, status: &NodeStatus) -> Vec<Value> {
     let acknowledged: Vec<_> = node.replica.raft().followers().acknowledged().collect();
     let member = |known: &MemberAddress| {
         let record =

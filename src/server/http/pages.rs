@@ -4,7 +4,6 @@ use bytes::Bytes;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
 use kvstore_protocol::hello::MemberAddress;
-use kvstore_storage::Disk;
 
 use super::overview;
 use super::protocol::{HttpResponse, HttpRoute, Viewer};
@@ -42,7 +41,7 @@ impl Pages {
         &mut self,
         now: Instant,
         page: HttpRoute,
-        node: &NodeRef<'_, impl Disk>,
+        node: &NodeRef<'_>,
         may_watch: impl FnOnce() -> bool,
     ) -> HttpResponse {
         match page {
@@ -92,7 +91,7 @@ impl Pages {
 
     /// Returns the node's state as JSON if the live view is due an update: at most every 100 ms
     /// while the state changes, and otherwise once a second.
-    pub(crate) fn news(&mut self, now: Instant, node: &NodeRef<'_, impl Disk>) -> Option<String> {
+    pub(crate) fn news(&mut self, now: Instant, node: &NodeRef<'_>) -> Option<String> {
         if now < self.next_look {
             return None;
         }
@@ -120,7 +119,7 @@ impl Pages {
     }
 
     /// Returns why this node is not ready to serve clients, or `None` if it is ready.
-    fn not_ready_reason(replica: &Replica<impl Disk>) -> Option<&'static str> {
+    fn not_ready_reason(replica: &Replica) -> Option<&'static str> {
         let raft = replica.raft();
         if replica.exit_at().is_some() {
             Some("leaving")
@@ -141,7 +140,7 @@ impl Pages {
         }
     }
 
-    fn metrics(&mut self, now: Instant, node: &NodeRef<'_, impl Disk>) -> Bytes {
+    fn metrics(&mut self, now: Instant, node: &NodeRef<'_>) -> Bytes {
         self.metrics.take_if(|(made, _)| now.since(*made) >= METRICS_PERIOD);
         let (_, text) = self
             .metrics
@@ -204,9 +203,9 @@ mod tests {
     }
 
     /// Runs a turn, and grants read index 1 if the node asks for one.
-    fn turn(replica: &mut Replica<FileDisk>) {
+    fn turn(replica: &mut Replica) {
         let mut outbox = Outbox(Vec::new());
-        replica.process_ready(NOW, || NOW, &mut outbox).unwrap();
+        replica.process_ready(NOW, &mut || NOW, &mut outbox).unwrap();
         for (leader, message) in outbox.0 {
             let PeerMessage::Raft(Message::ReadIndex(asked)) = message else { continue };
             let response = ReadIndexResponse {
@@ -224,7 +223,7 @@ mod tests {
     }
 
     /// Returns node 2 of a two-node cluster that has not been bootstrapped.
-    fn follower(directory: &TempDir) -> Replica<FileDisk> {
+    fn follower(directory: &TempDir) -> Replica {
         let disk = FileDisk::open(directory.path()).unwrap();
         let options = kvstore_storage::StorageOptions {
             sync: false,
@@ -246,7 +245,7 @@ mod tests {
             contact_of: None,
             snapshots: SnapshotOptions::default(),
         };
-        Replica::new(options, storage, recovered, None, || NOW).unwrap()
+        Replica::new(options, storage, recovered, None, &mut || NOW).unwrap()
     }
 
     fn append(prev_log_index: LogIndex, prev_log_term: Term, entries: Vec<Entry>) -> PeerMessage {

@@ -12,7 +12,6 @@ use kvstore_core::wire::entry::{Configuration, Member};
 use kvstore_process::Exposition;
 use kvstore_process::histogram::Histogram;
 use kvstore_protocol::client::{NodeStatus, RoleName};
-use kvstore_storage::Disk;
 use kvstore_tls::unix_now;
 
 use super::{NodeRef, PeerMetrics, is_joining};
@@ -34,7 +33,7 @@ pub struct NodeMetrics {
 }
 
 /// Returns all metrics of `node`.
-pub(crate) fn collect(node: &NodeRef<'_, impl Disk>) -> NodeMetrics {
+pub(crate) fn collect(node: &NodeRef<'_>) -> NodeMetrics {
     let status = node.status();
     let mut out = Exposition::new("kvstore_");
     consensus(&mut out, node, &status);
@@ -50,7 +49,7 @@ pub(crate) fn collect(node: &NodeRef<'_, impl Disk>) -> NodeMetrics {
 }
 
 /// Writes the metrics of this process: its TLS, its limits and its version.
-fn process(out: &mut Exposition, node: &NodeRef<'_, impl Disk>, status: &NodeStatus) {
+fn process(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
     out.family("counter", "handshakes_total", "Incoming TLS handshakes, by result.");
     let handshakes = node.handshakes;
     out.sample_of("result", "ok", handshakes.ok);
@@ -85,7 +84,7 @@ fn process(out: &mut Exposition, node: &NodeRef<'_, impl Disk>, status: &NodeSta
     out.gauge("memory_limit_bytes", help, node.replica.memory_bytes());
 }
 
-fn consensus(out: &mut Exposition, node: &NodeRef<'_, impl Disk>, status: &NodeStatus) {
+fn consensus(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
     let is_leader = status.role == RoleName::Leader;
     let counters = node.replica.counters();
     out.gauge(
@@ -114,7 +113,7 @@ fn consensus(out: &mut Exposition, node: &NodeRef<'_, impl Disk>, status: &NodeS
     );
 }
 
-fn durations(out: &mut Exposition, node: &NodeRef<'_, impl Disk>) {
+fn durations(out: &mut Exposition, node: &NodeRef<'_>) {
     let counters = node.replica.counters();
     let help =
         "Time from the old leader's last message to each phase of a failover that this node won.";
@@ -136,7 +135,7 @@ fn durations(out: &mut Exposition, node: &NodeRef<'_, impl Disk>) {
     );
 }
 
-fn quorum(out: &mut Exposition, node: &NodeRef<'_, impl Disk>) {
+fn quorum(out: &mut Exposition, node: &NodeRef<'_>) {
     let local = node.replica.raft().member();
     let configuration = node.replica.configuration();
     let voters: Vec<Member> = configuration.into_iter().flat_map(Configuration::voters).collect();
@@ -154,7 +153,7 @@ fn quorum(out: &mut Exposition, node: &NodeRef<'_, impl Disk>) {
 }
 
 /// Writes the metrics of the other members, and returns the traffic with each.
-fn members(out: &mut Exposition, node: &NodeRef<'_, impl Disk>) -> BTreeMap<NodeId, PeerMetrics> {
+fn members(out: &mut Exposition, node: &NodeRef<'_>) -> BTreeMap<NodeId, PeerMetrics> {
     let local = node.replica.raft().member();
     let configuration = node.replica.configuration();
     let members = configuration.into_iter().flat_map(|configuration| configuration.members());
@@ -196,7 +195,7 @@ fn members(out: &mut Exposition, node: &NodeRef<'_, impl Disk>) -> BTreeMap<Node
     peers
 }
 
-fn storage(out: &mut Exposition, node: &NodeRef<'_, impl Disk>, status: &NodeStatus) {
+fn storage(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
     let replica = node.replica;
     let state = replica.state();
     out.gauge("log_bytes", "Size of the log since the latest snapshot.", replica.log_bytes());
@@ -228,7 +227,7 @@ fn storage(out: &mut Exposition, node: &NodeRef<'_, impl Disk>, status: &NodeSta
     }
 }
 
-fn history(out: &mut Exposition, node: &NodeRef<'_, impl Disk>) {
+fn history(out: &mut Exposition, node: &NodeRef<'_>) {
     let state = node.replica.state();
     let history = state.history();
     out.gauge("revision", "Current revision of the store.", state.revision());
@@ -243,7 +242,7 @@ fn history(out: &mut Exposition, node: &NodeRef<'_, impl Disk>) {
     out.gauge("history_age_seconds", "Age of the oldest change in the history.", age);
 }
 
-fn leases(out: &mut Exposition, node: &NodeRef<'_, impl Disk>) {
+fn leases(out: &mut Exposition, node: &NodeRef<'_>) {
     let counters = node.replica.counters();
     out.gauge("leases", "Number of leases.", node.replica.state().leases().len());
     let help = "Successful lease renewals that this node applied.";
@@ -255,7 +254,7 @@ fn leases(out: &mut Exposition, node: &NodeRef<'_, impl Disk>) {
     );
 }
 
-fn clients(out: &mut Exposition, node: &NodeRef<'_, impl Disk>) {
+fn clients(out: &mut Exposition, node: &NodeRef<'_>) {
     out.family("counter", "requests_total", "Client requests, by kind.");
     for (kind, count) in node.requests.requests() {
         out.sample_of("kind", kind, count);

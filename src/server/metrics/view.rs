@@ -3,7 +3,6 @@
 use kvstore_core::time::Instant;
 use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRole};
 use kvstore_protocol::client::NodeStatus;
-use kvstore_storage::Disk;
 
 use super::{ElectionSteps, HandshakeCounts, PeerTraffic, RequestCounts};
 use crate::replica::{Replica, Transport};
@@ -18,8 +17,8 @@ pub(crate) trait NetworkMetrics: Transport {
 }
 
 /// Borrows the parts of a node that the metrics and HTTP pages report on.
-pub(crate) struct NodeRef<'a, D: Disk> {
-    pub(crate) replica: &'a Replica<D>,
+pub(crate) struct NodeRef<'a> {
+    pub(crate) replica: &'a Replica,
     pub(crate) network: &'a dyn NetworkMetrics,
     /// The message bus's latest clock reading. After a sync, it is later than the turn's start.
     pub(crate) now: Instant,
@@ -30,7 +29,7 @@ pub(crate) struct NodeRef<'a, D: Disk> {
     pub(crate) turns: &'a Turns,
 }
 
-impl<D: Disk> NodeRef<'_, D> {
+impl NodeRef<'_> {
     /// Returns the node's status as shown by `kv_client status`.
     pub(crate) fn status(&self) -> NodeStatus {
         let mut status = self.replica.status();

@@ -8,7 +8,7 @@ use kvstore_core::time::{Clock, Instant};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::worker::Wake;
 use kvstore_net::{self as net, NodeSocket, Resolver, TcpDriver};
-use kvstore_storage::{FileDisk, Recovered, Storage};
+use kvstore_storage::{Recovered, Storage};
 use log::{info, warn};
 use mio::{Events, Interest, Poll, Registry, Waker};
 use rand::rngs::StdRng;
@@ -36,7 +36,7 @@ impl Server {
     pub fn open(
         config: &ServerConfig,
         ports: Ports,
-        mut storage: Storage<FileDisk>,
+        mut storage: Storage,
         recovered: Recovered,
         seed: [u8; 32],
     ) -> Result<Self, StartError> {
@@ -89,12 +89,12 @@ impl Server {
 fn create_node(
     config: &ServerConfig,
     ports: Ports,
-    mut storage: Storage<FileDisk>,
+    mut storage: Storage,
     recovered: Recovered,
     seed: [u8; 32],
     clock: &Clock,
     registry: &Registry,
-) -> Result<Node<FileDisk, NodeSocket>, StartError> {
+) -> Result<Node<NodeSocket>, StartError> {
     let mut random = StdRng::from_seed(seed);
     let key = NodeKey::new(storage.private_key(random.random())?);
     let high_water_mark = recovered.peers.clone();
@@ -103,10 +103,13 @@ fn create_node(
     // descriptor than any connection.
     let descriptors = net::raise_descriptor_limit();
     let state = config.restored_state.clone();
-    let replica =
-        Replica::new(replica_options(config, random.random()), storage, recovered, state, || {
-            clock.now()
-        })?;
+    let replica = Replica::new(
+        replica_options(config, random.random()),
+        storage,
+        recovered,
+        state,
+        &mut || clock.now(),
+    )?;
     if config.users.root_hash.is_some() && !replica.supports_users() {
         return Err(StartError::RootPasswordTooEarly);
     }
@@ -158,11 +161,7 @@ fn create_node(
 
 /// Fails if the log has another key for this node. A cluster's only member is exempt, and records
 /// its new key itself.
-fn check_key(
-    config: &ServerConfig,
-    replica: &Replica<FileDisk>,
-    key: &NodeKey,
-) -> Result<(), StartError> {
+fn check_key(config: &ServerConfig, replica: &Replica, key: &NodeKey) -> Result<(), StartError> {
     let local = replica.raft().member();
     if let Some(configuration) = replica.configuration()
         && configuration.members().count() > 1

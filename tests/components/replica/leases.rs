@@ -94,7 +94,11 @@ impl World {
         let began = self.now;
         let now = self.now + Duration::from_millis(pause_ms);
         (self.now, self.network.sender) = (now, node);
-        self.nodes[node].as_mut().unwrap().process_ready(began, || now, &mut self.network).unwrap();
+        self.nodes[node]
+            .as_mut()
+            .unwrap()
+            .process_ready(began, &mut || now, &mut self.network)
+            .unwrap();
         self.settle();
     }
 }
@@ -264,7 +268,7 @@ fn deposed_leader_neither_expires_nor_renews_a_lease() {
     world.ask(0, 1, renew(LEASE));
     let now = world.now;
     world.network.sender = 0;
-    world.nodes[0].as_mut().unwrap().process_ready(now, || now, &mut world.network).unwrap();
+    world.nodes[0].as_mut().unwrap().process_ready(now, &mut || now, &mut world.network).unwrap();
     world.pass(600);
     assert_eq!(
         world.response(1).unwrap().1.body,

@@ -2,25 +2,23 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use kvstore::replica::UserOptions;
-use kvstore_storage::{Disk, FileDisk, FinishedJob, Job, JobKind};
+use kvstore_storage::{Disk, DiskFile, FileDisk, FileHandle, FinishedJob, Job, JobKind};
 
 /// A shared handle to a disk's free space, which is initially 1 TiB.
 pub(crate) type Free = Rc<FreeBytes>;
 
+#[derive(Debug)]
 pub(crate) struct FreeBytes {
-    bytes: Cell<u64>,
-    /// Whether writes consume the free space and can fail. Otherwise the number is only reported.
-    is_counted: bool,
+    space: Arc<Mutex<Space>>,
     /// Whether `free_space` fails instead of reporting the number.
     is_secret: bool,
-    /// The number of writes that failed because the disk was full.
-    rejections: Cell<u32>,
     /// The number of finished jobs that have not been reported yet.
     jobs: Cell<usize>,
     /// Whether new jobs are queued instead of run.
@@ -43,10 +41,8 @@ pub(crate) struct FreeBytes {
 impl Default for FreeBytes {
     fn default() -> Self {
         Self {
-            bytes: Cell::new(1 << 40),
-            is_counted: false,
+            space: Space::shared(false),
             is_secret: false,
-            rejections: Cell::new(0),
             jobs: Cell::new(0),
             is_stalled: Cell::new(false),
             resumes_leadership: Cell::new(false),
@@ -62,12 +58,12 @@ impl Default for FreeBytes {
 impl FreeBytes {
     /// Returns free space that writes consume. Several nodes may share it.
     pub(crate) fn counted() -> Free {
-        Rc::new(Self { is_counted: true, ..Self::default() })
+        Rc::new(Self { space: Space::shared(true), ..Self::default() })
     }
 
     /// Returns free space that writes consume but that cannot be queried, as with a quota.
     pub(crate) fn secret() -> Free {
-        Rc::new(Self { is_counted: true, is_secret: true, ..Self::default() })
+        Rc::new(Self { space: Space::shared(true), is_secret: true, ..Self::default() })
     }
 
     /// Returns the number of finished jobs that have not been reported yet.
@@ -76,46 +72,67 @@ impl FreeBytes {
     }
 
     pub(crate) fn rejections(&self) -> u32 {
-        self.rejections.get()
+        self.space().rejections
     }
 
     pub(crate) fn set(&self, bytes: u64) {
-        self.bytes.set(bytes);
+        self.space().bytes = bytes;
     }
 
     pub(crate) fn set_stalled(&self, is_stalled: bool) {
         self.is_stalled.set(is_stalled);
     }
 
+    fn space(&self) -> MutexGuard<'_, Space> {
+        self.space.lock().unwrap()
+    }
+}
+
+/// The part of [`FreeBytes`] that the open files share.
+#[derive(Debug)]
+struct Space {
+    bytes: u64,
+    /// Whether writes consume the free space and can fail. Otherwise the number is only reported.
+    is_counted: bool,
+    /// The number of writes that failed because the disk was full.
+    rejections: u32,
+}
+
+impl Space {
+    fn shared(is_counted: bool) -> Arc<Mutex<Self>> {
+        Arc::new(Mutex::new(Self { bytes: 1 << 40, is_counted, rejections: 0 }))
+    }
+
     /// Consumes up to `bytes` of free space and returns the amount. Fails if no space is left.
-    fn take(&self, bytes: u64) -> io::Result<u64> {
+    fn take(&mut self, bytes: u64) -> io::Result<u64> {
         if !self.is_counted || bytes == 0 {
             return Ok(bytes);
         }
-        let left = self.bytes.get();
-        self.bytes.set(left.saturating_sub(bytes));
+        let left = self.bytes;
+        self.bytes = left.saturating_sub(bytes);
         if left == 0 {
-            self.rejections.set(self.rejections.get() + 1);
+            self.rejections += 1;
             return Err(io::ErrorKind::StorageFull.into());
         }
         Ok(bytes.min(left))
     }
 
-    fn give_back(&self, bytes: u64) {
+    fn give_back(&mut self, bytes: u64) {
         if self.is_counted {
-            self.bytes.set(self.bytes.get() + bytes);
+            self.bytes += bytes;
         }
     }
 }
 
 /// A disk that runs each job when it is submitted, and reports one finished job per turn.
+#[derive(Debug)]
 pub(crate) struct LimitedDisk {
     disk: FileDisk,
     free: Free,
-    stalled: Vec<Job<File>>,
+    stalled: Vec<Job>,
     /// A slow log write, which reaches the file only when it completes.
-    log_write: Option<Job<File>>,
-    done: VecDeque<FinishedJob<File>>,
+    log_write: Option<Job>,
+    done: VecDeque<FinishedJob>,
     has_reported: bool,
 }
 
@@ -131,7 +148,7 @@ impl LimitedDisk {
         }
     }
 
-    fn finish_log_write(&mut self) -> Option<FinishedJob<File>> {
+    fn finish_log_write(&mut self) -> Option<FinishedJob> {
         self.log_write.take_if(|_| self.free.sync_left_ms.get() == 0).map(|job| job.run(self))
     }
 
@@ -142,47 +159,31 @@ impl LimitedDisk {
 }
 
 impl Disk for LimitedDisk {
-    type File = File;
-
     fn list(&mut self) -> io::Result<Vec<String>> {
         self.disk.list()
     }
 
-    fn create(&mut self, name: &str) -> io::Result<Self::File> {
-        self.disk.create(name)
+    fn create(&mut self, name: &str) -> io::Result<FileHandle> {
+        Ok(Arc::new(LimitedFile {
+            file: self.disk.create(name)?,
+            space: Arc::clone(&self.free.space),
+        }))
     }
 
-    fn open(&mut self, name: &str) -> io::Result<Self::File> {
-        self.disk.open(name)
-    }
-
-    fn size(&mut self, file: &Self::File) -> io::Result<u64> {
-        self.disk.size(file)
-    }
-
-    fn read_at(&mut self, file: &Self::File, offset: u64, into: &mut [u8]) -> io::Result<usize> {
-        self.disk.read_at(file, offset, into)
-    }
-
-    fn write_at(&mut self, file: &Self::File, offset: u64, bytes: &[u8]) -> io::Result<usize> {
-        let size_bytes = self.disk.size(file)?;
-        let end = offset + bytes.len() as u64;
-        let growth = end.saturating_sub(size_bytes);
-        let missing = growth - self.free.take(growth)?;
-        self.disk.write_at(file, offset, &bytes[..bytes.len() - missing as usize])
-    }
-
-    fn sync(&mut self, file: &Self::File) -> io::Result<()> {
-        self.disk.sync(file)
+    fn open(&mut self, name: &str) -> io::Result<FileHandle> {
+        Ok(Arc::new(LimitedFile {
+            file: self.disk.open(name)?,
+            space: Arc::clone(&self.free.space),
+        }))
     }
 
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
-        self.free.give_back(self.size_of(to));
+        self.free.space().give_back(self.size_of(to));
         self.disk.rename(from, to)
     }
 
     fn remove(&mut self, name: &str) -> io::Result<()> {
-        self.free.give_back(self.size_of(name));
+        self.free.space().give_back(self.size_of(name));
         self.disk.remove(name)
     }
 
@@ -194,7 +195,7 @@ impl Disk for LimitedDisk {
         if self.free.is_secret {
             Err(io::ErrorKind::Unsupported.into())
         } else {
-            Ok(self.free.bytes.get())
+            Ok(self.free.space().bytes)
         }
     }
 
@@ -202,7 +203,7 @@ impl Disk for LimitedDisk {
         self.disk.path_of(name)
     }
 
-    fn begin(&mut self, job: Job<File>) -> Option<FinishedJob<File>> {
+    fn begin(&mut self, job: Job) -> Option<FinishedJob> {
         if job.kind() == JobKind::Log {
             self.free.sync_left_ms.set(self.free.sync_ms.get());
             self.log_write = Some(job);
@@ -218,7 +219,7 @@ impl Disk for LimitedDisk {
         None
     }
 
-    fn next_done(&mut self) -> Option<FinishedJob<File>> {
+    fn next_done(&mut self) -> Option<FinishedJob> {
         if let Some(done) = self.finish_log_write() {
             return Some(done);
         }
@@ -236,5 +237,34 @@ impl Drop for LimitedDisk {
     /// Discards the finished jobs that were not reported.
     fn drop(&mut self) {
         self.free.jobs.set(self.free.jobs.get() - self.done.len());
+    }
+}
+
+/// A real file whose growth consumes the free space.
+#[derive(Debug)]
+struct LimitedFile {
+    file: FileHandle,
+    space: Arc<Mutex<Space>>,
+}
+
+impl DiskFile for LimitedFile {
+    fn size(&self) -> io::Result<u64> {
+        self.file.size()
+    }
+
+    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize> {
+        self.file.read_at(offset, into)
+    }
+
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<usize> {
+        let size_bytes = self.file.size()?;
+        let end = offset + bytes.len() as u64;
+        let growth = end.saturating_sub(size_bytes);
+        let missing = growth - self.space.lock().unwrap().take(growth)?;
+        self.file.write_at(offset, &bytes[..bytes.len() - missing as usize])
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.file.sync()
     }
 }

@@ -58,7 +58,7 @@ const CLIENT: ClientConnection = ClientConnection(1);
 
 /// A cluster of replicas, with their queued messages and their responses to clients.
 struct World {
-    nodes: Vec<Option<Replica<LimitedDisk>>>,
+    nodes: Vec<Option<Replica>>,
     /// The free disk space of each node.
     free: Vec<Free>,
     /// Running nodes whose incoming and outgoing messages are dropped.
@@ -121,7 +121,7 @@ fn open(
     now: Instant,
     snapshots: SnapshotOptions,
     free: Free,
-) -> Replica<LimitedDisk> {
+) -> Replica {
     open_with(directory, node, now, 64 << 10, (snapshots, free))
 }
 
@@ -131,7 +131,7 @@ fn open_with(
     now: Instant,
     segment_bytes: u64,
     (snapshots, free): (SnapshotOptions, Free),
-) -> Replica<LimitedDisk> {
+) -> Replica {
     let path: PathBuf = directory.join(node.to_string());
     let max_data_bytes = free.max_data_bytes.get();
     let memory_bytes = free.memory_bytes.get();
@@ -159,7 +159,7 @@ fn open_with(
         contact_of: None,
         snapshots,
     };
-    Replica::new(options, storage, recovered, None, || now).unwrap()
+    Replica::new(options, storage, recovered, None, &mut || now).unwrap()
 }
 
 fn member(id: u64) -> Member {
@@ -213,7 +213,7 @@ impl World {
         world
     }
 
-    fn node(&mut self, node: usize) -> &mut Replica<LimitedDisk> {
+    fn node(&mut self, node: usize) -> &mut Replica {
         self.nodes[node].as_mut().expect("the node runs")
     }
 
@@ -289,7 +289,7 @@ impl World {
         self.network.sender = node;
         let replica = self.nodes[node].as_mut().unwrap();
         replica.tick(now);
-        replica.process_ready(now, || now, &mut self.network).unwrap();
+        replica.process_ready(now, &mut || now, &mut self.network).unwrap();
         replica.check_invariants();
     }
 
@@ -559,7 +559,7 @@ fn unreplicated_writes_fail_as_soon_as_a_new_leader_is_elected() {
     }
     let now = world.now;
     world.network.sender = 0;
-    world.nodes[0].as_mut().unwrap().process_ready(now, || now, &mut world.network).unwrap();
+    world.nodes[0].as_mut().unwrap().process_ready(now, &mut || now, &mut world.network).unwrap();
     world.network.queue.clear();
     for node in 1..3 {
         world.node(node).on_link_down(now, member(1));
@@ -598,7 +598,7 @@ fn turn_with_slow_sync(world: &mut World, node: usize, end: Instant) {
     world.network.sender = node;
     let replica = world.nodes[node].as_mut().unwrap();
     replica.tick(now);
-    replica.process_ready(now, || times.next().unwrap_or(end), &mut world.network).unwrap();
+    replica.process_ready(now, &mut || times.next().unwrap_or(end), &mut world.network).unwrap();
     replica.on_stalled(now, end);
 }
 

@@ -248,7 +248,11 @@ fn long_turn_is_followed_by_as_much_time_for_cheap_writes() {
     world.ask(0, OTHER, ephemeral_put(1, "key", "value"));
     let began = world.now;
     let ended = world.now + Duration::from_millis(40);
-    world.nodes[0].as_mut().unwrap().process_ready(began, || ended, &mut world.network).unwrap();
+    world.nodes[0]
+        .as_mut()
+        .unwrap()
+        .process_ready(began, &mut || ended, &mut world.network)
+        .unwrap();
     assert!(world.response(0).is_some());
     world.now = ended;
     world.pass(39);

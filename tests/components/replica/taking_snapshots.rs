@@ -249,7 +249,7 @@ impl World {
                 self.network.sender = node;
                 let replica = self.nodes[node].as_mut().unwrap();
                 replica.tick(now);
-                if let Err(error) = replica.process_ready(now, || now, &mut self.network) {
+                if let Err(error) = replica.process_ready(now, &mut || now, &mut self.network) {
                     return (node, error, offsets);
                 }
             }

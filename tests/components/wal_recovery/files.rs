@@ -11,7 +11,7 @@ use kvstore_storage::{Disk, FileDisk, OpenError, Storage, StorageOptions};
 
 use super::script::{Model, NODE, SMALL, script};
 
-fn open(path: &Path) -> Result<(Storage<FileDisk>, kvstore_storage::Recovered), OpenError> {
+fn open(path: &Path) -> Result<(Storage, kvstore_storage::Recovered), OpenError> {
     Storage::open(FileDisk::open(path)?, NODE, SMALL, Incarnation(5))
 }
 
@@ -130,17 +130,17 @@ fn file_disk_does_what_its_trait_says() {
     let mut disk = FileDisk::open(directory.path()).unwrap();
     let file = disk.create("a").unwrap();
     assert!(disk.create("a").is_err(), "a name is created once");
-    assert_eq!(disk.write_at(&file, 3, b"abc").unwrap(), 3);
-    disk.sync(&file).unwrap();
+    assert_eq!(file.write_at(3, b"abc").unwrap(), 3);
+    file.sync().unwrap();
     disk.rename("a", "b").unwrap();
     disk.sync_dir().unwrap();
-    assert_eq!(disk.size(&file).unwrap(), 6, "an open file stays the same when it is renamed");
+    assert_eq!(file.size().unwrap(), 6, "an open file stays the same when it is renamed");
 
     let file = disk.open("b").unwrap();
     let mut into = [1; 8];
-    assert_eq!(disk.read_at(&file, 0, &mut into).unwrap(), 6);
+    assert_eq!(file.read_at(0, &mut into).unwrap(), 6);
     assert_eq!(&into[..6], b"\0\0\0abc");
-    assert_eq!(disk.read_at(&file, 6, &mut into).unwrap(), 0);
+    assert_eq!(file.read_at(6, &mut into).unwrap(), 0);
 
     let mut names = disk.list().unwrap();
     names.sort();

@@ -21,7 +21,7 @@ fn filled() -> (SimDisk, u64) {
     (disk, 50)
 }
 
-fn open(disk: &SimDisk) -> Storage<SimDisk> {
+fn open(disk: &SimDisk) -> Storage {
     Storage::open(disk.clone(), NODE, SMALL, Incarnation(9)).unwrap().0
 }
 
@@ -30,7 +30,7 @@ fn turn(indexes: impl Iterator<Item = u64>) -> Turn {
 }
 
 /// Saves a local snapshot. Returns `None` if it does not fit.
-fn try_local(storage: &mut Storage<SimDisk>) -> Result<Option<SnapshotId>, WriteError> {
+fn try_local(storage: &mut Storage) -> Result<Option<SnapshotId>, WriteError> {
     begin(storage, INDEX, Term(0));
     match storage.next_event()?.expect("the job finishes") {
         StorageEvent::SnapshotWritten => Ok(Some(storage.save_snapshot()?.0)),
@@ -40,7 +40,7 @@ fn try_local(storage: &mut Storage<SimDisk>) -> Result<Option<SnapshotId>, Write
 }
 
 /// Installs a received snapshot. Returns `None` if it does not fit.
-fn try_receive(storage: &mut Storage<SimDisk>, id: SnapshotId, file: &[u8]) -> Option<SnapshotId> {
+fn try_receive(storage: &mut Storage, id: SnapshotId, file: &[u8]) -> Option<SnapshotId> {
     copy(storage, id, file);
     match storage.next_event().unwrap().expect("the job finishes") {
         StorageEvent::SnapshotWritten => Some(storage.install_snapshot().unwrap().0),
@@ -51,10 +51,7 @@ fn try_receive(storage: &mut Storage<SimDisk>, id: SnapshotId, file: &[u8]) -> O
 
 /// Asserts that with less than `bytes` free, the snapshot is abandoned and removed, the log stays
 /// writable, and a retry succeeds once there is space.
-fn is_given_up_at_each_byte(
-    mut save: impl FnMut(&mut Storage<SimDisk>) -> Option<SnapshotId>,
-    bytes: u64,
-) {
+fn is_given_up_at_each_byte(mut save: impl FnMut(&mut Storage) -> Option<SnapshotId>, bytes: u64) {
     let (full, last) = filled();
     for left in (0..bytes).step_by(71).chain([bytes - 1]) {
         let disk = full.fork(left);

@@ -148,7 +148,7 @@ const JOIN_RECORD: Option<JoinRecord> =
 
 #[test]
 fn segments_created_after_joining_name_the_cluster() {
-    let bootstrapped: [fn(&mut Storage<SimDisk>) -> u64; 2] = [
+    let bootstrapped: [fn(&mut Storage) -> u64; 2] = [
         |storage| {
             storage.persist(&Batch { join_record: JOIN_RECORD, ..bootstrap().batch() }).unwrap();
             1

@@ -31,10 +31,7 @@ fn snapshot_file() -> Vec<u8> {
     disk.content(&name)
 }
 
-fn write<D: kvstore_storage::Disk>(
-    mut writer: BackupWriter<D>,
-    bytes: &[u8],
-) -> Result<(), BackupError> {
+fn write(mut writer: BackupWriter, bytes: &[u8]) -> Result<(), BackupError> {
     for piece in bytes.chunks(1500) {
         writer.write(piece)?;
     }

@@ -188,7 +188,7 @@ impl Node {
     }
 
     /// Opens the directory and checks what is recovered.
-    pub(crate) fn start(&mut self) -> Result<Storage<SimDisk>, OpenError> {
+    pub(crate) fn start(&mut self) -> Result<Storage, OpenError> {
         self.starts += 1;
         let drawn = Incarnation(self.starts);
         let (storage, recovered) = Storage::open(self.disk.clone(), NODE, SMALL, drawn)?;
@@ -211,7 +211,7 @@ impl Node {
 
     pub(crate) fn write(
         &mut self,
-        storage: &mut Storage<SimDisk>,
+        storage: &mut Storage,
     ) -> Result<(), kvstore_storage::WriteError> {
         while self.acknowledged < self.turns.len() {
             self.begun = self.acknowledged + 1;

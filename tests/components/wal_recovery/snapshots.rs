@@ -13,7 +13,7 @@ use kvstore_storage::{
 };
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
-use testkit::sim_disk::{End, Fault, SimDisk, SimFile};
+use testkit::sim_disk::{End, Fault, SimDisk};
 
 use super::script::{NODE, SMALL, Turn, bootstrap, command};
 
@@ -89,12 +89,12 @@ pub(crate) fn snapshot_of(index: u64, term: Term) -> Snapshot {
     Snapshot { index: LogIndex(index), term, timestamp: ClusterTime(index), configuration }
 }
 
-fn open(disk: &SimDisk) -> Result<(Storage<SimDisk>, Recovered), OpenError> {
+fn open(disk: &SimDisk) -> Result<(Storage, Recovered), OpenError> {
     Storage::open(disk.clone(), NODE, SMALL, Incarnation(9))
 }
 
 /// Starts writing a snapshot.
-pub(crate) fn begin(storage: &mut Storage<SimDisk>, index: u64, term: Term) {
+pub(crate) fn begin(storage: &mut Storage, index: u64, term: Term) {
     let state = state_at(index);
     let slices: Vec<Bytes> = state.chunks(1000).map(Bytes::copy_from_slice).collect();
     storage.write_snapshot(snapshot_of(index, term), state.len() as u64, slices.into_iter());
@@ -102,7 +102,7 @@ pub(crate) fn begin(storage: &mut Storage<SimDisk>, index: u64, term: Term) {
 
 /// Writes and saves a snapshot, releases the log that it covers, and returns its id.
 pub(crate) fn save(
-    storage: &mut Storage<SimDisk>,
+    storage: &mut Storage,
     index: u64,
     term: Term,
 ) -> Result<SnapshotId, WriteError> {
@@ -114,14 +114,14 @@ pub(crate) fn save(
 }
 
 /// Lets the disk finish all pending jobs.
-fn settle(storage: &mut Storage<SimDisk>) {
+fn settle(storage: &mut Storage) {
     assert_eq!(storage.next_event(), Ok(None));
 }
 
 /// Reads bytes of a snapshot, and waits for the disk.
 fn read_at(
-    storage: &mut Storage<SimDisk>,
-    snapshot: &mut OpenSnapshot<SimFile>,
+    storage: &mut Storage,
+    snapshot: &mut OpenSnapshot,
     offset: u64,
     max_bytes: usize,
 ) -> Result<Bytes, WriteError> {
@@ -135,7 +135,7 @@ fn read_at(
 }
 
 /// Passes another node's snapshot file to `storage` in chunks.
-pub(crate) fn copy(storage: &mut Storage<SimDisk>, id: SnapshotId, file: &[u8]) {
+pub(crate) fn copy(storage: &mut Storage, id: SnapshotId, file: &[u8]) {
     storage.begin_receive(id);
     for piece in file.chunks(1500) {
         storage.write_received(Bytes::copy_from_slice(piece)).expect("the file is intact");
@@ -144,7 +144,7 @@ pub(crate) fn copy(storage: &mut Storage<SimDisk>, id: SnapshotId, file: &[u8]) 
 
 /// Receives and installs another node's snapshot.
 pub(crate) fn install(
-    storage: &mut Storage<SimDisk>,
+    storage: &mut Storage,
     id: SnapshotId,
     file: &[u8],
 ) -> Result<(), WriteError> {
@@ -219,7 +219,7 @@ impl Node {
 
     /// Opens the directory and checks that it holds exactly the completed steps, plus at most the
     /// one in progress.
-    fn start(&mut self) -> Result<Storage<SimDisk>, OpenError> {
+    fn start(&mut self) -> Result<Storage, OpenError> {
         let (storage, recovered) = open(&self.disk)?;
         let found = Model::of(&recovered);
         let possible = self.done..=self.begun;
@@ -258,7 +258,7 @@ impl Node {
         lived.is_ok()
     }
 
-    fn work(&mut self, storage: &mut Storage<SimDisk>) -> Result<(), WriteError> {
+    fn work(&mut self, storage: &mut Storage) -> Result<(), WriteError> {
         while self.done < self.script.len() {
             self.begun = self.done + 1;
             match &self.script[self.done] {
@@ -531,7 +531,7 @@ fn damaged_or_unexpected_received_snapshot_is_abandoned() {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk).unwrap();
     storage.persist(&bootstrap().batch()).unwrap();
-    let is_taken = |storage: &mut Storage<SimDisk>, id, file: &[u8]| {
+    let is_taken = |storage: &mut Storage, id, file: &[u8]| {
         storage.begin_receive(id);
         let (first, last) = file.split_at(4098);
         let written =
@@ -581,7 +581,7 @@ fn snapshot_open_for_reading_can_be_read_when_another_has_replaced_it() {
 fn snapshot_damaged_after_start_is_detected_before_its_last_byte_is_read() {
     let node = small_node();
     let file = node.disk.content("0000000020.snap");
-    let read = |storage: &mut Storage<SimDisk>| {
+    let read = |storage: &mut Storage| {
         let mut reader = storage.open_snapshot().unwrap().unwrap();
         // Abandon the read, restart it, and request each slice twice.
         for offset in [0, 900, 0, 0] {
@@ -641,7 +641,7 @@ fn large_replaced_snapshot_is_freed_in_parts_after_its_last_reader() {
     storage.persist(&bootstrap().batch()).unwrap();
     let entries = (2..=3).map(|index| command(index, 0, 10)).collect();
     storage.persist(&Turn { entries, ..Turn::default() }.batch()).unwrap();
-    let save = |storage: &mut Storage<FileDisk>, index| {
+    let save = |storage: &mut Storage, index| {
         let slices = std::iter::repeat_n(Bytes::from(vec![7; 64 << 10]), 160);
         storage.write_snapshot(snapshot_of(index, Term(0)), 10 << 20, slices);
         assert_eq!(storage.next_event(), Ok(Some(StorageEvent::SnapshotWritten)));

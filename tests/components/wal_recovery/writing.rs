@@ -13,7 +13,7 @@ use testkit::sim_disk::{End, Fault, SimDisk};
 
 use super::script::{Model, NODE, SMALL, Turn, bootstrap, command, peer, random_turn};
 
-fn open(disk: &SimDisk, options: StorageOptions) -> (Storage<SimDisk>, Model) {
+fn open(disk: &SimDisk, options: StorageOptions) -> (Storage, Model) {
     let (storage, recovered) = Storage::open(disk.clone(), NODE, options, Incarnation(9)).unwrap();
     (storage, Model::of(&recovered))
 }

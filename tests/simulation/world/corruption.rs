@@ -13,7 +13,6 @@ use kvstore_protocol::client::{
 };
 use kvstore_store::SessionLimits;
 use testkit::bit_flips::flip;
-use testkit::sim_disk::SimDisk;
 
 use super::{Phase, World};
 use crate::checker::violated;
@@ -176,7 +175,7 @@ impl World {
         }
     }
 
-    fn replica_on(&self, node: usize) -> Option<&Replica<SimDisk>> {
+    fn replica_on(&self, node: usize) -> Option<&Replica> {
         Some(self.nodes[node].process.as_ref()?.replica())
     }
 
@@ -184,12 +183,12 @@ impl World {
         Some(self.replica_on(node)?.counters().quarantines)
     }
 
-    fn has_right_digest(&self, replica: &Replica<SimDisk>) -> bool {
+    fn has_right_digest(&self, replica: &Replica) -> bool {
         replica.state().digest() == self.checker.reference.digest_at(replica.state().index().0)
     }
 
     /// Returns the replica on `node` if its state is readable and undamaged.
-    fn intact_replica(&self, node: usize) -> Option<&Replica<SimDisk>> {
+    fn intact_replica(&self, node: usize) -> Option<&Replica> {
         let replica = self
             .replica_on(node)
             .filter(|replica| replica.has_state() && !replica.state().is_busy())?;

@@ -10,7 +10,7 @@ use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, NodeId, Term};
 use kvstore_protocol::client::{Request, RequestBody, ResponseBody, RoleName};
-use testkit::sim_disk::{self, End, SimDisk};
+use testkit::sim_disk::{self, End};
 
 use super::{Phase, SimEvent, World};
 use crate::checker::violated;
@@ -468,14 +468,12 @@ impl World {
 #[derive(Default)]
 struct ResponseSink(Option<ResponseBody>);
 
-fn ask_replica(
-    replica: &mut Replica<SimDisk>,
-    now: Instant,
-    request: Request,
-) -> Option<ResponseBody> {
+fn ask_replica(replica: &mut Replica, now: Instant, request: Request) -> Option<ResponseBody> {
     let mut responses = ResponseSink::default();
     replica.on_request(now, ClientConnection(0), request);
-    replica.process_ready(now, || now, &mut responses).expect("a sound disk takes what is written");
+    replica
+        .process_ready(now, &mut || now, &mut responses)
+        .expect("a sound disk takes what is written");
     responses.0
 }
 

@@ -90,7 +90,7 @@ impl Marker {
 
 /// The node's open data directory.
 pub(super) struct Store {
-    pub(super) storage: Storage<FileDisk>,
+    pub(super) storage: Storage,
     pub(super) recovered: Recovered,
     /// The state of a snapshot that this process has written. `recovered` then lacks it.
     pub(super) restored_state: Option<StateMachine>,

@@ -1,13 +1,14 @@
 //! The file system interface of the storage layer, and its real implementation.
 //!
-//! [`Disk`] is small so that the simulator can implement it and inject the faults of real disks.
-//! All other storage code accesses files through this trait, which [`FileDisk`] implements for a
-//! real directory.
+//! [`Disk`] and [`DiskFile`] are small so that the simulator can implement them and inject the
+//! faults of real disks. All other storage code accesses files through them, as trait objects: a
+//! virtual call costs far less than the system call behind it. [`FileDisk`] is a real directory.
 
 mod node_files;
 mod workers;
 
 use std::ffi::OsStr;
+use std::fmt::Debug;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
@@ -27,27 +28,24 @@ use super::{BackupError, FinishedJob, Job, OpenError};
 /// One flat directory of files. File names contain no path separators.
 ///
 /// An implementation guarantees only the following:
-/// - Written bytes are visible to later reads, and survive a crash once [`Disk::sync`] on that file
-///   has succeeded. Before that, any subset of them may survive. Overwriting durable bytes with the
-///   same values never loses them.
+/// - Written bytes are visible to later reads, and survive a crash once [`DiskFile::sync`] on that
+///   file has succeeded. Before that, any subset of them may survive. Overwriting durable bytes
+///   with the same values never loses them.
 /// - After a failed `sync`, the bytes written since the last successful one may be lost, even if
 ///   reads return them and later syncs succeed.
 /// - A create, rename or remove survives a crash once [`Disk::sync_dir`] has succeeded.
 /// - An open handle still refers to the same file after a rename.
-pub trait Disk: Sized {
-    /// A handle to an open file.
-    type File;
-
+pub trait Disk: Debug {
     /// Returns the names of all files, in any order.
     fn list(&mut self) -> io::Result<Vec<String>>;
 
     /// Creates an empty file. Fails if the name exists.
-    fn create(&mut self, name: &str) -> io::Result<Self::File>;
+    fn create(&mut self, name: &str) -> io::Result<FileHandle>;
 
     /// Creates an empty file for the caller's exclusive use, replacing one left by a process that
     /// has exited. Returns `None` if another process may still be using the file. The default
     /// implementation assumes that no other process uses the directory.
-    fn claim(&mut self, name: &str) -> io::Result<Option<Self::File>> {
+    fn claim(&mut self, name: &str) -> io::Result<Option<FileHandle>> {
         match self.remove(name) {
             Err(cause) if cause.kind() != ErrorKind::NotFound => Err(cause),
             _ => self.create(name).map(Some),
@@ -55,33 +53,13 @@ pub trait Disk: Sized {
     }
 
     /// Opens an existing file for reading and writing.
-    fn open(&mut self, name: &str) -> io::Result<Self::File>;
-
-    /// Returns the size of a file in bytes.
-    fn size(&mut self, file: &Self::File) -> io::Result<u64>;
-
-    /// Reads up to `into.len()` bytes at `offset`. Returns the number of bytes read, or 0 at the
-    /// end of the file.
-    fn read_at(&mut self, file: &Self::File, offset: u64, into: &mut [u8]) -> io::Result<usize>;
-
-    /// Writes some or all of `bytes` at `offset`, extending the file if needed. Returns the number
-    /// of bytes written.
-    fn write_at(&mut self, file: &Self::File, offset: u64, bytes: &[u8]) -> io::Result<usize>;
-
-    /// Makes all earlier writes to a file durable.
-    fn sync(&mut self, file: &Self::File) -> io::Result<()>;
+    fn open(&mut self, name: &str) -> io::Result<FileHandle>;
 
     /// Renames a file, replacing any existing file called `to`.
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()>;
 
     /// Removes a file's name. Open handles to the file remain valid.
     fn remove(&mut self, name: &str) -> io::Result<()>;
-
-    /// Truncates `bytes` from the end of a removed but still open file, to free its space
-    /// gradually. Returns `false` if nothing was truncated, as in the default implementation.
-    fn shorten(&mut self, _file: &Self::File, _bytes: u64) -> bool {
-        false
-    }
 
     /// Makes all earlier creates, renames and removals durable.
     fn sync_dir(&mut self) -> io::Result<()>;
@@ -101,35 +79,53 @@ pub trait Disk: Sized {
     /// Starts a job. Returns its result if it completes during the call; otherwise
     /// [`Disk::next_done`] returns the result later. Jobs of one kind complete in the order in
     /// which they were started.
-    fn begin(&mut self, job: Job<Self::File>) -> Option<FinishedJob<Self::File>> {
-        Some(job.run(self))
-    }
+    fn begin(&mut self, job: Job) -> Option<FinishedJob>;
 
     /// Returns the result of the next completed background job, if there is one.
-    fn next_done(&mut self) -> Option<FinishedJob<Self::File>> {
+    fn next_done(&mut self) -> Option<FinishedJob> {
         None
     }
 }
 
+/// An open file of a [`Disk`]. Jobs take it to the worker threads.
+pub trait DiskFile: Debug + Send + Sync {
+    /// Returns the size of the file in bytes.
+    fn size(&self) -> io::Result<u64>;
+
+    /// Reads up to `into.len()` bytes at `offset`. Returns the number of bytes read, or 0 at the
+    /// end of the file.
+    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize>;
+
+    /// Writes some or all of `bytes` at `offset`, extending the file if needed. Returns the number
+    /// of bytes written.
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<usize>;
+
+    /// Makes all earlier writes to the file durable.
+    fn sync(&self) -> io::Result<()>;
+
+    /// Truncates `bytes` from the end of a removed but still open file, to free its space
+    /// gradually. Returns `false` if nothing was truncated, as in the default implementation.
+    fn shorten(&self, _bytes: u64) -> bool {
+        false
+    }
+}
+
+/// A shared handle to an open file. Dropping the last handle closes the file.
+pub type FileHandle = Arc<dyn DiskFile>;
+
 /// Returns the size of the file `name`, in bytes.
-pub(super) fn file_bytes(disk: &mut impl Disk, name: &str) -> io::Result<u64> {
-    let file = disk.open(name)?;
-    disk.size(&file)
+pub(super) fn file_bytes(disk: &mut dyn Disk, name: &str) -> io::Result<u64> {
+    disk.open(name)?.size()
 }
 
 /// Reads `length` bytes at `offset`. Fails with `UnexpectedEof` if the file is too short.
-pub(super) fn read_exact<D: Disk>(
-    disk: &mut D,
-    file: &D::File,
-    mut offset: u64,
-    length: usize,
-) -> io::Result<Vec<u8>> {
+pub(super) fn read_exact(file: &FileHandle, mut offset: u64, length: usize) -> io::Result<Vec<u8>> {
     // Zeroed memory from the allocator is much cheaper than `resize`, above all in the tests'
     // builds.
     let mut bytes = vec![0; length];
     let mut into = &mut bytes[..];
     while !into.is_empty() {
-        match disk.read_at(file, offset, into) {
+        match file.read_at(offset, into) {
             Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
             Ok(count) => {
                 offset += count as u64;
@@ -143,14 +139,9 @@ pub(super) fn read_exact<D: Disk>(
 }
 
 /// Writes all of `bytes` at `offset`, continuing after short writes.
-pub(super) fn write_all<D: Disk>(
-    disk: &mut D,
-    file: &D::File,
-    mut offset: u64,
-    mut bytes: &[u8],
-) -> io::Result<()> {
+pub(super) fn write_all(file: &FileHandle, mut offset: u64, mut bytes: &[u8]) -> io::Result<()> {
     while !bytes.is_empty() {
-        match disk.write_at(file, offset, bytes) {
+        match file.write_at(offset, bytes) {
             Ok(0) => return Err(ErrorKind::WriteZero.into()),
             Ok(count) => {
                 offset += count as u64;
@@ -384,8 +375,6 @@ fn locked_error(path: &Path) -> OpenError {
 }
 
 impl Disk for FileDisk {
-    type File = File;
-
     fn list(&mut self) -> io::Result<Vec<String>> {
         // Skip subdirectories and names that are not UTF-8: kvstore creates neither.
         let mut names = Vec::new();
@@ -398,17 +387,14 @@ impl Disk for FileDisk {
         Ok(names)
     }
 
-    fn create(&mut self, name: &str) -> io::Result<File> {
+    fn create(&mut self, name: &str) -> io::Result<FileHandle> {
         self.writable()?;
-        OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create_new(true)
-            .mode(PRIVATE)
-            .open(self.path.join(name))
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create_new(true).mode(PRIVATE);
+        Ok(Arc::new(options.open(self.path.join(name))?))
     }
 
-    fn claim(&mut self, name: &str) -> io::Result<Option<File>> {
+    fn claim(&mut self, name: &str) -> io::Result<Option<FileHandle>> {
         self.writable()?;
         let path = self.path.join(name);
         let mut options = OpenOptions::new();
@@ -442,36 +428,19 @@ impl Disk for FileDisk {
         // Between creating and locking the new file, another process may have mistaken it for a
         // leftover, and locked or removed it.
         let is_taken = matches!(file.try_lock(), Err(TryLockError::WouldBlock)) || !is_there(&file);
-        Ok((!is_taken).then_some(file))
+        Ok(if is_taken { None } else { Some(Arc::new(file)) })
     }
 
-    fn open(&mut self, name: &str) -> io::Result<File> {
+    fn open(&mut self, name: &str) -> io::Result<FileHandle> {
         let mut options = OpenOptions::new();
         // Without `O_NONBLOCK`, opening a named pipe would block.
         options.custom_flags(OFlags::NONBLOCK.bits().cast_signed());
         let file = options.read(true).write(!self.is_read_only).open(self.path.join(name))?;
         match file.metadata()?.file_type() {
-            kind if kind.is_file() => Ok(file),
+            kind if kind.is_file() => Ok(Arc::new(file)),
             kind if kind.is_dir() => Err(ErrorKind::IsADirectory.into()),
             _ => Err(io::Error::other("it is not a regular file")),
         }
-    }
-
-    fn size(&mut self, file: &File) -> io::Result<u64> {
-        Ok(file.metadata()?.len())
-    }
-
-    fn read_at(&mut self, file: &File, offset: u64, into: &mut [u8]) -> io::Result<usize> {
-        FileExt::read_at(file, into, offset)
-    }
-
-    fn write_at(&mut self, file: &File, offset: u64, bytes: &[u8]) -> io::Result<usize> {
-        FileExt::write_at(file, bytes, offset)
-    }
-
-    fn sync(&mut self, file: &File) -> io::Result<()> {
-        // `fdatasync` is enough: it also stores the file size, which is needed to read the data.
-        file.sync_data()
     }
 
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
@@ -482,12 +451,6 @@ impl Disk for FileDisk {
     fn remove(&mut self, name: &str) -> io::Result<()> {
         self.writable()?;
         fs::remove_file(self.path.join(name))
-    }
-
-    fn shorten(&mut self, file: &File, bytes: u64) -> bool {
-        // Do not truncate a file that the operator has kept through a hard link.
-        let found = file.metadata().ok().filter(|found| found.nlink() == 0 && found.len() > bytes);
-        found.is_some_and(|found| file.set_len(found.len() - bytes).is_ok())
     }
 
     fn sync_dir(&mut self) -> io::Result<()> {
@@ -513,13 +476,38 @@ impl Disk for FileDisk {
         Ok(())
     }
 
-    fn begin(&mut self, job: Job<File>) -> Option<FinishedJob<File>> {
+    fn begin(&mut self, job: Job) -> Option<FinishedJob> {
         let Some(workers) = &self.workers else { return Some(job.run(self)) };
         workers.begin(job)
     }
 
-    fn next_done(&mut self) -> Option<FinishedJob<File>> {
+    fn next_done(&mut self) -> Option<FinishedJob> {
         self.workers.as_ref()?.next_done()
+    }
+}
+
+impl DiskFile for File {
+    fn size(&self) -> io::Result<u64> {
+        Ok(self.metadata()?.len())
+    }
+
+    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize> {
+        FileExt::read_at(self, into, offset)
+    }
+
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<usize> {
+        FileExt::write_at(self, bytes, offset)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        // `fdatasync` is enough: it also stores the file size, which is needed to read the data.
+        self.sync_data()
+    }
+
+    fn shorten(&self, bytes: u64) -> bool {
+        // Do not truncate a file that the operator has kept through a hard link.
+        let found = self.metadata().ok().filter(|found| found.nlink() == 0 && found.len() > bytes);
+        found.is_some_and(|found| self.set_len(found.len() - bytes).is_ok())
     }
 }
 
@@ -534,13 +522,13 @@ mod tests {
         let directory = tempfile::TempDir::new().unwrap();
         let mut disk = FileDisk::open(directory.path()).unwrap();
         let file = disk.create("file").unwrap();
-        disk.write_at(&file, 0, b"12345").unwrap();
+        file.write_at(0, b"12345").unwrap();
         fs::hard_link(directory.path().join("file"), directory.path().join("kept")).unwrap();
         disk.remove("file").unwrap();
-        assert!(!disk.shorten(&file, 2));
+        assert!(!file.shorten(2));
         disk.remove("kept").unwrap();
-        assert_eq!([(); 3].map(|()| disk.shorten(&file, 2)), [true, true, false]);
-        assert_eq!(disk.size(&file).unwrap(), 1);
+        assert_eq!([(); 3].map(|()| file.shorten(2)), [true, true, false]);
+        assert_eq!(file.size().unwrap(), 1);
     }
 
     /// Syncing a pipe always fails, so an error proves that the system call is really made.
@@ -549,11 +537,11 @@ mod tests {
         let directory = tempfile::TempDir::new().unwrap();
         let mut disk = FileDisk::open(directory.path()).unwrap();
         let file = disk.create("file").unwrap();
-        disk.sync(&file).unwrap();
+        file.sync().unwrap();
         disk.sync_dir().unwrap();
         let (pipe, _) = io::pipe().unwrap();
         let pipe = File::from(OwnedFd::from(pipe));
-        assert!(disk.sync(&pipe).is_err());
+        assert!(pipe.sync().is_err());
         disk.directory = Arc::new(pipe);
         assert!(disk.sync_dir().is_err());
     }

@@ -1,7 +1,6 @@
 //! The background threads that run disk jobs.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ const LOG_WAIT: Duration = Duration::from_millis(5);
 
 /// One worker thread for each kind of job.
 #[derive(Debug)]
-pub(super) struct Workers(BTreeMap<JobKind, Worker<Job<File>, FinishedJob<File>>>);
+pub(super) struct Workers(BTreeMap<JobKind, Worker<Job, FinishedJob>>);
 
 impl Workers {
     /// Starts the worker threads. Each keeps the directory locked while it runs.
@@ -39,7 +38,7 @@ impl Workers {
         ] {
             let mut disk = disk.share();
             let wake = Wake::clone(wake);
-            let run = move |job: Job<File>| job.run(&mut disk);
+            let run = move |job: Job| job.run(&mut disk);
             workers.insert(kind, Worker::start(name, MAX_JOBS, run, move || wake())?);
         }
         Ok(Self(workers))
@@ -47,7 +46,7 @@ impl Workers {
 
     /// Queues a job on the worker for its kind. Returns the result of a log write that completes
     /// within [`LOG_WAIT`].
-    pub(super) fn begin(&self, job: Job<File>) -> Option<FinishedJob<File>> {
+    pub(super) fn begin(&self, job: Job) -> Option<FinishedJob> {
         let worker = &self.0[&job.kind()];
         match job.kind() {
             JobKind::Log => return worker.run_within(job, LOG_WAIT),
@@ -60,7 +59,7 @@ impl Workers {
     }
 
     /// Returns the result of a completed job from any worker, if there is one.
-    pub(super) fn next_done(&self) -> Option<FinishedJob<File>> {
+    pub(super) fn next_done(&self) -> Option<FinishedJob> {
         self.0.values().find_map(Worker::next_done)
     }
 }

@@ -27,7 +27,7 @@ use kvstore_core::wire::entry::{Entry, Payload, SnapshotId};
 use kvstore_core::wire::layout::take_whole;
 
 use self::entries::ReplayedEntries;
-use super::disk::{self, Disk};
+use super::disk::{self, Disk, FileHandle};
 use super::draft::UNFINISHED_SNAPSHOT;
 use super::entry_index::{EntryIndex, indexes_of};
 use super::restore::UNFINISHED_RESTORE;
@@ -50,7 +50,7 @@ pub(super) const UNFINISHED: [&str; 4] =
     [super::key::UNFINISHED_KEY, UNFINISHED_SPARE, UNFINISHED_SNAPSHOT, UNFINISHED_SEGMENT];
 
 /// The state that has been replayed from a data directory so far.
-pub(super) struct Survey<F> {
+pub(super) struct Survey {
     /// The replayed state, without the entries and the snapshot's contents.
     pub(super) summary: LogSummary,
     /// The log entries replayed so far from the segments on disk.
@@ -62,21 +62,21 @@ pub(super) struct Survey<F> {
     pub(super) snapshot: Option<RecoveredSnapshot>,
     held: VecDeque<SegmentHeader>,
     /// The most recently read segment.
-    pub(super) last: Segment<F>,
+    pub(super) last: Segment,
     /// Segments that were written with syncing disabled, and so may not be durable.
-    unproven: Vec<(String, F)>,
+    unproven: Vec<(String, FileHandle)>,
 }
 
 /// A segment that has been read into memory and scanned.
-pub(super) struct Segment<F> {
+pub(super) struct Segment {
     pub(super) name: String,
-    file: F,
+    file: FileHandle,
     pub(super) header: SegmentHeader,
     pub(super) bytes: Vec<u8>,
     pub(super) scan: Scan,
 }
 
-impl<F> Segment<F> {
+impl Segment {
     /// Returns a copy of the payload of one of this segment's records.
     pub(super) fn payload(&self, record: &Record) -> Bytes {
         Bytes::copy_from_slice(&self.bytes[record.payload.clone()])
@@ -95,7 +95,7 @@ pub(super) struct ClassifiedFiles {
 /// Decides which snapshots, temporary files and spare (preallocated) segment files to keep and
 /// which to remove.
 pub(super) fn sort_files(
-    disk: &mut impl Disk,
+    disk: &mut dyn Disk,
     options: StorageOptions,
     snapshot: Option<SnapshotId>,
 ) -> Result<ClassifiedFiles, OpenError> {
@@ -120,7 +120,7 @@ pub(super) fn sort_files(
 }
 
 /// Removes the named files, ignoring any that do not exist.
-pub(super) fn remove(disk: &mut impl Disk, names: &[String]) -> Result<(), WriteError> {
+pub(super) fn remove(disk: &mut dyn Disk, names: &[String]) -> Result<(), WriteError> {
     for name in names {
         wal::remove(disk, name)?;
     }
@@ -128,7 +128,7 @@ pub(super) fn remove(disk: &mut impl Disk, names: &[String]) -> Result<(), Write
 }
 
 /// Returns the numbers of all segment files in ascending order.
-pub(super) fn segment_numbers(disk: &mut impl Disk) -> Result<Vec<u64>, OpenError> {
+pub(super) fn segment_numbers(disk: &mut dyn Disk) -> Result<Vec<u64>, OpenError> {
     let mut numbers: Vec<u64> =
         list(disk)?.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();
@@ -139,13 +139,13 @@ pub(super) fn segment_numbers(disk: &mut impl Disk) -> Result<Vec<u64>, OpenErro
 /// the log must belong to that node. After an error, `survey` holds the state replayed so far.
 /// `entry_bytes` limits the memory for the most recent entries. A `known` snapshot is used instead
 /// of the snapshot's file.
-pub(super) fn survey<D: Disk>(
-    disk: &mut D,
+pub(super) fn survey(
+    disk: &mut dyn Disk,
     node: Option<NodeId>,
     versions: VersionRange,
     entry_bytes: usize,
     known: Option<RecoveredSnapshot>,
-    survey: &mut Option<Survey<D::File>>,
+    survey: &mut Option<Survey>,
 ) -> Result<(), OpenError> {
     for number in segment_numbers(disk)? {
         let node = node.or(survey.as_ref().map(|survey| survey.last.header.node));
@@ -167,7 +167,7 @@ pub(super) fn survey<D: Disk>(
 
 /// Checks that a directory without log segments is really new. A snapshot or an old segment kept
 /// for reuse proves that a log existed, so the directory is then reported as damaged.
-fn check_new(disk: &mut impl Disk) -> Result<(), OpenError> {
+fn check_new(disk: &mut dyn Disk) -> Result<(), OpenError> {
     let names = list(disk)?;
     if let Some(name) = names.iter().filter(|name| is_snapshot_name(name)).max() {
         let what = "the log that continues after this snapshot is missing";
@@ -181,13 +181,13 @@ fn check_new(disk: &mut impl Disk) -> Result<(), OpenError> {
 
 /// Makes the recovered state durable and records a new boot number, whose increment depends on the
 /// random value `drawn`. Returns the log, open for appending, and its summary.
-pub(super) fn resume<D: Disk>(
-    disk: &mut D,
+pub(super) fn resume(
+    disk: &mut dyn Disk,
     options: StorageOptions,
-    survey: Survey<D::File>,
+    survey: Survey,
     spares: Spares,
     drawn: u64,
-) -> Result<(Wal<D::File>, LogSummary), WriteError> {
+) -> Result<(Wal, LogSummary), WriteError> {
     let Survey {
         mut summary,
         last: Segment { name, file, header, bytes, scan },
@@ -225,18 +225,18 @@ pub(super) fn resume<D: Disk>(
 }
 
 /// Reads and scans one segment. If `node` is given, the segment must belong to that node.
-pub(super) fn read_segment<D: Disk>(
-    disk: &mut D,
+pub(super) fn read_segment(
+    disk: &mut dyn Disk,
     number: u64,
     node: Option<NodeId>,
-) -> Result<Segment<D::File>, OpenError> {
+) -> Result<Segment, OpenError> {
     let name = segment_name(number);
     let (file, size_bytes) = open(disk, &name)?;
     if size_bytes < PAGE_BYTES as u64 {
         return Err(damaged(disk, &name, size_bytes as usize, "the file is truncated"));
     }
-    let header_page = disk::read_exact(disk, &file, 0, PAGE_BYTES)
-        .map_err(|cause| unreadable(disk, &name, cause))?;
+    let header_page =
+        disk::read_exact(&file, 0, PAGE_BYTES).map_err(|cause| unreadable(disk, &name, cause))?;
     let header = SegmentHeader::decode(&header_page).map_err(|error| match error {
         HeaderError::Damaged => damaged(disk, &name, 0, "its header page is invalid"),
         HeaderError::Version(version) => {
@@ -257,18 +257,14 @@ pub(super) fn read_segment<D: Disk>(
     if let Some(asked) = node.filter(|node| *node != header.node) {
         return Err(OpenError::OtherNode { path: disk.path_of(&name), found: header.node, asked });
     }
-    let bytes = disk::read_exact(disk, &file, 0, size_bytes as usize)
+    let bytes = disk::read_exact(&file, 0, size_bytes as usize)
         .map_err(|cause| unreadable(disk, &name, cause))?;
     let scan = scan(&bytes, &header);
     Ok(Segment { name, file, header, bytes, scan })
 }
 
 /// Starts a survey at the oldest segment, whose records the caller must replay next.
-fn begin<D: Disk>(
-    disk: &D,
-    segment: Segment<D::File>,
-    entry_bytes: usize,
-) -> Result<Survey<D::File>, OpenError> {
+fn begin(disk: &dyn Disk, segment: Segment, entry_bytes: usize) -> Result<Survey, OpenError> {
     let summary = if segment.header.segment == 1 {
         LogSummary::new(DurableState::new(segment.header.node, segment.header.incarnation))
     } else {
@@ -288,7 +284,7 @@ fn begin<D: Disk>(
 
 /// Decodes the state record at the start of the oldest segment, where replay begins.
 /// `join_snapshot` checks later that a snapshot covers the entries before this segment.
-fn oldest_state<D: Disk>(disk: &D, segment: &Segment<D::File>) -> Result<LogSummary, OpenError> {
+fn oldest_state(disk: &dyn Disk, segment: &Segment) -> Result<LogSummary, OpenError> {
     let first =
         segment.scan.records.first().filter(|record| record.header.kind == RecordKind::State);
     let Some(record) = first else { return Err(stateless(disk, &segment.name)) };
@@ -302,16 +298,12 @@ fn oldest_state<D: Disk>(disk: &D, segment: &Segment<D::File>) -> Result<LogSumm
     Ok(LogSummary::resume(state))
 }
 
-fn stateless(disk: &impl Disk, name: &str) -> OpenError {
+fn stateless(disk: &dyn Disk, name: &str) -> OpenError {
     damaged(disk, name, PAGE_BYTES, "the state record at the start of the segment is missing")
 }
 
 /// Checks that `next` continues the last segment of `survey`, and replays its records.
-fn follow<D: Disk>(
-    disk: &D,
-    survey: &mut Survey<D::File>,
-    next: Segment<D::File>,
-) -> Result<(), OpenError> {
+fn follow(disk: &dyn Disk, survey: &mut Survey, next: Segment) -> Result<(), OpenError> {
     let last = std::mem::replace(&mut survey.last, next);
     let next = &survey.last;
     let continues = next.header.segment == last.header.segment + 1
@@ -333,7 +325,7 @@ fn follow<D: Disk>(
     survey.replay(disk)
 }
 
-impl<F> Survey<F> {
+impl Survey {
     /// Returns the id of the latest snapshot that the log refers to.
     pub(super) fn snapshot_id(&self) -> Option<SnapshotId> {
         self.summary.state.snapshot
@@ -345,7 +337,7 @@ impl<F> Survey<F> {
     }
 
     /// Applies the records of the most recently read segment.
-    fn replay(&mut self, disk: &impl Disk) -> Result<(), OpenError> {
+    fn replay(&mut self, disk: &dyn Disk) -> Result<(), OpenError> {
         let records = std::mem::take(&mut self.last.scan.records);
         if records.first().is_none_or(|first| first.header.kind != RecordKind::State) {
             return Err(stateless(disk, &self.last.name));
@@ -425,7 +417,7 @@ impl<F> Survey<F> {
     /// snapshot, the log must start at index 1.
     fn join_snapshot(
         &mut self,
-        disk: &mut impl Disk,
+        disk: &mut dyn Disk,
         known: Option<RecoveredSnapshot>,
     ) -> Result<(), OpenError> {
         let snapshot = self.summary.state.snapshot;
@@ -457,7 +449,7 @@ impl<F> Survey<F> {
     /// that no longer supports that version would write data that the other members cannot read.
     fn check_cluster_version(
         &self,
-        disk: &impl Disk,
+        disk: &dyn Disk,
         versions: VersionRange,
     ) -> Result<(), OpenError> {
         let of_entry = |entry: &Entry| match &entry.payload {
@@ -480,7 +472,7 @@ impl<F> Survey<F> {
 
 /// Returns an error if the directory contains `restore.part`, the file that marks an unfinished
 /// restore.
-pub(super) fn check_restored(disk: &mut impl Disk) -> Result<(), OpenError> {
+pub(super) fn check_restored(disk: &mut dyn Disk) -> Result<(), OpenError> {
     if list(disk)?.iter().any(|name| name == UNFINISHED_RESTORE) {
         return Err(OpenError::UnfinishedRestore { path: disk.path_of("") });
     }
@@ -489,7 +481,7 @@ pub(super) fn check_restored(disk: &mut impl Disk) -> Result<(), OpenError> {
 
 /// Reads the snapshot `id` and checks that the file matches that id.
 fn read_named_snapshot(
-    disk: &mut impl Disk,
+    disk: &mut dyn Disk,
     id: &SnapshotId,
 ) -> Result<RecoveredSnapshot, OpenError> {
     let name = snapshot_name(id.index);
@@ -506,7 +498,7 @@ fn read_named_snapshot(
 
 /// Reads and verifies a whole snapshot file.
 pub(super) fn read_snapshot(
-    disk: &mut impl Disk,
+    disk: &mut dyn Disk,
     name: &str,
 ) -> Result<(RecoveredSnapshot, SnapshotId), OpenError> {
     const SLICE_BYTES: u64 = 256 << 10;
@@ -514,9 +506,8 @@ pub(super) fn read_snapshot(
     let mut check = SnapshotCheck::default();
     let mut state = Vec::new();
     for offset in (0..size_bytes).step_by(SLICE_BYTES as usize) {
-        let slice =
-            disk::read_exact(disk, &file, offset, SLICE_BYTES.min(size_bytes - offset) as usize)
-                .map_err(|cause| unreadable(disk, name, cause))?;
+        let slice = disk::read_exact(&file, offset, SLICE_BYTES.min(size_bytes - offset) as usize)
+            .map_err(|cause| unreadable(disk, name, cause))?;
         let payloads = check.feed(&slice).map_err(|error| snapshot_error(disk, name, error))?;
         // Copy each payload out of the read buffer. A slice would keep the whole buffer allocated
         // until the state machine is built.
@@ -526,7 +517,7 @@ pub(super) fn read_snapshot(
     Ok((RecoveredSnapshot { snapshot, state }, id))
 }
 
-fn snapshot_error(disk: &impl Disk, name: &str, error: SnapshotFileError) -> OpenError {
+fn snapshot_error(disk: &dyn Disk, name: &str, error: SnapshotFileError) -> OpenError {
     let path = disk.path_of(name);
     match error {
         SnapshotFileError::Damaged { offset, what } => damaged(disk, name, offset as usize, what),
@@ -538,22 +529,21 @@ fn snapshot_error(disk: &impl Disk, name: &str, error: SnapshotFileError) -> Ope
     }
 }
 
-pub(super) fn list(disk: &mut impl Disk) -> Result<Vec<String>, OpenError> {
+pub(super) fn list(disk: &mut dyn Disk) -> Result<Vec<String>, OpenError> {
     disk.list().map_err(|cause| unreadable(disk, "", cause))
 }
 
 /// Opens the file `name`, and returns it with its size in bytes.
-pub(super) fn open<D: Disk>(disk: &mut D, name: &str) -> Result<(D::File, u64), OpenError> {
-    let opened =
-        disk.open(name).and_then(|file| disk.size(&file).map(|size_bytes| (file, size_bytes)));
+pub(super) fn open(disk: &mut dyn Disk, name: &str) -> Result<(FileHandle, u64), OpenError> {
+    let opened = disk.open(name).and_then(|file| file.size().map(|size_bytes| (file, size_bytes)));
     opened.map_err(|cause| unreadable(disk, name, cause))
 }
 
-pub(super) fn unreadable(disk: &impl Disk, name: &str, cause: std::io::Error) -> OpenError {
+pub(super) fn unreadable(disk: &dyn Disk, name: &str, cause: std::io::Error) -> OpenError {
     OpenError::Read { path: disk.path_of(name), cause }
 }
 
-fn damaged(disk: &impl Disk, name: &str, offset: usize, what: impl Into<String>) -> OpenError {
+fn damaged(disk: &dyn Disk, name: &str, offset: usize, what: impl Into<String>) -> OpenError {
     OpenError::Damaged { path: disk.path_of(name), offset: offset as u64, what: what.into() }
 }
 

@@ -38,7 +38,7 @@ fn oldest_segment_with_a_snapshot_beyond_the_log_is_damage() {
     out.put(&vec![0; size_bytes - out.len()]);
     let mut disk = FileDisk::open(directory.path()).unwrap();
     let file = disk.create(&segment_name(2)).unwrap();
-    disk::write_all(&mut disk, &file, 0, out.as_slice()).unwrap();
+    disk::write_all(&file, 0, out.as_slice()).unwrap();
 
     let error = Storage::open(disk, node, StorageOptions::default(), Incarnation(6)).unwrap_err();
     assert!(error.to_string().contains("the log ends before that"), "{error}");

@@ -49,7 +49,7 @@ impl PartialFile {
         disk: FileDisk,
         name: &str,
         may_replace: bool,
-    ) -> Result<BackupWriter<FileDisk>, BackupError> {
+    ) -> Result<BackupWriter, BackupError> {
         let mut path = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         *path = None;
         let writer = BackupWriter::begin(disk, name, may_replace)?;

@@ -10,7 +10,7 @@ use crate::replica::{Replica, ReplicaOptions, SnapshotOptions};
 use crate::server::node::Node;
 
 /// Returns the only member of a new cluster, whose first entry is not on disk yet.
-fn unsynced_replica(directory: &TempDir, now: Instant) -> Replica<FileDisk> {
+fn unsynced_replica(directory: &TempDir, now: Instant) -> Replica {
     let disk = FileDisk::open(directory.path()).unwrap();
     let options = StorageOptions { sync: false, ..StorageOptions::default() };
     let (storage, recovered) =
@@ -30,7 +30,7 @@ fn unsynced_replica(directory: &TempDir, now: Instant) -> Replica<FileDisk> {
         contact_of: None,
         snapshots: SnapshotOptions::default(),
     };
-    let mut replica = Replica::new(options, storage, recovered, None, || now).unwrap();
+    let mut replica = Replica::new(options, storage, recovered, None, &mut || now).unwrap();
     replica.bootstrap(now, cluster_of(&[1]));
     replica
 }
@@ -57,15 +57,15 @@ fn cluster_is_named_only_after_the_first_sync() {
 
     // An interrupted turn polls again after it has read the sockets, and before it syncs.
     node.on_interrupted();
-    let before_sync = |node: &mut Node<FileDisk, MemorySocket>| {
+    let before_sync = |node: &mut Node<MemorySocket>| {
         assert_eq!(node.bus().ready_clients(), 1, "only the client's hello has been read");
         node.bus_mut().flush();
         assert!(client.receive().is_empty());
         assert_eq!(node.bus().survey_response(node.replica().raft()).configuration, None);
         Ok(())
     };
-    node.turn::<WriteError>(now, before_sync, || now).unwrap();
-    node.turn::<WriteError>(now, |_| Ok(()), || now).unwrap();
+    node.turn::<WriteError>(now, before_sync, &mut || now).unwrap();
+    node.turn::<WriteError>(now, |_| Ok(()), &mut || now).unwrap();
 
     let frames = client.receive();
     let kinds: Vec<_> = frames.iter().map(|frame| frame.kind).collect();

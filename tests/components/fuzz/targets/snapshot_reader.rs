@@ -82,7 +82,7 @@ pub(super) fn with_users(mut state: StateMachine) -> StateMachine {
     state
 }
 
-fn storage() -> Storage<Memory> {
+fn storage() -> Storage {
     let opened = Storage::open(Memory::default(), NodeId(2), OPTIONS, Incarnation(5));
     opened.expect("an empty directory").0
 }

@@ -5,7 +5,7 @@ use kvstore_storage::Disk;
 use super::*;
 
 /// Reads the entries from index `from` to the end of the log.
-fn read_from(storage: &mut Storage<SimDisk>, from: LogIndex) -> Result<Vec<Entry>, WriteError> {
+fn read_from(storage: &mut Storage, from: LogIndex) -> Result<Vec<Entry>, WriteError> {
     let mut all = Vec::new();
     loop {
         storage.read_entries(from.plus(all.len() as u64));
@@ -17,7 +17,7 @@ fn read_from(storage: &mut Storage<SimDisk>, from: LogIndex) -> Result<Vec<Entry
 }
 
 /// Returns a log of 40 entries in several segments, and those entries.
-fn filled(disk: &SimDisk) -> (Storage<SimDisk>, Vec<Entry>) {
+fn filled(disk: &SimDisk) -> (Storage, Vec<Entry>) {
     let (mut storage, _) = open(disk).unwrap();
     let mut entries = bootstrap().entries;
     entries.extend((2..=40).map(|index| command(index, 0, 1500)));
@@ -71,7 +71,7 @@ fn damaged_record_is_fatal_unless_its_segment_was_released_during_the_read() {
         storage.save_snapshot().unwrap();
         // Offset 5,000 is in entry 2.
         let file = disk.clone().open("0000000001.wal").unwrap();
-        disk.clone().write_at(&file, 5_000, &[0]).unwrap();
+        file.write_at(5_000, &[0]).unwrap();
         storage.read_entries(LogIndex(2));
         if is_released {
             storage.release_log(LogIndex(38));

@@ -35,7 +35,7 @@ fn segments_before_a_snapshot_are_released_and_used_again() {
 fn released_segments_of_another_size_are_not_recycled() {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk).unwrap();
-    let put = |storage: &mut Storage<SimDisk>, index| {
+    let put = |storage: &mut Storage, index| {
         let turn = Turn { entries: vec![command(index, 0, 1500)], ..Turn::default() };
         storage.persist(&turn.batch()).unwrap();
     };
@@ -125,7 +125,7 @@ fn all_spares_except_one_are_deleted_durably() {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk).unwrap();
     storage.persist(&bootstrap().batch()).unwrap();
-    let fill = |storage: &mut Storage<SimDisk>, indexes: std::ops::Range<u64>| {
+    let fill = |storage: &mut Storage, indexes: std::ops::Range<u64>| {
         for index in indexes {
             let turn = Turn { entries: vec![command(index, 0, 1500)], ..Turn::default() };
             storage.persist(&turn.batch()).unwrap();
