@@ -64,6 +64,7 @@ impl EstablishedConnection {
 ///
 /// * A member's link is in `handshaken`, and its latest hello names that member. A connection is
 ///   therefore the link of at most one member.
+/// * A linked member has no other connection, so a link that was replaced never returns.
 /// * No member in `suspects` has a link, so a refused dial never reports a linked member as dead.
 #[derive(Debug, Default)]
 pub(super) struct LinkTable {
@@ -85,7 +86,7 @@ impl LinkTable {
     }
 
     /// Returns the latest hello of every verified connection, whether or not it was chosen as a
-    /// link.
+    /// link, in the order of [`Self::connections`].
     pub(super) fn hellos(&self) -> impl Iterator<Item = &PeerHello> {
         self.handshaken.values().map(|handshaken| &handshaken.hello)
     }
@@ -206,8 +207,9 @@ impl LinkTable {
         Ok(())
     }
 
-    /// Makes the preferred trusted connection to `node` its link, and closes the other trusted
-    /// ones.
+    /// Makes the preferred trusted connection to `node` its link, and closes all others to that
+    /// node. That includes a link that is no longer trusted, for example because an introduction
+    /// has named another key.
     pub(super) fn choose_link(
         &mut self,
         node: Member,
@@ -239,8 +241,9 @@ impl LinkTable {
             self.on_new_link(node, previous, best, effects);
             view.raise_high_water_mark(node, HighWaterMark { boot, ..HighWaterMark::default() });
         }
-        for duplicate in all.into_iter().filter(|connection| *connection != best) {
-            self.handshaken.remove(&duplicate);
+        let duplicates =
+            self.handshaken.extract_if(.., |id, other| *id != best && other.member() == node);
+        for (duplicate, _) in duplicates {
             book.end_dial(duplicate);
             effects.push(Effect::Close(duplicate));
         }
@@ -410,6 +413,8 @@ impl LinkTable {
         for (member, link) in &self.links {
             let remote = self.get(*link).map(EstablishedConnection::member);
             assert_eq!(remote, Some(*member), "a link must lead to its member");
+            let connections = self.hellos().filter(|hello| hello.member() == *member).count();
+            assert_eq!(connections, 1, "node {member} has a connection besides its link");
             assert!(!self.suspects.contains_key(member), "node {member} is linked, but suspected");
         }
     }

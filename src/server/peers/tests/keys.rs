@@ -394,3 +394,23 @@ fn entry_that_is_reused_for_a_name_before_its_dial_starts_is_dialled_after_the_l
     peers.on_looked_up(at(2), "nine:9", &Ok(vec!["10.0.9.9:9".parse().unwrap()]));
     assert!(peers.end_turn().contains(&Effect::Dial(entry)) && peers.can_dial(entry));
 }
+
+#[test]
+fn link_that_an_introduction_has_discredited_does_not_return_after_it_was_replaced() {
+    let mut peers = first_node(without_keys());
+    let membership =
+        MembershipView { vouched: [member(3)].into(), ..membership_of(&without_keys()) };
+    peers.set_membership(at(1), membership.clone());
+    assert!(links_at(&mut peers, 0, hello(2, 1)));
+    assert!(links_at(&mut peers, 1, PeerHello { key: Some(key_of(66).public()), ..hello(3, 1) }));
+    peers.on_introduction(at(2), connection(2000), cluster_of(&[1, 2, 3]));
+    peers.on_hello(at(3), connection(3000), Some(1), hello(3, 2)).unwrap();
+    assert_eq!(peers.link(member(3)), Some(connection(3000)));
+    assert!(peers.end_turn().contains(&Effect::Close(connection(2001))));
+
+    // With a leader, the introduced key no longer counts.
+    peers.set_has_leader(at(4), true);
+    peers.on_closed(at(4), connection(3000));
+    peers.set_membership(at(4), membership);
+    assert_eq!(peers.link(member(3)), None);
+}
