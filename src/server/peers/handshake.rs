@@ -1,6 +1,7 @@
 //! How [`Peers`] handles the hellos on a connection to another node, and the rejection or closing
 //! of that connection.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use kvstore_core::time::Instant;
@@ -317,7 +318,9 @@ impl Peers {
         if self.view.is_only_voter() {
             self.effects.push(Effect::Exit(line));
         }
-        for (node, connection) in self.links.by_member().clone() {
+        // A joining node also has connections that are not links yet, but could become links.
+        let nodes = self.links.hellos().map(PeerHello::member);
+        for (node, connection) in BTreeSet::from_iter(nodes.zip(self.connections())) {
             self.drop_link(connection, node, link_rules::rejection_as_stale(&self.view));
         }
     }

@@ -60,3 +60,21 @@ fn node_with_a_leader_links_to_a_member() {
     peers.set_has_leader(at(0), true);
     assert_eq!(peers.may_link(None, &hello(2, 1)), Ok(()));
 }
+
+#[test]
+fn joining_node_that_was_rejected_as_an_old_copy_makes_no_link_of_an_earlier_connection() {
+    let accepted_into =
+        |ids: &[u64]| MembershipView { join_record: None, ..membership_of(&cluster_of(ids)) };
+    let mut peers = peers(1, &[2, 3], None);
+    connect_and_confirm(&mut peers, at(0), 1, hello(2, 1)).unwrap();
+    peers.set_membership(at(1), accepted_into(&[1, 3]));
+    assert!(peers.is_handshaken(connection(1)));
+    assert_eq!(peers.link(member(2)), None);
+
+    let sender = Some(Box::new(hello(3, 1)));
+    let rejection = Reject { sender, ..Reject::new(RejectReason::StaleDirectory, "") };
+    peers.on_rejection(at(2), connection(1001), Some(1), &rejection);
+    peers.set_membership(at(3), accepted_into(&[1, 2, 3]));
+    assert_eq!(peers.link(member(2)), None);
+    assert!(!peers.is_handshaken(connection(1)));
+}
